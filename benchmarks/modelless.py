@@ -156,7 +156,6 @@ class ModellessEngine:
         tokens, scheduler, now = len(names) * BLOCK_TOKENS + 1, self._scheduler, clock.monotonic()
         request = Request(f"r{next(self._numbers)}", names, tokens, tokens)
         scheduler.queued(request, (), now)
-        # The scheduler repeats a lookup that has timed out, and does not wait for that one.
         while (more := scheduler.matched(request, own * BLOCK_TOKENS, now)) is None:
             if clock.monotonic() - now > clock.seconds(TIMEOUT_S):
                 raise TimeoutError("a lookup has not ended")

@@ -372,7 +372,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        keys, options = key_list(keys), lookup_options(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, keys, None, timeout, options)
@@ -395,7 +395,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: float | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
-        keys, options = key_list(keys), lookup_options(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(MATCH, keys, None, timeout, options)

@@ -664,7 +664,7 @@ class Client(BaseClient, TensorCalls):
         timeout: float | None = None,
     ) -> list[bool]:
         """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
-        keys, options = key_list(keys), lookup_options(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
         done = self._direct.read(EXISTS, keys, None, timeout, options)
         if isinstance(done, list):
             return done
@@ -687,7 +687,7 @@ class Client(BaseClient, TensorCalls):
         With ``prefetch``, the keys count as used, and their nodes begin to load them from disk.
         With ``within``, a value that the disk would not deliver in that many seconds is a miss.
         """
-        keys, options = key_list(keys), lookup_options(prefetch, within)
+        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
         done = self._direct.read(MATCH, keys, None, timeout, options)
         if isinstance(done, list):
             return matched(done)

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS
+from p2pkv.adapters.vllm.tally import BY_REASON, COUNTS, ENCODER_COUNTS, TIER_COUNTS
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
@@ -61,7 +61,9 @@ def section(title: str, note: str, prefix: str, metrics: Sequence[MetricDescript
 
 def page() -> str:
     parts = [section(title, NOTES.get(title, ""), PREFIX, rows) for title, rows in TOPICS.items()]
-    counts = COUNTS | ENCODER_COUNTS | TIER_COUNTS
+    reasons = "by [`reason`](engines.md#why-a-block-was-not-loaded-or-saved)"
+    by_reason = {name: f"{text}, {reasons}" for name, text in BY_REASON.items()}
+    counts = COUNTS | by_reason | ENCODER_COUNTS | TIER_COUNTS
     vllm = [MetricDescription(f"{name}_total", f"{text}.") for name, text in counts.items()]
     return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, "vllm:p2pkv_", vllm)])
 

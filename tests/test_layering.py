@@ -15,19 +15,19 @@ ORDER = """
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
     < drivers < replicas < server | tensors < chores | client
-    < async_client | embedded_clients < lifecycle
+    < async_client | client_access | embedded_clients < lifecycle
     < monitoring < node < node_thread < hosted | etcd_server < commands
     < cli | adapters | testing < __main__
 """
 """A module imports from its own package and from what stands before a ``<``."""
 ORDER_WITHIN = {
     "adapters": """
-        keys | logs | finite < notices < fingerprint | nodes | events < cache | watching
+        keys | logs | finite | reasons < notices < fingerprint | nodes | events < cache | watching
         < options | placement | hints < vllm | sglang | lmcache | mooncake < shim | gpu_checks
     """,
     "adapters.cache": """
-        backlog | breaker | history | hits | pace | sizes | usage
-        < job_pool | misses | probing | savings < load_pool | outcomes < guarded_calls < cache
+        backlog | history | hits | outcomes | pace | sizes | usage
+        < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
     """,
     "adapters.events": "ledger < watching",
     "adapters.fingerprint": """
@@ -35,9 +35,10 @@ ORDER_WITHIN = {
         < loaded_files < loaders | weights
     """,
     "adapters.hints": "hints < retention",
-    "adapters.nodes": "hosts | neighbours | node_choice < survey",
+    "adapters.nodes": "health | neighbours | node_choice < hosts < survey",
     "adapters.placement": """
-        directory | moves | offers | relay_buffers | touches < chains < homes < probes | relay
+        directory | moves | offers | relay_buffers | touches < chains < entry_writer | homes
+        < search_plan | relay
         < finding | recent < placer
     """,
     "adapters.vllm": """
@@ -122,26 +123,6 @@ def test_imports_point_one_way(graph, package, order):
     assert not wrong, "\n".join(sorted(wrong))
 
 
-def test_imports_point_one_way_within_the_vllm_adapter(graph):
-    order = """
-        internals | configured | options | metadata | layer_groups | tally < patches
-        < cacheable | identity | metrics < request_blocks < hinted
-        < scheduler | worker | tier | encoder < plugin | connector
-    """
-    level = {
-        name.strip(): n for n, names in enumerate(order.split("<")) for name in names.split("|")
-    }
-    part = {m: m.split(".")[2] for m in graph if m.startswith("adapters.vllm.")}
-    assert set(part.values()) == set(level)
-    wrong = [
-        f"{module} imports {other}"
-        for module in part
-        for other in graph[module] & part.keys()
-        if part[other] != part[module] and level[part[other]] >= level[part[module]]
-    ]
-    assert wrong == []
-
-
 def test_no_modules_import_each_other_in_a_circle(graph):
     graphlib.TopologicalSorter(graph).prepare()  # its CycleError names them
 
@@ -172,6 +153,29 @@ def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
         if package_of(name) in IMPURE and name != "random.Random"  # the type of what is passed in
     ]
     assert acting == []
+
+
+def test_a_pure_module_of_the_connector_uses_none_that_acts(trees):
+    """It may name a class in annotations."""
+
+    def acts(module):
+        body = [node for node in trees[module].body if not isinstance(node, ast.If)]
+        names = list(imports(ast.Module(body, [])))
+        ours = [name.removeprefix("p2pkv.") for name in names if name.startswith("p2pkv.adapters")]
+        used = {name if name in trees else name.rpartition(".")[0] for name in ours}
+        packages = {package_of(name) for name in names if name != "random.Random"}
+        return bool(IMPURE & packages) or any(map(acts, used))
+
+    path = re.compile(r"adapters\.(cache|placement|nodes|vllm\.scheduler)\.")
+    pure = [m for m in trees if path.match(m) and "Pure" in (ast.get_docstring(trees[m]) or "")]
+    assert "adapters.nodes.health" in pure
+    assert [module for module in pure if acts(module)] == []
+
+
+def test_adapters_use_no_private_field_of_a_client_and_change_nothing_in_its_router():
+    wrong = re.compile(r"\b_?(client|kv)\._[a-z]|\._ops\b|\._driver\b|\.router\.[\w.]+ = ")
+    files = (PACKAGE / "adapters").rglob("*.py")
+    assert [str(file) for file in files if wrong.search(file.read_text())] == []
 
 
 def test_nothing_draws_from_the_random_generator_of_the_embedding_program(trees):

@@ -24,8 +24,7 @@ from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.request import Request, RequestStatus
 
-from p2pkv.adapters.vllm import connector
-from p2pkv.adapters.vllm.scheduler import lookups
+from p2pkv.adapters.vllm.scheduler import hits
 from playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, CROWDED_SHARE, Conditions
 from playback.timing import VirtualTime
 from playback.turns import Turn
@@ -37,10 +36,8 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
     # Only on x86 does vLLM insist on Triton and on kernels of its own.
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
-# Lookups still begin behind their step, but do not spend real time on waiting for its launch.
-connector.LAUNCH_S = 1e-9
-# The answer of a lookup lasts as long as for the prompt that the shrunken one stands for.
-lookups.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+# The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
+hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
 tqdm.tqdm.set_lock(threading.RLock())
 

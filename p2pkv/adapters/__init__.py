@@ -13,7 +13,7 @@ The adapters share these folders, each of which begins with a map. Begin reading
     hints        pins the blocks that a request asks to keep
     events       finds out which blocks an engine must report to routers
     cache        a client whose failures are misses, with the threads for lookups, loads and saves
-    nodes        which nodes are on the engine's host, and which have room
+    nodes        which nodes are on the engine's host, which are healthy, and which have room
     fingerprint  which engines may share blocks, by their weights and their settings
 
 These modules belong to no one subject:
@@ -21,6 +21,7 @@ These modules belong to no one subject:
     keys         the keys of blocks, made of a fingerprint and the blocks' hashes
     options      the options that all adapters have, and the ``Cache`` that they open
     finite       finds NaNs and infinities in blocks before they are saved
+    reasons      why a block is not loaded or not saved
     logs         sends p2pkv's lines to the engine's log
     notices      logs each kind of trouble once a minute at most
 

@@ -636,9 +636,9 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     bytes."""
 
     lookup_timeout_s: Positive = 0.1
-    """How long the engine waits for each round of a lookup. Keys without an answer by then count as
-    misses. A lookup can have several rounds and a retry, so beside silent nodes it can take four
-    times as long, or more while it connects. Raise it if the nodes are far away."""
+    """How long a lookup of up to 4,096 keys waits for nodes, in all its round trips together. Keys
+    without an answer by then count as misses. Connecting to a node that answers may add up to
+    0.4 s. Raise it if the nodes are far away."""
     transfer_timeout_s: Positive = 1.0
     """The timeout of a load or a save. The time that its bytes take at ``transfer_bytes_per_s_min``
     is added to it."""

@@ -25,7 +25,6 @@ from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import aside
 from p2pkv.operations.abandoned_writes import in_order
-from p2pkv.operations.hits_only import BYPASSED
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
@@ -103,7 +102,7 @@ class BlockingChannel(Channel):
                 poll(look_ns)
             if countdown.left:
                 self._catch_up(exchange.deadline_ns)
-                if BYPASSED.get() is not None:
+                if exchange.connects_first:
                     spent_ns = self._connecting_ns(calls, began, submitted)
                     timeouts.postpone(exchange.deadline_ns + min(spent_ns, CONNECTING_MAX_NS))
                 self.look(calls, timeouts)

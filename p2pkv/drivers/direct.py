@@ -26,7 +26,7 @@ from p2pkv.drivers.shared_index import ANY_BYTES, Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
 from p2pkv.operations.arguments import encode_key, encode_keys, nanoseconds
-from p2pkv.operations.hits_only import BYPASSED
+from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
@@ -80,6 +80,7 @@ class Direct:
         self._wait_ns = _wait_ns(config.timeout_s)
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._any_copy = config.read == "any"
+        self.reads = CacheReads()
         self._get = _pack(Get([], checksums=self._reading)) if self._reading else b""
 
     def put(
@@ -117,7 +118,7 @@ class Direct:
         The results of a GET are the values or, with ``targets``, the bytes that were copied. Those
         of EXISTS and MATCH say whether each key exists. A MATCH may leave keys behind a miss open.
         """
-        if (targets is not None and len(targets) != len(keys)) or BYPASSED.get():
+        if (targets is not None and len(targets) != len(keys)) or self.reads.bypassed:
             return None
         if self._tenant:
             keys = self._stored(keys)
@@ -133,7 +134,7 @@ class Direct:
                 options = msgspec.structs.replace(options, checksums=self._reading)
             elif options.touch:  # A lookup in the index would not count as a use.
                 reader = None
-                if self._any_copy and BYPASSED.get() is not None:
+                if self._any_copy and self.reads.hits_only:
                     options = msgspec.structs.replace(options, any_copy=True)
             packed = _pack(options)
         if reader is None:

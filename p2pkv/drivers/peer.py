@@ -19,7 +19,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.rdma_transfers import RdmaTransfers
-from p2pkv.drivers.surplus import IDLE_NS, PeerUse
+from p2pkv.drivers.surplus import PeerUse
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
@@ -97,8 +97,8 @@ class NodePeer:
             return PeerUse(0, has_link, True, is_exempt=True)
         if (data_ns := connection.idle_ns) is None:
             data_ns = now - connection.heard_ns
-        if has_blocks and self._skipped_ucx:  # Its next connection gets a route.
-            return PeerUse(IDLE_NS, has_link, True)
+        if has_blocks and self._skipped_ucx:
+            return PeerUse(idle_ns, has_link, True, lacks_route=True)
         welcome = self.link.welcome
         needs_link = not (welcome and welcome.abilities.hosts)
         return PeerUse(min(idle_ns, data_ns), has_link, True, has_blocks, needs_link)

@@ -30,6 +30,8 @@ class PeerUse(NamedTuple):
     """True if the peer is kept beyond the limit."""
     needs_link: bool = False
     """True for a node of release 0.5, which takes the BYE only on the control link."""
+    lacks_route: bool = False
+    """True if blocks travel to it without RDMA, which only its next connection would set up."""
 
     @property
     def descriptors(self) -> int:
@@ -45,7 +47,7 @@ def surplus(uses: Mapping[T, PeerUse], descriptors_max: int | None) -> tuple[set
 
     Control links go first, since a peer that has a data connection seldom needs its link.
     """
-    closed = {peer for peer, use in uses.items() if use.idle_ns >= IDLE_NS}
+    closed = {peer for peer, use in uses.items() if use.idle_ns >= IDLE_NS or use.lacks_route}
     left = {peer: use for peer, use in uses.items() if peer not in closed}
     if descriptors_max is None or sum(use.descriptors for use in left.values()) <= descriptors_max:
         return closed, set()

@@ -11,7 +11,7 @@ import msgspec
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
-from p2pkv.operations.deferred_loads import LEFT_ON_DISK
+from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.outcomes import over_own_limit
 from p2pkv.operations.piece_tables import expanded
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
@@ -314,12 +314,12 @@ def get_options(within: float | None) -> Get | None:
     return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
-def lookup_options(prefetch: bool, within: float | None) -> Exists | None:
+def lookup_options(prefetch: bool, within: float | None, reads: CacheReads) -> Exists | None:
     """Returns a lookup's body without its keys, or None if it has no options.
 
     Raises InvalidArgument.
     """
     within_ms = 0 if within is None else milliseconds("within", within)
     if prefetch:
-        return Exists([], True, True, within_ms, defers_loads=LEFT_ON_DISK.get() is not None)
+        return Exists([], True, True, within_ms, defers_loads=reads.left_on_disk is not None)
     return Exists([], within_ms=within_ms) if within_ms else None

@@ -53,8 +53,8 @@ from p2pkv.operations.batches import (
     PutFromSource,
     ViewBatch,
 )
+from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.corrupt_values import recheck
-from p2pkv.operations.deferred_loads import LEFT_ON_DISK
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_reports import stats_of
 from p2pkv.operations.obstacles import name_obstacles
@@ -104,6 +104,7 @@ class Operations:
         self.router = router or Router()
         self.memory = self.router.memory
         self.any_copy = config.read == "any"
+        self.reads = CacheReads()
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self.verifies_all = self._reading == Checksums.ALL
         """True if the CPU has to compare each value that is read with its checksum."""
@@ -114,7 +115,9 @@ class Operations:
     def context(self, timeout: float | None, begun: Begun | None = None) -> CallContext:
         wait = self._timeout_ns if timeout is None else nanoseconds("timeout", timeout)
         waits = self._timeout_chosen or timeout is not None
-        ctx = CallContext(self.router, self.clock, wait, self.random, self.limits, waits)
+        ctx = CallContext(
+            self.router, self.clock, wait, self.random, self.limits, waits, self.reads
+        )
         if begun is not None and begun.began_ns:
             ctx.count_from(begun.began_ns)
         return ctx
@@ -502,7 +505,11 @@ class Operations:
     def prefetch(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[int]:
         if self.router.near is None:
             return sum(
-                (yield from self.batch_exists(keys, timeout, options=lookup_options(True, None)))
+                (
+                    yield from self.batch_exists(
+                        keys, timeout, options=lookup_options(True, None, self.reads)
+                    )
+                )
             )
         values = yield from self.batch_get(keys, timeout)
         return len(values) - values.count(None)
@@ -564,7 +571,7 @@ class Operations:
         op = FlagBatch(kind, keys, buckets, body)
         op.any_copy = self.any_copy and kind == Kind.EXISTS
         yield from keyed(ctx, op, begun=begun)
-        if op.on_disk and (left := LEFT_ON_DISK.get()) is not None:
+        if op.on_disk and (left := self.reads.left_on_disk) is not None:
             start = len(self.router.tenant)
             left.update([key[start:] for key in op.on_disk])
         return op.results

@@ -37,9 +37,9 @@ class Neighbourhood:
         self._blocks_ns: Mapping[Member, int] = {}
         self._same_ring: tuple[frozenset[Peer], int] = frozenset(), 0
 
-    def limit(self) -> None:
+    def limit(self, descriptors_max: int) -> None:
         """Applies the limits of an engine's client."""
-        self.descriptors_max, self.ring_pause_ns = RANK_DESCRIPTORS_MAX, RING_PAUSE_NS
+        self.descriptors_max, self.ring_pause_ns = descriptors_max, RING_PAUSE_NS
 
     def note_blocks(self, members: Iterable[Member], now: int) -> None:
         """Notes that blocks travel to or from these nodes."""

@@ -18,7 +18,7 @@ Rules of retrying, for each request that got no answer:
 * An owner that is cut off from this client (``CallContext.cut_off``) is not waited for, if it fails
   one more ping. A read that a copy may answer still waits for every copy that is not cut off
   itself and has not declined under the present ring.
-* Within ``hits_only``, a read does not wait for a stalled bucket, or for a bypassed primary.
+* With ``hits_only``, a read does not wait for a stalled bucket, or for a bypassed primary.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
 """
@@ -35,7 +35,7 @@ from typing import Any
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.operations.hits_only import BYPASSED, unconfirmed_by
+from p2pkv.operations.cache_reads import unconfirmed_by
 from p2pkv.operations.hot_reads import holders_for
 from p2pkv.operations.outcomes import (
     DEADLINE,
@@ -250,7 +250,8 @@ class _Run:
         """
         self.declined: dict[int, set[Peer]] = {}
         """By item, the nodes that have said that they cannot answer for it."""
-        self.bypassed = BYPASSED.get() if op.any_copy else None
+        self.hits_only = ctx.reads.hits_only and op.any_copy
+        self.bypassed = ctx.reads.bypassed if self.hits_only else ()
         self.revision_heard = ctx.router.revision_heard
         self.freshly_lost = False
         self.at_once = True
@@ -509,8 +510,6 @@ class _Run:
             raise ProtocolError(f"{len(statuses)} statuses for {len(items)} keys")
         if Status.OK not in statuses and Status.DEFERRED in statuses:
             self.disturbed = True
-        if Status.STALLED in statuses and self.ctx.router.is_local(one.request.to):
-            self.ctx.router.stalled_ns = self.ctx.clock()
         again: dict[str, list[int]] = defaultdict(list)
         unconfirmed = None
         for i, status in zip(items, statuses, strict=True):
@@ -521,9 +520,7 @@ class _Run:
                 again[DEADLINE].append(i)
             elif status in RETRY:
                 # Asking for any copy needs neither a pause nor a new ring.
-                self.disturbed |= not (
-                    one.native and status == Status.STALLED and self.bypassed is not None
-                )
+                self.disturbed |= not (one.native and status == Status.STALLED and self.hits_only)
                 self.declined.setdefault(i, set()).add(one.request.to)
                 again[Status(status).name.lower()].append(i)
             elif status == Status.DEFERRED:
@@ -537,7 +534,7 @@ class _Run:
         self, one: SentRequest, item: int, status: int, table: RoutingTable
     ) -> bool:
         """Returns True if a refused item is not asked for again, by the rule of ``hits_only``."""
-        if self.bypassed is None or one.native:
+        if not self.hits_only or one.native:
             return False
         if status != Status.STALLED:
             return table.owner(self.op.buckets[item]) in self.bypassed
@@ -600,7 +597,7 @@ class _Run:
         owner = table.owner(self.op.buckets[item])
         absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
         name, reason = name_of(self.op.keys[item]), self.why.get(item, DEADLINE)
-        if self.bypassed is not None and reason == Status.STALLED.name.lower():
+        if self.hits_only and reason == Status.STALLED.name.lower():
             return unconfirmed_by(owner)  # Another node's silence has used up the time.
         if absence is not None and absence.unconnected_ns is not None:
             reason = f"{owner}: {absence.reason}"

@@ -24,6 +24,7 @@ from p2pkv.operations.backoff import (
     backoff_ns,
     read_wait_ns,
 )
+from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.operations.hot_keys import HotKeys
 from p2pkv.operations.near_cache import NearCache
@@ -286,8 +287,6 @@ class Router:
         self.failures: dict[str, tuple[int, int]] = {}
         """How often in a row each endpoint has failed, and when it last did. This outlasts its
         absence, so that a host which is off is asked for the ring after one that was only late."""
-        self.stalled_ns = 0
-        """When a node whose index this client reads has last said that it may not serve."""
         self.heard: Peer | None = None
         """A node that has answered since another went missing. It is asked first for the ring."""
         self.usual = Usual()
@@ -404,6 +403,7 @@ class CallContext:
         "deadline",
         "mismatch",
         "random",
+        "reads",
         "riders",
         "router",
         "silence_ns",
@@ -418,8 +418,10 @@ class CallContext:
         random: Random,
         limits: Limits,
         waits: bool,
+        reads: CacheReads = CacheReads(),  # noqa: B008
     ) -> None:
         self.router = router
+        self.reads = reads
         self.clock = clock
         self.began = clock()
         self.deadline = self.began + timeout_ns
@@ -515,7 +517,7 @@ class CallContext:
         silence_ns = self.brief or self.silence_ns
         if failover := bool(self.router.absences) and self._await_failover(asked, began):
             silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
-        exchange = Exchange(asked, self.deadline, hedge, silence_ns)
+        exchange = Exchange(asked, self.deadline, hedge, silence_ns, self.reads.hits_only)
         answers = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
         self._note(asked, answers, began, cut_short=failover)
         if not spared:

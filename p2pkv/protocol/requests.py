@@ -167,6 +167,8 @@ class Exchange(msgspec.Struct, frozen=True):
     hedge: Hedge | None = None
     silence_ns: int = 0
     """If not 0, a peer is given up sooner, once no byte has moved to or from it for this long."""
+    connects_first: bool = False
+    """True if a blocking client does not count the time for connecting against the deadline."""
 
     @classmethod
     def between_nodes(cls, requests: Sequence[Request], now: int, silence_ns: int) -> Exchange:

@@ -15,7 +15,7 @@ DOCUMENTED = """
 """
 FOR_ADAPTERS = """
     exists_by note_computed present read peek submit_lookup survey_soon failing_nodes
-    host survey savings counts_savings pace store_pool load_pool fetch_pool offer_pool
+    calls host survey savings counts_savings pace store_pool load_pool fetch_pool offer_pool
 """
 """This list should not grow. What an adapter needs next belongs to a class of its own."""
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from envelopes import action, envelope, fetch, release, retain
-from vllmside import BLOCK, FINGERPRINT, FULL, blocks_in, chain
+from vllmside import BLOCK, FINGERPRINT, FULL, Store, blocks_in, chain
 
 from p2pkv.adapters.hints import hints
 from p2pkv.adapters.hints.hints import PendingRetains, PinLeases, parse
@@ -100,7 +100,7 @@ def test_a_turn_retains_the_windows_at_the_ends_of_prompt_and_answer() -> None:
     ends = hinted.ends_of_turn(layers, prompt=3 * BLOCK + 1, saved=8 * BLOCK + 1, last_state=0)
     windows = keys.of(window, hashes)
     wanted = [*keys.of(FULL, hashes, 0, 8), windows[2], windows[7]]
-    assert sorted(hinted.keys_of_hits(blocks_in(None, keys), layers, hashes, ends)) == sorted(
+    assert sorted(hinted.keys_of_hits(blocks_in(Store(), keys), layers, hashes, ends)) == sorted(
         wanted
     )
 

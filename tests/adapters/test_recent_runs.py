@@ -5,8 +5,8 @@ from __future__ import annotations
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.homes import OwnHomes
-from p2pkv.adapters.placement.probes import Search
 from p2pkv.adapters.placement.recent import KEPT_NS, RecentRuns
+from p2pkv.adapters.placement.search_plan import Search
 
 
 def test_expired_runs_take_no_memory():

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from untimed import FOREVER_S
 from vllmside import (
     BLOCK,
@@ -25,10 +26,11 @@ from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.lookups import FRESH_NS, LOOKUPS_MAX, Lookups
+from p2pkv.adapters.vllm.scheduler.hits import FRESH_NS, FRESH_TOKENS
+from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, TOKENS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS
-from p2pkv.adapters.vllm.scheduler.waiting import NEXT_MIN
+from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.errors import DeadlineExceeded
@@ -163,17 +165,65 @@ def test_the_head_of_the_queue_keeps_its_place_while_its_answer_is_renewed(was_d
     assert engine.store.counted == [True] * 10
 
 
-def test_an_answer_serves_the_next_step_however_late_that_is_but_no_later_one():
-    engine, both = Engine(), [prompt(10, name="a"), prompt(10, name="b")]
-    engine.store.late = []
-    assert list(map(engine.matched, both)) == [None, None]
-    for lookup in engine.store.late:
-        lookup()
+def test_a_request_waits_once_for_a_lookup_and_never_again_for_its_age():
+    engine, asking = Engine(), prompt(10)
+    engine.scheduler.queued(asking)
     engine.step()
+    engine.put(chain(10))
+    engine.store.late, engine.now = [], 2 * FRESH_NS
+    assert engine.matched(asking) is None
+    engine.store.late.pop()()
     engine.now += 100 * FRESH_NS
-    assert engine.matched(both[0]) == 0
-    engine.step()
-    assert engine.matched(both[1]) is None
+    assert [engine.matched(asking) for _ in range(3)] == [10 * BLOCK] * 3
+    assert len(engine.store.late) == 1, "it has one lookup at a time"
+
+
+@pytest.mark.parametrize(("ahead", "tokens"), [(LOOKUPS_MAX - 1, 10 * BLOCK), (LOOKUPS_MAX, None)])
+def test_a_lookup_begins_on_arrival_if_the_queue_is_short(ahead, tokens):
+    engine, asking = Engine(), prompt(10, seed=99)
+    for seed in range(ahead):
+        engine.scheduler.queued(prompt(10, seed))
+    engine.put(asking.block_hashes)
+    lookups = engine.scheduler.arriving(asking, 0, 0)
+    engine.store.late = []
+    engine.scheduler.queued(asking, lookups=lookups)
+    assert engine.matched(asking) == tokens
+
+
+@pytest.mark.parametrize("change", ["weights", "tokens", "evicted", "computed"])
+def test_a_lookup_from_the_arrival_is_repeated_if_it_no_longer_holds(change):
+    engine, asking = Engine(), prompt(10)
+    engine.put(chain(6))
+    engine.scheduler.queued(asking, lookups=(lookups := engine.scheduler.arriving(asking, 8, 0)))
+    if change == "weights":  # They changed while the request was on its way to the scheduler.
+        under_way = lookups.under_way
+        engine.scheduler.move_to(replace(FINGERPRINT, model="other"))
+        lookups.under_way = under_way
+    elif change == "tokens":
+        asking.block_hashes = chain(10, seed=1)
+    engine.store.late = []
+    assert engine.matched(asking, own={"evicted": 1, "computed": 7}.get(change, 2)) is None
+
+
+def test_long_lookups_do_not_run_side_by_side():
+    engine = Engine(pool=10 * TOKENS_MAX)
+    queue = [prompt(1, seed) for seed in range(5)]
+    for each in queue:
+        each.block_hashes *= TOKENS_MAX // BLOCK // 2
+        each.num_tokens = TOKENS_MAX // 2 + 1
+    engine.store.late = []
+    assert set(map(engine.matched, queue)) == {None}
+    assert engine.store.asked == 2
+
+
+@pytest.mark.parametrize(("tokens", "asked"), [(FRESH_TOKENS, 2), (2 * FRESH_TOKENS, 1)])
+def test_a_long_prompt_is_looked_up_less_often(tokens, asked):
+    engine, asking = Engine(), prompt(1)
+    asking.block_hashes, asking.num_tokens = asking.block_hashes * (tokens // BLOCK), tokens + 1
+    for engine.now in (0, FRESH_NS):
+        assert engine.matched(asking) == 0
+        engine.step()
+    assert engine.store.asked == asked
 
 
 def test_a_request_that_was_overtaken_gets_the_next_place_in_a_full_batch():
@@ -198,47 +248,18 @@ def test_the_next_requests_in_a_queue_that_moves_have_fresh_answers_at_their_tur
     engine.now += 10 * FRESH_NS
     engine.admit(queue[0])
     engine.step()
-    assert engine.store.asked == len(queue) + 1 + NEXT_MIN
+    assert engine.store.asked == len(queue) + 1 + NEXT_IN_LINE
     engine.store.late = []
-    assert [engine.matched(queue[at]) for at in (1, NEXT_MIN + 1)] == [10 * BLOCK, None]
+    assert [engine.matched(queue[at]) for at in (1, NEXT_IN_LINE + 1)] == [10 * BLOCK, None]
 
 
-def test_a_lookup_ahead_lets_the_engine_launch_its_step_unless_its_turn_has_come():
-    store, asking = Store(BlockKeys(FINGERPRINT, 0, 64).of(chain(3))), prompt(3)
-    store.submit_lookup = lambda job, ahead: store.store_pool.submit(job, 0)
-    lookups = Lookups(store, FOREVER_S, Tally(), launch_s=FOREVER_S)
-    scheduler = scheduling_of(lookups, Options(), Pool(10))
-    scheduler.queued(asking)
-    scheduler.plan({}, lambda _: None)
-    assert not store.store_pool.idle(0.1)
-    assert scheduler.matched(asking, 0, 0) == 3 * BLOCK
-
-
-def test_a_failed_renewal_does_not_replace_a_hit_before_that_expires():
-    engine, head, seen = Engine(), prompt(10), []
-    engine.put(chain(10))
-    for _ in range(5):
-        seen.append(engine.matched(head) // BLOCK)
-        engine.step()
-        engine.store.down, engine.now = True, engine.now + FRESH_NS // 2
-    assert seen == [10, 10, 10, 10, 0]
-
-
-def test_a_request_finds_at_once_what_its_own_engine_has_saved_meanwhile():
-    engine, waiting = Engine(), prompt(10, name="waiting")
-    first = engine.admit(prompt(10))
-    assert engine.matched(waiting) == 0
-    engine.put(chain(10))
-    engine.generate(1, first)
-    assert engine.matched(waiting) == 10 * BLOCK
-
-
-@pytest.mark.parametrize(("timeouts", "tokens"), [(1, 10 * BLOCK), (5, 0)])
-def test_a_lookup_that_times_out_is_repeated_once(timeouts, tokens):
-    engine, asking = Engine(), prompt(10)
-    outcomes = [True, *[DeadlineExceeded()] * timeouts]
+@pytest.mark.parametrize(("is_ahead", "tokens"), [(True, 10 * BLOCK), (False, 0)])
+def test_a_lookup_that_times_out_is_repeated_only_if_it_has_ended_before_its_turn(is_ahead, tokens):
+    engine, asking, outcomes = Engine(), prompt(10), [True, DeadlineExceeded()]
     engine.store.present = lambda keys, **_: [outcomes.pop()] * len(keys)
-    assert [engine.matched(asking), engine.matched(asking)] == [None, tokens]
+    engine.scheduler.queued(asking)
+    engine.generate(is_ahead)
+    assert [engine.matched(asking), engine.matched(asking)] == [tokens] * 2
 
 
 # -- loading or computing
@@ -301,16 +322,18 @@ def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
     assert pace.measured_s == 0.01, "no step explains that, so the engine has become slower"
 
 
-@pytest.mark.parametrize(("computing_s", "tokens"), [(1, 0), (3, 100 * BLOCK)])
-def test_an_engine_that_has_only_hit_computes_a_slow_hit_to_learn_its_speed(computing_s, tokens):
+@pytest.mark.parametrize("short_prefills", [0, 1, 5])
+def test_an_engine_that_has_not_seen_computing_to_be_faster_loads_its_hits(short_prefills):
     engine, asking = Engine(), prompt(100)
     engine.put(chain(100))
     for _ in range(3):
         engine.scheduler.pace.loaded(100, 100, 2.0, 0)
-    engine.scheduler.pace.computed(2, 0.2)
+    for _ in range(short_prefills):
+        engine.scheduler.pace.computed(2, 0.2)
+    assert engine.matched(asking) == 100 * BLOCK
+    for _ in range(3):
+        engine.scheduler.pace.computed(100, 1.0)
     assert engine.matched(asking) == 0
-    engine.scheduler.pace.computed(100, computing_s)
-    assert engine.matched(asking) == tokens
 
 
 # -- answers
@@ -442,7 +465,7 @@ def test_slow_saves_give_way_to_requests_and_prompts_lose_their_end():
     asking = engine.admit(prompt(100, seed=7))
     assert [save.runs[0].hashes for save in engine.step(asking).saves] == [chain(10, 7)]
     engine.end(asking)
-    assert (engine.step().saves, engine.scheduler.take_dropped()) == ([], 90)
+    assert (engine.step().saves, engine.scheduler.take_skipped()[1]) == ([], {"too_slow": 90})
 
 
 @pytest.mark.parametrize(

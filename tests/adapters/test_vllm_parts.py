@@ -468,7 +468,7 @@ def test_blocks_that_their_request_still_holds_do_not_count_against_the_share() 
     bench.pool.touch(bench.pool.blocks[:15])
     assert hashes(bench.compute(r, 12)) == chain(15)[12:]
     bench.scheduling.finished(r)
-    assert bench.scheduling.take_dropped() == 0
+    assert bench.scheduling.take_skipped() == ({}, {})
 
 
 def test_a_save_that_finds_no_room_waits_for_a_later_step() -> None:
@@ -477,15 +477,15 @@ def test_a_save_that_finds_no_room_waits_for_a_later_step() -> None:
     bench.scheduling.arrived((), {save.job: 1})
     assert hashes(bench.compute(r, 4)) == chain(15)[12:]
     bench.scheduling.finished(r)
-    assert bench.scheduling.take_dropped() == 0
+    assert bench.scheduling.take_skipped() == ({}, {})
 
 
 def test_a_save_that_waits_until_its_request_ends_is_dropped_and_counted() -> None:
     bench, r, _ = crowded()
     assert bench.compute(r, 12) == []
     bench.scheduling.finished(r)
-    assert bench.scheduling.take_dropped() == 3
-    assert bench.scheduling.take_dropped() == 0
+    assert bench.scheduling.take_skipped() == ({}, {"too_slow": 3})
+    assert bench.scheduling.take_skipped() == ({}, {})
 
 
 def test_after_an_update_answers_are_forgotten_and_running_requests_save_no_more() -> None:
@@ -548,6 +548,8 @@ def handed_over(blocks: Any, digest: str = "") -> dict[str, Any]:
 def test_a_consumer_waits_for_blocks_that_are_being_saved() -> None:
     bench = Bench(stored=1)
     r = request(20, kv_transfer_params=handed_over(3))
+    assert bench.matched(r) is None
+    bench.now += SECOND_NS // 10
     assert bench.matched(r) is None
     bench.store.values |= dict.fromkeys(BlockKeys(FINGERPRINT, 0, 2).of(chain(3)), b"")
     assert bench.matched(r) is None  # it does not ask at every step
@@ -976,7 +978,7 @@ def test_slow_remote_loads_decline_no_local_block_that_leads_a_hit(local: str, l
         bench.scheduling.pace.computed(4, 1.0)
         bench.scheduling.pace.loaded(4, 32, 3.0, 0)
     assert hashes(bench.admit(request(4 * BLOCK + 1)).loads) == chain(loaded)
-    assert bench.scheduling.take_declined() == 4 - loaded
+    assert bench.scheduling.take_skipped()[0]["slower"] == 4 - loaded
 
 
 def test_a_save_tells_what_computing_was_seen_to_take() -> None:
@@ -1007,5 +1009,5 @@ def test_a_hit_has_the_time_that_computing_was_seen_to_take(
         bench.scheduling.pace.loaded(4, 32, load_s, 0)
     r = request(4 * BLOCK + 1, kv_transfer_params={"p2pkv_blocks": promised})
     assert [load.within_s for load in bench.admit(r).loads] == within
-    assert bench.scheduling.take_declined() == (0 if within else 4)
+    assert bench.scheduling.take_skipped()[0]["slower"] == (0 if within else 4)
     assert not bench.compute(r, r.num_tokens - r.num_computed_tokens), "nothing is saved again"

@@ -17,7 +17,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.patches import DIGEST
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
+from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
 from p2pkv.adapters.vllm.tally import Tally
 
 WINDOW = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda end: max(0, end - 2 * BLOCK + 1))
@@ -233,13 +233,13 @@ def handed_over(proof, hashes=None, **changes):
 
 @pytest.fixture
 def proof():
-    prefill = Engine(loader=Neighbour.ONLY_OTHER)
+    prefill = Engine(loader=OtherConnector.ONLY_OTHER)
     prefill.serve(prompt(chain(4)))
     return prefill.proof
 
 
 def test_a_handover_from_the_same_weights_is_saved_with_its_answer(proof):
-    engine = Engine(loader=Neighbour.ONLY_OTHER)
+    engine = Engine(loader=OtherConnector.ONLY_OTHER)
     assert engine.serve(handed_over(proof), chain(6), foreign=16) == list(range(6))
 
 
@@ -247,7 +247,9 @@ def test_a_handover_from_the_same_weights_is_saved_with_its_answer(proof):
     "fault", ["weights", "prompt", "tokens", "none", "text", "store", "loader", "late"]
 )
 def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof, fault):
-    engine = Engine(loader=Neighbour.UNKNOWN if fault == "loader" else Neighbour.ONLY_OTHER)
+    engine = Engine(
+        loader=OtherConnector.UNKNOWN if fault == "loader" else OtherConnector.ONLY_OTHER
+    )
     asking = handed_over({"none": None, "text": "²:x"}.get(fault, proof))
     if fault == "weights":
         engine.scheduling.move_to(Fingerprint(model="o", dtype="f", block_tokens=4, layout="vllm"))
@@ -268,7 +270,7 @@ def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof,
 @pytest.mark.parametrize("is_equal", [True, False])
 @pytest.mark.parametrize("starting", ["prefill", "decode"])
 def test_a_handover_from_before_a_fingerprint_was_known_counts_later(starting, is_equal):
-    engines = {name: Engine(loader=Neighbour.ONLY_OTHER) for name in ("prefill", "decode")}
+    engines = {name: Engine(loader=OtherConnector.ONLY_OTHER) for name in ("prefill", "decode")}
     prefill, decode = engines.values()
 
     def hand_over(hashes, own):
@@ -287,7 +289,7 @@ def test_a_handover_from_before_a_fingerprint_was_known_counts_later(starting, i
 
 @pytest.mark.parametrize("as_a_whole", [False, True])
 def test_a_handover_that_failed_is_not_saved_and_stops_no_other_request(proof, as_a_whole):
-    engine, asking = Engine(loader=Neighbour.ONLY_OTHER), handed_over(proof)
+    engine, asking = Engine(loader=OtherConnector.ONLY_OTHER), handed_over(proof)
     engine.admit(asking, foreign=16)
     engine.scheduling.arrived([] if as_a_whole else [2], {})
     engine.scheduling.loads_ended(["r"], ["r"] if as_a_whole else [])
@@ -298,14 +300,14 @@ def test_a_handover_that_failed_is_not_saved_and_stops_no_other_request(proof, a
 
 
 def test_a_handover_of_less_than_a_block_spoils_the_block_that_it_becomes():
-    engine = Engine(loader=Neighbour.ONLY_OTHER)
+    engine = Engine(loader=OtherConnector.ONLY_OTHER)
     assert engine.serve(request(3), chain(2), foreign=2) == []
     assert engine.serve(prompt(chain(3), "next"), own=BLOCK) == []
 
 
 def test_offloaded_blocks_are_saved_unless_the_weights_have_changed_since_the_last_reset():
     names = BlockNames(BLOCK)
-    engine = Engine(names=names, loader=Neighbour.OWN_MEMORY)
+    engine = Engine(names=names, loader=OtherConnector.OWN_MEMORY)
     assert engine.serve(prompt(chain(3)), foreign=8) == [0, 1, 2]
     names.weights_changed()
     assert engine.serve(prompt(chain(3)), foreign=8) == []
@@ -314,14 +316,14 @@ def test_offloaded_blocks_are_saved_unless_the_weights_have_changed_since_the_la
 
 
 def test_offloaded_blocks_that_came_from_an_unknown_origin_are_not_saved():
-    engine = Engine(loader=Neighbour.UNKNOWN)
+    engine = Engine(loader=OtherConnector.UNKNOWN)
     engine.serve(prompt(chain(3)), foreign=8)
-    engine.loader = Neighbour.OWN_MEMORY
+    engine.loader = OtherConnector.OWN_MEMORY
     assert engine.serve(prompt(chain(3)), foreign=8) == []
 
 
 def test_a_load_within_a_step_is_not_saved_since_its_failure_is_told_too_late():
-    engine, asking = Engine(loader=Neighbour.OWN_MEMORY), prompt(chain(3))
+    engine, asking = Engine(loader=OtherConnector.OWN_MEMORY), prompt(chain(3))
     engine.admit(asking)
     asking.num_computed_tokens = 8
     assert engine.step(asking, 5) == []

@@ -445,7 +445,7 @@ def test_the_reset_after_an_update_to_equal_weights_deletes_nothing(old, cluster
 
 def neighbour(**options):
     return {
-        "kv_connector": "Neighbour",
+        "kv_connector": "OtherConnector",
         "kv_connector_module_path": "vllm_stand_ins",
         "kv_role": "kv_both",
         "kv_connector_extra_config": options,

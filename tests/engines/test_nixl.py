@@ -19,7 +19,7 @@ from vllm_forks import prompt, stored_blocks
 from vllm_servers import BLOCK, CPU_FLAGS, Server, cached_tokens, environment_for_vllm, serving
 
 from p2pkv import Client
-from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, HandoverProof
+from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, HandoverProof
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(1800)

@@ -397,7 +397,8 @@ def test_a_page_with_a_nan_and_those_behind_it_are_left_to_a_healthy_engine(
     indices = sick.fill(1).reshape(PAGES, PAGE).flip(0).reshape(-1)
     spoil(sick.pool, indices, math.nan)
     assert saved(sick, indices, way) == BAD
-    assert sick.storage.figures()["nonfinite_pages_total"] == PAGES - BAD
+    for name in ("nonfinite_pages_total", "unsaved_pages_total:nonfinite"):
+        assert sick.storage.figures()[name] == PAGES - BAD
     assert saved(healthy, healthy.fill(1), way) == PAGES
     assert healthy.storage.figures()["nonfinite_pages_total"] == 0
 

@@ -66,6 +66,25 @@ def test_windows_are_kept_only_where_a_later_prompt_goes_on(tmp_path, cluster):
         assert [plain.ask(as_prompt(ids)).tokens for ids in asked] == [a.tokens for a in got]
 
 
+def test_a_request_is_looked_up_before_the_scheduler_has_it(llama, cluster):
+    def arrive(llm, asked):
+        core = llm.llm_engine.engine_core.engine_core
+        add, seen = core.add_request, []
+
+        def add_later(request, *arguments):
+            seen.append(core.scheduler.connector._arriving[request].under_way.question.own_tokens)
+            return add(request, *arguments)
+
+        core.add_request = add_later
+        (output,) = llm.generate([as_prompt(asked)], greedy(1), use_tqdm=False)
+        return seen, output.num_cached_tokens
+
+    first = tokens(0, 5 * BLOCK + 1)
+    with Engine(llama, connector(cluster)) as engine:
+        engine.ask(as_prompt(first))
+        assert engine.do(arrive, first + tokens(1, 3 * BLOCK)) == ([5 * BLOCK], 5 * BLOCK)
+
+
 def test_an_answer_that_ends_unforeseen_is_loaded_by_another_engine(tmp_path, cluster):
     def answer_until_stopped(llm, asked, length):
         wanted, answer = greedy(length + 2 * BLOCK), []

@@ -221,7 +221,7 @@ class Greeting(base.KVConnectorHandshakeMetadata):
     pass
 
 
-class Neighbour(base.KVConnectorBase_V1, base.SupportsHMA):
+class OtherConnector(base.KVConnectorBase_V1, base.SupportsHMA):
     """Another member of a MultiConnector. Like NIXL, it insists on its own handshake.
 
     With ``claims`` it says that it loads so many tokens within the step, and fails to.

@@ -76,7 +76,7 @@ def runs_of(
     """Returns the runs of a model with full attention, for blocks ``start`` to ``stop``."""
     needed = PLAIN.needed(FULL, start * BLOCK, stop * BLOCK)
     keys = SequenceKeys(FINGERPRINT, PLAIN, [[0]], length)
-    placed = blocks_in(None, keys)
+    placed = blocks_in(Store(), keys)
     return placed.runs(FULL, hashes, {at: blocks[at] for at in needed.names})
 
 
@@ -85,7 +85,7 @@ def blocks_in(store: Any, keys: SequenceKeys) -> RequestBlocks:
 
 
 def keys_of_hit(keys: SequenceKeys, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
-    return blocks_in(None, keys).keys_of_hit(hashes, tokens)
+    return blocks_in(Store(), keys).keys_of_hit(hashes, tokens)
 
 
 class Store:
@@ -99,7 +99,9 @@ class Store:
         self.config = CacheConfig(threads=1, load_batches=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
         self.load_pool, self.store_pool = LoadPool(1, limits), JobPool("stores", 1, limits)
-        self.fetch_pool = JobPool("fetches", 1, limits)
+        self.fetch_pool, self.offer_pool = (
+            JobPool(name, 1, limits) for name in ("fetches", "offers")
+        )
         self.client = SimpleNamespace(
             register_buffer=RegisteredMemory().register, locate=lambda keys: [None] * len(keys)
         )
@@ -117,7 +119,7 @@ class Store:
         self.asked += 1
         job.run() if self.late is None else self.late.append(job.run)
 
-    def present(self, keys: list[bytes], *, prefetch: bool, within: Any) -> list[Any]:
+    def present(self, keys: list[bytes], *, prefetch: bool, **options: Any) -> list[Any]:
         if prefetch:
             self.prefetched = keys
         return [Unreachable() if self.down else key in self.values for key in keys]

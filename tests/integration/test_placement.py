@@ -17,13 +17,13 @@ from untimed import FOREVER_S
 from xxhash import xxh3_128_digest
 
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
-from p2pkv.adapters.placement import placer, probes, relay
+from p2pkv.adapters.placement import placer, relay, search_plan
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import DeadlineExceeded
+from p2pkv.errors import DeadlineExceeded, OutOfMemory
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
 
@@ -125,7 +125,7 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
         cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
     assert cache.flush(FOREVER_S)
     searches = [
-        probes.Search(chain, range(60), Whereabouts(), has_gaps=chain is sliding)
+        search_plan.Search(chain, range(60), Whereabouts(), has_gaps=chain is sliding)
         for chain in (full, sliding)
     ]
     reader, found = placer.Placer(engine(cluster, host).cache, by_host=True), searches[1].into.found
@@ -139,12 +139,79 @@ def test_a_short_hit_does_not_need_the_node_of_its_entries(cluster, engine):
     peek = b.cache.peek
     for late in "abc":
 
-        def without_node(keys, late=late):
+        def without_node(keys, timeout, late=late):
             pairs = zip(peek(keys), b.nodes(keys), strict=True)
             return [DeadlineExceeded() if node == late else value for value, node in pairs]
 
         with mock.patch.object(b.cache, "peek", without_node):
             assert loads(b, prompt(RUN)) == "a" * RUN
+
+
+@pytest.fixture
+def paused(cluster):
+    names = []
+
+    def pause(some):
+        names.extend(some)
+        for name in some:
+            cluster[name].pause()
+
+    yield pause
+    for name in names:
+        cluster[name].resume()
+
+
+@pytest.mark.timed
+def test_a_local_hit_waits_for_other_hosts_only_as_long_as_its_rest_takes(cluster, engine, paused):
+    """A lookup that waited for its deadline would outlast the test."""
+    a = engine(cluster, "a", cache={"lookup_timeout_s": 10 * FOREVER_S, "failures_max": 1})
+    prompts = [prompt(40, name) for name in "0123"]
+    for names in prompts:
+        a.serve(names)
+        a.cache.pace.computed(100, 0.1)
+    a.cache.survey_soon, a.cache.pace.loaded = lambda: None, lambda *_: None
+    paused("bc")
+    for names in prompts:
+        request, plan = a.admit(prompt(9, "more", names))
+        a.finish(request)
+        assert len(plan.loads[0].blocks) == 40
+    assert not a.cache.failing_nodes, "so short a wait says nothing of a node"
+    assert a.cache.figures()["misses_unavailable_total"] == 0
+
+
+@pytest.mark.timed
+def test_a_lookup_waits_for_silent_nodes_only_once(cluster, engine, paused):
+    engine(cluster, "a").serve(prompt(40))
+    b = engine(cluster, "b", path="tcp", cache={"lookup_timeout_s": 0.5, "failures_max": 99})
+    loads(b, prompt(40))
+    paused("abc")
+    with mock.patch.object(b.cache.calls, "read", wraps=b.cache.calls.read) as read:
+        assert loads(b, prompt(40)) == ""
+    assert read.call_count == 1
+    assert b.cache.figures()["misses_unavailable_total"] > 0
+
+
+def test_a_node_that_sends_no_reports_is_not_asked_and_then_probed(cluster, engine, paused):
+    a = engine(cluster, "a", cache={"probe_timeout_s": 0.2})
+    paused("b")
+    is_away = lambda: [peer.node for peer in a.cache.calls.health.away] == ["b"]  # noqa: E731
+    wait_for(lambda: a.cache.survey.ask() or is_away(), "it is away")
+    cluster["b"].resume()
+    wait_for(lambda: not a.cache.failing_nodes, "a probe finds it")
+
+
+@pytest.mark.parametrize("fault", ["refused", "dropped"])
+def test_entries_that_are_not_written_are_counted_and_logged(cluster, engine, caplog, fault):
+    cache, lost = engine(cluster, "a").cache, []
+    if fault == "refused":
+        cache.client.batch_put = mock.Mock(side_effect=OutOfMemory("the node is full"))
+    else:
+        cache.store_pool.close(0)
+    writer = placer.Placer(cache, by_host=True, lost_entries=lost.append)
+    chain = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(2 * RUN), RUN)
+    writer.place(chain, Whereabouts(), range(2 * RUN))
+    assert cache.flush(FOREVER_S)
+    assert (lost, "directory entry" in caplog.text) == ([3], True)
 
 
 def test_an_evicted_conversation_that_is_computed_elsewhere_gets_new_entries(cluster, engine):
@@ -465,7 +532,7 @@ def test_a_restart_costs_other_hosts_no_hit_and_conversations_come_home(
     assert a.nodes(served.saved) == ["a"] * 32, "a conversation that began meanwhile comes home too"
     assert loads(a, new) == "a" * 40
     assert not a.serve(new, 8).saved
-    monkeypatch.setattr(probes, "ENTRY_SETTLED_NS", 0)
+    monkeypatch.setattr(search_plan, "ENTRY_SETTLED_NS", 0)
     loads(a, of_a)
     other = engine(cluster, "elsewhere")
     blocks = [key for key, _ in other.cache.client.scan_keys("kv:")]

@@ -5,8 +5,8 @@ Every adapter is built on ``Cache``, in ``cache``. Begin reading there. A call p
 1. ``job_pool`` runs it on a thread, unless the caller waits for it. ``backlog`` bounds that queue,
    and drops the work that has waited too long.
 2. ``sizes`` measures its values, from which its deadline follows.
-3. ``guarded_calls`` holds back the keys of nodes that have failed, by the rules in ``breaker``.
-   ``probing`` finds out when those nodes are back.
+3. ``guarded_calls`` holds back the keys of nodes that have failed, by the record of their health.
+   ``probing`` keeps that record, and finds out when those nodes are back.
 4. The client makes the call, and ``outcomes`` turns its errors into a value for each key.
 5. After a lookup, ``pace`` decides whether the hits load faster than the engine computes them.
 
@@ -21,7 +21,7 @@ The others keep the records, and never change what a call returns:
 
 from p2pkv.adapters.cache.cache import Cache
 from p2pkv.adapters.cache.history import Reason, WhyMiss
-from p2pkv.adapters.cache.probing import NotAsked
+from p2pkv.adapters.cache.outcomes import NotAsked
 from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.config import CacheConfig
 

@@ -20,34 +20,34 @@ from itertools import compress
 from types import TracebackType
 from typing import Any, Self
 
-from p2pkv import clock, ring
+from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
-from p2pkv.adapters.cache.breaker import BreakerPolicy
-from p2pkv.adapters.cache.guarded_calls import GuardedCalls
+from p2pkv.adapters.cache.guarded_calls import Call, GuardedCalls, Read
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool
 from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
-from p2pkv.adapters.cache.outcomes import attempt, hits_from_start, outcomes_of
+from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, attempt, hits_from_start
 from p2pkv.adapters.cache.pace import Pace
-from p2pkv.adapters.cache.probing import TROUBLE, NotAsked, Peer, PeerGuard
+from p2pkv.adapters.cache.probing import Prober
 from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.fingerprint.announcing import Announcer
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.nodes.health import Peer
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.survey import NodeSurvey
 from p2pkv.adapters.notices import Notices
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
-from p2pkv.operations.deferred_loads import deferred_loads
-from p2pkv.operations.neighbourhood import NEIGHBOURS
+from p2pkv.operations.neighbourhood import NEIGHBOURS, RANK_DESCRIPTORS_MAX
 from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
@@ -56,23 +56,11 @@ CLOSE_TIMEOUT_S = 5.0
 LOOKUP_KEYS_MAX = 4096
 """This many keys share one ``lookup_timeout_s``.
 
-All keys of a long prompt on several ranks take healthy nodes longer than that, which would open
-their breakers.
+All keys of a long prompt on several ranks take healthy nodes longer than that.
 """
-SAMPLED_KEYS_MAX = 512
-"""This many keys of a call are enough to tell which nodes it uses."""
 
 Done = Callable[[list[Any]], None]
 """A callback that gets the outcome of each key, on a thread of the cache."""
-
-
-def _policy(config: CacheConfig) -> BreakerPolicy:
-    return BreakerPolicy(
-        config.failures_max,
-        _ns(config.open_first_s),
-        _ns(config.open_last_s),
-        _ns(config.probe_timeout_s),
-    )
 
 
 def _backlog_limits(config: CacheConfig) -> BacklogLimits:
@@ -118,10 +106,12 @@ class Cache:
         self.client = client
         self.config = config = config or CacheConfig()
         self.usage = Reporter(client)
+        self._access, self._announcer = ClientAccess(client), Announcer(client)
 
         # These are meant for p2pkv's own adapters.
-        self.host = ThisHost(client, host)
-        self.survey = NodeSurvey(client, self.host, config.probe_timeout_s)
+        self.calls = calls = GuardedCalls(client, config, self._announcer.renew_soon, write_once)
+        self.host = ThisHost(client, calls.health, host)
+        self.survey = NodeSurvey(client, self.host, config.probe_timeout_s, calls.note_silent)
         self.savings = Savings(self.usage)
         self.counts_savings = True
         """An adapter that knows better what its loads have spared the engine turns this off, and
@@ -143,14 +133,10 @@ class Cache:
 
         self._owned = owned
         if owned and write_once:
-            client.router.neighbourhood.limit()
+            self._access.limit_connections(RANK_DESCRIPTORS_MAX)
         self._measures = measures
         self._notices = Notices(log)
         self._misses = MissExplainer(client, config.history_keys_max)
-        self._announcer = Announcer(client)
-        self._calls = GuardedCalls(
-            client, _policy(config), self._announcer.renew_soon, write_once=write_once
-        )
         self._lock = threading.Lock()
         """Guards the pace and the counts of hits."""
         self._hits = HitCounter(config.requests_max)
@@ -159,8 +145,7 @@ class Cache:
         self._prefetches = JobPool("p2pkv-prefetches", config.threads, limits)
         """Prefetches have their own threads, so that a due lookup never waits behind them."""
         pools = self.store_pool, self.offer_pool, self.load_pool, self._lookups, self._prefetches
-        guards = self._calls.reads, self._calls.writes
-        self._parts = (*pools, self.fetch_pool, *guards, self._announcer, self.usage)
+        self._parts = (*pools, self.fetch_pool, calls.prober, self._announcer, self.usage)
         end = partial(_close, self._parts, self.survey, client if owned else None, CLOSE_TIMEOUT_S)
         self._watch = watch(self, partial(aside, end))
 
@@ -175,7 +160,7 @@ class Cache:
             if not self.survey.connect(timeout_s):
                 raise Unreachable("no node of the cluster answers")
         except TROUBLE as e:
-            self._calls.reads.await_cluster(e)
+            self.calls.await_cluster(e)
             raise
 
     def announce(
@@ -218,19 +203,17 @@ class Cache:
 
         It works like ``exists``, but brings nothing behind the gap up from disk.
         """
-        with deferred_loads() as on_disk:
-            hits = hits_from_start(self._exists(keys, request))
+        on_disk: set[bytes] = set()
+        hits = hits_from_start(self._exists(keys, request, left_on_disk=on_disk))
         if on_disk and (cold := [key for key in keys[:hits] if as_bytes(key) in on_disk]):
             self.submit_prefetch(cold)
         return hits
 
     def _exists(
-        self, keys: Sequence[Key], request: Hashable, within: float | None = None
+        self, keys: Sequence[Key], request: Hashable, within: float | None = None, **options: Any
     ) -> list[Any]:
-        return self.exists_by(lambda s: (keys, self._look_up(keys, s)), len(keys), request, within)
-
-    def _look_up(self, keys: Sequence[Key], within: float | None = None) -> list[Any]:
-        return self.present(keys, prefetch=True, within=within)
+        ask = partial(self.present, keys, prefetch=True, **options)
+        return self.exists_by(lambda s: (keys, ask(within=s)), len(keys), request, within)
 
     def count(
         self,
@@ -271,20 +254,17 @@ class Cache:
         timeout = timeout or self.config.lookup_timeout_s
         beyond = [(OFFSET_MAX, 0)]  # The error tells the size, and no byte has to come.
 
-        def call(items: Sequence[int]) -> Sequence[Any]:
-            return self.client.batch_get_range(
-                _of(keys, items), beyond * len(items), timeout=timeout
-            )
+        def call(client: Client, items: Sequence[int]) -> Sequence[Any]:
+            return client.batch_get_range(_of(keys, items), beyond * len(items), timeout=timeout)
 
-        return [o.size if isinstance(o, OutOfRange) else o for o in self._calls.read(keys, call)]
+        return [o.size if isinstance(o, OutOfRange) else o for o in self.calls.read(keys, call)]
 
     # -- bytes
 
     def get(self, keys: Sequence[Key]) -> list[Any]:
         """Returns each value as bytes, or None for a miss, within ``unsized_timeout_s``."""
         timeout = self.config.unsized_timeout_s
-        get = partial(self.client.batch_get, timeout=timeout)
-        return self._load(keys, lambda items: get(_of(keys, items)), self.host.has(keys))
+        return self._load(keys, lambda client, i: client.batch_get(_of(keys, i), timeout=timeout))
 
     def load(
         self,
@@ -314,23 +294,19 @@ class Cache:
         if ranges is not None:
             _check_pairs("ranges", ranges, keys)
         size = sum(map(size_of, targets)) if size is None else size
-        timeout = self.patience(size)
         began = began or clock.monotonic()
-        get = get or self.client.batch_get_into
-        get = partial(get, within=within, timeout=timeout, stream=stream)
+        options = {"within": within, "timeout": self.patience(size), "stream": stream}
 
-        def call(items: Sequence[int]) -> list[Any]:
-            if len(items) == len(keys):
-                return get(keys, targets, ranges=ranges)
-            some = None if ranges is None else _of(ranges, items)
-            return get(_of(keys, items), _of(targets, items), ranges=some)
+        def call(client: Client, items: Sequence[int]) -> list[Any]:
+            some, get_into = ranges and _of(ranges, items), get or client.batch_get_into
+            return get_into(_of(keys, items), _of(targets, items), ranges=some, **options)
 
         if not times:
-            return self._load(keys, call, self.host.has(origins or keys), origins, began)
+            return self._load(keys, call, origins, began)
         local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
         if may_decline and not self._pays(len(keys), local):
             return [NotAsked("loading has been slower than computing")] * len(keys)
-        outcomes = self._load(keys, call, self.host.has(origins or keys), origins, began)
+        outcomes = self._load(keys, call, origins, began)
         if NotAsked in map(type, outcomes) or (within is None and None in outcomes):
             return outcomes  # Values that were not sent would make loads seem fast.
         now = clock.monotonic()
@@ -343,17 +319,12 @@ class Cache:
             return self.pace.pays(keys, clock.monotonic(), local)
 
     def _load(
-        self,
-        keys: Sequence[Key],
-        call: Callable[[Sequence[int]], Any],
-        are_local: Sequence[bool],
-        origins: Sequence[Key] = (),
-        began: int | None = None,
+        self, keys: Sequence[Key], call: Read, origins: Sequence[Key] = (), began: int | None = None
     ) -> list[Any]:
-        began = began or clock.monotonic()
+        began, are_local = began or clock.monotonic(), self.host.has(origins or keys)
         if not all(are_local):
-            self._keep_connections(keys)
-        outcomes = self._calls.read(keys, call)
+            self._access.keep_connections(keys)
+        outcomes = self.calls.read(keys, call)
         now = clock.monotonic()
         if set(map(type, outcomes)) == {int}:  # The usual load needs no loop over its keys.
             sizes, loaded = outcomes, len(keys)
@@ -395,7 +366,7 @@ class Cache:
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
         timeout = self.patience(size)
-        self._keep_connections(keys)
+        self._access.keep_connections(keys)
         outcomes = self.ask(
             keys,
             lambda i: self.client.batch_put_from(
@@ -489,11 +460,10 @@ class Cache:
         Returns False if it is full.
         """
         keys = list(keys)
-        return self._submit(self._prefetches, keys, 0, partial(self._look_up, keys), lambda _: None)
+        mark = partial(self.present, keys, prefetch=True)
+        return self._submit(self._prefetches, keys, 0, mark, lambda _: None)
 
-    def submit_ask(
-        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]], done: Done
-    ) -> bool:
+    def submit_ask(self, keys: Sequence[Key], call: Call, done: Done) -> bool:
         """Queues an ``ask`` for the threads of lookups. Returns False if the queue is full."""
         keys = list(keys)
         return self._submit(self._lookups, keys, 0, partial(self.ask, keys, call), done)
@@ -517,30 +487,17 @@ class Cache:
 
     # -- asking
 
-    def ask(self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]]) -> list[Any]:
-        """Runs any other call of the client under the breakers, and returns each key's outcome.
+    def ask(self, keys: Sequence[Key], call: Call) -> list[Any]:
+        """Runs any other call of the client, and returns each key's outcome.
 
         ``call`` gets the indices of the keys whose nodes are not in trouble. It returns their
         outcomes, or raises them as a BatchError.
         """
-        return self._calls.write(keys, call)
+        return self.calls.write(keys, call)
 
-    def read(
-        self, keys: Sequence[Key], call: Callable[[Sequence[int]], Sequence[Any]]
-    ) -> list[Any]:
+    def read(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Works like ``ask``, for a call that only reads."""
-        return self._calls.read(keys, call)
-
-    def _keep_connections(self, keys: Sequence[Key], nodes_min: int = 1) -> None:
-        """Exempts the nodes of these blocks from the client's limit, if they are that many."""
-        router, table = self.client.router, self.client.router.table
-        if table and router.neighbourhood.descriptors_max and len(table.members) > nodes_min:
-            sample = self.client._ops.stored_keys(keys[:: len(keys) // SAMPLED_KEYS_MAX + 1])
-            buckets = set(ring.buckets_of(sample, table.bucket_count))
-            if len(nodes := set(filter(None, map(table.owner, buckets)))) >= nodes_min:
-                if table.backups:
-                    nodes.update(table.members[i] for b in buckets for i in table.backups[b])
-                router.neighbourhood.note_blocks(nodes, clock.monotonic())
+        return self.calls.read(keys, lambda _, items: call(items))
 
     def patience(self, size: int) -> float:
         """Returns the timeout in seconds for a transfer of ``size`` bytes."""
@@ -559,13 +516,10 @@ class Cache:
         What this process did with a key is known for the last ``history_keys_max`` keys. What
         other processes did is not: a key that one of them deleted counts as evicted.
         """
-        refused = self._calls.reads.refused([key])
-        if refused:
+        if refused := self.calls.refused([key], self.calls.health.away):
             return WhyMiss(Reason.BREAKER_OPEN, str(refused[0]))
         timeout = self.config.lookup_timeout_s
-        (there,) = self._calls.read(
-            [key], lambda _: self.client.batch_exists([key], timeout=timeout)
-        )
+        (there,) = self.present([key])
         if isinstance(there, P2PKVError):
             return WhyMiss(Reason.UNREACHABLE, f"{type(there).__name__}: {there}")
         return self._misses.why(key, there, timeout)
@@ -575,13 +529,14 @@ class Cache:
 
         Counters end in ``_total``; hits and misses are blocks.
         """
-        hits = self._hits
+        hits, health = self._hits, self.calls.health
         return {
             "hits_total": hits.hits_total,
             "misses_total": hits.misses_total,
             "misses_unavailable_total": hits.unavailable_total,
             **self.savings.figures(),
-            **self._calls.figures(),
+            "peers_refused": len(health.failing),
+            "breakers_opened_total": health.left_healthy_total,
             **self.client.rdma_metrics(),
             **{f"stores_{name}": n for name, n in self.store_pool.figures().items()},
             **{f"loads_{name}": n for name, n in self.load_pool.figures().items()},
@@ -637,34 +592,46 @@ class Cache:
             return self.pace.byte_cost_s
 
     def present(self, keys: Sequence[Key], **options: Any) -> list[Any]:
-        """Returns the outcomes of ``Client.batch_exists``, and counts nothing."""
-        exists, timeout = self.client.batch_exists, self.config.lookup_timeout_s
+        """Returns the outcomes of ``Client.batch_exists``, and counts nothing.
 
-        def ask(part: Sequence[Key]) -> list[Any]:
-            return self._calls.read(
-                part, lambda items: exists(_of(part, items), timeout=timeout, **options)
-            )
+        One more option is ``left_on_disk`` of ``CacheReads``.
+        """
+        timeout_s, left_on_disk = options.pop("timeout", None), options.pop("left_on_disk", None)
+
+        def ask(client: Client, some: list[Key], timeout: float) -> Sequence[Any]:
+            return client.batch_exists(some, timeout=timeout, **options)
 
         if len(keys) > NEIGHBOURS:  # Blocks that are placed by hash need the same nodes each time.
-            self._keep_connections(keys, nodes_min=NEIGHBOURS + 1)
-        outcomes = ask(keys[:LOOKUP_KEYS_MAX])
-        while (done := len(outcomes)) < len(keys):
-            outcomes += ask(keys[done : done + LOOKUP_KEYS_MAX])
-        return outcomes
+            self._access.keep_connections(keys, nodes_min=NEIGHBOURS + 1)
+        return self._in_parts(keys, ask, timeout_s, left_on_disk)
 
-    def peek(self, keys: Sequence[Key]) -> list[Any]:
+    def peek(self, keys: Sequence[Key], timeout: float | None = None) -> list[Any]:
         """Returns the outcome of a get of small values. One on a busy disk is a miss at once."""
-        timeout = self.config.lookup_timeout_s
-        # With a ``within`` of at most the timeout, a late node would look like a miss too.
-        get = partial(self.client.batch_get, within=timeout + 0.002, timeout=timeout)
 
-        def call(items: Sequence[int]) -> list[Any]:
-            asked, values = _of(keys, items), []
-            for start in range(0, len(asked), LOOKUP_KEYS_MAX):
-                values += outcomes_of(get, asked[start : start + LOOKUP_KEYS_MAX])
-            return values
+        def get(client: Client, some: list[Key], timeout: float) -> Sequence[Any]:
+            # With a ``within`` of at most the timeout, a late node would look like a miss too.
+            return client.batch_get(some, within=timeout + 0.002, timeout=timeout)
 
-        return self._calls.read(keys, call)
+        return self._in_parts(keys, get, timeout)
+
+    def _in_parts(
+        self,
+        keys: Sequence[Key],
+        ask: Callable[[Client, list[Key], float], Sequence[Any]],
+        timeout_s: float | None,
+        left_on_disk: set[bytes] | None = None,
+    ) -> list[Any]:
+        """Asks for LOOKUP_KEYS_MAX keys at a time, and gives each part the same timeout."""
+        usual_s, outcomes = self.config.lookup_timeout_s, []
+        timeout = min(usual_s, timeout_s or usual_s)
+        for start in range(0, len(keys), LOOKUP_KEYS_MAX):
+            part = keys[start : start + LOOKUP_KEYS_MAX]
+
+            def call(client: Client, items: Sequence[int], part: Sequence[Key] = part) -> Any:
+                return ask(client, _of(part, items), timeout)
+
+            outcomes += self.calls.read(part, call, left_on_disk, is_hasty=timeout < usual_s / 2)
+        return outcomes
 
     def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:
         """Queues an adapter's own lookup, among the prefetches if nobody waits for it yet.
@@ -686,7 +653,7 @@ class Cache:
     @property
     def failing_nodes(self) -> list[Peer]:
         """Returns the nodes that are not written to for now."""
-        return self._calls.failing
+        return list(self.calls.health.failing)
 
     # -- life
 
@@ -712,7 +679,7 @@ class Cache:
 
 
 def _close(
-    parts: Iterable[JobPool | PeerGuard | Announcer | Reporter],
+    parts: Iterable[JobPool | Prober | Announcer | Reporter],
     survey: NodeSurvey,
     client: Client | None,
     timeout_s: float,

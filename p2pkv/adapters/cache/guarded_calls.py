@@ -1,104 +1,135 @@
-"""Runs a client's calls under circuit breakers, of which write-once reads have their own.
-
-A fenced node takes no writes, but still has its hits. So failed writes stop only writes, while
-failed reads stop both.
-"""
+"""Runs a client's calls for the keys whose nodes are fit for them, and notes how those answer."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from itertools import repeat
 from typing import Any
 
-from p2pkv import ring
-from p2pkv.adapters.cache.breaker import BreakerPolicy
-from p2pkv.adapters.cache.outcomes import outcomes_of
-from p2pkv.adapters.cache.probing import TROUBLE, NotAsked, Peer, PeerGuard
+from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, outcomes_of
+from p2pkv.adapters.cache.probing import Prober
+from p2pkv.adapters.nodes.health import NodeState, Peer
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
+from p2pkv.config import CacheConfig
+from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.operations.arguments import Key
-from p2pkv.operations.hits_only import Unconfirmed, hits_only
+from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.types import Member
 
 Call = Callable[[Sequence[int]], Sequence[Any]]
 """Gets the indices of the keys to ask for. Returns their outcomes, or raises a BatchError."""
+Read = Callable[[Client, Sequence[int]], Sequence[Any]]
+"""Works like a ``Call``, and uses the client that it is given."""
 
 
 class GuardedCalls:
-    """Any thread may use it. Without ``write_once``, reads are guarded just as writes are."""
+    """Any thread may use it. Only a node with ``write_once`` values can be read-only."""
 
     def __init__(
-        self,
-        client: Client,
-        policy: BreakerPolicy,
-        recovered: Callable[[], None],
-        *,
-        write_once: bool,
+        self, client: Client, config: CacheConfig, recovered: Callable[[], None], write_once: bool
     ) -> None:
-        self._client = client
-        self.reads = PeerGuard(client, policy, recovered, of="hits" if write_once else "all")
-        self.writes = (
-            PeerGuard(client, policy, recovered, of="writes") if write_once else self.reads
-        )
+        self._client, self._access = client, ClientAccess(client)
         self._write_once = write_once
-
-    @property
-    def failing(self) -> list[Peer]:
-        """The peers that have an open breaker of either kind."""
-        return (
-            list({*self.reads.failing, *self.writes.failing}) if self.reads or self.writes else []
-        )
+        self.prober = Prober(client, config, CacheReads(hits_only=write_once), recovered)
+        self.health = self.prober.health
 
     def write(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Returns each key's outcome of a call that needs a serving primary."""
-        refused = self.writes.refused(keys) if self.writes else {}
-        if self._write_once and self.reads:
-            refused |= self.reads.refused(keys)
+        refused = self.refused(keys, self.health.failing)
         outcomes = _outcomes(len(keys), call, refused)
-        _learn(self.writes, keys, outcomes, refused)
+        self._learn(keys, outcomes, NodeState.READ_ONLY if self._write_once else NodeState.AWAY)
         return outcomes
 
-    def read(self, keys: Sequence[Key], call: Call) -> list[Any]:
-        """Returns each key's outcome of a lookup or get. Backups stand in for failing primaries."""
-        refused = self.reads.refused(keys) if self.reads else {}
-        away = set(filter(None, self.reads.failing)) if refused and self._write_once else set()
-        of_backups = self._with_backups(keys, list(refused), away) if away else set()
+    def read(
+        self,
+        keys: Sequence[Key],
+        call: Read,
+        left_on_disk: set[bytes] | None = None,
+        *,
+        is_hasty: bool = False,
+    ) -> list[Any]:
+        """Returns each key's outcome of a lookup or get. Backups stand in for nodes that are away.
+
+        A call that ``is_hasty`` has so little time that a late node has not failed.
+        """
+        away = self.health.away
+        refused, bypassed = self.refused(keys, away), set(filter(None, away))
+        of_backups = self._with_backups(keys, refused, bypassed) if refused else set()
         skipped = {i: error for i, error in refused.items() if i not in of_backups}
-        with hits_only(away if of_backups else ()) if self._write_once else nullcontext():
-            outcomes = _outcomes(len(keys), call, skipped)
+        reads = CacheReads(self._write_once, bypassed if of_backups else (), left_on_disk)
+        outcomes = _outcomes(len(keys), partial(call, self._access.reading(reads)), skipped)
         for i in of_backups:
             if outcomes[i] is None or isinstance(outcomes[i], TROUBLE):
                 outcomes[i] = refused[i]
-        _learn(self.reads, keys, outcomes, refused)
+        if not (is_hasty and DeadlineExceeded in map(type, outcomes)):
+            self._learn(keys, outcomes, NodeState.AWAY)
         if Unconfirmed in map(type, outcomes):
-            self._note_stalls(keys, outcomes)
+            # Once a stall has outlasted a probe, the node's misses are as good as those of one that
+            # is away, and their blocks may be saved elsewhere.
+            for i, error in self.refused(keys, self.health.failing, probes_min=1).items():
+                outcomes[i] = error if type(outcomes[i]) is Unconfirmed else outcomes[i]
         return outcomes
 
-    def _note_stalls(self, keys: Sequence[Key], outcomes: list[Any]) -> None:
-        """Counts unconfirmed misses as failed writes, whose probes also fetch a newer ring.
+    def refused(
+        self, keys: Sequence[Key], peers: Collection[Peer], probes_min: int = 0
+    ) -> dict[int, NotAsked]:
+        """Returns, by index, the error for each key whose primary is among these failing nodes."""
+        if not peers:
+            return {}
+        errors = self.prober.refusals(peers, probes_min)
+        primaries = (place and place.member for place in self._client.locate(keys))
+        return {i: errors[peer] for i, peer in enumerate(primaries) if peer in errors}
 
-        Once a stall has outlasted a probe, they become NotAsked, as for any node that is away.
-        """
-        items = [i for i, outcome in enumerate(outcomes) if type(outcome) is Unconfirmed]
-        stalled = [keys[i] for i in items]
-        self.writes.learn(stalled, [outcomes[i] for i in items])
-        for at, error in self.writes.refused(stalled, probes_min=1).items():
-            outcomes[items[at]] = error
+    def note_silent(self, nodes: Collection[Member]) -> None:
+        """Counts a failed read for each of these nodes that is a primary."""
+        table, error = self._client.router.table, DeadlineExceeded("it has sent no report")
+        if table and nodes:
+            buckets = {table.owner(bucket): bucket for bucket in range(table.bucket_count)}
+            for node in buckets.keys() & nodes:
+                self.prober.failed(node, NodeState.AWAY, buckets[node], error)
 
-    def _with_backups(self, keys: Sequence[Key], items: list[int], away: set[Member]) -> set[int]:
+    def await_cluster(self, error: P2PKVError) -> None:
+        """Takes the whole cluster to be away, until it answers a probe."""
+        while None not in self.health.away:
+            self.prober.failed(None, NodeState.AWAY, 0, error)
+
+    def _with_backups(
+        self, keys: Sequence[Key], items: Collection[int], away: set[Member]
+    ) -> set[int]:
         """Returns the items that have a backup which is not away."""
-        client, table = self._client, self._client.router.table
-        if not (table and table.backups and client._ops.any_copy):
+        table = self._client.router.table
+        if not (table and away and self._write_once and self._access.asks_backups):
             return set()
         gone = {n for n, member in enumerate(table.members) if member in away}
-        buckets = ring.buckets_of(client._ops.stored_keys(keys), table.bucket_count)
+        buckets = self._access.buckets(keys)
         return {i for i in items if not gone.issuperset(table.backups[buckets[i]])}
 
-    def figures(self) -> dict[str, int]:
-        """Returns the breakers' metrics by name."""
-        return {
-            "peers_refused": len(self.failing),
-            "breakers_opened_total": sum(guard.opened_total for guard in {self.reads, self.writes}),
-        }
+    def _learn(self, keys: Sequence[Key], outcomes: Sequence[Any], state: NodeState) -> None:
+        """Notes the outcomes of a call whose failures lead to ``state``.
+
+        A node for whose keys a lookup had a hit is not away. The backups of a dead node answer for
+        the keys that they have, and only a miss has to wait for the failover.
+        """
+        # Every call comes here, and the usual one should cost no loop in Python.
+        kinds = set(map(type, outcomes))
+        if not self.health.records and not any(map(issubclass, kinds, repeat(TROUBLE))):
+            return
+        places = self._client.locate(keys)
+        peers = [place and place.member for place in places]
+        hit = {p for p, o in zip(peers, outcomes, strict=True) if o is True or type(o) is bytes}
+        failed: dict[tuple[Peer, NodeState], int] = {}
+        for i, outcome in enumerate(outcomes):
+            if type(outcome) is Unconfirmed:
+                failed[peers[i], NodeState.READ_ONLY] = i
+            elif isinstance(outcome, TROUBLE) and peers[i] not in hit:
+                failed[peers[i], state] = i
+        self.prober.answered({peer for peer in peers if (peer, state) not in failed}, state)
+        for (peer, leads_to), i in failed.items():
+            if type(outcomes[i]) is not NotAsked:
+                place = places[i]
+                self.prober.failed(peer, leads_to, place.bucket if place else 0, outcomes[i])
 
 
 def _outcomes(keys: int, call: Call, refused: Mapping[int, NotAsked]) -> list[Any]:
@@ -107,12 +138,3 @@ def _outcomes(keys: int, call: Call, refused: Mapping[int, NotAsked]) -> list[An
     asked = [i for i in range(keys) if i not in refused]
     answers = iter(outcomes_of(call, asked) if asked else ())
     return [refused.get(i) or next(answers) for i in range(keys)]
-
-
-def _learn(
-    guard: PeerGuard, keys: Sequence[Key], outcomes: list[Any], refused: Mapping[int, NotAsked]
-) -> None:
-    if not refused:
-        guard.learn(keys, outcomes)
-    elif asked := [i for i in range(len(keys)) if i not in refused]:
-        guard.learn([keys[i] for i in asked], [outcomes[i] for i in asked])

@@ -5,13 +5,17 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import Backlog, BacklogLimits
 
 log = logs.logger(__name__)
+
+T = TypeVar("T")
+
+FULL = "too many were waiting"
 
 
 class Job(NamedTuple):
@@ -30,7 +34,7 @@ class JobPool:
 
     def __init__(self, name: str, threads: int, limits: BacklogLimits) -> None:
         self._name = name
-        self._count = threads
+        self._count, self.jobs_max = threads, limits.jobs_max
         self._threads: list[threading.Thread] = []
         self._backlog: Backlog[Job] = Backlog(limits)
         lock = threading.RLock()
@@ -106,6 +110,36 @@ class JobPool:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
         return not any(thread.is_alive() for thread in self._threads)
+
+
+class JoinedJobs(Generic[T]):
+    """Gives all items that are waiting to one job of a pool, so that they share one message.
+
+    Any thread may use it. As many items may wait as jobs may.
+    """
+
+    def __init__(
+        self, pool: JobPool, run: Callable[[list[T]], None], drop: Callable[[list[T], str], None]
+    ) -> None:
+        self._pool, self._drop = pool, drop
+        self._job = Job(lambda: run(self._take()), lambda why: drop(self._take(), why))
+        self._lock = threading.Lock()
+        self._waiting: list[T] = []
+
+    def submit(self, item: T) -> None:
+        with self._lock:
+            ahead = len(self._waiting)
+            if ahead < self._pool.jobs_max:
+                self._waiting.append(item)
+        if ahead >= self._pool.jobs_max:
+            self._drop([item], FULL)
+        elif not ahead and not self._pool.submit(self._job, 0):
+            self._job.drop(FULL)
+
+    def _take(self) -> list[T]:
+        with self._lock:
+            waiting, self._waiting = self._waiting, []
+        return waiting
 
 
 def _guarded(function: Callable[..., None], *arguments: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from p2pkv import clock
@@ -21,9 +22,11 @@ from p2pkv.adapters.cache.history import (
     with_disk,
 )
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.arguments import Key
 from p2pkv.operations.node_reports import stats_of
+from p2pkv.operations.routing import CallContext
 from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.wire import NodeStats
 
@@ -82,7 +85,7 @@ class MissExplainer:
         """Returns why a key is or was a miss, although its primary answers."""
         stats = {}
         with suppress(P2PKVError):  # A new primary's index may answer before the ring names it.
-            stats = self._client._driver.run(self._stats_of_primary(key, timeout_s))
+            stats = ClientAccess(self._client).run(partial(self._stats_of_primary, key), timeout_s)
         (place,) = self._client.locate([key])
         generation = place.generation if place is not None else -1
         owner = next((s.figures for s in stats.values() if place and s.member == place.member), {})
@@ -92,8 +95,7 @@ class MissExplainer:
                 return explain_present(self._late.of(as_bytes(key)), note, owner)
         return with_disk(explain(note, generation, forgotten, clock.monotonic()), owner)
 
-    def _stats_of_primary(self, key: Key, timeout_s: float) -> Operation[dict[str, NodeStats]]:
-        ctx = self._client._ops.context(timeout_s)
+    def _stats_of_primary(self, key: Key, ctx: CallContext) -> Operation[dict[str, NodeStats]]:
         yield from ctx.newest_table()
         return (yield from stats_of(ctx, [at.member for at in self._client.locate([key]) if at]))
 

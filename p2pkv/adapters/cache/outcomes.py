@@ -7,9 +7,26 @@ from itertools import repeat
 from operator import is_
 from typing import Any
 
-from p2pkv.adapters.cache.probing import TROUBLE
+from p2pkv import errors
 from p2pkv.errors import BatchError, P2PKVError
 from p2pkv.operations.arguments import Key
+
+TROUBLE = (
+    errors.Unreachable,
+    errors.DeadlineExceeded,
+    errors.Stalled,
+    errors.Indeterminate,
+    errors.AuthorityUnavailable,
+    errors.ClusterMismatch,
+    errors.ProtocolError,
+    errors.ConfigError,  # etcd refuses us
+    errors.TooManyOpenFiles,
+)
+"""These errors say something about a node, and nothing about the key."""
+
+
+class NotAsked(errors.Unreachable):
+    """The key's owner has failed several times and is not asked for now. Nothing was sent."""
 
 
 def attempt(keys: Sequence[Key], call: Callable[[], list[Any]]) -> list[Any]:

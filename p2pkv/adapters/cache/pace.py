@@ -25,9 +25,6 @@ MUCH_LONGER = 4
 times as long, and faster for each block."""
 STEP_MAX_S = 0.25
 """A step explains at most this much of that time. Beyond it, the engine has really been slower."""
-UNTIMED_MAX_S = 0.5
-"""A hit that loads for longer than this is computed while the engine's speed is unknown. An engine
-that only ever hits would otherwise never learn that its link is slower."""
 
 
 class _LoadTimes:
@@ -131,30 +128,23 @@ class Pace:
         cost = None if self._given == 0 else self.cost_s(self._block_bytes)
         return None if cost is None else blocks * cost + MARGIN_S
 
-    def pays(self, blocks: int, now: int, local: int = 0, telling: float = 0) -> bool:
+    def pays(self, blocks: int, now: int, local: int = 0) -> bool:
         """Returns True unless recent loads show that computing these blocks is faster.
 
-        ``local`` of them lie on the engine's host. If ``telling`` is given, the engine's speed
-        counts as unknown until a prefill of so many blocks has been timed.
+        ``local`` of them lie on the engine's host.
         """
         budget, remote_s = self.budget_s(blocks), self._remote.expected_s(blocks - local, now)
-        if self._given is None and self.longest_prefill < telling and remote_s > UNTIMED_MAX_S:
-            return False
-        if budget is None and self._given is None and telling and self.block_s:
-            return remote_s <= max(UNTIMED_MAX_S, blocks * self.block_s)
         return budget is None or self._local.expected_s(local, now) + remote_s <= budget
 
-    def worth_loading(
-        self, blocks: int, are_local: Callable[[], list[bool]], now: int, telling: float = 0
-    ) -> int:
+    def worth_loading(self, blocks: int, are_local: Callable[[], list[bool]], now: int) -> int:
         """Returns how many of a hit's blocks are loaded: all, the local ones that lead, or none.
 
         ``are_local`` is called only if the answer depends on it.
         """
-        if self.pays(blocks, now, 0, telling) and self.pays(blocks, now, local=blocks):
+        if self.pays(blocks, now) and self.pays(blocks, now, local=blocks):
             return blocks
         local = are_local()
-        if self.pays(blocks, now, sum(local), telling):
+        if self.pays(blocks, now, sum(local)):
             return blocks
         leading = [*local, False].index(False)
         return leading if self.pays(leading, now, local=leading) else 0

@@ -8,9 +8,10 @@ from contextlib import suppress
 from itertools import groupby
 from random import SystemRandom
 
-from p2pkv import clock, ring
+from p2pkv import clock
 from p2pkv.adapters.events.ledger import SWEEP_EVERY_NS, Keys, Ledger
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.errors import BatchError, P2PKVError
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys
 
@@ -108,14 +109,14 @@ class Watcher:
             asked = self._ledger.ask(CHUNK)
         keys = [key for of_block in asked.values() for key in of_block]
         there = self._exists(keys)
-        if table := self._client.router.table:
-            buckets = ring.buckets_of(self._client._ops.stored_keys(keys), table.bucket_count)
+        if self._client.router.table:
+            buckets = ClientAccess(self._client).buckets(keys)
             self._checked_ns.update(dict.fromkeys(buckets, clock.monotonic()))
         with self._lock:
             self._ledger.answered(there, clock.monotonic())
 
     def _exists(self, keys: list[bytes]) -> Mapping[bytes, object]:
-        """Looks keys up past the Cache, since these lookups must not count or open a breaker."""
+        """Looks keys up past the Cache, since these lookups must not count as hits or failures."""
         try:
             return dict(zip(keys, self._client.batch_exists(keys, timeout=TIMEOUT_S), strict=True))
         except BatchError as e:

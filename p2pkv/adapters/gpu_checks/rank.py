@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from p2pkv.adapters.gpu_checks import frameworks
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.commands.connection import client_config
 from p2pkv.commands.gpu.plan import CLUSTER, LIMITS, GpuSetup
 from p2pkv.config import ClientConfig
@@ -118,7 +119,7 @@ def describe(rank: GpuRank) -> None:
 def _has_mapped(kv: Client) -> bool:
     kv.put("warm", b"up")
     kv.get("warm")
-    return any(kv._ops.memories([b"any"]))
+    return ClientAccess(kv).has_mapped("any")
 
 
 def comes_true(condition: Callable[[], object]) -> bool:

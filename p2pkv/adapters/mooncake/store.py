@@ -18,6 +18,7 @@ from p2pkv.adapters.mooncake.memory import MooncakeHostMemAllocator
 from p2pkv.adapters.mooncake.replicas import ReplicaCalls
 from p2pkv.adapters.options import described
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.config import ClientConfig
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
 from p2pkv.host.finalizers import aside, watch
@@ -115,7 +116,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         cache = Cache(Client.from_config(config), cache_config, owned=True)
         self._cache = cache
         self._key_bytes_max = config.limits.key_bytes_max - len(cache.client.tenant_prefix)
-        self._memory.register_like(cache.client._ops.memory)
+        self._memory.register_like(ClientAccess(cache.client).memory)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
             self._await_buckets(cache.client)

@@ -6,15 +6,13 @@ import os
 from collections.abc import Iterable, Sequence
 from operator import and_
 
-from p2pkv import clock, ring
+from p2pkv import ring
+from p2pkv.adapters.nodes.health import NodeHealth
 from p2pkv.client import Client
 from p2pkv.operations.arguments import Key
 from p2pkv.protocol.wire import NodeHost, NodeStats
 from p2pkv.transport.shared_memory import host_id, is_on_this_host
 from p2pkv.types import Member
-
-STALLED_NS = clock.seconds(2)
-"""A node that may not serve closes its index. It counts as closed for so long after a refusal."""
 
 
 class ThisHost:
@@ -24,8 +22,8 @@ class ThisHost:
     that run on the same kernel, and of them only those whose memory this process sees, if any.
     """
 
-    def __init__(self, client: Client, label: str = "") -> None:
-        self._router = client.router
+    def __init__(self, client: Client, health: NodeHealth, label: str = "") -> None:
+        self._router, self._health = client.router, health
         self.label = label
         self.name = label or str(host_id() or "")
         """The label, or else the id of the kernel. It is empty if neither is known."""
@@ -79,7 +77,7 @@ class ThisHost:
         are_here, published = self.has(keys), self._router.published
         if not (published and any(are_here) and all(map(published.memory_of, self.nodes))):
             return are_here
-        if clock.monotonic() - self._router.stalled_ns < STALLED_NS:
+        if self._health.failing & self.nodes:  # A node that may not serve closes its index.
             return are_here
         return list(map(and_, are_here, published.in_memory(self._stored(keys))))
 

@@ -8,7 +8,7 @@ also asks the other nodes in turn, so that it can use all their memory.
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from p2pkv import clock
@@ -17,10 +17,11 @@ from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.neighbours import ranked
 from p2pkv.adapters.nodes.node_choice import MemoryReport, NodeChoice
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.neighbourhood import NEIGHBOURS
 from p2pkv.operations.node_reports import hosts_of, stats_of
-from p2pkv.operations.routing import RoutingTable
+from p2pkv.operations.routing import CallContext, RoutingTable
 from p2pkv.protocol.requests import Operation
 from p2pkv.protocol.wire import NodeHost, NodeStats
 from p2pkv.types import Member
@@ -33,14 +34,23 @@ FILLED = 0.1
 IN_TURN = 4
 """A round asks at most this many of the nodes that take turns."""
 STALE_NS = clock.seconds(300)
-"""The report or the silence of a node is forgotten if it has not been asked for this long."""
+"""The report of a node is forgotten if it has not been asked for this long."""
 
 
 class NodeSurvey:
-    """Any thread may use it. Only ``connect``, ``ask`` and ``close`` wait."""
+    """Any thread may use it. Only ``connect``, ``ask`` and ``close`` wait.
 
-    def __init__(self, client: Client, host: ThisHost, timeout_s: float) -> None:
-        self._client = client
+    ``silent`` is told of the nodes that have not answered, whose reports are then forgotten.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        host: ThisHost,
+        timeout_s: float,
+        silent: Callable[[Collection[Member]], None],
+    ) -> None:
+        self._client, self._access, self._silent = client, ClientAccess(client), silent
         self._host = host
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
@@ -51,8 +61,6 @@ class NodeSurvey:
         self._hosts: dict[Member, NodeHost] = {}
         self._planned: tuple[RoutingTable | None, set[Member]] = None, set()
         """The ring of the last round, if that knew the hosts, and the nodes that it asked."""
-        self.silent: frozenset[Member] = frozenset()
-        """These nodes did not answer when they were last asked."""
         self.behind: frozenset[Member] = frozenset()
         """The disks of these nodes take only the prompts that are offered to them."""
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
@@ -67,13 +75,13 @@ class NodeSurvey:
         """Writers add the nodes that they have chosen."""
         self.choice = NodeChoice()
 
-    def usable(self, table: RoutingTable) -> frozenset[Member]:
-        """Returns the nodes that have a bucket, and did not fail to answer when last asked."""
+    def primaries(self, table: RoutingTable) -> frozenset[Member]:
+        """Returns the nodes that have a bucket."""
         known, primaries = self._primaries
         if known is not table:
             primaries = frozenset(table.members[i] for i in set(table.owners) if i >= 0)
             self._primaries, self._due_ns = (table, primaries), self._last_ns + PAUSE_MIN_NS
-        return primaries - self.silent
+        return primaries
 
     def ask_soon(self) -> None:
         """Has the thread ask the nodes, if a round is due. The first round starts that thread."""
@@ -109,7 +117,7 @@ class NodeSurvey:
 
     def connect(self, timeout_s: float) -> bool:
         """Makes the first round, and returns True if any node has answered. Raises P2PKVError."""
-        _, stats = self._client._driver.run(self._round(timeout_s))
+        _, stats = self._access.run(self._round, timeout_s)
         self.take(stats)
         return bool(stats)
 
@@ -117,11 +125,10 @@ class NodeSurvey:
         """Makes one round."""
         asked, stats = set[Member](), dict[str, NodeStats]()
         with suppress(P2PKVError):
-            asked, stats = self._client._driver.run(self._round(self._timeout_s))
+            asked, stats = self._access.run(self._round, self._timeout_s)
         self.take(stats, asked if stats else ())
 
-    def _round(self, timeout_s: float) -> Operation[tuple[set[Member], dict[str, NodeStats]]]:
-        ctx = self._client._ops.context(timeout_s)
+    def _round(self, ctx: CallContext) -> Operation[tuple[set[Member], dict[str, NodeStats]]]:
         table = yield from ctx.newest_table()
         members = table.reachable()
         hosts = {member: host for member, host in self._hosts.items() if member in table.endpoints}
@@ -139,17 +146,18 @@ class NodeSurvey:
         written, self.written = self.written, set()
         members, hosts, asked_at = set(table.reachable()), self._hosts, self._asked_at
         # Only a node's own answer settles whether it is on this host.
-        unsettled = (m for m in hosts if m not in asked_at or m in self.silent)
+        unreported = asked_at.keys() - self._reports.keys()
+        unsettled = (m for m in hosts if m not in asked_at or m in unreported)
         own = self._host.nodes.union(m for m in unsettled if self._host.may_be(hosts[m]))
         zones = {hosts[m].zone for m in own if m in hosts} or {self.own_zone or ""}
         in_zone = {member for member, host in hosts.items() if host.zone in zones}
         others = ranked(self._host.name, members - own, in_zone)
         followed = own.union(others[:NEIGHBOURS])
-        self._client.router.neighbourhood.followed = followed
+        self._access.follow(followed)
         rest = others[NEIGHBOURS:]
         if rest and written <= own:
             backups = self._backups_with_disks(table, written)
-            rest = [member for member in rest if member in backups or member in self.silent]
+            rest = [member for member in rest if member in backups]
         in_turn = sorted(rest, key=lambda member: asked_at.get(member, 0))[:IN_TURN]
         return members & followed.union(written, in_turn)
 
@@ -164,7 +172,8 @@ class NodeSurvey:
         """Takes the answers of the nodes that were ``asked``, and maybe of others."""
         table, now = self._client.router.table, clock.monotonic()
         reports = {node.member: MemoryReport.of(node) for node in stats.values()}
-        in_ring = table.endpoints if table else {}
+        in_ring, silent = table.endpoints if table else {}, set(asked).difference(reports)
+        self._silent(silent)
         with self._lock:
             self._host.learn(stats.values())
             latest = max(self._asked_at.values(), default=0)
@@ -172,16 +181,16 @@ class NodeSurvey:
             asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
             self._asked_at = {member: at for member, at in asked_at.items() if member in in_ring}
             members = {member for member, at in self._asked_at.items() if now - at < STALE_NS}
-            self._client.router.neighbourhood.own = frozenset(m.node for m in self._host.nodes)
-            self.silent = self.silent.union(asked).difference(reports).intersection(members)
+            self._access.note_own(self._host.nodes)
+            kept = members - silent
             behind = (node.member for node in stats.values() if node.figures.get("disk_behind"))
-            self.behind = self.behind.difference(reports).union(behind).intersection(members)
+            self.behind = self.behind.difference(reports).union(behind).intersection(kept)
             filled = _most_filled(last_round, reports)
-            self._reports = {m: r for m, r in (self._reports | reports).items() if m in members}
+            self._reports = {m: r for m, r in (self._reports | reports).items() if m in kept}
             zones = [reports[member].zone for member in self._host.nodes & reports.keys()]
             self.own_zone = min(zones, default=self.own_zone)
-            usable = self.usable(table) if table else frozenset()
-            known = {member: r for member, r in self._reports.items() if member in usable}
+            primaries = self.primaries(table) if table else frozenset()
+            known = {member: r for member, r in self._reports.items() if member in primaries}
             self.choice = NodeChoice.of(known, self.own_zone or "")
             fitting = int((now - self._last_ns) * FILLED / filled) if filled > 0 else PAUSE_MAX_NS
             self._pause_ns = max(PAUSE_MIN_NS, min(fitting, 2 * self._pause_ns, PAUSE_MAX_NS))

@@ -6,8 +6,9 @@ puts into the tag for that is the *home* of the blocks. ``adapters.nodes`` choos
     placer         finds a chain's blocks and gives homes to new ones, by the rules of the others
     chains         the blocks of a sequence, and what is known of their homes
     directory      the entries by which other hosts find blocks
+    entry_writer   writes those entries in the background
     finding        the round trips of one lookup
-    probes         where a lookup asks
+    search_plan    where a lookup asks
     recent         the runs that need no lookup for now
     homes          which home puts a run on a chosen node
     moves          whether conversations stay on one engine

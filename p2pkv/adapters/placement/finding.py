@@ -1,66 +1,70 @@
-"""Makes the round trips of one lookup. ``probes`` decides what each of them asks."""
+"""Makes the round trips of one lookup, by its deadline. ``search_plan`` decides what they ask."""
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.probing import NotAsked
+from p2pkv.adapters.cache.cache import LOOKUP_KEYS_MAX
+from p2pkv.adapters.cache.outcomes import NotAsked
+from p2pkv.adapters.cache.pace import MARGIN_S
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry, cut_at_runs
-from p2pkv.adapters.placement.homes import OwnHomes, bucket_of_home
-from p2pkv.adapters.placement.probes import BlockProbe, ProbePlan, Search
+from p2pkv.adapters.placement.homes import OwnHomes
+from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
 from p2pkv.errors import DeadlineExceeded, P2PKVError
-from p2pkv.types import Member
 
-ROUNDS_MAX = 48
-"""A search makes at most this many round trips, of which most stay on its host."""
-LATE_MAX = 3
-"""A lookup ends when it has waited in vain this often."""
+
+class NotAwaited(P2PKVError):
+    """Another host has not answered in the time that computing the blocks takes. It is no fault."""
 
 
 class BlockFinder:
-    """``options`` are those of ``Client.batch_exists``. ``to_check`` may name a run on this host
-    whose entries are read although the hit does not need them, which keeps them from eviction."""
+    """``options`` are those of ``Cache.present``. ``to_check`` may name a run on this host whose
+    entries are read although the hit does not need them, which keeps them from eviction."""
 
     def __init__(
         self,
         cache: Cache,
         own: OwnHomes,
         options: dict[str, Any],
-        to_check: Callable[[ProbePlan], range | None],
+        to_check: Callable[[SearchPlan], range | None],
     ) -> None:
-        self.plans: list[ProbePlan] = []
+        self.plans: list[SearchPlan] = []
         self._cache = cache
         self._own = own
         self._options = options
         self._to_check = to_check
-        self._rounds = self._waits = 0
-        self._late: dict[Member | None, P2PKVError] = {}
-        """These nodes have not answered for blocks, and are not asked again."""
-        self._late_for_entries: dict[Member | None, P2PKVError] = {}
-        """These are still asked for blocks, since an entry may have waited for the disk."""
-        self._failed: list[tuple[BlockProbe, list[int]]] = []
+        self._left_s = cache.config.lookup_timeout_s
+        """The lookup may still wait this long for nodes. Its own work does not count."""
+        self._elsewhere_s = math.inf
+        """It may wait this long for other hosts."""
+        self._failed: list[tuple[BlockQuery, list[int]]] = []
 
     def find_hashed(self, searches: Sequence[Search]) -> None:
-        probes: list[BlockProbe] = []
+        queries: list[BlockQuery] = []
         for search in searches:
-            plan, runs = ProbePlan(search, self._own), cut_at_runs(search.blocks, search.chain.run)
-            probes += [BlockProbe(plan, run.start, run.stop, HASHED) for run in runs]
-        self._ask(probes)
+            plan, runs = SearchPlan(search, self._own), cut_at_runs(search.blocks, search.chain.run)
+            queries += [BlockQuery(plan, run.start, run.stop, HASHED) for run in runs]
+        self._ask(queries)
 
-    def find(self, searches: Sequence[Search], has_hit: Callable[[], bool] | None) -> None:
-        leading = self._search([search for search in searches if not search.has_gaps])
+    def find(
+        self, searches: Sequence[Search], has_hit: Callable[[], bool] | None, compute_s: float
+    ) -> None:
+        """The arguments are those of ``Placer.find``."""
+        leading = self._search([search for search in searches if not search.has_gaps], compute_s)
         with_gaps = [search for search in searches if search.has_gaps]
         if leading and with_gaps:
-            self._search_at_end(with_gaps, leading, has_hit)
+            self._search_at_end(with_gaps, leading, has_hit, compute_s)
         else:
-            self._search(with_gaps)
+            self._search(with_gaps, compute_s)
         for (plan, _, _, home, _), blocks in self._failed:
             named = (at for at in blocks if home != HASHED and home in plan.named_homes(at))
             plan.search.into.unanswered.update(dict.fromkeys(islice(named, 1), home))
@@ -74,29 +78,46 @@ class BlockFinder:
         start = (blocks.stop // 2 // length + 1) * length
         if max([blocks.start, *search.into.entries]) < start < blocks.stop:
             run = range(start, min(blocks.stop, start + length))
-            self._read({ProbePlan(search._replace(blocks=run), self._own): [run]})
+            self._read({SearchPlan(search._replace(blocks=run), self._own): [run]})
 
-    def _search(self, searches: Sequence[Search], *, guesses: bool = True) -> list[ProbePlan]:
-        plans = [ProbePlan(search, self._own, guesses=guesses) for search in searches]
+    def _search(
+        self,
+        searches: Sequence[Search],
+        compute_s: float,
+        has_hit: Callable[[], bool] | None = None,
+        *,
+        guesses: bool = True,
+    ) -> list[SearchPlan]:
+        plans = [SearchPlan(search, self._own, guesses=guesses) for search in searches]
         self.plans += plans
-        is_first_read, self._rounds = True, 0
-        while self._rounds < ROUNDS_MAX and self._waits < LATE_MAX:
-            probes = [probe for plan in plans for probe in plan.on_this_host()]
-            if probes := probes or [probe for plan in plans for probe in plan.elsewhere()]:
-                self._ask(probes)
-                continue
-            runs = {p: p.runs_to_read(self._to_check(p) if is_first_read else None) for p in plans}
-            if not any(runs.values()):
-                break
-            self._read(runs)
-            is_first_read = False
+        self._elsewhere_s, is_first_read = math.inf, True
+        while queries := [query for plan in plans for query in plan.on_this_host()]:
+            self._ask(queries)
+        if plans and compute_s < math.inf:
+            rest = 0 if has_hit and has_hit() else max(plan.rest for plan in plans)
+            self._elsewhere_s = rest * compute_s + MARGIN_S
+        while self._elsewhere_s > 0 and self._left_s > 0:
+            if queries := [query for plan in plans for query in plan.elsewhere()]:
+                self._ask(queries)
+            else:
+                check = self._to_check if is_first_read else lambda _: None
+                runs = {plan: plan.runs_to_read(check(plan)) for plan in plans}
+                if not any(runs.values()):
+                    return plans
+                self._read(runs)
+                is_first_read = False
+            while queries := [query for plan in plans for query in plan.on_this_host()]:
+                self._ask(queries)
+        for plan in plans:
+            plan.give_up(self._too_late)
         return plans
 
     def _search_at_end(
         self,
         searches: Sequence[Search],
-        leading: Sequence[ProbePlan],
+        leading: Sequence[SearchPlan],
         has_hit: Callable[[], bool] | None,
+        compute_s: float,
     ) -> None:
         """Looks for windows and states from the end of the ``leading`` chains' hit backwards."""
         parts = [_tail(search, leading) for search in searches]
@@ -106,7 +127,8 @@ class BlockFinder:
         for step, runs in enumerate((RUNS_BACK, sys.maxsize, 0)):
             pairs = list(zip(searches, parts, strict=True))
             guesses = step < 2 or is_hashed or has_hit is None
-            self._search([s._replace(blocks=part) for s, part in pairs], guesses=guesses)
+            some = [search._replace(blocks=part) for search, part in pairs]
+            self._search(some, compute_s, has_hit, guesses=guesses)
             if has_hit and has_hit():
                 return
             parts = [
@@ -114,75 +136,83 @@ class BlockFinder:
                 for s, part in pairs
             ]
 
+    # -- the deadline
+
+    @property
+    def _too_late(self) -> P2PKVError:
+        if self._left_s > 0:
+            return NotAwaited("computing the rest is faster than waiting for another host")
+        return DeadlineExceeded("the nodes have not answered within lookup_timeout_s")
+
+    def _round_trip(self, call: Callable[..., list[Any]], keys: list[bytes]) -> list[Any]:
+        """Makes a call with the time that is left, and returns each key's outcome."""
+        is_hasty = self._elsewhere_s < self._left_s and not all(self._cache.host.has(keys))
+        timeout = self._elsewhere_s if is_hasty else self._left_s
+        if timeout <= 0 or not keys:
+            return [self._too_late] * len(keys)
+        began = time.perf_counter()
+        outcomes = call(keys, timeout=timeout)
+        # The cache gives each part of a long call the whole timeout.
+        waited_s = (time.perf_counter() - began) / math.ceil(len(keys) / LOOKUP_KEYS_MAX)
+        self._left_s -= waited_s
+        if not is_hasty:
+            return outcomes
+        self._elsewhere_s -= waited_s
+        if DeadlineExceeded not in map(type, outcomes):
+            return outcomes
+        error = self._too_late
+        return [error if type(outcome) is DeadlineExceeded else outcome for outcome in outcomes]
+
     # -- blocks
 
-    def _node_of(self, probe: BlockProbe) -> Member | None:
-        table, stem = self._own.table, probe.plan.search.chain.stem(probe.start)
-        if table is None or probe.home == HASHED:
-            return None
-        return table.owner(bucket_of_home(stem, probe.home, table))
-
-    def _ask(self, probes: Sequence[BlockProbe]) -> None:
-        self._rounds += 1
+    def _ask(self, queries: Sequence[BlockQuery]) -> None:
         keys: list[bytes] = []
-        asked: list[tuple[BlockProbe, slice]] = []
-        for probe in probes:
-            if self._late and (error := self._late.get(self._node_of(probe))):
-                self._note(probe, [error] * (probe.stop - probe.start))
-            else:
-                begin = len(keys)
-                keys += probe.keys()
-                asked.append((probe, slice(begin, len(keys))))
-        outcomes = self._cache.present(keys, **self._options) if keys else []
-        for probe, part in asked:
-            self._note(probe, outcomes[part])
-        if DeadlineExceeded in map(type, outcomes):
-            self._waits += 1
-            # The backups of a late node may still answer for the blocks that they have.
-            helpful = {self._node_of(probe) for probe, part in asked if True in outcomes[part]}
-            for probe, part in asked:
-                node, outcome = self._node_of(probe), outcomes[part.start]
-                if type(outcome) is DeadlineExceeded and node and node not in helpful:
-                    self._late[node] = outcome
+        parts: list[slice] = []
+        for query in queries:
+            begin = len(keys)
+            keys += query.keys()
+            parts.append(slice(begin, len(keys)))
+        outcomes = self._round_trip(partial(self._cache.present, **self._options), keys)
+        for query, part in zip(queries, parts, strict=True):
+            self._note(query, outcomes[part])
 
-    def _note(self, probe: BlockProbe, outcomes: list[Any]) -> None:
+    def _note(self, query: BlockQuery, outcomes: list[Any]) -> None:
         """Notes the blocks that have all their shards, unless they were found already."""
-        into, blocks = probe.plan.search.into, range(probe.start, probe.stop)
+        into, blocks = query.plan.search.into, range(query.start, query.stop)
         hits, shards = outcomes.count(True), len(outcomes) // len(blocks)
-        if hits and not probe.first_shard_only:
+        if hits and not query.first_shard_only:
             whole = list(blocks)
             if hits < len(outcomes):
                 counts = (
                     outcomes[i : i + shards].count(True) for i in range(0, len(outcomes), shards)
                 )
                 whole = list(compress(blocks, (count == shards for count in counts)))
-            into.found.update({at: probe.home for at in whole if at not in into.found})
+            into.found.update({at: query.home for at in whole if at not in into.found})
             for at in whole if into.errors else ():
                 into.errors.pop(at, None)
         if hits:
-            probe.plan.note_hit(probe)
+            query.plan.note_hit(query)
         if hits + outcomes.count(False) < len(outcomes):
             failed = {blocks[i // shards]: o for i, o in enumerate(outcomes) if type(o) is not bool}
             into.errors.update({at: error for at, error in failed.items() if at not in into.found})
-            self._failed.append((probe, list(failed)))
+            self._failed.append((query, list(failed)))
 
     # -- entries
 
-    def _read(self, wanted: dict[ProbePlan, list[range]]) -> None:
-        self._rounds += 1
+    def _read(self, wanted: dict[SearchPlan, list[range]]) -> None:
         keys: list[bytes] = []
         doubled: list[int] = []
         for plan, runs in wanted.items():
             for run in runs:
                 doubled += range(len(keys), len(keys) + len(run)) if plan.needs_spares(run) else ()
                 keys += plan.search.chain.entry_keys(run)
-        values = self._peek(keys + self._spare_keys(keys, doubled))
+        values = self._round_trip(self._cache.peek, keys + self._spare_keys(keys, doubled))
         spares = dict(zip(doubled, values[len(keys) :], strict=False))
         failed = [
             i for i in range(len(keys)) if isinstance(values[i], P2PKVError) and i not in spares
         ]
         if more := self._spare_keys(keys, failed):
-            spares.update(zip(failed, self._peek(more), strict=True))
+            spares.update(zip(failed, self._round_trip(self._cache.peek, more), strict=True))
         for i, spare in spares.items():
             if type(spare) is bytes and type(values[i]) is not bytes:
                 values[i] = spare
@@ -192,27 +222,12 @@ class BlockFinder:
             if read:
                 _note_entries(plan, read)
 
-    def _peek(self, keys: list[bytes]) -> list[Any]:
-        def nodes() -> list[Member | None]:
-            return [place.member if place else None for place in self._cache.client.locate(keys)]
-
-        skipped = {**self._late, **self._late_for_entries}
-        errors = list(map(skipped.get, nodes())) if skipped else [None] * len(keys)
-        read = self._cache.peek([key for key, e in zip(keys, errors, strict=True) if not e])
-        answers = iter(read)
-        values = [error or next(answers) for error in errors]
-        if DeadlineExceeded in map(type, read):
-            self._waits += 1
-            late = zip(nodes(), values, strict=True)
-            self._late_for_entries |= {n: v for n, v in late if type(v) is DeadlineExceeded}
-        return values
-
     def _spare_keys(self, keys: Sequence[bytes], items: Sequence[int]) -> list[bytes]:
         table = self._cache.client.router.table
         return spare_keys([keys[i] for i in items], table) if table and items else []
 
 
-def _note_entries(plan: ProbePlan, read: dict[range, dict[int, Any]]) -> None:
+def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
     into, now_ns = plan.search.into, time.time_ns()
     answered, entries = dict.fromkeys(read, True), {}
     for run, values in read.items():
@@ -223,7 +238,7 @@ def _note_entries(plan: ProbePlan, read: dict[range, dict[int, Any]]) -> None:
                     entries[at] = entry
             elif value is not None:
                 answered[run] = False
-                # A lookup is not repeated for a late entry, since the neighbours make up for it.
+                # A late entry is no error, since those of the next runs make up for it.
                 if type(value) is NotAsked and at not in into.found:
                     into.errors.setdefault(at, value)
     into.newest_ns = max([into.newest_ns, *[entry.written_ns for entry in entries.values()]])
@@ -232,7 +247,7 @@ def _note_entries(plan: ProbePlan, read: dict[range, dict[int, Any]]) -> None:
     plan.note_entries(answered, entries)
 
 
-def _tail(search: Search, leading: Sequence[ProbePlan]) -> range:
+def _tail(search: Search, leading: Sequence[SearchPlan]) -> range:
     """Returns the last runs of a search that the hit of other chains of its sequence reaches."""
     # The chains may have blocks of different sizes, so each end is known only to within a block.
     length, run = len(search.chain.names), search.chain.run

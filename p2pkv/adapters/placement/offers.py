@@ -18,7 +18,6 @@ log = logs.logger(__name__)
 BACKUPS_LAG_NS = clock.seconds(2)
 """A backup commits the last blocks only when it next hears from their primary. So it gets a taken
 prompt along with the first offer after this time."""
-LAGGING_MAX = 256
 
 Describe = Callable[[], PromptOffer | None]
 
@@ -46,7 +45,9 @@ class OfferSender:
             while self._for_backups and self._for_backups[0][0] <= clock.monotonic():
                 self._send(self._for_backups.popleft()[1])
             prompt, table = describe(), self._cache.client.router.table
-            may_wait = table and table.backups and len(self._for_backups) < LAGGING_MAX
+            may_wait = (
+                table and table.backups and len(self._for_backups) < self._cache.config.jobs_max
+            )
             if prompt and not self._send(prompt):
                 declined()
             elif prompt and may_wait:
@@ -57,5 +58,5 @@ class OfferSender:
 
     def _send(self, prompt: PromptOffer) -> bool:
         cache = self._cache
-        nodes = cache.survey.behind.difference(cache.survey.silent, cache.failing_nodes)
+        nodes = cache.survey.behind - cache.calls.health.failing
         return cache.client.offer_prompt(prompt, nodes, timeout=cache.config.transfer_timeout_s)

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from bisect import bisect_left
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.adapters.cache.probing import TROUBLE, NotAsked
+from p2pkv.adapters.cache.outcomes import NotAsked
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
-from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry
+from p2pkv.adapters.placement.directory import NOWHERE
+from p2pkv.adapters.placement.entry_writer import EntryWriter, NewEntries
 from p2pkv.adapters.placement.finding import BlockFinder
 from p2pkv.adapters.placement.homes import (
     HOMES,
@@ -31,8 +30,8 @@ from p2pkv.adapters.placement.homes import (
     home_on,
 )
 from p2pkv.adapters.placement.offers import OfferSender
-from p2pkv.adapters.placement.probes import ProbePlan, Search
 from p2pkv.adapters.placement.recent import RecentRuns
+from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.prompts import PromptSpan
@@ -41,8 +40,6 @@ from p2pkv.types import Member
 
 PlacementOption = Literal["host", "hash"] | None
 
-UNWRITTEN_MAX = 1024
-"""The entries of at most so many saves wait to be written. The oldest are dropped."""
 REPLACING_NS, REPLACING_EVERY_NS = clock.seconds(0.5), clock.seconds(10)
 """While its own node is away, an engine saves that node's blocks elsewhere only for so long in each
 such period. That is enough for a shared prefix, which nearly every prompt has."""
@@ -53,25 +50,13 @@ def places_by_host(placement: PlacementOption, naming: str) -> bool:
     return placement == "host" or (placement is None and naming == "content")
 
 
-class _Entries(NamedTuple):
-    """Entries of one chain that are yet to be written."""
-
-    keys: dict[int, bytes]
-    stale: set[int]
-    """These positions have an earlier entry."""
-    vital: set[int]
-    """At these the chain comes to a node, which no reader can guess. So they get a spare too."""
-    known: Whereabouts
-    run: int
-    announces: bool
-
-
 class Placer:
     """Any thread may use it. Only ``find`` waits.
 
     Without ``by_host``, every block has its hashed place, and there is no directory. Without
     ``overflows``, every block gets its first home on this host. With ``repairs``, a lookup writes
-    the entries of blocks that it has found on this host without one.
+    the entries of blocks that it has found on this host without one. ``lost_entries`` is told how
+    many entries could not be written.
     """
 
     def __init__(
@@ -82,10 +67,10 @@ class Placer:
         ttl_s: float | None = None,
         overflows: bool = True,
         repairs: bool = False,
+        lost_entries: Callable[[int], None] = lambda count: None,
     ) -> None:
         self._cache = cache
         self.by_host = by_host
-        self._ttl_s = ttl_s
         self._overflows = overflows
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
@@ -94,7 +79,7 @@ class Placer:
         self._successors = Successors()
         self._replacing_since: int | None = None
         self._revision = 0
-        self._unwritten: deque[_Entries] = deque(maxlen=UNWRITTEN_MAX)
+        self._entries = EntryWriter(cache, self.toucher.engine, ttl_s, lost_entries)
         self._lock = threading.Lock()
 
     # -- finding
@@ -105,13 +90,17 @@ class Placer:
         *,
         recalls: bool = True,
         has_hit: Callable[[], bool] | None = None,
+        compute_s: float | None = math.inf,
         **options: Any,
     ) -> None:
-        """Looks for the blocks of chains of one sequence, as ``probes`` describes.
+        """Looks for the blocks of chains of one sequence, as ``search_plan`` describes.
 
         With ``recalls``, the engine's own blocks are not asked for if a lookup has lately found
         them. Chains with gaps are searched from their end, until ``has_hit`` says that what was
-        found makes a hit. ``options`` are those of ``Client.batch_exists``.
+        found makes a hit. ``options`` are those of ``Cache.present``.
+
+        Computing all blocks would take ``compute_s``, which limits the wait for other hosts. If it
+        is unknown, they are taken to be worth the whole deadline.
         """
         table = self._cache.client.router.table
         if table is not None and table.revision != self._revision:  # A node may have died.
@@ -126,7 +115,7 @@ class Placer:
             searches = [s if s.has_gaps and is_led else self._without_recent(s) for s in searches]
         finder = BlockFinder(self._cache, own, options, self._run_to_check)
         if self.by_host:
-            finder.find(searches, has_hit)
+            finder.find(searches, has_hit, compute_s or self._cache.config.lookup_timeout_s)
         else:
             finder.find_hashed(searches)
         if searches and searches[0].into.was_saved_before and self.offers.are_wanted:
@@ -146,7 +135,7 @@ class Placer:
             known = self._recent.recall(search.chain, search.own, search.into, clock.monotonic())
         return search._replace(blocks=range(known, search.blocks.stop))
 
-    def _run_to_check(self, plan: ProbePlan) -> range | None:
+    def _run_to_check(self, plan: SearchPlan) -> range | None:
         """Returns the first run on this host whose entries were not read lately. Other hosts need
         above all those of the run with which a conversation begins here."""
         if plan.search.has_gaps or plan.search.continues:
@@ -159,18 +148,16 @@ class Placer:
         """Forgets what lookups have found, since it may be gone."""
         self._recent = RecentRuns()
 
-    def _spare_keys(self, keys: Sequence[bytes]) -> list[bytes]:
-        table = self._cache.client.router.table
-        return spare_keys(keys, table) if table else list(keys)
-
     def _own_homes(self) -> OwnHomes:
         if not self.by_host or (table := self._cache.client.router.table) is None:
             return OwnHomes()
-        survey = self._cache.survey
-        return OwnHomes(table, self._cache.host.nodes & survey.usable(table), survey.choice)
+        survey, nodes = self._cache.survey, self._cache.host.nodes - self._cache.calls.health.away
+        return OwnHomes(table, nodes & survey.primaries(table), survey.choice)
 
     def _usable(self, table: RoutingTable) -> frozenset[Member]:
-        return self._cache.survey.usable(table).difference(self._cache.failing_nodes)
+        """Returns the nodes that take saves."""
+        survey, failing = self._cache.survey, self._cache.calls.health.failing
+        return (survey.primaries(table) - failing).intersection(survey.choice.sizes)
 
     def can_replace(self, errors: Iterable[P2PKVError]) -> bool:
         """Returns True if blocks whose lookup has met these errors should be saved again.
@@ -249,7 +236,8 @@ class Placer:
         positions = sorted(at for at in known.entries.union(vital) if at < len(chain.names))
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in positions}
         doubled = [key for at, key in keys.items() if self._comes_to_node(chain, known, at)]
-        return [*keys.values(), *self._spare_keys(doubled)]
+        table = self._cache.client.router.table
+        return [*keys.values(), *(spare_keys(doubled, table) if table else ())]
 
     def spans_to_offer(
         self, chain: Chain, known: Whereabouts, positions: Sequence[int]
@@ -322,8 +310,7 @@ class Placer:
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
         vital = {at for at in blocks if self._comes_to_node(chain, known, at)}
-        self._unwritten.append(_Entries(keys, stale, vital, known, chain.run, announces))
-        self._cache.store_pool.submit(Job(self._write, lambda why: None), 0)
+        self._entries.submit(NewEntries(keys, stale, vital, known, chain.run, announces))
 
     def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
         cache, table = self._cache, self._cache.client.router.table
@@ -349,58 +336,14 @@ class Placer:
         has_had_node = self._cache.survey.own_zone is not None
         return INTERIM_HOMES if has_had_node and not self._staying_nodes() else OVERFLOW_HOMES
 
-    def _staying_nodes(self) -> set[Member]:
+    def _staying_nodes(self) -> frozenset[Member]:
         """Returns the nodes of this host that answer, and neither drain nor stop."""
         cache, table = self._cache, self._cache.client.router.table
-        usable = self._usable(table) if table else ()
-        return cache.survey.choice.sizes.keys() & cache.host.nodes.intersection(usable)
+        return cache.host.nodes & self._usable(table) if table else frozenset()
 
     def _may_follow(self, previous: bytes, run: bytes) -> bool:
         with self._lock:
             return previous == run or self._successors.may_follow(previous, run)
-
-    def _write(self) -> None:
-        """Writes all entries that are waiting, so that those of many requests share one put."""
-        with self._lock:
-            waiting = [self._unwritten.popleft() for _ in range(len(self._unwritten))]
-        entries: dict[bytes, bytes] = {}
-        stale_keys: set[bytes] = set()
-        spares: dict[bytes, bytes] = {}
-        engine = self.toucher.engine
-        for keys, stale, vital, known, run, announces in waiting:
-            now = max(time.time_ns(), known.newest_ns + 1)
-            for at, key in keys.items():
-                homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
-                entry = DirectoryEntry.of(homes, now, announces=announces, engine=engine)
-                entries[key] = entry.encode()
-                if at in vital:
-                    (spares[key],) = self._spare_keys([key])
-            stale_keys |= {keys[at] for at in stale}
-        stale_keys |= {spares[key] for key in stale_keys & spares.keys()}
-        values = entries | {spare: entries[key] for key, spare in spares.items()}
-        with suppress(P2PKVError):  # The save of the blocks meets the same error, and logs it.
-            failed = self._put(values, list(stale_keys)) if values else []
-            if failed := [key for key in failed if key in entries]:
-                pairs = zip(self._spare_keys(failed), failed, strict=True)
-                again = {spare: entries[key] for spare, key in pairs}
-                self._put(again, list(again))
-
-    def _put(self, entries: dict[bytes, bytes], stale: list[bytes]) -> list[bytes]:
-        """Puts entries, and returns the keys whose node is in trouble.
-
-        They are write-once values, since only those are served by backups and hot copies, and come
-        back with a late node. So an earlier one has to be deleted.
-        """
-        cache, pairs = self._cache, list(entries.items())
-
-        def put(items: Sequence[int]) -> list[int]:
-            some, timeout = [pairs[i] for i in items], cache.config.transfer_timeout_s
-            return cache.client.batch_put(some, write_once=True, ttl=self._ttl_s, timeout=timeout)
-
-        if stale:
-            cache.delete(stale)
-        outcomes = zip(entries, cache.ask(list(entries), put), strict=True)
-        return [key for key, outcome in outcomes if isinstance(outcome, TROUBLE)]
 
 
 def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:

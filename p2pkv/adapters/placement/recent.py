@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.homes import OwnHomes
-from p2pkv.adapters.placement.probes import Search
+from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.clock import SECOND_NS
 
 KEPT_NS = 30 * SECOND_NS

@@ -18,6 +18,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED, placed_tag
 from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
+from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 
 PREFIX = b"kv-relay:"
@@ -103,11 +104,11 @@ class RankRelay:
         rows = [buffer[i * size : (i + 1) * size] for i in range(len(keys))]
         client, timeout = self._cache.client, self._cache.patience(len(keys) * size)
 
-        def get(items: Sequence[int]) -> list[int | None]:
+        def get(reader: Client, items: Sequence[int]) -> list[int | None]:
             some, targets = [keys[i] for i in items], [rows[i] for i in items]
-            return client.batch_get_into(some, targets, within=within, timeout=timeout)
+            return reader.batch_get_into(some, targets, within=within, timeout=timeout)
 
-        outcomes = zip(keys, rows, self._cache.read(keys, get), strict=True)
+        outcomes = zip(keys, rows, self._cache.calls.read(keys, get), strict=True)
         copies = {self._head + key: row for key, row, outcome in outcomes if outcome == size}
         try:  # As those of a batch job, the copies take at most a tenth of the node.
             client.batch_put(copies, write_once=True, batch=True, ttl=TTL_S, timeout=timeout)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from binascii import hexlify
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from random import SystemRandom
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.cache.job_pool import JoinedJobs
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.touches import Prompts
@@ -21,8 +20,6 @@ log = logs.logger(__name__)
 
 ENGINE_MAX = 0xFFFF
 """An engine's number must fit into an entry of the directory."""
-WAITING_MAX = 1024
-"""The touches of at most so many requests wait to be sent. The oldest are dropped."""
 
 
 def spans_of(
@@ -45,7 +42,8 @@ class Toucher:
         """The size of the engine's own cache, or 0 if it is not known."""
         self._answers: list[Touched] = []
         """What the nodes of this host have said last."""
-        self._waiting: deque[Callable[[], Prompts]] = deque(maxlen=WAITING_MAX)
+        # A touch that has waited too long could call a block redundant after its late save.
+        self._jobs = JoinedJobs(cache.offer_pool, self._send_waiting, lambda waiting, why: None)
 
     @property
     def is_ample(self) -> bool:
@@ -59,20 +57,18 @@ class Toucher:
 
     def submit(self, describe: Callable[[], Prompts]) -> None:
         """Has a thread of the cache describe prompts and touch them."""
-        self._waiting.append(describe)
-        # A touch that has waited too long could call a block redundant after its late save.
-        self._cache.offer_pool.submit(Job(self._send_waiting, lambda why: self._waiting.clear()), 0)
+        self._jobs.submit(describe)
 
-    def _send_waiting(self) -> None:
-        """Sends all that is waiting, so that many requests share one message."""
-        if waiting := [self._waiting.popleft() for _ in range(len(self._waiting))]:
-            self.send([prompt for describe in waiting for prompt in describe()], self.engine)
+    def _send_waiting(self, waiting: Sequence[Callable[[], Prompts]]) -> None:
+        self.send([prompt for describe in waiting for prompt in describe()], self.engine)
 
     def send(self, prompts: Prompts, engine: int) -> list[bool]:
         """Touches prompts. Returns for each of their blocks whether the store certainly has it."""
         cache, caches = self._cache, self._parts_of_cache()
-        away = cache.survey.silent.union(node for node in cache.failing_nodes if node)
-        timeout = cache.config.transfer_timeout_s
+        away, timeout = (
+            set(filter(None, cache.calls.health.failing)),
+            cache.config.transfer_timeout_s,
+        )
         try:
             found, answers = cache.client.touch_prompts(
                 prompts, engine, away, caches, timeout=timeout

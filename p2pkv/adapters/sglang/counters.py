@@ -1,15 +1,16 @@
-"""What a backend adds to SGLang's metrics: its transfers, and the pages that were not finite."""
+"""What a backend adds to SGLang's metrics: its transfers, and what it has not loaded or saved."""
 
 from __future__ import annotations
 
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
 from p2pkv import clock
+from p2pkv.adapters.reasons import NotLoaded, NotSaved
 
 TRANSFERS_MAX = 4096
 """At most this many transfers are kept while nobody asks."""
@@ -18,26 +19,37 @@ Transfer = tuple[int, float]
 """Pages, and GiB a second."""
 
 
-@cache
-def _nonfinite_metric() -> Any:
-    """SGLang's server publishes the counters of all its processes. Each may be made only once."""
-    from prometheus_client import Counter
+COUNTERS = {
+    "nonfinite_pages_total": "Pages not saved because they or earlier ones are not finite.",
+    "entries_failed_total": "Entries of the directory that were refused or dropped.",
+}
+BY_REASON = {
+    "unloaded_pages_total": "Pages that were found and not loaded.",
+    "unsaved_pages_total": "Pages that SGLang has offered, and that were not saved.",
+}
+"""Among the figures, these are named ``name:reason``."""
 
-    text = "Pages that were not saved because they hold NaNs or infinities, or follow such a page."
-    return Counter("sglang:p2pkv_nonfinite_pages_total", text, ["tp_rank", "pp_rank"])
+
+@cache
+def _metric(name: str) -> Any:
+    """SGLang's server publishes the counters of all its processes. Each may be made only once."""
+    import prometheus_client
+
+    labels = ["tp_rank", "pp_rank", *["reason"] * (name in BY_REASON)]
+    return prometheus_client.Counter(f"sglang:p2pkv_{name}", (COUNTERS | BY_REASON)[name], labels)
 
 
 class SGLangCounters:
     """Any thread may use it. ``config`` is SGLang's HiCacheStorageConfig."""
 
     def __init__(self, config: Any) -> None:
-        self._nonfinite = 0
-        self._metric = None
-        if config.enable_storage_metrics:
-            self._metric = _nonfinite_metric().labels(config.tp_rank, config.pp_rank)
+        self._ranks = (config.tp_rank, config.pp_rank) if config.enable_storage_metrics else None
         self._lock = threading.Lock()
+        self._totals: Counter[str] = Counter()
         self._read: deque[Transfer] = deque(maxlen=TRANSFERS_MAX)
         self._written: deque[Transfer] = deque(maxlen=TRANSFERS_MAX)
+        for name in COUNTERS:
+            self._add(0, name)
 
     @contextmanager
     def _timed(self, kept: deque[Transfer]) -> Iterator[Callable[[int, int], None]]:
@@ -60,14 +72,25 @@ class SGLangCounters:
     def writing(self) -> Any:
         return self._timed(self._written)
 
-    def count_nonfinite(self, pages: int) -> None:
+    def skip(self, reason: NotLoaded | NotSaved, pages: int) -> None:
+        if pages:
+            kind = "unloaded" if type(reason) is NotLoaded else "unsaved"
+            self._add(pages, f"{kind}_pages_total", reason)
+        if reason is NotSaved.NONFINITE:
+            self._add(pages, "nonfinite_pages_total")
+
+    def count_lost_entries(self, entries: int) -> None:
+        self._add(entries, "entries_failed_total")
+
+    def _add(self, count: int, name: str, *reason: str) -> None:
         with self._lock:
-            self._nonfinite += pages
-        if self._metric is not None:
-            self._metric.inc(pages)
+            self._totals[":".join((name, *reason))] += count
+            if self._ranks is not None:
+                _metric(name).labels(*self._ranks, *reason).inc(count)
 
     def figures(self) -> dict[str, int]:
-        return {"nonfinite_pages_total": self._nonfinite}
+        with self._lock:
+            return dict(self._totals)
 
     def take(self, metrics: Any) -> Any:
         """Moves the transfers so far into SGLang's StorageMetrics, and returns those."""

@@ -11,6 +11,7 @@ import threading
 from binascii import hexlify
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress, groupby
 from typing import Any, NamedTuple
 
@@ -19,7 +20,9 @@ from p2pkv.adapters.keys import BlockKeys, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.moves import Moves
 from p2pkv.adapters.placement.placer import Placer
-from p2pkv.adapters.placement.probes import Search
+from p2pkv.adapters.placement.search_plan import Search
+from p2pkv.adapters.reasons import NotSaved
+from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.offers import RankOffers
 from p2pkv.adapters.sglang.touches import RankTouches
@@ -120,10 +123,12 @@ class _SpanSearch:
 class PageLocator:
     """Any thread may use it. Its lists have the pieces of each page side by side."""
 
-    def __init__(self, cache: Cache, ttl_s: float | None) -> None:
-        self._cache = cache
-        self._placer = Placer(cache, by_host=True, ttl_s=ttl_s)
-        self._placer_of_retained = Placer(cache, by_host=True, ttl_s=ttl_s, overflows=False)
+    def __init__(self, cache: Cache, ttl_s: float | None, counters: SGLangCounters) -> None:
+        self._cache, self._counters = cache, counters
+        placer = partial(
+            Placer, by_host=True, ttl_s=ttl_s, lost_entries=counters.count_lost_entries
+        )
+        self._placer, self._placer_of_retained = placer(cache), placer(cache, overflows=False)
         self.offers = RankOffers(self._placer.offers)
         self.toucher = self._placer.toucher
         self.touches = RankTouches(self.toucher)
@@ -165,12 +170,13 @@ class PageLocator:
         return found
 
     def look_up(
-        self, spans: Sequence[PageSpan], within: float | None = None
+        self, spans: Sequence[PageSpan], compute_s: float | None = None
     ) -> list[tuple[list[bytes], list[Any]]]:
         """Returns the keys of each span and their outcomes. A missing value keeps the key that it
-        had last. Nothing is marked as used."""
+        had last. Nothing is marked as used. ``compute_s`` is that of ``Placer.find``."""
         continues = bool(spans and spans[0].ahead and spans[0].ahead[-1] == self._last_hit)
-        found = self._find(spans, continues=continues, within=within)
+        within = None if compute_s == math.inf else compute_s
+        found = self._find(spans, continues=continues, within=within, compute_s=compute_s)
         rows = [self._note_lookup(span, each) for span, each in zip(spans, found, strict=True)]
         self._last_hit = spans[0].pages[-1] if rows and rows[0][1][-1:] == [True] else ""
         return rows
@@ -205,7 +211,9 @@ class PageLocator:
         known = [last.key if last and last.is_there else b"" for last in seen]
         if all(known):
             return known
-        return [old or new for old, new in zip(known, self.look_up([span])[0][0], strict=True)]
+        return [
+            old or new for old, new in zip(known, self.look_up([span], math.inf)[0][0], strict=True)
+        ]
 
     def keys_to_retain(self, span: PageSpan) -> list[bytes]:
         """Returns the keys that the pages have, or will have when this engine has saved them."""
@@ -227,6 +235,7 @@ class PageLocator:
             placer = self._placer_of_retained if is_retained else self._placer
             (found,) = self._find([span], runs_back=1)  # New entries also tell of the run before.
             if any(placer.waits_for_own_node(s.chain, s.into) for s in found.searches):
+                self._counters.skip(NotSaved.OWN_NODE_AWAY, len(span.pages))
                 return found.keys(placer), [True] * len(pieces)
             was_stored = len(seen) == len(pieces) and all(last.is_there for last in seen)
             errors = (outcome for outcome in found.outcomes() if type(outcome) is not bool)

@@ -12,7 +12,9 @@ from typing import Any
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.sglang import hits, host_pool
+from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.hits import Hits, WantedPool
 from p2pkv.adapters.sglang.identity import KV
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
@@ -26,8 +28,14 @@ class PageLookups:
     """Any thread may use it. ``by_host`` returns True if pages are placed by host."""
 
     def __init__(
-        self, cache: Cache, locator: PageLocator, notices: Notices, by_host: Callable[[], bool]
+        self,
+        cache: Cache,
+        locator: PageLocator,
+        notices: Notices,
+        counters: SGLangCounters,
+        by_host: Callable[[], bool],
     ) -> None:
+        self._counters = counters
         self._cache, self._locator, self._notices, self._by_host = cache, locator, notices, by_host
 
     def find(
@@ -74,8 +82,9 @@ class PageLookups:
         outcomes = self._cache.exists_by(look_up, len(pages) * each, pages[-1])
         if (length := outcomes.count(True) // each) == len(pages):
             self._cache.finished(pages[-1])
-        length = self._cut(length, tokens_max)
-        found = fold(len(pages))
+        found, worth, length = fold(len(pages)), length, self._cut(length, tokens_max)
+        self._counters.skip(NotLoaded.SLOWER, found.usable - worth)
+        self._counters.skip(NotLoaded.TOO_LONG, worth - length)
         if length < found.usable:
             found = fold(length)
         if read := _keys_read(rows, wanted, len(pages), found.usable):

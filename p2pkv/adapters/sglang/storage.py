@@ -20,6 +20,7 @@ from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.placement.relay import RankRelay, SameRanks
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
+from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.sglang import hits, internals
 from p2pkv.adapters.sglang.ageing import PageAgeing
 from p2pkv.adapters.sglang.counters import SGLangCounters
@@ -107,10 +108,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._cache.client.offers_prompts = True
         self._retention = Retention(self._cache)
         self._relay_buffers = RelayBuffers(self._cache.client)
-        self._locator = PageLocator(self._cache, options.ttl_s)
+        self._locator = PageLocator(self._cache, options.ttl_s, self._counters)
         self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
-        self._lookups = PageLookups(self._cache, self._locator, self._notices, self._by_host)
+        self._lookups = PageLookups(
+            self._cache, self._locator, self._notices, self._counters, self._by_host
+        )
         late = self._engine.late_saves if self._engine else None
         self._ageing = PageAgeing(self._locator, late, self._saved_pools, self._by_host)
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
@@ -377,11 +380,18 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
                 outcomes[i] = outcome
         self._notices.tell_loads(outcomes, sizes)
         is_current = self._view.state is view.state
-        return [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
+        whole = [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
+        if (came := hits.leading(whole)) < len(whole):
+            pool, some = wanted[0]  # The failure of another pool spoils all pages of the first.
+            usable = came // len(pool.keys) if came < len(some) else 0
+            reason = NotLoaded.of(outcomes[came] if is_current else None)
+            self._counters.skip(reason, len(some) // len(pool.keys) - usable)
+        return whole
 
     def _store(self, jobs: Sequence[PoolJob]) -> list[list[bool]]:
         view = self._view
         if not view.state.saves:
+            self._counters.skip(NotSaved.NOT_SHAREABLE, sum(len(job.pages) for job in jobs))
             return [[DECLINED] * len(job.pages) for job in jobs]
         pools = [view.pools.get(job.name) for job in jobs]
         spans: list[PageSpan] = []
@@ -425,7 +435,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         """
         keys: list[bytes] = []
         wanted: list[bool] = []
-        for span, check in zip(spans, checks, strict=True):
+        pages: list[tuple[int, str]] = []
+        for number, (span, check) in enumerate(zip(spans, checks, strict=True)):
             for page in span.pages:
                 self._cache.finished(page)
             if self._by_host():
@@ -437,7 +448,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             end = self._finite_pages(hits.whole(there, len(span.pieces)), check) * len(span.pieces)
             keys += some
             wanted += [not is_there and at < end for at, is_there in enumerate(there)]
-        stored = iter(self._put(list(compress(keys, wanted)), list(compress(values, wanted))))
+            pages += [(number, page) for page in span.pages for _ in span.pieces]
+        outcomes = self._put(list(compress(keys, wanted)), list(compress(values, wanted)))
+        pairs = zip(compress(pages, wanted), outcomes, strict=True)
+        for error in {page: o for page, o in pairs if isinstance(o, P2PKVError)}.values():
+            self._counters.skip(NotSaved.of(error), 1)
+        stored = (not isinstance(outcome, P2PKVError) for outcome in outcomes)
         return [next(stored) if is_wanted else DECLINED for is_wanted in wanted], any(wanted)
 
     def _finite_pages(self, there: Sequence[bool], check: FiniteAt) -> int:
@@ -446,17 +462,17 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         dropped = missing[hits.leading(check(missing)) :]
         if not dropped:
             return len(there)
-        self._counters.count_nonfinite(len(dropped))
+        self._counters.skip(NotSaved.NONFINITE, len(dropped))
         way_out = "SGLang's own cache keeps them until /flush_cache"
         self._notices.tell("store", "nonfinite", f"{finite.warning(len(dropped))}. {way_out}")
         return dropped[0]
 
-    def _put(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[bool]:
+    def _put(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
         if not keys:
             return []
         outcomes = self._cache.store(keys, values, ttl=self._options.ttl_s, write_once=True)
         self._notices.tell_outcomes("store", outcomes)
-        return [not isinstance(outcome, P2PKVError) for outcome in outcomes]
+        return outcomes
 
     def _by_page(
         self, pools: Sequence[KeyedPool | None], jobs: Sequence[PoolJob], values: Sequence[bool]

@@ -9,9 +9,13 @@ one for all its members before vLLM 0.35.
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 from vllm.distributed.kv_transfer import get_kv_transfer_group
@@ -32,26 +36,30 @@ from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
+from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm import internals, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
 from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
-from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
-from p2pkv.adapters.vllm.scheduler.neighbours import PROOF_PARAM, Neighbour, Proofs
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import reserve
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.client_access import ClientAccess
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.neighbourhood import SCHEDULER_DESCRIPTORS_MAX
 
@@ -104,11 +112,13 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._core = PatchableCore.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
         self._pausing = False
+        self._arriving: WeakKeyDictionary[Any, RequestLookups] = WeakKeyDictionary()
+        """The lookups of the requests that are on their way to the scheduler."""
         self._offloading: list[bool] = []
         """Says for each member of a MultiConnector whether it offloads to the engine's memory."""
         self._cache = self._options.open(log)
         if role == KVConnectorRole.SCHEDULER:
-            self._cache.client.router.neighbourhood.descriptors_max = SCHEDULER_DESCRIPTORS_MAX
+            ClientAccess(self._cache.client).limit_connections(SCHEDULER_DESCRIPTORS_MAX)
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
         self._hosts: list[str] = []
         """The host of each worker."""
@@ -167,14 +177,20 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         writes = transfer.is_kv_producer
         if not writes:
             log.info("kv_role is %r, so this engine loads blocks and saves none", transfer.kv_role)
-        placer = Placer(self._cache, by_host=by_host, ttl_s=options.ttl_s, repairs=writes)
+        placer = Placer(
+            self._cache,
+            by_host=by_host,
+            ttl_s=options.ttl_s,
+            repairs=writes,
+            lost_entries=lambda count: self._tally.add(entries_failed=count),
+        )
         caches_prefixes = config.cache_config.enable_prefix_caching
         if caches_prefixes:
             placer.toucher.cache_bytes = len(pool.blocks) * sum(w.saved_bytes for w in facts)
         # Only entries of the directory tell whether conversations stay on this engine.
         saves_late = options.late_saves and by_host and caches_prefixes and layers.names_are_blocks
         self._scheduler = ConnectorScheduler(
-            Lookups(self._cache, options.lookup_wait_s, self._tally, placer, LAUNCH_S),
+            Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
             options,
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),
@@ -192,22 +208,23 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             toucher=placer.toucher,
             late_saves=LateSaves(pool) if saves_late else None,
         )
+        core.wrap_preprocess_add_request(partial(self._begin_lookup, layers))
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)
         core.wrap_reset_caches(self._reset_for_pause)
         if medium := options.events_medium:
             watcher = Watcher(self._cache.client, options.events_blocks_max)
             self._events = Events(watcher, pool, layers, medium)
 
-    def _loaders_of(self, request: str) -> list[Neighbour]:
+    def _loaders_of(self, request: str) -> list[OtherConnector]:
         assert self._core is not None
         multi = self._core.connector
         members = list(getattr(multi, "sub_connectors", ()))
         if self not in members or len(members) != len(self._offloading):
-            return [Neighbour.UNKNOWN]
+            return [OtherConnector.UNKNOWN]
         is_only_other = self._offloading.count(False) == 2  # The second of these is ours.
-        other = Neighbour.ONLY_OTHER if is_only_other else Neighbour.UNKNOWN
+        other = OtherConnector.ONLY_OTHER if is_only_other else OtherConnector.UNKNOWN
         return [
-            Neighbour.OWN_MEMORY if self._offloading[place] else other
+            OtherConnector.OWN_MEMORY if self._offloading[place] else other
             for place in internals.loading_members(multi, request)
             if members[place] is not self
         ]
@@ -218,11 +235,32 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             if self._events is not None:
                 self._events.forget_all()
 
+    def _begin_lookup(self, layers: LayerGroups, request: Any) -> None:
+        """Runs beside the scheduler's thread, so that the lookup overlaps the step under way."""
+        core, scheduler = self._core, self._scheduler
+        assert core is not None
+        assert scheduler is not None
+        if request.lora_request or request.mm_features or request.kv_hints:
+            return  # Only the scheduler's thread can tell what to ask for these.
+        try:
+            # This guesses the engine's own hit. A wrong guess costs another lookup.
+            hashes = layers.names(layers.groups[0], request.block_hashes) if layers.plain else ()
+            own = bisect_left(hashes, True, key=lambda name: not core.is_cached(name))
+            own = min(own, (request.num_tokens - 1) // layers.hit_tokens) * layers.hit_tokens
+            self._arriving[request] = scheduler.arriving(
+                request, own, clock.monotonic(), is_for_others=_is_handed_over(request)
+            )
+        except Exception:  # The scheduler may have changed its cache meanwhile.
+            log.debug("a request is looked up only at its turn", exc_info=True)
+
     def on_new_request(self, request: Any) -> None:
         if self._scheduler is not None:
             fetches = self._retention.arrived(request.request_id, request.kv_hints)
             is_for_others = _is_handed_over(request) or self._retention.retains(request.request_id)
-            self._scheduler.queued(request, fetches, clock.monotonic(), is_for_others=is_for_others)
+            lookups, now = self._arriving.pop(request, None), clock.monotonic()
+            self._scheduler.queued(
+                request, fetches, now, is_for_others=is_for_others, lookups=lookups
+            )
 
     def may_load_async(self, request: Any) -> bool:
         """Returns True if vLLM may start the request's load while its batch is full.
@@ -493,22 +531,27 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_kv_connector_stats(self) -> Stats | None:
         scheduler = self._scheduler
-        if scheduler and (dropped := scheduler.take_dropped()):
-            self._notices.tell_dropped(
-                "save", "its request has ended while earlier saves were slow or had failed"
-            )
-            self._tally.add(save_failed_blocks=dropped)
-            self._cache.usage.add("dropped", dropped, dropped)
-        if scheduler and (declined := scheduler.take_declined()):
-            self._notices.tell_declined()
-            self._tally.add(declined_blocks=declined)
         if scheduler:
+            self._count_skipped(*scheduler.take_skipped())
             self._tally.add(late_dropped_blocks=scheduler.ageing.take_dropped())
             self._tally.follow_savings(self._cache.savings.figures())
         if self._worker is not None:  # A scheduler in the same process would count them again.
             self._worker.count_rdma()
         counts = self._tally.take()
         return Stats(data=counts) if counts else None
+
+    def _count_skipped(self, unloaded: Counter[NotLoaded], unsaved: Counter[NotSaved]) -> None:
+        for counts in (unloaded, unsaved):
+            for reason, blocks in counts.items():
+                self._tally.skip(reason, blocks)
+        if dropped := unsaved[NotSaved.TOO_SLOW] + unsaved[NotSaved.AFTER_GAP]:
+            why = "its request has ended while earlier saves were slow or had failed"
+            self._notices.tell_dropped("save", why)
+            self._tally.add(save_failed_blocks=dropped)
+            self._cache.usage.add("dropped", dropped, dropped)
+        if declined := unloaded[NotLoaded.SLOWER]:
+            self._notices.tell_declined()
+            self._tally.add(declined_blocks=declined)
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> Stats:

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 
 class LayerKind(enum.Enum):
@@ -45,6 +45,18 @@ class Needed(NamedTuple):
 
 Presence = Sequence[Sequence[bool]]
 """Tells for each group, and each of its names, whether the store has that block."""
+
+
+T = TypeVar("T")
+Held = Mapping[int, int]
+"""The engine's id of each block of one group, by the block's place among the names, in order."""
+
+
+def picked(items: Sequence[T], positions: Sequence[int]) -> list[T]:
+    """Returns the items at ascending positions, which usually have no gap."""
+    if positions and positions[-1] - positions[0] < len(positions):
+        return list(items[positions[0] : positions[-1] + 1])
+    return [items[position] for position in positions]
 
 
 class LayerGroups:

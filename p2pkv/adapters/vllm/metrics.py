@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
-from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS
+from p2pkv.adapters.vllm.tally import BY_REASON, COUNTS, ENCODER_COUNTS
 
 
 class Stats(KVConnectorStats):
@@ -38,9 +38,9 @@ class Stats(KVConnectorStats):
 
 
 class PromMetrics(KVConnectorPromMetrics):
-    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS."""
+    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS and BY_REASON."""
 
-    _counts = COUNTS
+    _counts = COUNTS | BY_REASON
 
     def __init__(
         self,
@@ -53,16 +53,19 @@ class PromMetrics(KVConnectorPromMetrics):
         counter = metric_types[prometheus_client.Counter]
         self._counters = {
             name: counter(
-                name=f"vllm:p2pkv_{name}", documentation=f"p2pkv: {text}.", labelnames=labelnames
+                name=f"vllm:p2pkv_{name}",
+                documentation=f"p2pkv: {text}.",
+                labelnames=[*labelnames, "reason"] if name in BY_REASON else labelnames,
             )
             for name, text in self._counts.items()
         }
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         labels = self.per_engine_labelvalues[engine_idx]
-        for name, count in transfer_stats_data.items():
+        for key, count in transfer_stats_data.items():
+            name, *reason = key.split(":")
             if name in self._counters:
-                self._counters[name].labels(*labels).inc(count)
+                self._counters[name].labels(*labels, *reason).inc(count)
 
 
 class EncoderPromMetrics(PromMetrics):

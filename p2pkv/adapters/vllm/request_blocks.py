@@ -6,32 +6,21 @@ import sys
 from bisect import bisect_left
 from collections.abc import Container, Mapping, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.placer import Placer
-from p2pkv.adapters.placement.probes import Search
+from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.adapters.placement.touches import spans_of
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerKind, Presence
+from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.prompts import PromptOffer, PromptSpan
 from p2pkv.operations.touches import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
-
-T = TypeVar("T")
-Held = Mapping[int, int]
-"""The engine's id of each block of one group, by the block's place among the names, in order."""
-
-
-def picked(items: Sequence[T], positions: Sequence[int]) -> list[T]:
-    """Returns the items at ascending positions, which usually have no gap."""
-    if positions and positions[-1] - positions[0] < len(positions):
-        return list(items[positions[0] : positions[-1] + 1])
-    return [items[position] for position in positions]
 
 
 class RequestBlocks:

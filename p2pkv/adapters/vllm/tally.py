@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pkv.adapters.cache import savings
 from p2pkv.adapters.hints import retention
+from p2pkv.adapters.reasons import NotLoaded, NotSaved
 
 RDMA_COUNTS = {
     "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",
@@ -35,12 +36,18 @@ COUNTS = {
     "late_saved_blocks": "Those of the saved blocks that were saved again before vLLM evicted them",
     "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be saved again",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
+    "entries_failed": "Entries of the directory that were refused or dropped",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
     **RDMA_COUNTS,
     "rdma_refused_buffers": "GPU buffers that no RDMA NIC could register, so GPUDirect is off",
     **retention.COUNTS,
 }
 """Each with what it counts."""
+BY_REASON = {
+    "unloaded_blocks": "Blocks that were found and not loaded",
+    "unsaved_blocks": "Blocks that were computed and not saved",
+}
+"""Their counts are named ``name:reason``."""
 ENCODER_COUNTS = {
     "encoder_hits": "Multimodal inputs that were not encoded, because the store had their output",
     "encoder_misses": "Multimodal inputs that the engine has encoded itself",
@@ -85,6 +92,10 @@ class Tally:
         with self._lock:
             for name, count in counts.items():
                 self._counts[name] += count  # type: ignore[assignment]
+
+    def skip(self, reason: NotLoaded | NotSaved, blocks: int) -> None:
+        name = "unloaded_blocks" if type(reason) is NotLoaded else "unsaved_blocks"
+        self.add(**{f"{name}:{reason}": blocks})
 
     def take(self) -> dict[str, float]:
         """Returns the counts that were added since the last call, without those that are 0."""

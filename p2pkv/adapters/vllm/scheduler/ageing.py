@@ -1,4 +1,4 @@
-"""Decides how the blocks of requests age in the store, and which of them are redundant there. Pure.
+"""Decides how the blocks of requests age in the store, and which of them are redundant there.
 
 Usually a prompt is touched when its request has ended, so that all its blocks age from then on. But
 the engine keeps the same blocks, and a store that is not much larger would add next to nothing.

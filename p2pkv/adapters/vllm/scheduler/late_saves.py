@@ -1,4 +1,4 @@
-"""Saves blocks again shortly before vLLM evicts them, unless the store still has them. Pure.
+"""Saves blocks again shortly before vLLM evicts them, unless the store still has them.
 
 vLLM takes new blocks from the front of its queue of free ones. A *sweep* looks some way into that
 queue, and holds the *candidates* that it finds for one late save. They then return to their places.

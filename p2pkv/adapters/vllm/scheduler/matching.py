@@ -1,18 +1,20 @@
-"""Decides how many tokens a waiting request loads, or that it has to ask again later. Pure."""
+"""Decides how many tokens a waiting request loads, or that it has to ask again later."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 
 from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm import internals, patches
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.hits import Found, Question
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
-from p2pkv.adapters.vllm.scheduler.lookups import Found, Lookups, Question
-from p2pkv.adapters.vllm.scheduler.prefills import telling_tokens
-from p2pkv.adapters.vllm.scheduler.tracking import Handover, Tracked, VllmRequest
+from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.tracking import Tracked, VllmRequest
 from p2pkv.clock import SECOND_NS
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
@@ -20,6 +22,8 @@ FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
 
 ANNOUNCED_WAIT_S = 0.25
 """A conversation's next request waits this long for the last blocks of the previous one."""
+PAUSE_PART = 0.25
+"""Such a request is looked up again after this fraction of the time that it has waited."""
 
 
 class Matcher:
@@ -43,59 +47,61 @@ class Matcher:
         self._names, self._pace = names, pace
         self._writes, self._refused = writes, refused
 
-    def look_ahead(self, tracked: Tracked, now: int, own_tokens: int = 0) -> None:
-        """Begins a lookup that nobody waits for, which marks blocks and brings them from disk."""
+    def look_ahead(self, tracked: Tracked, now: int, own: int = 0, *, is_due: bool = False) -> None:
+        """Begins a request's first lookup, although nobody waits for it yet."""
         if tracked.lookups.blocks is None and (chain := self._names.of(tracked.request)):
-            self._lookups.queued(tracked.lookups, self._question(tracked, chain, own_tokens), now)
+            question = self._question(tracked, chain, own)
+            self._lookups.begin(tracked.lookups, question, now, is_due=is_due)
 
-    def _question(self, tracked: Tracked, chain: Sequence[bytes], own_tokens: int) -> Question:
-        request = tracked.request
-        usable = self._usable(request, chain)
-        budget = self.budget_s(request, self._layers.blocks(max(0, usable - own_tokens)))
-        promised = min(self._promised(request), usable // self._block)
-        hinted_tokens = tracked.hinted_tokens if tracked.lookups.blocks is None else 0
+    def _question(self, tracked: Tracked, chain: Sequence[bytes], own: int) -> Question:
+        request, blocks = tracked.request, self._layers.blocks
+        usable, promised = self._usable(request, chain), self._promised(request)
         # A consumer or a pin needs the engine's own blocks in the store too, so they are asked for.
+        needs_all = bool(promised) or tracked.is_for_others
         return Question(
             request.request_id,
-            self._layers,
             self.keys,
             chain,
             usable,
-            budget,
-            promised,
-            own_tokens,
-            hinted_tokens,
+            own,
+            within_s=self.budget_s(request, blocks(max(0, usable - own))),
+            compute_s=math.inf if needs_all else self._pace.budget_s(blocks(usable)),
+            promised=min(promised, usable // self._block),
+            hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
             asks_all=tracked.is_for_others,
         )
 
     def matched(self, tracked: Tracked, own: int, now: int, free_tokens: int) -> int | None:
         """Returns the tokens to load behind the engine's ``own``, or None for "later"."""
-        request, blocks = tracked.request, self._layers.blocks
+        request, record, blocks = tracked.request, tracked.lookups, self._layers.blocks
         chain = self._names.of(request)
-        usable = self._usable(request, chain)
+        usable, tracked.found, tracked.declined = self._usable(request, chain), None, None
         # Only a lookup shows which of the engine's own blocks must be saved again for others.
-        needs_answer = own < usable or (tracked.is_for_others and own > 0)
-        if not (self._may_load(tracked) and needs_answer):
+        needs_lookup = own < usable or (tracked.is_for_others and own > 0 and bool(chain))
+        if not (self._may_load(tracked) and needs_lookup):
             self.look_ahead(tracked, now, own)
             return 0
         if self._loads.should_wait(tracked, own, usable):
             return None
-        record, handover = tracked.lookups, tracked.handover
-        if not (record.at_turn or record.ahead or self._lookups.may_ask(usable, free_tokens)):
+        if not (record.last or record.under_way or self._lookups.may_ask(free_tokens)):
             return None  # Most of a long queue ends here.
-        last = record.answer
-        if handover and last and now >= handover.next_at and self._waits(tracked, last, now):
-            handover.again(now)
-            record.forget_answers()
-        found = self._lookups.found(record, self._question(tracked, chain, own), now, free_tokens)
-        if found is None or self._waits(tracked, found, now):
+        if (
+            record.last
+            and (at := self._asks_again_at(tracked, record.last)) is not None
+            and now >= at
+        ):
+            record.last = None
+        found = self._lookups.at_turn(record, self._question(tracked, chain, own), now, free_tokens)
+        if found is None or self._asks_again_at(tracked, found) is not None:
             return None
+        tracked.found = found
         self._ask_for_shared_state(request, found, own, usable)
-        more = min(found.tokens, usable) - own
-        if more <= 0 or blocks(more) < self._options.load_blocks_min:
+        more = max(0, min(found.tokens, usable) - own)
+        if not more or blocks(more) < self._options.load_blocks_min:
+            tracked.declined = NotLoaded.TOO_SHORT, blocks(more)
             return 0
         worth = more if self._promised(request) else self._worth(found, own, more, now)
-        tracked.declined_blocks = blocks(more) - blocks(worth)
+        tracked.declined = NotLoaded.SLOWER, blocks(more) - blocks(worth)
         return worth
 
     def _worth(self, found: Found, own: int, more: int, now: int) -> int:
@@ -103,14 +109,17 @@ class Matcher:
         blocks = self._layers.blocks(more)
 
         def are_local() -> list[bool]:
-            local = found.local_blocks(own, own + more)
+            span = own, own + more
+            if found.are_local is None or found.are_local[0] != span:
+                found.are_local = span, found.blocks.local_blocks(found.question.hashes, *span)
+            local = found.are_local[1]
             if self._layers.plain:
                 return local
             # The start of such a hit is no hit, so only the fraction that is local counts.
             remote = -(-blocks * local.count(False) // max(1, len(local)))
             return [False] * remote + [True] * (blocks - remote)
 
-        worth = self._pace.worth_loading(blocks, are_local, now, telling_tokens(more) / self._block)
+        worth = self._pace.worth_loading(blocks, are_local, now)
         return min(more, worth * self._block) if worth >= self._options.load_blocks_min else 0
 
     def _usable(self, request: VllmRequest, chain: Sequence[bytes]) -> int:
@@ -151,15 +160,18 @@ class Matcher:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _waits(self, tracked: Tracked, found: Found, now: int) -> bool:
-        """Returns True if the lookup is to be repeated later, since blocks are being saved."""
-        if found.early:
+    def _asks_again_at(self, tracked: Tracked, found: Found) -> int | None:
+        """Returns when a request that waits for another engine's saves is looked up again, or None
+        if it does not wait."""
+        if found.is_early:
             timeout_s = self._options.handover_timeout_s
         elif found.is_announced and not tracked.is_allocated:
             timeout_s = ANNOUNCED_WAIT_S
         else:
-            return False
-        if tracked.handover is None:
-            tracked.handover = Handover(now, round(timeout_s * SECOND_NS))
-        # A single step may outlast the wait, so there is always a lookup behind the deadline.
-        return found.asked_at < tracked.handover.deadline
+            return None
+        if tracked.awaits_saves_since is None:
+            tracked.awaits_saves_since = found.asked_at
+        # A single step may outlast the wait, so there is always a lookup behind its end.
+        since, asked_at = tracked.awaits_saves_since, found.asked_at
+        end = since + round(timeout_s * SECOND_NS)
+        return min(end, asked_at + int(PAUSE_PART * (asked_at - since))) if asked_at < end else None

@@ -1,4 +1,4 @@
-"""Decides when a request's blocks are offered to disks that are behind. Pure.
+"""Decides when a request's blocks are offered to disks that are behind.
 
 A prompt is offered as soon as it is saved, since it may be evicted before a long answer ends. If it
 was taken, it is offered again with each saved run of that answer.

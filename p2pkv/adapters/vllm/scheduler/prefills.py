@@ -16,11 +16,6 @@ LONG_TOKENS = 2048
 """Beside a prefill of this length, the fixed time of a step hardly counts."""
 
 
-def telling_tokens(hit_tokens: int) -> float:
-    """Returns the length from which a prefill tells how long a hit would take to compute."""
-    return min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
-
-
 @dataclass(slots=True)
 class Prefill:
     request: VllmRequest
@@ -47,8 +42,8 @@ class PrefillTimes:
 
     def token_s(self, hit_tokens: int) -> float | None:
         """Returns the engine's time for a token of such a hit, or None if no prefill tells it."""
-        pace = self._pace
-        if not pace.block_s or pace.longest_prefill * self._block < telling_tokens(hit_tokens):
+        pace, telling_tokens = self._pace, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
+        if not pace.block_s or pace.longest_prefill * self._block < telling_tokens:
             return None
         return pace.block_s / self._block
 

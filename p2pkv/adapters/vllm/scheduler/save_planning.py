@@ -1,4 +1,4 @@
-"""Which blocks and recurrent states of a request are saved in a step. Pure.
+"""Which blocks and recurrent states of a request are saved in a step.
 
 Full attention is saved whole. A window serves only a hit that ends where it does, so it is saved
 only where a later prompt can go on: at the end of the prompt and of the answer, where the prompt
@@ -12,14 +12,16 @@ danger of being preempted. The request holds them meanwhile.
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind, Needed
+from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerGroups, LayerKind, Needed
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.request_blocks import Held, RequestBlocks
+from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
 
@@ -41,8 +43,6 @@ class InStore(NamedTuple):
     blocks: RequestBlocks
     start: int
     stop: int
-    first_name: bytes = b""
-    """The name of the first saved block, by which the lookups that missed it are outdated."""
 
 
 class SavePlanner:
@@ -68,7 +68,8 @@ class SavePlanner:
         self._pace = pace
         self._homes: dict[int, int] = {}
         """Where each of the engine's blocks was last saved as a full block."""
-        self._dropped = 0
+        self.unsaved: Counter[NotSaved] = Counter()
+        """The computed blocks for which no save was planned."""
         self._has_room: bool | None = None
 
     def begin_step(self, *, lacks_blocks: bool) -> None:
@@ -82,14 +83,20 @@ class SavePlanner:
         return self._has_room and self._saving.room > 0
 
     def finished(self, tracked: Tracked) -> None:
-        """Drops the blocks of a request that were still waiting for room."""
-        self._dropped += max(0, tracked.postponed - tracked.saved)
-        self._held_blocks.keep_window(tracked.request.request_id, {})
-
-    def take_dropped(self) -> int:
-        """Returns how many blocks were not saved for want of room, since the last call."""
-        dropped, self._dropped = self._dropped, 0
-        return dropped
+        """Counts the blocks of a request that remain unsaved."""
+        request = tracked.request
+        self._held_blocks.keep_window(request.request_id, {})
+        waiting = max(0, tracked.postponed - tracked.saved)
+        self.unsaved[NotSaved.AFTER_GAP if tracked.has_gap else NotSaved.TOO_SLOW] += waiting
+        computed = min(tracked.computed, request.num_computed_tokens // self._block)
+        if (rest := computed - tracked.saved - waiting) <= 0:
+            return
+        if tracked.waits_for_own_node:
+            self.unsaved[NotSaved.OWN_NODE_AWAY] += rest
+        elif computed - rest >= self._limit(tracked) // self._block:
+            self.unsaved[NotSaved.NOT_WANTED] += rest
+        else:
+            self.unsaved[NotSaved.NOT_SHAREABLE] += rest
 
     def _limit(self, tracked: Tracked) -> int:
         """Returns the tokens beyond which the request's blocks are not wanted in the store."""
@@ -287,7 +294,7 @@ class SavePlanner:
                 wanted.append((group, own))
         if wanted:
             save = self._transfer(tracked, chain, wanted)
-            note = InStore(tracked.request, places, start, stop, save.runs[0].hashes[0])
+            note = InStore(tracked.request, places, start, stop)
             if is_computed:
                 # A next turn waits for the blocks of the first group, so those are stored last.
                 first = self._layers.groups[0].number
@@ -350,7 +357,7 @@ class SavePlanner:
                 if unsaved := self._unsaved(tracked, group, blocks):
                     wanted.append((group, unsaved))
             if wanted and not self._may_save():
-                self._dropped += 1
+                self.unsaved[NotSaved.TOO_SLOW] += 1
                 continue
             if wanted:
                 self._saving.add_after_step(self._transfer(tracked, chain, wanted))

@@ -1,4 +1,4 @@
-"""The connector's scheduler, which decides which blocks are loaded and which are saved. Pure.
+"""The connector's scheduler, which decides which blocks are loaded and which are saved.
 
 Of a request there are, in this order: blocks that the engine has itself; blocks that are found in
 the store, and loaded; the rest, which is computed and saved. A request waits beside the others
@@ -11,12 +11,14 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
@@ -27,12 +29,13 @@ from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.ageing import BlockAgeing, Parts
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
 from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
-from p2pkv.adapters.vllm.scheduler.neighbours import LoadersOf, Neighbour, Proofs
 from p2pkv.adapters.vllm.scheduler.offers import Offers
+from p2pkv.adapters.vllm.scheduler.other_connectors import LoadersOf, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
@@ -101,7 +104,9 @@ class ConnectorScheduler:
         self.pace = pace
         self._recomputes = recomputes
         self.prefills = PrefillTimes(pace, layers.block_tokens)
-        self._declined_blocks = 0
+        self._declined: Counter[NotLoaded] = Counter()
+        self._blocked: Tracked | None = None
+        """vLLM has learnt this request's hit in this step, and has no blocks for it."""
         self._lookups = lookups
         self._options = options
         self._layers = layers
@@ -220,6 +225,18 @@ class ConnectorScheduler:
 
     # -- what can be loaded
 
+    def arriving(
+        self, request: VllmRequest, own_tokens: int, now: int, *, is_for_others: bool = False
+    ) -> RequestLookups:
+        """Begins the lookup of a request without a LoRA or media, if the queue is short.
+
+        Another thread may call this during a step. ``queued`` later takes what it returns.
+        """
+        tracked = Tracked(request, is_for_others=is_for_others or self._hands_over)
+        if self._waiting.is_short:
+            self._matcher.look_ahead(tracked, now, own_tokens, is_due=True)
+        return tracked.lookups
+
     def queued(
         self,
         request: VllmRequest,
@@ -227,14 +244,16 @@ class ConnectorScheduler:
         now: int = 0,
         *,
         is_for_others: bool = False,
+        lookups: RequestLookups | None = None,
     ) -> None:
-        """Has a new request looked up in one of the next steps, even before its turn.
+        """Has a new request looked up in one of the next steps, unless its ``lookups`` have begun.
 
         The ``fetches`` of the request's hints tell where a hit ends, and so which window it needs.
         ``Tracked`` explains ``is_for_others``.
         """
         tracked, self._now = self._track(request), now
         tracked.is_for_others |= is_for_others
+        tracked.lookups = lookups or tracked.lookups
         tracked.proof = self._proofs.arrived(request)
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)
@@ -250,7 +269,7 @@ class ConnectorScheduler:
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
         if tokens is not None and self.ageing.must_wait(tracked, tokens):
             tokens = None
-        self._waiting.had_turn(tracked, is_deferred=tokens is None)
+        self._blocked = None if tokens is None else tracked
         return tokens
 
     def _hashes(self, tokens: int) -> int:
@@ -272,10 +291,11 @@ class ConnectorScheduler:
             # vLLM has taken back the tokens that have failed, and those that it replays.
             end = min(load.end, request.num_computed_tokens)
             self._loaded_tokens.append(max(0, end - load.start))
-        self._declined_blocks += tracked.declined_blocks
-        own, found = tracked.own_blocks, tracked.lookups.answer
-        tracked.own_blocks, tracked.declined_blocks, tracked.handover = None, 0, None
-        tracked.lookups.forget_answers()
+        if tracked.declined:
+            self._declined[tracked.declined[0]] += tracked.declined[1]
+        own, found, self._blocked = tracked.own_blocks, tracked.found, None
+        tracked.own_blocks = tracked.found = tracked.declined = tracked.awaits_saves_since = None
+        tracked.lookups.forget_results()
         if found is not None:
             self._lookups.accept(found)
             self._note_stored(InStore(request, found.blocks, 0, found.stored_prefix // self._block))
@@ -355,7 +375,7 @@ class ConnectorScheduler:
         ``states`` at its end. The ``preempted`` requests have lost their blocks before it.
         """
         loads, self._unsent = self._unsent, []
-        blocked, admitted = self._waiting.blocked, len(self._admitted)
+        blocked, self._blocked = self._blocked, None
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
@@ -373,7 +393,7 @@ class ConnectorScheduler:
             self.ageing.note_taken(sum(scheduled.values()))
             self.ageing.note_transfers([*loads, *self._saving.planned])
             self.ageing.save_late(self._tracked.values())
-        self._waiting.end_step(admitted, self._now)
+        self._waiting.end_step(self._now)
         saves, cancelled = self._saving.of_step()
         for save in saves:
             if tracked := self._tracked.get(save.request):
@@ -415,9 +435,9 @@ class ConnectorScheduler:
         """Returns the source of what other connectors load for a request, or "" if unknown."""
         assert self._loaders_of is not None
         loaders = set(self._loaders_of(tracked.request.request_id))
-        if not loaders or Neighbour.UNKNOWN in loaders:
+        if not loaders or OtherConnector.UNKNOWN in loaders:
             return ""
-        if Neighbour.ONLY_OTHER not in loaders:
+        if OtherConnector.ONLY_OTHER not in loaders:
             return THIS_ENGINE
         proof, tracked.proof = tracked.proof, None
         return self._proofs.source_of(tracked.request, proof)
@@ -425,18 +445,17 @@ class ConnectorScheduler:
     def _is_trusted(self, source: str) -> bool:
         return source == THIS_ENGINE or self._proofs.has_fingerprint(source, self._keys.digest)
 
-    def take_declined(self) -> int:
-        """Blocks that were found and not worth loading, since the last call."""
-        declined, self._declined_blocks = self._declined_blocks, 0
-        return declined
+    def take_skipped(self) -> tuple[Counter[NotLoaded], Counter[NotSaved]]:
+        """Returns by reason the blocks that have got no load or save since the last call."""
+        skipped = +self._declined, +self._planner.unsaved
+        self._declined.clear()
+        self._planner.unsaved.clear()
+        return skipped
 
     def take_loaded(self) -> list[int]:
         """Returns the loaded tokens of each request that has begun to run since the last call."""
         loaded, self._loaded_tokens = self._loaded_tokens, []
         return loaded
-
-    def take_dropped(self) -> int:
-        return self._planner.take_dropped()
 
     # -- what became of it
 
@@ -456,7 +475,6 @@ class ConnectorScheduler:
             if tracked and tracked.lookups.blocks is note.blocks:
                 tracked.has_gap = True
         for note in self._saving.ended(saves, is_behind=is_behind):
-            self._lookups.note_saved(note.first_name)
             self._note_stored(note)
         self._offers.send_due()
         if saves:
@@ -501,7 +519,7 @@ class ConnectorScheduler:
         """Returns, for routers, what was found or saved by all ranks since the last call."""
         noted, self._in_store = self._in_store, []
         stored, first = [], self._layers.groups[0]
-        for request, blocks, start, stop, _ in noted:
+        for request, blocks, start, stop in noted:
             chain = self._names.of(request)
             if not self._allocated(request.request_id):
                 self._names.finished(request.request_id)
@@ -551,7 +569,8 @@ class ConnectorScheduler:
         self._names.finished(name)
         if tracked is None or not tracked.is_allocated:
             return None
-        self._planner.finished(tracked)
+        if self._writes:
+            self._planner.finished(tracked)
         prompt, reused = map(self._hashes, (request.num_prompt_tokens, tracked.reused_tokens))
         self._answers.ended(request.block_hashes, prompt, reused)
         if not self._hands_over:

@@ -10,17 +10,15 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from p2pkv.adapters.vllm.identity.block_names import Origin
-from p2pkv.adapters.vllm.layer_groups import Needed, Presence
-from p2pkv.adapters.vllm.request_blocks import Held, picked
-from p2pkv.adapters.vllm.scheduler.lookups import RequestLookups
-from p2pkv.adapters.vllm.scheduler.neighbours import HandoverProof
+from p2pkv.adapters.reasons import NotLoaded
+from p2pkv.adapters.vllm.layer_groups import Held, Needed, Presence, picked
+from p2pkv.adapters.vllm.scheduler.hits import Found, RequestLookups
 
-HANDOVER_FIRST_NS = 5_000_000
-HANDOVER_LAST_NS = 100_000_000
-"""Between two lookups of a consumer that waits for blocks; doubled each time."""
+if TYPE_CHECKING:
+    from p2pkv.adapters.vllm.identity.block_names import Origin
+    from p2pkv.adapters.vllm.scheduler.other_connectors import HandoverProof
 
 
 class VllmRequest(Protocol):
@@ -45,21 +43,6 @@ Tables = Sequence[Sequence[int]]
 """The engine's blocks of a request from its first on, by the number of the group of layers."""
 State = tuple[int, int, int]
 """A recurrent state that vLLM keeps: the number of its group, its block, the tokens before it."""
-
-
-class Handover:
-    """A request's waiting for what another engine is saving."""
-
-    __slots__ = ("deadline", "next_at", "pause")
-
-    def __init__(self, now: int, timeout_ns: int) -> None:
-        self.deadline = now + timeout_ns
-        self.pause = HANDOVER_FIRST_NS
-        self.next_at = now + self.pause
-
-    def again(self, now: int) -> None:
-        self.pause = min(2 * self.pause, HANDOVER_LAST_NS)
-        self.next_at = min(now + self.pause, self.deadline)
 
 
 class RequestLoad(NamedTuple):
@@ -94,13 +77,15 @@ class Tracked:
     hinted_tokens: int = 0
     """Its hints ask to fetch what a hit of so many tokens needs. Only the first lookup does so."""
     lookups: RequestLookups = field(default_factory=RequestLookups)
-    """The answers of the store, and where its blocks lie."""
+    """The results of its lookups, and where its blocks lie."""
     own_blocks: int | None = None
     """The engine has so many of its blocks. None unless it has had its turn and still waits."""
-    declined_blocks: int = 0
-    """So many blocks of its last hit are not worth loading. They count when it gets its blocks."""
-    handover: Handover | None = None
-    """Its waiting for the blocks that another engine has promised or announced."""
+    found: Found | None = None
+    """The result by which the hit of its last turn was decided."""
+    declined: tuple[NotLoaded, int] | None = None
+    """Why so many blocks of that hit are not loaded. They count when it gets its blocks."""
+    awaits_saves_since: int | None = None
+    """It has waited since then for the blocks that another engine has promised or announced."""
     awaited: RequestLoad | None = None
     """The load of another request for which it has last waited."""
     proof: HandoverProof | None = None

@@ -20,7 +20,6 @@ from p2pkv.adapters.cache import Cache, NotAsked
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import attempt, hits_from_start
 from p2pkv.adapters.vllm.tier.requests import GROUP_BYTES
-from p2pkv.operations.deferred_loads import deferred_loads
 
 REQUESTS_MAX = 16
 """No further request is looked up while so many wait for their lookups."""
@@ -120,10 +119,11 @@ class TierLookups:
         """
 
         def ask(within: float | None) -> tuple[list[bytes], list[Any]]:
-            return keys, self._cache.present(keys, prefetch=True, within=within)
+            options = {"prefetch": True, "within": within, "left_on_disk": on_disk}
+            return keys, self._cache.present(keys, **options)
 
-        with deferred_loads() as on_disk:
-            outcomes = self._cache.exists_by(ask, len(keys), request)
+        on_disk: set[bytes] = set()
+        outcomes = self._cache.exists_by(ask, len(keys), request)
         if on_disk:
             group = chunks[0][-GROUP_BYTES:]
             leading = zip(chunks, keys[: hits_from_start(outcomes)], strict=False)

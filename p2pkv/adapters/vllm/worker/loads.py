@@ -20,6 +20,7 @@ from p2pkv.adapters.cache.job_pool import Job, JobPool
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
+from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm.metadata import LOG, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
@@ -32,10 +33,11 @@ from p2pkv.adapters.vllm.worker.batches import (
     WorkerKeys,
 )
 from p2pkv.adapters.vllm.worker.fetching import fetch_all
-from p2pkv.adapters.vllm.worker.local_copies import are_readable, copy_local
+from p2pkv.adapters.vllm.worker.local_copies import copy_local
 from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
+from p2pkv.client_access import ClientAccess
 from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
@@ -55,6 +57,8 @@ class QueuedLoad:
     deadline: float | None
     uploads: ExitStack = field(default_factory=ExitStack)
     """Closing this waits for the copies that the load has started."""
+    failure: NotLoaded | None = None
+    """Why the first value that has failed did not come."""
 
     @property
     def is_slow(self) -> bool:
@@ -135,7 +139,7 @@ class Loader:
                     self._batcher.largest.wait_for(marker)
             share, now = self._local_share(parts), time.perf_counter()
         except BaseException:
-            self._report(transfer, 0)
+            self._report(transfer, 0, NotLoaded.ERROR)
             raise
         deadline = now + transfer.within_s if transfer.within_s else None
         load = QueuedLoad(transfer, parts, share, now, deadline)
@@ -172,7 +176,7 @@ class Loader:
 
     def _drop(self, transfer: Transfer, why: str) -> None:
         self._notices.tell_dropped("load", why)
-        self._report(transfer, 0)
+        self._report(transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
 
     def _run(self, load: QueuedLoad) -> None:
         if load.is_late:
@@ -183,10 +187,12 @@ class Loader:
                 with self._batcher.beside_engine():
                     loaded = self._load(load)
             finally:
-                self._report(load.transfer, loaded)
+                reason = NotLoaded.LATE if load.is_late else load.failure or NotLoaded.ERROR
+                self._report(load.transfer, loaded, reason)
 
-    def _report(self, transfer: Transfer, loaded: int) -> None:
+    def _report(self, transfer: Transfer, loaded: int, reason: NotLoaded) -> None:
         failed = self._batcher.blocks(transfer.runs)[loaded:]
+        self._tally.skip(reason, len(failed))
         self._tally.add(load_failed_blocks=len(failed))
         with self._lock:
             self._finished[transfer.request] = failed
@@ -256,7 +262,10 @@ class Loader:
         """Returns how many blocks came without a gap."""
         if self._registered.has_mirrors(self._groups[part.group].pages):
             return self._load_to_gpu(part, load)
-        if self._registered.is_direct(part.group) and are_readable(self._cache):
+        if (
+            self._registered.is_direct(part.group)
+            and ClientAccess(self._cache.client).copies_from_index
+        ):
             return self._load_to_cpu(part, load)
         return self._load_batches(part, load)
 
@@ -379,6 +388,7 @@ class Loader:
             return self._fetch(batch._replace(keys=list(batch.origins)), targets, load, stream)
         self._notices.tell_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
+        load.failure = load.failure or NotLoaded.of(outcomes[whole])
         return whole // batch.pages.shards
 
 

@@ -7,7 +7,7 @@ import time
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, pairwise, zip_longest
 from typing import Any
@@ -16,6 +16,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
@@ -55,6 +56,8 @@ class QueuedSave:
     is_taken: bool = False
     """True once a thread has begun to run or to drop it."""
     is_cancelled: bool = False
+    failures: dict[int, NotSaved] = field(default_factory=dict)
+    """Why blocks of the engine were not stored. Saves that are joined share it."""
 
 
 class Saver:
@@ -113,7 +116,7 @@ class Saver:
         job = Job(partial(self._run, save), partial(self._drop, save))
         if not save.blocks:
             if self._take(save):
-                self._save_ended(save, 0)
+                self._save_ended(save, ())
         elif not self._cache.store_pool.submit(job, JOB_BYTES):
             job.drop("too many were waiting")
 
@@ -138,7 +141,10 @@ class Saver:
         finally:
             for save in saves:
                 blocks = self._batcher.blocks(save.transfer.runs)
-                self._save_ended(save, len(set(blocks) - stored))
+                otherwise = NotSaved.TOO_SLOW if save.is_cancelled else NotSaved.ERROR
+                self._save_ended(
+                    save, [save.failures.get(b, otherwise) for b in {*blocks} - stored]
+                )
 
     def _with_following(self, first: QueuedSave) -> list[QueuedSave]:
         """Takes the next saves of the same step, as far as they fit into one put."""
@@ -150,6 +156,7 @@ class Saver:
             named |= _names_and_blocks(saves[-1])
             if not (named.isdisjoint(_names_and_blocks(save)) and self._take(save)):
                 break
+            save.failures = first.failures
             saves.append(save)
         return saves
 
@@ -168,7 +175,8 @@ class Saver:
         for run in save.transfer.runs:  # The engine's thread may be here, so few keys are made.
             sample = save.keys.of(run._replace(hashes=run.hashes[:1]), self._groups[run.group])
             self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
-        self._save_ended(save, save.blocks)
+        reason = NotSaved.TOO_SLOW if why == CANCELLED else NotSaved.QUEUE_FULL
+        self._save_ended(save, [reason] * save.blocks)
 
     def _save_late(self, save: QueuedSave, stored: set[int]) -> None:
         """Saves what the store lacks, and then has all blocks age together."""
@@ -197,6 +205,7 @@ class Saver:
             if bad := len(blocks) - good:
                 self._notices.tell_nonfinite(bad)
                 self._tally.add(nonfinite_blocks=bad)
+                saves[0].failures.update(dict.fromkeys(blocks[good:], NotSaved.NONFINITE))
             if good:
                 names = names[: good * self._groups[number].pages.shards]
                 batches += self._batcher.batches(number, blocks[:good], names, loads=False)
@@ -215,8 +224,13 @@ class Saver:
                     stream=stream,
                 )
                 self._notices.tell_outcomes("save", outcomes)
-                failed = (i for i, o in enumerate(outcomes) if isinstance(o, P2PKVError) or not o)
-                taken = set(blocks) - {blocks[i // pages.shards] for i in failed}
+                failures = {
+                    blocks[i // pages.shards]: NotSaved.of(outcome)
+                    for i, outcome in enumerate(outcomes)
+                    if isinstance(outcome, P2PKVError) or not outcome
+                }
+                saves[0].failures.update(failures)
+                taken = set(blocks).difference(failures)
                 stored |= taken
                 saved, size = saved + len(taken), size + len(taken) * pages.block_bytes
                 untouched |= taken
@@ -275,9 +289,12 @@ class Saver:
         self._batcher.choose_way(batch, buffer)
         batch.pages.gather(batch.blocks, buffer)
 
-    def _save_ended(self, save: QueuedSave, failed: int) -> None:
+    def _save_ended(self, save: QueuedSave, failed: Sequence[NotSaved]) -> None:
+        """Takes the reason for each block that was not stored."""
         job = save.transfer.job
-        self._tally.add(save_failed_blocks=failed)
+        for reason in set(failed):
+            self._tally.skip(reason, failed.count(reason))
+            self._tally.add(save_failed_blocks=failed.count(reason))
         with self._lock:
             self._under_way.pop(job, None)
             self._saved.is_behind |= self._is_late(save)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, home_of
@@ -25,6 +25,7 @@ from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry, Lead, cut_at_runs, leads
 from p2pkv.adapters.placement.homes import HOMES, OwnHomes, bucket_of_home, homes_behind
 from p2pkv.clock import SECOND_NS
+from p2pkv.errors import P2PKVError
 from p2pkv.ring import bucket_of
 
 NEAR_RUNS = 2
@@ -57,10 +58,10 @@ class Search(NamedTuple):
     """The hit begins here at the earliest. Blocks before it only tell where the others are."""
 
 
-class BlockProbe(NamedTuple):
+class BlockQuery(NamedTuple):
     """Asks whether consecutive blocks of one run are in one home."""
 
-    plan: ProbePlan
+    plan: SearchPlan
     start: int
     stop: int
     home: int
@@ -81,8 +82,8 @@ class _Place(NamedTuple):
 _HASHED = _Place(-1, HASHED)
 
 
-class ProbePlan:
-    """Yields the probes of one search, and none twice. It reads their results from the search.
+class SearchPlan:
+    """Yields the queries of one search, and none twice. It reads their results from the search.
 
     A *run* is here the part of one that lies among the search's blocks.
     """
@@ -125,11 +126,11 @@ class ProbePlan:
 
     # -- results
 
-    def note_hit(self, probe: BlockProbe) -> None:
-        """Notes that a probe has found something, which the search already has."""
-        run, found = self._run_of(probe.start), self.search.into.found
-        if probe.home not in self._hits.setdefault(run, []):
-            self._hits[run].append(probe.home)
+    def note_hit(self, query: BlockQuery) -> None:
+        """Notes that a query has found something, which the search already has."""
+        run, found = self._run_of(query.start), self.search.into.found
+        if query.home not in self._hits.setdefault(run, []):
+            self._hits[run].append(query.home)
         if missing := list(filterfalse(found.__contains__, run)):
             self._missing[run] = missing
         else:
@@ -161,6 +162,19 @@ class ProbePlan:
         gaps = (at for missing in self._missing.values() for at in missing if at >= own)
         return next(gaps, self.search.blocks.stop)
 
+    @property
+    def rest(self) -> float:
+        """Returns the fraction of the wanted blocks that is computed unless more is found."""
+        search, length = self.search, len(self.search.chain.names)
+        end = (search.own or search.hit_start) if search.has_gaps else self.end_of_hit
+        return max(0, length - end) / max(1, length - search.hit_start)
+
+    def give_up(self, error: P2PKVError) -> None:
+        """Notes that nobody knows whether the first missing blocks are elsewhere."""
+        for missing in islice(self._missing.values(), 1):
+            for at in {missing[0], self.end_of_hit} - {self.search.blocks.stop}:
+                self.search.into.errors.setdefault(at, error)
+
     def _near(self, count: int = NEAR_RUNS) -> list[range]:
         """Returns the first runs with a gap, from the start and from the engine's own blocks on."""
         search, missing = self.search, self._missing
@@ -187,10 +201,10 @@ class ProbePlan:
 
     def _is_gone(self, position: int) -> bool:
         """Returns True if a block was asked for in the home that its entry names, in vain."""
-        probe = self._run_of(position), self._entries[position].spans[0][1], False
-        return position not in self.search.into.found and bool(self._asked.get(probe))
+        query = self._run_of(position), self._entries[position].spans[0][1], False
+        return position not in self.search.into.found and bool(self._asked.get(query))
 
-    def on_this_host(self) -> Iterator[BlockProbe]:
+    def on_this_host(self) -> Iterator[BlockQuery]:
         if not (self._missing and self._own.nodes):
             return
         near, bucket = set(self._near()), self.own_bucket_before
@@ -214,7 +228,7 @@ class ProbePlan:
             return self._own.bucket_of(search.chain.stem(search.blocks.start - 1), home)
         return self._own.bucket_of_key(search.key_before) if search.key_before else None
 
-    def elsewhere(self) -> Iterator[BlockProbe]:
+    def elsewhere(self) -> Iterator[BlockQuery]:
         """Asks no node unless this lookup was led to it, which spares that of a system prompt."""
         if not self._missing:
             return
@@ -247,7 +261,7 @@ class ProbePlan:
         named = [home for lead in self._leads.get(run, ()) for home in reversed(lead.homes)]
         return [*self._hits.get(run, ()), *named]
 
-    def _for_known(self, run: range, homes: list[int]) -> Iterator[BlockProbe]:
+    def _for_known(self, run: range, homes: list[int]) -> Iterator[BlockQuery]:
         missing = self._missing[run]
         for lead in self._leads.get(run, ()):
             some = [at for at in missing if lead.start <= at < lead.stop]
@@ -258,31 +272,34 @@ class ProbePlan:
 
     def _for_guesses(
         self, run: range, homes: Iterable[int], *, is_near: bool
-    ) -> Iterator[BlockProbe]:
+    ) -> Iterator[BlockQuery]:
         missing = self._missing[run]
         for home in homes:
             yield from self._new(run, missing if is_near else missing[:1], home)
 
     def _new(
         self, run: range, blocks: list[int], home: int, *, first_shard_only: bool = False
-    ) -> Iterator[BlockProbe]:
+    ) -> Iterator[BlockQuery]:
         first_shard_only = first_shard_only and len(self.search.chain.shards) > 1
         asked = self._asked[run, home, first_shard_only]
         if blocks and not any(blocks[0] in span and blocks[-1] in span for span in asked):
             asked.append(range(blocks[0], blocks[-1] + 1))
-            yield BlockProbe(self, blocks[0], blocks[-1] + 1, home, first_shard_only)
+            yield BlockQuery(self, blocks[0], blocks[-1] + 1, home, first_shard_only)
 
     # -- entries
 
     def runs_to_read(self, check: range | None = None) -> list[range]:
         """Returns the runs whose entries may take the hit further, and the one to ``check``."""
-        runs = [run for run in self._near(1) if run not in self._read]
+        first = [run for run in self._near(1) if run not in self._read]
         if check:  # It takes the place of the next run, so that a local hit asks four nodes.
-            return list(dict.fromkeys([*runs, check]))
-        if runs or self.end_of_hit > self._end_at_read:
-            runs = [run for run in self._near() if run not in self._read]
+            return list(dict.fromkeys([*first, check]))
+        if not first and self.end_of_hit <= self._end_at_read:
+            return []  # The last entries have led nowhere.
+        runs = [run for run in self._near() if run not in self._read]
         if not runs or self._reads < NEAR_READS:
             return runs
+        # The hit lies on many hosts. An entry describes RUNS_BACK runs, so one read of every so
+        # many runs finds about where the hit ends. Later reads fill in the runs up to there.
         rest = [run for run in self._missing if run not in self._read and run not in runs]
         if self._reads == NEAR_READS:
             return runs + rest[RUNS_BACK - 1 :: RUNS_BACK]

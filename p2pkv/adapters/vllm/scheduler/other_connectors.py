@@ -1,4 +1,4 @@
-"""Decides whether blocks that another member of a MultiConnector loads may be saved. Pure.
+"""Decides whether blocks that another member of a MultiConnector loads may be saved.
 
 They may if they are known to come from this engine's weights, in one of two ways:
 
@@ -30,13 +30,13 @@ reads them even after that, when they may be those of another prompt."""
 SOURCES_MAX = 4096
 
 
-class Neighbour(enum.Enum):
+class OtherConnector(enum.Enum):
     OWN_MEMORY = "vLLM's offloading to the engine's own host memory"
     ONLY_OTHER = "the only connector beside that and ours, which alone can bring a handover"
     UNKNOWN = "any other connector"
 
 
-LoadersOf = Callable[[str], Sequence[Neighbour]]
+LoadersOf = Callable[[str], Sequence[OtherConnector]]
 """Gives the other connectors that take part in the load of a request."""
 
 

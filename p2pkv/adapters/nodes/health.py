@@ -1,0 +1,112 @@
+"""The one record of each node's health, which lookups, loads and saves share. Pure.
+
+docs/design.md has the table of states. A call of an engine is never the one that finds out whether
+a node is back. Probes are made beside the calls, as with a circuit breaker.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
+from random import Random
+
+from p2pkv.clock import seconds
+from p2pkv.config import CacheConfig
+from p2pkv.types import Member
+
+Peer = Member | None
+"""None stands for the cluster as a whole, when no primary is known."""
+
+
+class NodeState(enum.IntEnum):
+    """A later state allows less."""
+
+    HEALTHY = enum.auto()
+    READ_ONLY = enum.auto()
+    AWAY = enum.auto()
+
+
+@dataclass(slots=True)
+class HealthRecord:
+    """What is known of a node that has failed lately. Times are monotonic nanoseconds."""
+
+    state: NodeState = NodeState.HEALTHY
+    failures: Counter[NodeState] = field(default_factory=Counter)
+    """The failures in a row, by the state to which they lead."""
+    bucket: int = 0
+    """The node is probed in this bucket, in which it has failed last."""
+    reason: str = ""
+    since: int = 0
+    """The time at which it ceased to be healthy."""
+    probes: int = 0
+    """So many probes have found it unhealthy since."""
+    pause_s: float = 0.0
+    probe_at: int = 0
+
+
+class NodeHealth:
+    """One thread at a time may change it. Any thread may read ``failing`` and ``away``."""
+
+    def __init__(self, config: CacheConfig, random: Random) -> None:
+        self._config, self._random = config, random
+        self.records: dict[Peer, HealthRecord] = {}
+        """A node whose last calls have all succeeded has none."""
+        self.failing: frozenset[Peer] = frozenset()
+        """These nodes are read-only or away, and get no saves."""
+        self.away: frozenset[Peer] = frozenset()
+        """These nodes get no reads either."""
+        self.left_healthy_total = 0
+
+    def failed(self, peer: Peer, state: NodeState, bucket: int, reason: str, now: int) -> bool:
+        """Notes a failure that leads to ``state``, and returns True if the node has entered it."""
+        record = self.records.setdefault(peer, HealthRecord())
+        if record.state >= state:  # The call was under way before, or the node is known to stall.
+            return False
+        record.failures[state] += 1
+        record.bucket, record.reason = bucket, reason
+        if record.failures[state] < self._config.failures_max:
+            return False
+        if record.state is NodeState.HEALTHY:
+            record.since, self.left_healthy_total = now, self.left_healthy_total + 1
+        self._enter(record, state, self._config.open_first_s, now)
+        return True
+
+    def answered(self, peers: Iterable[Peer], state: NodeState) -> None:
+        """Notes successes, which end the row of failures that leads to ``state``."""
+        for peer in self.records.keys() & peers:
+            record = self.records[peer]
+            del record.failures[state]
+            if record.state is NodeState.HEALTHY and not record.failures:
+                del self.records[peer]
+
+    def keep_only(self, members: Container[Peer]) -> None:
+        """Forgets the failures of nodes that have left. Probes do that for the unhealthy ones."""
+        for peer in self.records.keys() - self.failing:
+            if peer and peer not in members:
+                del self.records[peer]
+
+    @property
+    def next_probe(self) -> int | None:
+        return min((self.records[peer].probe_at for peer in self.failing), default=None)
+
+    def due(self, now: int) -> list[Peer]:
+        """Returns the nodes that are to be probed now."""
+        return [peer for peer in self.failing if self.records[peer].probe_at <= now]
+
+    def probed(self, peer: Peer, state: NodeState, reason: str, now: int) -> None:
+        """Notes the state in which a probe has found an unhealthy node."""
+        record = self.records[peer]
+        record.probes, record.reason = record.probes + 1, reason
+        record.failures.clear()
+        if state is NodeState.HEALTHY:
+            del self.records[peer]
+        self._enter(record, state, 2 * record.pause_s, now)
+
+    def _enter(self, record: HealthRecord, state: NodeState, pause_s: float, now: int) -> None:
+        record.state, record.pause_s = state, min(pause_s, self._config.open_last_s)
+        record.probe_at = now + seconds(record.pause_s * self._random.uniform(0.5, 1))
+        states = {peer: each.state for peer, each in self.records.items()}
+        self.failing = frozenset(p for p, s in states.items() if s is not NodeState.HEALTHY)
+        self.away = frozenset(p for p, s in states.items() if s is NodeState.AWAY)

@@ -1,0 +1,96 @@
+"""Writes the entries of the directory in the background."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.job_pool import JoinedJobs
+from p2pkv.adapters.cache.outcomes import TROUBLE, attempt
+from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.chains import Whereabouts, spare_keys
+from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry
+from p2pkv.errors import P2PKVError
+
+log = logs.logger(__name__)
+
+
+class NewEntries(NamedTuple):
+    """Entries of one chain that are yet to be written."""
+
+    keys: dict[int, bytes]
+    stale: set[int]
+    """These positions have an earlier entry."""
+    vital: set[int]
+    """At these the chain comes to a node, which no reader can guess. So they get a spare too."""
+    known: Whereabouts
+    run: int
+    announces: bool
+
+
+class EntryWriter:
+    """Any thread may use it. ``lost`` is told how many entries were dropped or refused."""
+
+    def __init__(
+        self, cache: Cache, engine: int, ttl_s: float | None, lost: Callable[[int], None]
+    ) -> None:
+        self._cache, self._engine, self._ttl_s, self._lost = cache, engine, ttl_s, lost
+        self._notices = Notices(log)
+        self._jobs = JoinedJobs(cache.store_pool, self._write, self._drop)
+
+    def submit(self, entries: NewEntries) -> None:
+        self._jobs.submit(entries)
+
+    def _drop(self, waiting: Sequence[NewEntries], why: str) -> None:
+        self._notices.tell_dropped("directory entry", why)
+        self._lost(sum(len(each.keys) for each in waiting))
+
+    def _write(self, waiting: Sequence[NewEntries]) -> None:
+        values: dict[bytes, bytes] = {}
+        stale_keys: set[bytes] = set()
+        vital_keys: list[bytes] = []
+        for keys, stale, vital, known, run, announces in waiting:
+            now = max(time.time_ns(), known.newest_ns + 1)
+            for at, key in keys.items():
+                homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
+                entry = DirectoryEntry.of(homes, now, announces=announces, engine=self._engine)
+                values[key] = entry.encode()
+            stale_keys.update(keys[at] for at in stale)
+            vital_keys += [keys[at] for at in vital]
+        spares = self._spares(vital_keys)
+        stale_keys.update([spare for spare, key in spares.items() if key in stale_keys])
+        errors = self._put(values | {s: values[key] for s, key in spares.items()}, [*stale_keys])
+        failed = [key for key in errors if key in values]
+        spares = self._spares([key for key in failed if isinstance(errors[key], TROUBLE)])
+        again = self._put({s: values[key] for s, key in spares.items()}, [*spares])
+        if lost := len(failed) - len(spares) + len(again):
+            self._notices.tell_outcomes("directory entry", [errors[key] for key in failed])
+            self._lost(lost)
+
+    def _spares(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Returns these keys by their spare keys."""
+        table = self._cache.client.router.table
+        return dict(zip(spare_keys(keys, table), keys, strict=True)) if table else {}
+
+    def _put(self, entries: Mapping[bytes, bytes], stale: list[bytes]) -> dict[bytes, P2PKVError]:
+        """Puts entries, and returns the errors by key.
+
+        They are write-once values, since only those are served by backups and hot copies, and come
+        back with a late node. So an earlier one has to be deleted.
+        """
+        cache, keys = self._cache, list(entries)
+
+        def put(items: Sequence[int]) -> list[int]:
+            some, timeout = (
+                {keys[i]: entries[keys[i]] for i in items},
+                cache.config.transfer_timeout_s,
+            )
+            return cache.client.batch_put(some, write_once=True, ttl=self._ttl_s, timeout=timeout)
+
+        if stale:
+            attempt(stale, lambda: cache.delete(stale))
+        outcomes = attempt(keys, lambda: cache.ask(keys, put)) if keys else []
+        return {k: o for k, o in zip(keys, outcomes, strict=True) if isinstance(o, P2PKVError)}

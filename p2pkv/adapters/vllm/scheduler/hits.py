@@ -1,0 +1,139 @@
+"""What a lookup has found for a request, and whether that still holds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
+from p2pkv.clock import MILLISECOND_NS
+
+if TYPE_CHECKING:
+    from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+    from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+
+FRESH_NS = 250 * MILLISECOND_NS
+"""A lookup is repeated when it is this old. One that is twice as old is outdated."""
+FRESH_TOKENS = 8192
+"""The lookup of a longer prompt lasts longer in proportion, since it costs more."""
+
+
+class Question(NamedTuple):
+    """What is asked for one request."""
+
+    request: str
+    keys: SequenceKeys
+    hashes: Sequence[bytes]
+    tokens_max: int
+    """No hit may be longer."""
+    own_tokens: int
+    """The engine has so many tokens itself."""
+    within_s: float | None
+    """Blocks that would take longer to come up from disk are misses."""
+    compute_s: float | None
+    """See ``Placer.find``."""
+    promised: int
+    """A producer has said that it is saving so many blocks of the request."""
+    hinted_tokens: int
+    """A hint asks to fetch what a hit of so many tokens needs."""
+    asks_all: bool
+    """True if the engine's own blocks must be asked for, even if they were found lately."""
+
+    @property
+    def layers(self) -> LayerGroups:
+        return self.keys.layers
+
+
+@dataclass(eq=False)
+class Found:
+    """The result of a lookup. The defaults are those of one that has failed."""
+
+    question: Question
+    blocks: RequestBlocks
+    asked_at: int
+    tokens: int = 0
+    """Where the hit ends. It goes on from the engine's own blocks, if the store lacks those."""
+    full_prefix: int = 0
+    """See ``LayerGroups.full_prefix``. It too goes on from the engine's own blocks."""
+    stored_tokens: int = 0
+    """The same as ``tokens``, for an engine that has nothing itself."""
+    stored_prefix: int = 0
+    """The same as ``full_prefix``, for such an engine."""
+    there: Presence = ()
+    """What was found, and need not be saved."""
+    saved_tokens: int = 0
+    """No block before this token needs to be saved."""
+    complete: bool = False
+    """True if no node has failed to answer."""
+    timed_out: bool = False
+    """True if the lookup has ended at its deadline."""
+    saves_own: bool = False
+    """True if those of the engine's own blocks that were not found are to be saved."""
+    waits_for_own_node: bool = False
+    """True if nothing of the request is to be saved while this host's node is away."""
+    is_announced: bool = False
+    """True if the hit ends within generated text whose engine is about to save the rest."""
+    outcomes: list[Any] = field(default_factory=list)
+    """For the metrics, this has True for each block of the hit, and False or the error for each
+    later one."""
+    are_local: tuple[tuple[int, int], list[bool]] | None = None
+    """Keeps ``RequestBlocks.local_blocks``, for which a waiting request asks in every step."""
+
+    def measure(self, there: Presence) -> None:
+        """Works out the lengths of the hit from the blocks that are there."""
+        layers, limit, own = (
+            self.question.layers,
+            self.question.tokens_max,
+            self.question.own_tokens,
+        )
+        self.tokens = self.stored_tokens = layers.longest_hit(there, limit)
+        self.full_prefix = self.stored_prefix = layers.full_prefix(there)
+        if self.stored_tokens < own:
+            there = layers.with_own(there, own - own % layers.block_tokens)
+            if (tokens := layers.longest_hit(there, limit)) > own:
+                self.tokens = tokens
+            if (full_prefix := layers.full_prefix(there)) > own:
+                self.full_prefix = full_prefix
+
+    @property
+    def is_early(self) -> bool:
+        """Returns True if the producer has yet to save some of the promised blocks."""
+        block_tokens = self.question.layers.block_tokens
+        return self.complete and self.tokens // block_tokens < self.question.promised
+
+    def age(self, now: int) -> float:
+        """Returns the lookup's age, as a multiple of that at which it is repeated."""
+        return (now - self.asked_at) / FRESH_NS / max(1, self.question.tokens_max / FRESH_TOKENS)
+
+    def is_stale(self, now: int) -> bool:
+        """Returns True if another lookup may well find more."""
+        return self.timed_out or self.age(now) >= 2
+
+    def holds_for(self, question: Question) -> bool:
+        """Returns False if the request, its keys or the engine's own blocks have changed so that
+        this result says nothing of them."""
+        asked, own = self.question, question.own_tokens
+        is_same = asked.keys is question.keys and asked.hashes[-1] == question.hashes[-1]
+        if not is_same or asked.tokens_max != question.tokens_max:
+            return False
+        if own < asked.own_tokens:
+            return asked.asks_all and self.tokens == self.stored_tokens
+        return own == asked.own_tokens or max(self.tokens, self.full_prefix) >= own
+
+
+@dataclass(slots=True)
+class RequestLookups:
+    """The part of a request's record that ``Lookups`` writes."""
+
+    under_way: Found | None = None
+    """The request's one lookup that has begun, and whose result has not been taken."""
+    last: Found | None = None
+    has_waited: bool = False
+    """True once the request has waited for a lookup. It then never does for a stale one, since
+    others would overtake it again and again."""
+    blocks: RequestBlocks | None = None
+    """Where the request's blocks lie, as far as its last lookup and its saves tell."""
+
+    def forget_results(self) -> None:
+        self.under_way, self.last, self.has_waited = None, None, False

@@ -1,0 +1,107 @@
+"""All that adapters need of a client beyond its public calls.
+
+An adapter may also read ``Client.router``. It changes nothing there, and uses no private field.
+This interface may change in any release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, TypeVar
+
+from p2pkv import clock, ring
+from p2pkv.client import Client
+from p2pkv.operations.arguments import Key
+from p2pkv.operations.cache_reads import CacheReads
+from p2pkv.operations.registered_memory import RegisteredMemory
+from p2pkv.operations.routing import CallContext
+from p2pkv.protocol.requests import Operation
+from p2pkv.types import Member
+
+T = TypeVar("T")
+
+SAMPLED_KEYS_MAX = 512
+"""This many keys of a call are enough to tell which nodes it uses."""
+
+
+class ClientAccess:
+    """Any thread may use it. It keeps no state of its own."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def reading(self, reads: CacheReads) -> Client:
+        """Returns a client that reads by these rules, and shares all else with this one."""
+        view = _shallow_copy(self._client)
+        view._ops, view._direct = _shallow_copy(view._ops), _shallow_copy(view._direct)
+        view._ops.reads = view._direct.reads = reads
+        return view
+
+    def run(self, operation: Callable[[CallContext], Operation[T]], timeout_s: float) -> T:
+        """Runs one of ``p2pkv.operations`` in the calling thread. Raises P2PKVError."""
+        return self._client._driver.run(operation(self._client._ops.context(timeout_s)))
+
+    def buckets(self, keys: Sequence[Key]) -> Sequence[int]:
+        """Returns the bucket of each key. The client must know a ring."""
+        table = self._client.router.table
+        assert table is not None
+        return ring.buckets_of(self._client._ops.stored_keys(keys), table.bucket_count)
+
+    @property
+    def asks_backups(self) -> bool:
+        """Returns True if the ring has backups, and the client may read from them."""
+        table = self._client.router.table
+        return bool(table and table.backups and self._client._ops.any_copy)
+
+    # -- memory
+
+    @property
+    def memory(self) -> RegisteredMemory:
+        return self._client._ops.memory
+
+    def has_mapped(self, key: Key) -> bool:
+        """Returns True if the client has mapped the memory of this key's node."""
+        return any(self._client._ops.memories(self._client._ops.stored_keys([key])))
+
+    @property
+    def copies_from_index(self) -> bool:
+        """Returns True if ``copy_from_index`` pays. A client that verifies checksums would do that
+        on one thread only."""
+        return bool(self._client.router.published) and not self._client._ops.verifies_all
+
+    def copy_from_index(self, keys: Sequence[Key], targets: list[Any], threads: int) -> list[Any]:
+        """Copies values from this host's nodes. Returns the size of each, or None."""
+        ops = self._client._ops
+        assert ops.router.published is not None
+        return ops.router.published.copy(ops.stored_keys(keys), targets, ops.memory.pools, threads)
+
+    # -- connections
+
+    def limit_connections(self, descriptors_max: int) -> None:
+        """Makes the client keep few connections, and ask for the ring less often."""
+        self._client.router.neighbourhood.limit(descriptors_max)
+
+    def follow(self, nodes: frozenset[Member]) -> None:
+        """Names the nodes that the engine asks regularly."""
+        self._client.router.neighbourhood.followed = nodes
+
+    def note_own(self, nodes: Collection[Member]) -> None:
+        """Names the nodes of the engine's host."""
+        self._client.router.neighbourhood.own = frozenset(member.node for member in nodes)
+
+    def keep_connections(self, keys: Sequence[Key], nodes_min: int = 1) -> None:
+        """Exempts the nodes of these blocks from the limit, if they are at least so many."""
+        router, table = self._client.router, self._client.router.table
+        if table and router.neighbourhood.descriptors_max and len(table.members) > nodes_min:
+            buckets = set(self.buckets(keys[:: len(keys) // SAMPLED_KEYS_MAX + 1]))
+            if len(nodes := set(filter(None, map(table.owner, buckets)))) >= nodes_min:
+                if table.backups:
+                    nodes.update(table.members[i] for b in buckets for i in table.backups[b])
+                router.neighbourhood.note_blocks(nodes, clock.monotonic())
+
+
+def _shallow_copy(original: T) -> T:
+    """A client refuses ``copy.copy``, which is also several times slower."""
+    copy = object.__new__(type(original))
+    copy.__dict__ = original.__dict__.copy()
+    return copy
