@@ -99,11 +99,6 @@ def is_wide_float(dtype: Any) -> bool:
     )
 
 
-def is_finite(numbers: Any) -> bool:
-    """Checks wide floats in host memory by a single kernel."""
-    return all(map(math.isfinite, numbers.aminmax()))
-
-
 def warning(count: int) -> str:
     """Returns what the engine's log says when so many blocks were not saved."""
     return (

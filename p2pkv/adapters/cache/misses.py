@@ -35,7 +35,7 @@ class MissExplainer:
     """Knows the last ``keys_max`` keys. Any thread may use it, and only ``why`` waits."""
 
     def __init__(self, client: Client, keys_max: int) -> None:
-        self._client = client
+        self._client, self._keys_max = client, keys_max
         self._lock = threading.Lock()
         self._writes = KeyHistory(keys_max)
         self._late = KeyHistory(keys_max)
@@ -43,6 +43,8 @@ class MissExplainer:
 
     def stored(self, keys: Sequence[Key], outcomes: Sequence[Any], ttl_ns: int) -> None:
         """Notes the outcomes of puts."""
+        if not self._keys_max:
+            return
         now = clock.monotonic()
         # Keys with the same fate share one note.
         by_error: dict[str, list[bytes]] = {}

@@ -53,16 +53,18 @@ class Chain(NamedTuple):
 def spare_keys(keys: Sequence[bytes], table: RoutingTable) -> list[bytes]:
     """Returns the keys under which these entries are found while their own nodes are away.
 
-    The tag gets the first number that puts it on another node.
+    The tag gets the first number that puts it on another node. A single node needs no spares.
     """
+    if len(table.members) == 1:
+        return []
 
     def owner(head: bytes) -> int:
         return table.owners[ring.bucket_of(head + b"}", table.bucket_count)]
 
     @cache
     def spare_head(head: bytes) -> bytes:
-        heads = [b"%s.%d" % (head, number) for number in SPARE_TAGS]
-        return next((spare for spare in heads if owner(spare) != owner(head)), heads[0])
+        heads, own = (b"%s.%d" % (head, number) for number in SPARE_TAGS), owner(head)
+        return next((spare for spare in heads if owner(spare) != own), head + b".1")
 
     parts = (key.partition(b"}") for key in keys)
     return [spare_head(head) + brace + name for head, brace, name in parts]

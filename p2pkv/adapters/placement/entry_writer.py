@@ -73,7 +73,7 @@ class EntryWriter:
     def _spares(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
         """Returns these keys by their spare keys."""
         table = self._cache.client.router.table
-        return dict(zip(spare_keys(keys, table), keys, strict=True)) if table else {}
+        return dict(zip(spare_keys(keys, table), keys, strict=False)) if table else {}
 
     def _put(self, entries: Mapping[bytes, bytes], stale: list[bytes]) -> dict[bytes, P2PKVError]:
         """Puts entries, and returns the errors by key.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from p2pkv.adapters.cache import savings
@@ -60,8 +59,8 @@ TIER_COUNTS = {"tier_nonfinite_blocks": "Chunks that the tier did not save, for 
 class Tally:
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._counts: Counter[str] = Counter()
-        self._followed: Counter[str] = Counter()
+        self._counts: dict[str, float] = {}
+        self._followed: dict[str, int] = {}
 
     def follow_rdma(self, metrics: Mapping[str, int]) -> None:
         """Adds what the counters in a client's ``rdma_metrics`` have gained since the last call."""
@@ -80,18 +79,20 @@ class Tally:
             overhead_seconds=gains["overhead_microseconds"] / 1e6,
         )
 
-    def _gains(self, metrics: Mapping[str, int], names: Iterable[str]) -> Counter[str]:
-        totals = Counter({name: metrics[f"{name}_total"] for name in names})
+    def _gains(self, metrics: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
+        gains = {}
         with self._lock:
-            gains = totals - self._followed
-            self._followed |= totals
+            for name in names:
+                gains[name] = max(0, metrics[f"{name}_total"] - self._followed.get(name, 0))
+                self._followed[name] = self._followed.get(name, 0) + gains[name]
         return gains
 
     def add(self, **counts: float) -> None:
         """Names are those of COUNTS or ENCODER_COUNTS."""
         with self._lock:
             for name, count in counts.items():
-                self._counts[name] += count  # type: ignore[assignment]
+                if count:
+                    self._counts[name] = self._counts.get(name, 0) + count
 
     def skip(self, reason: NotLoaded | NotSaved, blocks: int) -> None:
         name = "unloaded_blocks" if type(reason) is NotLoaded else "unsaved_blocks"
@@ -100,5 +101,5 @@ class Tally:
     def take(self) -> dict[str, float]:
         """Returns the counts that were added since the last call, without those that are 0."""
         with self._lock:
-            counts, self._counts = self._counts, Counter()
-        return {name: count for name, count in counts.items() if count}
+            counts, self._counts = self._counts, {}
+        return counts

@@ -250,6 +250,8 @@ class BlockAgeing:
         self._wanted, self._stops_queue = 0, False
         if late is None or not (late.has_candidates or late.is_holding):
             return
+        if not (self.saves_late or late.is_holding or late.is_due):
+            return  # Nothing needs the reserve, which takes a look at every request.
         running = [tracked.request for tracked in requests if tracked.is_allocated]
         unfilled = sum(max(0, r.num_tokens - r.num_computed_tokens) for r in running)
         self._reserve = unfilled // self._block + ANSWER_BLOCKS * len(running)

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from p2pkv._native.patterns import RowSearch
 from p2pkv.adapters import finite
 from p2pkv.adapters.vllm.worker.pages import TorchPages, dense_bytes
-
-PART_BYTES = 2 << 20
-"""A CPU checks this many bytes at once."""
 
 
 class FiniteCheck:
@@ -19,9 +17,9 @@ class FiniteCheck:
         """Takes the bytes of each layer as (blocks, page), which hold numbers of ``dtype``."""
         self._pages = TorchPages(layers)
         self._dtype = dtype
-        in_place = finite.is_wide_float(dtype) and not self._pages.on_gpu
-        self._in_place = [layer.view(dtype) for layer in layers] if in_place else []
-        """A CPU reads these layers in parts that stay in its cache."""
+        bits = None if self._pages.on_gpu else finite.nonfinite_bits(dtype)
+        self._in_place = [(x, RowSearch([0], x.shape[1], bits)) for x in layers] if bits else []
+        """A CPU searches these layers where they lie, without the interpreter's lock."""
 
     @classmethod
     def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:
@@ -44,7 +42,7 @@ class FiniteCheck:
         only one byte for each block crosses the bus.
         """
         if self._in_place:
-            return min(_leading_on_cpu(layer, blocks, buffer.tensor) for layer in self._in_place)
+            return min(_leading_on_cpu(layer, search, blocks) for layer, search in self._in_place)
         pages = self._pages
         rows = min(pages.rows_max, buffer.size // pages.block_bytes)
         buffer.is_mirrored = True
@@ -61,16 +59,6 @@ class FiniteCheck:
         return len(blocks)
 
 
-def _leading_on_cpu(layer: Any, blocks: Sequence[int], scratch: Any) -> int:
-    """Checks many blocks by one call, since each call of torch takes the interpreter's lock from
-    the engine once more."""
-    import torch
-
-    size = layer.nbytes // len(layer)
-    rows = max(1, min(PART_BYTES, len(scratch)) // size)
-    for start in range(0, len(blocks), rows):
-        some = blocks[start : start + rows]
-        pages = scratch[: len(some) * size].view(layer.dtype).view(len(some), -1)
-        if not finite.is_finite(torch.index_select(layer, 0, torch.tensor(some), out=pages)):
-            return start + int(finite.finite_rows(pages).tolist().index(False))
-    return len(blocks)
+def _leading_on_cpu(layer: Any, search: RowSearch, blocks: Sequence[int]) -> int:
+    start, stride = layer.data_ptr(), layer.stride(0)
+    return [*search.found_in([start + block * stride for block in blocks]), True].index(True)
