@@ -105,6 +105,7 @@ def test_throughput_is_judged_by_the_median_pair_and_stalls_by_the_worst():
         rows.append(row("decode", "p2pkv", pair, tokens_per_s=ours, stall_s=stall_s, itl_p99_s=1.2))
         rows.append(row("decode", "none", pair, tokens_per_s=theirs))
     assert verdicts(rows) == {
+        "engine_cpu_s over that of none": True,
         "tokens_per_s over that of none": True,
         "itl_p99_s over that of none": False,
         "stall_s less that of none": False,

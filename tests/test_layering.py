@@ -26,7 +26,7 @@ ORDER_WITHIN = {
         < options | placement | hints < vllm | sglang | lmcache | mooncake < shim | gpu_checks
     """,
     "adapters.cache": """
-        backlog | history | hits | outcomes | pace | sizes | usage
+        backlog | bounds | history | hits | outcomes | pace | sizes | usage
         < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
     """,
     "adapters.events": "ledger < watching",

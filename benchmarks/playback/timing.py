@@ -61,7 +61,7 @@ class Link:
         self._batches: deque[Batch] = deque()
         pool.submit = self._keep_back
 
-    def _keep_back(self, job: Job, size: int) -> bool:
+    def _keep_back(self, job: Job, size: int = 0) -> bool:
         self._new.append(job)
         return True
 
@@ -100,7 +100,7 @@ class Background:
             if pool not in self._threaded:
                 pool.submit = self._queue
 
-    def _queue(self, job: Job, size: int) -> bool:
+    def _queue(self, job: Job, size: int = 0) -> bool:
         self._jobs.append(job)
         return True
 

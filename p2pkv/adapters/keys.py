@@ -2,8 +2,8 @@
 
 An engine names a block by a chained hash of all tokens up to its end, so equal names mean equal
 prefixes. Two things are missing in that name. Blocks of another model, dtype or layout must not be
-found under it: the *fingerprint* keeps them apart. And neighbours scatter over all nodes, since
-hashes know no neighbourhood: so the blocks of a run get one *tag*, the part of a key that decides
+found under it: the *fingerprint* keeps them apart. And hashes scatter the blocks of a prompt
+over all nodes, so the blocks of a run get one *tag*, the part of a key that decides
 its place (see ``ring.route``).
 
 ::

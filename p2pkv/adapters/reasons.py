@@ -1,6 +1,6 @@
 """The reasons for which a found block is not loaded, or a computed one is not saved. Pure.
 
-Each such block is counted under exactly one. docs/metrics.md explains them.
+Each such block is counted under exactly one. docs/engines.md explains them.
 """
 
 from __future__ import annotations

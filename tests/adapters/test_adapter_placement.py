@@ -249,3 +249,12 @@ def test_an_earlier_naming_places_by_hash_unless_the_option_says_otherwise():
 
 def test_only_ranks_with_the_same_bytes_on_the_same_host_share_a_fetch():
     assert [same_ranks(rank, 4, "aaabbbbb") for rank in (2, 3, 4)] == [(2, 3), (0, 1), (0, 4)]
+
+
+def test_a_node_is_full_shortly_before_it_evicts():
+    assert [MemoryReport(100, used).is_full for used in (80, 95)] == [False, True]
+
+
+def test_nobody_waits_for_an_answer_that_was_announced_long_ago():
+    entry = DirectoryEntry.of([1], 0, announces=True)
+    assert [entry.announces(seconds * 10**9) for seconds in (10, 600)] == [True, False]

@@ -38,9 +38,8 @@ def test_tokens_are_valued_once_the_engines_speed_is_known(savings, reported):
 
 def test_vllms_metrics_get_each_gain_once(savings):
     tally = Tally()
+    savings.listener = tally.add
     savings.loaded(100, 0.01, 0)
-    for _ in range(2):
-        tally.follow_savings(savings.figures())
     assert tally.take() == {"loaded_tokens": 100, "avoided_seconds": 1.0}
 
 

@@ -174,8 +174,32 @@ def test_a_request_waits_once_for_a_lookup_and_never_again_for_its_age():
     assert engine.matched(asking) is None
     engine.store.late.pop()()
     engine.now += 100 * FRESH_NS
-    assert [engine.matched(asking) for _ in range(3)] == [10 * BLOCK] * 3
+    for _ in range(3):
+        assert engine.matched(asking) == 10 * BLOCK
+        engine.step()
     assert len(engine.store.late) == 1, "it has one lookup at a time"
+
+
+@pytest.mark.parametrize(
+    ("compute_s", "stored", "tokens"), [(0.01, 0, 0), (0.01, 5, None), (0.1, 0, None)]
+)
+def test_a_short_prompt_that_has_missed_waits_for_no_second_lookup(compute_s, stored, tokens):
+    engine, asking = Engine(), prompt(10)
+    for _ in range(3):
+        engine.scheduler.pace.computed(10, compute_s)
+    engine.put(chain(stored))
+    engine.scheduler.queued(asking, lookups=engine.scheduler.arriving(asking, 0, 0))
+    engine.store.late, engine.now = [], 2 * FRESH_NS
+    assert engine.matched(asking) == tokens
+
+
+@pytest.mark.parametrize(("late", "asked"), [(None, 200), ([], LOOKUPS_MAX)])
+def test_all_arrivals_of_a_step_are_looked_up_while_the_threads_keep_up(late, asked):
+    engine = Engine()
+    engine.store.late = late
+    for seed in range(200):
+        engine.scheduler.arriving(prompt(10, seed), 0, 0)
+    assert engine.store.asked == asked
 
 
 @pytest.mark.parametrize(("ahead", "tokens"), [(LOOKUPS_MAX - 1, 10 * BLOCK), (LOOKUPS_MAX, None)])
@@ -273,6 +297,21 @@ def test_a_load_may_take_as_long_as_computing_it_behind_the_earlier_ones():
     for seed in range(3):
         engine.admit(prompt(10, seed))
     assert [round(load.within_s) for load in engine.step().loads] == [1, 2, 3]
+
+
+def test_a_short_load_has_the_time_to_send_a_lost_packet_again():
+    engine = Engine(recomputes=True)
+    for _ in range(3):
+        engine.scheduler.pace.computed(10, 0.001)
+    engine.put(chain(10))
+    engine.admit(prompt(10))
+    assert engine.step().loads[0].within_s > 0.2
+
+
+def test_prefills_of_a_few_thousand_tokens_tell_the_worth_of_any_hit():
+    engine = Engine()
+    engine.scheduler.pace.computed(4000 / BLOCK, 0.4)
+    assert engine.scheduler.prefills.token_s(100_000) == pytest.approx(1e-4)
 
 
 @pytest.mark.parametrize("overlap", [0, 1])

@@ -111,7 +111,37 @@ def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster
     engines = {host: engine(cluster, host) for host in "abc"}
     for turn in range(21):
         assert len(engines["abc"[turn % 3]].serve(prompt(3 * turn + 3)).loaded) == 3 * turn
-    assert loads(engine(cluster, "elsewhere"), prompt(63)) == "aaabbbccc" * 7
+    reader = engine(cluster, "elsewhere")
+    with mock.patch.object(reader.cache, "peek", wraps=reader.cache.peek) as peek:
+        assert loads(reader, prompt(63)) == "aaabbbccc" * 7
+    assert peek.call_count <= 5
+
+
+def test_a_long_miss_asks_for_no_more_keys_than_a_short_one(cluster, engine):
+    a, asked = engine(cluster, "a"), []
+    for blocks in (16, 64):
+        with mock.patch.object(a.cache, "present", wraps=a.cache.present) as present:
+            assert loads(a, prompt(blocks)) == ""
+        asked.append(sum(len(call.args[0]) for call in present.call_args_list))
+    assert asked[0] == asked[1]
+
+
+def test_a_short_hit_is_worth_guessing_only_a_few_runs_ahead(cluster, engine):
+    a = engine(cluster, "a")
+    a.serve(prompt(RUN))
+    with mock.patch.object(a.cache, "present", wraps=a.cache.present) as present:
+        assert loads(a, prompt(64)) == "a" * RUN
+    asked = b" ".join(key for call in present.call_args_list for key in call.args[0])
+    assert [prompt(64)[run * RUN].hex().encode() in asked for run in (8, 15)] == [True, False]
+
+
+def test_the_entry_of_the_second_run_makes_up_for_both_of_the_first(cluster, engine):
+    a = engine(cluster, "a")
+    a.serve(prompt(RUN))
+    first = entries(a)
+    a.serve(prompt(18))
+    a.cache.client.batch_delete(first)
+    assert loads(engine(cluster, "b"), prompt(18)) == "a" * 18
 
 
 @pytest.mark.parametrize("host", ["a", "b"])

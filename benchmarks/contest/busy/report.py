@@ -76,15 +76,16 @@ class Layout(NamedTuple):
     formula: str
 
 
-STALL = Comparison("stall_s", "less", "at most", 0.1, in_every_pair=True)
+STALL = Comparison("stall_s", "less", "at most", 0.05, in_every_pair=True)
 COMPARISONS = {
     "prefixes": [
         Comparison("found_share", "less", "at least", -0.01),
-        Comparison("tokens_per_s", "over", "at least", 0.97),
+        Comparison("tokens_per_s", "over", "at least", 0.99),
     ],
     "decode": [
         Comparison("tokens_per_s", "over", "at least", 0.97),
         Comparison("itl_p99_s", "over", "at most", 1.1),
+        Comparison("engine_cpu_s", "over", "at most", 1.15),
     ],
     "slow_link": [Comparison("tokens_per_s", "over", "at least", 0.85)],
     "pauses": [
@@ -106,6 +107,7 @@ COMPARISONS = {
         for name in TURNS_VARIANTS
     },
 }
+COMPARISONS["turns_large_store"].append(Comparison("ttft_median_s", "over", "at most", 1.1))
 BUSY = Layout(
     NAME,
     {name: workload.rival for name, workload in WORKLOADS.items()},

@@ -3,7 +3,7 @@
 Every adapter is built on ``Cache``, in ``cache``. Begin reading there. A call passes these modules:
 
 1. ``job_pool`` runs it on a thread, unless the caller waits for it. ``backlog`` bounds that queue,
-   and drops the work that has waited too long.
+   and drops the work that has waited too long. ``bounds`` has the limits of messages and tables.
 2. ``sizes`` measures its values, from which its deadline follows.
 3. ``guarded_calls`` holds back the keys of nodes that have failed, by the record of their health.
    ``probing`` keeps that record, and finds out when those nodes are back.

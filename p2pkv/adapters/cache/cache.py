@@ -23,6 +23,7 @@ from typing import Any, Self
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
 from p2pkv.adapters.cache.guarded_calls import Call, GuardedCalls, Read
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
@@ -53,11 +54,6 @@ from p2pkv.protocol.wire import COST_US_MAX
 log = logs.logger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
-LOOKUP_KEYS_MAX = 4096
-"""This many keys share one ``lookup_timeout_s``.
-
-All keys of a long prompt on several ranks take healthy nodes longer than that.
-"""
 
 Done = Callable[[list[Any]], None]
 """A callback that gets the outcome of each key, on a thread of the cache."""
@@ -643,7 +639,7 @@ class Cache:
             self._notices.tell_dropped("read", why)
             job.drop(why)
 
-        if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop), 0):
+        if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop)):
             drop("too many were waiting")
 
     def survey_soon(self) -> None:

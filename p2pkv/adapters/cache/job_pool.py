@@ -43,10 +43,11 @@ class JobPool:
         """Only ``idle`` waits for this, so that the end of a job wakes no thread in vain."""
         self._closed = False
 
-    def submit(self, job: Job, size: int) -> bool:
+    def submit(self, job: Job, size: int = 0) -> bool:
         """Queues a job that keeps ``size`` bytes of memory.
 
-        Returns False if the backlog is full.
+        Returns False if the backlog is full. An engine's own blocks need no size, since its memory
+        bounds what can wait.
         """
         with self._changed:
             taken = self._backlog.offer(job, size, clock.monotonic())
@@ -133,7 +134,7 @@ class JoinedJobs(Generic[T]):
                 self._waiting.append(item)
         if ahead >= self._pool.jobs_max:
             self._drop([item], FULL)
-        elif not ahead and not self._pool.submit(self._job, 0):
+        elif not ahead and not self._pool.submit(self._job):
             self._job.drop(FULL)
 
     def _take(self) -> list[T]:

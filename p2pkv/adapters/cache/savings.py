@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
+from collections.abc import Callable
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.hits import REPORT_NS
@@ -25,6 +26,8 @@ class Savings:
 
     def __init__(self, usage: Reporter) -> None:
         self._usage = usage
+        self.listener: Callable[..., None] = lambda **counts: None
+        """Gets each count too, under its name in vLLM's metrics."""
         self._lock = threading.Lock()
         self._totals: Counter[str] = Counter()
         self._unvalued = 0
@@ -33,6 +36,7 @@ class Savings:
 
     def spent(self, seconds: float) -> None:
         """Counts the time of a lookup or a load."""
+        self.listener(overhead_seconds=seconds)
         with self._lock:
             self._add(overhead_microseconds=round(seconds * 1e6))
 
@@ -46,6 +50,7 @@ class Savings:
             if token_s:
                 self._unvalued = 0
             self._add(loaded_tokens=tokens, avoided_microseconds=round(avoided_s * 1e6))
+            self.listener(loaded_tokens=tokens, avoided_seconds=avoided_s)
             if now < self._log_at:
                 return
             self._log_at, text = now + REPORT_NS, savings_in_words(self._totals)

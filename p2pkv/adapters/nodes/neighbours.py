@@ -6,12 +6,7 @@ from collections.abc import Container, Iterable
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.operations.neighbourhood import NEIGHBOURS
 from p2pkv.types import Member
-
-IN_ZONE = 12
-"""This many neighbours are of the engine's zone, if it has them, since blocks overflow there first.
-"""
 
 
 def ranked(host: str, members: Iterable[Member], in_zone: Container[Member]) -> list[Member]:
@@ -21,5 +16,4 @@ def ranked(host: str, members: Iterable[Member], in_zone: Container[Member]) -> 
     many hosts, and a join changes at most one neighbour.
     """
     order = sorted(members, key=lambda member: xxh3_64_intdigest(f"{host}/{member.node}".encode()))
-    first = [member for member in order if member in in_zone][: min(IN_ZONE, NEIGHBOURS)]
-    return list(dict.fromkeys(first + order))
+    return sorted(order, key=lambda member: member not in in_zone)  # Blocks overflow there first.

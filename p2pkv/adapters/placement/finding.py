@@ -11,7 +11,7 @@ from itertools import compress, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.cache import LOOKUP_KEYS_MAX
+from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
 from p2pkv.adapters.cache.outcomes import NotAsked
 from p2pkv.adapters.cache.pace import MARGIN_S
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
@@ -206,14 +206,10 @@ class BlockFinder:
             for run in runs:
                 doubled += range(len(keys), len(keys) + len(run)) if plan.needs_spares(run) else ()
                 keys += plan.search.chain.entry_keys(run)
-        values = self._round_trip(self._cache.peek, keys + self._spare_keys(keys, doubled))
-        spares = dict(zip(doubled, values[len(keys) :], strict=False))
-        failed = [
-            i for i in range(len(keys)) if isinstance(values[i], P2PKVError) and i not in spares
-        ]
-        if more := self._spare_keys(keys, failed):
-            spares.update(zip(failed, self._round_trip(self._cache.peek, more), strict=True))
-        for i, spare in spares.items():
+        table = self._cache.client.router.table
+        spares = spare_keys([keys[i] for i in doubled], table) if table else []
+        values = self._round_trip(self._cache.peek, keys + spares)
+        for i, spare in zip(doubled, values[len(keys) :], strict=False):
             if type(spare) is bytes and type(values[i]) is not bytes:
                 values[i] = spare
         rest = iter(values)
@@ -221,10 +217,6 @@ class BlockFinder:
             read = {run: dict(zip(run, rest, strict=False)) for run in runs}
             if read:
                 _note_entries(plan, read)
-
-    def _spare_keys(self, keys: Sequence[bytes], items: Sequence[int]) -> list[bytes]:
-        table = self._cache.client.router.table
-        return spare_keys([keys[i] for i in items], table) if table and items else []
 
 
 def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:

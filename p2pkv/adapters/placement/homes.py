@@ -16,6 +16,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import _native, ring
+from p2pkv.adapters.cache.bounds import REMEMBERED_MAX
 from p2pkv.adapters.keys import HASHED, HOME_MAX, INTERIM_HOME_MIN, OVERFLOW_HOME_MIN, placed_tag
 from p2pkv.adapters.nodes.node_choice import NodeChoice
 from p2pkv.adapters.placement.chains import Chain
@@ -29,8 +30,6 @@ INTERIM_HOMES = range(INTERIM_HOME_MIN, HOME_MAX + 1)
 SUCCESSORS_MAX = 3
 """A run that more runs than these follow is a shared prefix. A conversation has a few too, since
 its next prompt may differ from what was generated."""
-RUNS_MAX = 1 << 12
-"""The successors of this many runs are remembered."""
 SEARCHES_MAX = 1 << 15
 """The results of this many searches are remembered. A search for one bucket hashes about as many
 tags as there are buckets, and each turn of a conversation repeats those of the turn before."""
@@ -130,7 +129,7 @@ class Successors:
         """Returns True if a run may join the bucket of the previous one. Both are stems."""
         successors = self._of.setdefault(previous, [])
         self._of.move_to_end(previous)
-        if len(self._of) > RUNS_MAX:
+        if len(self._of) > REMEMBERED_MAX:
             self._of.popitem(last=False)
         if run not in successors and len(successors) < SUCCESSORS_MAX:
             successors.append(run)

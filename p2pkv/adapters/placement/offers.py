@@ -36,9 +36,7 @@ class OfferSender:
 
     def submit(self, describe: Describe, declined: Callable[[], None] = lambda: None) -> None:
         """Has a thread of the cache describe a prompt and offer it. A full queue drops it."""
-        self._cache.offer_pool.submit(
-            Job(partial(self._run, describe, declined), lambda _: None), 0
-        )
+        self._cache.offer_pool.submit(Job(partial(self._run, describe, declined), lambda _: None))
 
     def _run(self, describe: Describe, declined: Callable[[], None]) -> None:
         try:

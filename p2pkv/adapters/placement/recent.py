@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
+from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX, REMEMBERED_MAX
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.homes import OwnHomes
@@ -18,9 +19,6 @@ from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.clock import SECOND_NS
 
 KEPT_NS = 30 * SECOND_NS
-RUNS_MAX = 1 << 14
-KEYS_MIN = 4096
-"""Fewer keys share a message with the others, so they are asked for if they are on this host."""
 SHARED_LOOKUPS = 3
 """Blocks on another host count as a shared prefix once so many lookups in a row have found them."""
 
@@ -35,8 +33,6 @@ class _Run(NamedTuple):
     homes: list[int]
     entries: set[int]
     remote_lookups: int
-    asked_by: tuple[int, bytes]
-    """The length of the last chain that has found it, and that chain's last name."""
 
 
 class RecentRuns:
@@ -49,7 +45,8 @@ class RecentRuns:
     def note(self, search: Search, own: OwnHomes, now: int) -> None:
         """Notes the answer to a search for a whole chain."""
         chain, blocks, found = search[:3]
-        is_long = blocks.stop * len(chain.shards) >= KEYS_MIN
+        # Fewer keys share a message with the others, so those on this host are always asked for.
+        is_long = blocks.stop * len(chain.shards) >= LOOKUP_KEYS_MAX
         for start in range(blocks.start - blocks.start % chain.run, blocks.stop, chain.run):
             homes = found.homes(range(start, min(blocks.stop, start + chain.run)))
             # NOWHERE is greater than the interim homes too.
@@ -62,9 +59,9 @@ class RecentRuns:
                 last = self._runs.pop(name, None)
                 if (is_long or is_remote) and max(some) < INTERIM_HOME_MIN:
                     entries = found.entries.intersection(range(start, stop))
-                    lookups = _lookups_of(last, chain, now) if is_remote else 0
-                    asked_by = len(chain.names), chain.names[-1]
-                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, asked_by)
+                    before = last.remote_lookups if last and now < last.until else 0
+                    lookups = before + 1 if is_remote else 0
+                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups)
         _trim(self._runs, lambda run: run.until <= now)
 
     def recall(self, chain: Chain, own: int, into: Whereabouts, now: int) -> int:
@@ -82,7 +79,7 @@ class RecentRuns:
             if run.remote_lookups >= SHARED_LOOKUPS:
                 shared = len(homes)
         known = len(homes) - len(homes) % chain.run
-        known = max(known if known * len(chain.shards) >= KEYS_MIN else 0, shared)
+        known = max(known if known * len(chain.shards) >= LOOKUP_KEYS_MAX else 0, shared)
         into.found.update(enumerate(homes[:known]))
         into.entries.update(at for at in entries if at < known)
         return known
@@ -99,16 +96,8 @@ class RecentRuns:
 
 
 def _trim(table: OrderedDict[_Name, _T], has_expired: Callable[[_T], bool]) -> None:
-    while table and (len(table) > RUNS_MAX or has_expired(next(iter(table.values())))):
+    while table and (len(table) > REMEMBERED_MAX or has_expired(next(iter(table.values())))):
         table.popitem(last=False)
-
-
-def _lookups_of(run: _Run | None, chain: Chain, now: int) -> int:
-    """Counts one more lookup of a run, unless that is the next turn of the same conversation."""
-    if run is None or run.until <= now:
-        return 1
-    length, last = run.asked_by
-    return run.remote_lookups + (length >= len(chain.names) or chain.names[length - 1] != last)
 
 
 def _name(chain: Chain, stop: int) -> _Name:

@@ -26,7 +26,7 @@ TTL_S = 4.0
 """A copy lives this long, which is too short for a disk to take it (``_native/store/tier.c``)."""
 GROWN_WAIT_MAX_S = 0.75 * TTL_S
 """A longer wait for slow parts would let those expire that have come."""
-POLL_FIRST_S, POLL_LAST_S = 0.0002, 0.005
+POLL_S = 0.002
 
 
 class SameRanks(NamedTuple):
@@ -85,7 +85,7 @@ class RankRelay:
         """Waits for the other ranks, at most ``within`` seconds. Returns what ``sources`` does."""
         if not (remote and self.works):
             return keys
-        began, pause = time.monotonic(), POLL_FIRST_S
+        began = time.monotonic()
         sources = list(keys)
         place, number = self.ranks
         while True:
@@ -97,8 +97,7 @@ class RankRelay:
             if not awaited or time.monotonic() - began >= min(self._wait_s, within or math.inf):
                 self._late |= awaited
                 return sources
-            time.sleep(pause)
-            pause = min(2 * pause, POLL_LAST_S)
+            time.sleep(POLL_S)
 
     def _copy(self, keys: list[bytes], buffer: memoryview, size: int, within: float | None) -> None:
         rows = [buffer[i * size : (i + 1) * size] for i in range(len(keys))]

@@ -193,16 +193,9 @@ class SearchPlan:
 
     def _within_reach(self, near: Iterable[range]) -> list[range]:
         """Returns the runs up to the last that is worth a guess."""
-        if any(map(self._is_gone, self._entries)):
-            return self._runs  # What is left behind an evicted start need not be saved again.
         last = max(run.start for run in (*near, *self._hits, *self._leads))
         end = last + GUESSES_PER_HIT * len(self._hits) * self.search.chain.run
         return [run for run in self._runs if run.start <= end]
-
-    def _is_gone(self, position: int) -> bool:
-        """Returns True if a block was asked for in the home that its entry names, in vain."""
-        query = self._run_of(position), self._entries[position].spans[0][1], False
-        return position not in self.search.into.found and bool(self._asked.get(query))
 
     def on_this_host(self) -> Iterator[BlockQuery]:
         if not (self._missing and self._own.nodes):

@@ -120,6 +120,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if role == KVConnectorRole.SCHEDULER:
             ClientAccess(self._cache.client).limit_connections(SCHEDULER_DESCRIPTORS_MAX)
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
+        self._cache.savings.listener = self._tally.add
         self._hosts: list[str] = []
         """The host of each worker."""
         self._retention = Retention(self._cache, self._tally.add)
@@ -330,12 +331,13 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler is None:
             return
         saved = connector_output.kv_connector_worker_meta
-        done = saved if isinstance(saved, SavesDone) else SavesDone({})
         invalid = connector_output.invalid_block_ids or ()
+        ended, failed = connector_output.finished_recving or (), connector_output.failed_recving
+        if not (saved or invalid or ended or failed):
+            return
+        done = saved if isinstance(saved, SavesDone) else SavesDone({})
         self._scheduler.arrived(invalid, done.counts, done.failed, is_behind=done.is_behind)
-        self._scheduler.loads_ended(
-            connector_output.finished_recving or (), connector_output.failed_recving
-        )
+        self._scheduler.loads_ended(ended, failed)
         for blocks, size, seconds, local in done.loads:
             self._scheduler.pace.loaded(blocks, size, seconds, clock.monotonic(), local)
             self._cache.savings.spent(seconds / len(self._hosts))  # They load side by side.
@@ -530,15 +532,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- both
 
     def get_kv_connector_stats(self) -> Stats | None:
-        scheduler = self._scheduler
-        if scheduler:
-            self._count_skipped(*scheduler.take_skipped())
-            self._tally.add(late_dropped_blocks=scheduler.ageing.take_dropped())
-            self._tally.follow_savings(self._cache.savings.figures())
+        if scheduler := self._scheduler:
+            if any(skipped := scheduler.take_skipped()):
+                self._count_skipped(*skipped)
+            if dropped := scheduler.ageing.take_dropped():
+                self._tally.add(late_dropped_blocks=dropped)
+        if self._tally.is_empty:  # Most steps have ended no transfer.
+            return None
         if self._worker is not None:  # A scheduler in the same process would count them again.
             self._worker.count_rdma()
-        counts = self._tally.take()
-        return Stats(data=counts) if counts else None
+        return Stats(data=self._tally.take())
 
     def _count_skipped(self, unloaded: Counter[NotLoaded], unsaved: Counter[NotSaved]) -> None:
         for counts in (unloaded, unsaved):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping
 
-from p2pkv.adapters.cache import savings
 from p2pkv.adapters.hints import retention
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 
@@ -70,15 +69,6 @@ class Tally:
         """Adds the buffers that RDMA NICs have refused since the last call."""
         self.add(**self._gains({"rdma_refused_buffers_total": buffers}, ["rdma_refused_buffers"]))
 
-    def follow_savings(self, figures: Mapping[str, int]) -> None:
-        """Adds what the ``figures`` of Savings have gained since the last call."""
-        gains = self._gains(figures, savings.FIGURES)
-        self.add(
-            loaded_tokens=gains["loaded_tokens"],
-            avoided_seconds=gains["avoided_microseconds"] / 1e6,
-            overhead_seconds=gains["overhead_microseconds"] / 1e6,
-        )
-
     def _gains(self, metrics: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
         gains = {}
         with self._lock:
@@ -97,6 +87,10 @@ class Tally:
     def skip(self, reason: NotLoaded | NotSaved, blocks: int) -> None:
         name = "unloaded_blocks" if type(reason) is NotLoaded else "unsaved_blocks"
         self.add(**{f"{name}:{reason}": blocks})
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._counts
 
     def take(self) -> dict[str, float]:
         """Returns the counts that were added since the last call, without those that are 0."""

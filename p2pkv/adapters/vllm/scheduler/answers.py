@@ -13,11 +13,10 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 
-TURNS_MAX = 16384
-"""The engine remembers this many answers whose conversations have not gone on yet."""
-RECENT = 16
-RETURNING_MIN = 0.25
-"""The answers of unknown conversations are saved if this fraction of the recent ones came back."""
+from p2pkv.adapters.cache.bounds import REMEMBERED_MAX
+
+RECENT = 8
+"""The answers of unknown conversations are saved if any of so many recent ones came back."""
 
 
 class AnswerHistory:
@@ -33,7 +32,7 @@ class AnswerHistory:
         """
         if reused < prompt < len(hashes) - 1:
             self._answers[hashes[prompt - 1]] = hashes[prompt + 1]
-            if len(self._answers) > TURNS_MAX:
+            if len(self._answers) > REMEMBERED_MAX:
                 self._answers.popitem(last=False)
 
     def will_return(self, hashes: Sequence[bytes]) -> bool:
@@ -45,4 +44,4 @@ class AnswerHistory:
                     came_back = self._answers.pop(hashes[at]) in hashes[at + 2 : at + 3]
                     self._came_back.append(came_back)
                     return came_back
-        return sum(self._came_back) >= RETURNING_MIN * len(self._came_back)
+        return any(self._came_back) or not self._came_back

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from p2pkv.adapters.cache.pace import MARGIN_S
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
 from p2pkv.clock import MILLISECOND_NS
 
@@ -106,8 +107,10 @@ class Found:
         """Returns the lookup's age, as a multiple of that at which it is repeated."""
         return (now - self.asked_at) / FRESH_NS / max(1, self.question.tokens_max / FRESH_TOKENS)
 
-    def is_stale(self, now: int) -> bool:
-        """Returns True if another lookup may well find more."""
+    def is_stale(self, now: int, within_s: float | None) -> bool:
+        """Returns True if another lookup is worth a wait. A load could now take ``within_s``."""
+        if within_s and within_s <= 2 * MARGIN_S and self.tokens <= self.question.own_tokens:
+            return False  # It has missed, and even a whole hit would spare less than that margin.
         return self.timed_out or self.age(now) >= 2
 
     def holds_for(self, question: Question) -> bool:

@@ -21,7 +21,7 @@ from p2pkv.adapters.vllm.scheduler.hits import Found, Question, RequestLookups
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
-LOOKUPS_MAX = 32
+LOOKUPS_MAX = 64
 """A step has at most so many lookups, since they share the interpreter with the engine."""
 TOKENS_MAX = 16384
 """It begins no further one once they have asked for so many tokens."""
@@ -30,7 +30,7 @@ TOKENS_MAX = 16384
 class Lookups:
     """Looks requests up, and keeps the results in each one's ``record``.
 
-    One thread calls it, but another may use ``has_room`` and ``begin`` for a request that is still
+    One thread calls it, but another may use ``keeps_up`` and ``begin`` for a request that is still
     its own. The requests of one step together wait up to ``wait_s`` for their lookups.
     """
 
@@ -53,8 +53,12 @@ class Lookups:
     @property
     def has_room(self) -> bool:
         """Returns True if this step may begin another lookup."""
-        begun = self._running | self._of_step
-        return len(begun) < LOOKUPS_MAX and sum(f.question.tokens_max for f in begun) < TOKENS_MAX
+        return _are_few(self._running | self._of_step)
+
+    @property
+    def keeps_up(self) -> bool:
+        """Returns True if few lookups are under way."""
+        return _are_few(self._running.copy())
 
     def may_ask(self, free_tokens: int) -> bool:
         """Returns True if a lookup may begin at a request's turn. The engine's free blocks have
@@ -67,9 +71,8 @@ class Lookups:
         """Returns the result for a request whose turn has come, or None for "later"."""
         for _ in range(2):  # The lookup that is under way may turn out to be outdated.
             last = self._last(record)
-            is_stale = last and last.is_stale(now) and not record.has_waited
+            is_stale = last and last.is_stale(now, question.within_s) and not record.has_waited
             if last and last.holds_for(question) and not is_stale:
-                self.renew(record, now)
                 return last
             if record.under_way is None:
                 if not self.may_ask(free_tokens):
@@ -195,6 +198,10 @@ class Lookups:
         with self._ended:
             self._running.remove(found)
             self._ended.notify()
+
+
+def _are_few(lookups: set[Found]) -> bool:
+    return len(lookups) < LOOKUPS_MAX and sum(f.question.tokens_max for f in lookups) < TOKENS_MAX
 
 
 def _to_prefetch(found: Found, on_disk: set[bytes]) -> list[bytes]:

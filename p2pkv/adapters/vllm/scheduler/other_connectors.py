@@ -18,6 +18,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.cache.bounds import REMEMBERED_MAX
 from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.media import digest_of_medium
@@ -27,7 +28,6 @@ PROOF_CHARACTERS_MAX = 200
 PROOF_AGE_MAX_S = 10
 """NIXL keeps a prompt's blocks for 30 s unless the decode engine has the request by then. vLLM 0.32
 reads them even after that, when they may be those of another prompt."""
-SOURCES_MAX = 4096
 
 
 class OtherConnector(enum.Enum):
@@ -95,7 +95,7 @@ class Proofs:
             return None
         self._fingerprints.pop(proof.source, None)
         self._fingerprints[proof.source] = proof.fingerprint
-        if len(self._fingerprints) > SOURCES_MAX:
+        if len(self._fingerprints) > REMEMBERED_MAX:
             del self._fingerprints[next(iter(self._fingerprints))]
         return proof
 

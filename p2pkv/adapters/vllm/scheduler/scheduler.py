@@ -54,6 +54,8 @@ LOAD_MIN_S = 0.25
 NO_NAME = b"\0"
 """No block is saved under this name."""
 
+NONE_SKIPPED = Counter[NotLoaded](), Counter[NotSaved]()
+
 THIS_ENGINE = ":own"
 """The source of offloaded blocks. No proof can name it, since it has a colon."""
 
@@ -385,7 +387,7 @@ class ConnectorScheduler:
             for name, offered in (states or {}).items():
                 if tracked := self._tracked.get(name):
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
-            running = [self._tracked[name] for name in scheduled if name in self._tracked]
+            running = list(filter(None, map(self._tracked.get, scheduled)))
             for tracked in running:
                 if not tracked.has_run:
                     self.ageing.begins(tracked, tables_of)
@@ -393,7 +395,7 @@ class ConnectorScheduler:
             self.ageing.note_taken(sum(scheduled.values()))
             self.ageing.note_transfers([*loads, *self._saving.planned])
             self.ageing.save_late(self._tracked.values())
-        self._waiting.end_step(self._now)
+        self._waiting.end_step(self._now, blocked)
         saves, cancelled = self._saving.of_step()
         for save in saves:
             if tracked := self._tracked.get(save.request):
@@ -447,6 +449,8 @@ class ConnectorScheduler:
 
     def take_skipped(self) -> tuple[Counter[NotLoaded], Counter[NotSaved]]:
         """Returns by reason the blocks that have got no load or save since the last call."""
+        if not (self._declined or self._planner.unsaved):
+            return NONE_SKIPPED
         skipped = +self._declined, +self._planner.unsaved
         self._declined.clear()
         self._planner.unsaved.clear()

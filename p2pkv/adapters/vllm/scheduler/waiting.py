@@ -29,18 +29,21 @@ class WaitingRequests:
     @property
     def is_short(self) -> bool:
         """Returns True if a new request is looked up at once. Any thread may ask."""
-        return len(self._queue) < LOOKUPS_MAX and self._lookups.has_room
+        return len(self._queue) < LOOKUPS_MAX and self._lookups.keeps_up
 
     def add(self, tracked: Tracked) -> None:
-        self._queue[tracked] = self._new[tracked] = None
+        self._queue[tracked] = None
+        if tracked.lookups.blocks is None:
+            self._new[tracked] = None
 
     def remove(self, tracked: Tracked) -> None:
         """Forgets a request that has got its blocks, or has ended."""
         self._queue.pop(tracked, None)
         self._new.pop(tracked, None)
 
-    def end_step(self, now: int) -> None:
-        for tracked in islice(self._queue, NEXT_IN_LINE):
+    def end_step(self, now: int, blocked: Tracked | None) -> None:
+        """The request at which vLLM has stopped for lack of blocks is next in line in any case."""
+        for tracked in filter(None, (blocked, *islice(self._queue, NEXT_IN_LINE))):
             self._lookups.renew(tracked.lookups, now)
         while self._new and self._lookups.has_room:
             self._matcher.look_ahead(self._new.popitem(last=False)[0], now)

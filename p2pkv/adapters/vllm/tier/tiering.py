@@ -73,7 +73,7 @@ class Tiering:
         return self._keys
 
     def keys_of(self, chunks: Iterable[bytes]) -> list[bytes]:
-        """Returns each chunk's key. Each is a run of its own, since its neighbours are unknown."""
+        """Returns each chunk's key. Each is a run of its own, since its prompt is unknown."""
         keys: list[bytes] = []
         for chunk in chunks:
             keys += self._keys.of_group(chunk, [chunk])

@@ -20,9 +20,6 @@ from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.tensors import cuda
 
-JOB_BYTES = 0
-"""A job counts for no bytes in its queue, since the engine's memory bounds what can wait."""
-
 
 class GroupMemory(NamedTuple):
     """What a worker holds of one group of layers."""

@@ -25,7 +25,6 @@ from p2pkv.adapters.vllm.metadata import LOG, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import (
-    JOB_BYTES,
     Batcher,
     BlockBatch,
     Buffers,
@@ -393,5 +392,5 @@ class Loader:
 
 
 def _submit(pool: JobPool, job: Job) -> None:
-    if not pool.submit(job, JOB_BYTES):
+    if not pool.submit(job):
         job.drop("too many were waiting")

@@ -440,7 +440,7 @@ def _stacks(layers: Sequence[Any]) -> list[LayerStack]:
 
 
 def _pieces(layers: Sequence[Any], shard: int) -> list[list[int]]:
-    """Returns the rows of a shard's PieceTable. Neighbours in one allocation become one piece."""
+    """Returns the rows of a shard's PieceTable. Adjacent pieces of one allocation are joined."""
     rows: list[list[int]] = []
     previous = None
     for layer in layers:

@@ -21,7 +21,6 @@ from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import (
-    JOB_BYTES,
     Batcher,
     BlockBatch,
     Buffers,
@@ -101,6 +100,12 @@ class Saver:
                 save.is_cancelled = True
                 self._drop(save, CANCELLED)
 
+    @property
+    def is_idle(self) -> bool:
+        """Returns True if every save has been reported."""
+        with self._lock:
+            return not (self._under_way or self._saved.counts)
+
     def take_done(self) -> SavesDone:
         """Returns the saves that have ended since the last call."""
         with self._lock:
@@ -117,7 +122,7 @@ class Saver:
         if not save.blocks:
             if self._take(save):
                 self._save_ended(save, ())
-        elif not self._cache.store_pool.submit(job, JOB_BYTES):
+        elif not self._cache.store_pool.submit(job):
             job.drop("too many were waiting")
 
     def _take(self, save: QueuedSave) -> bool:

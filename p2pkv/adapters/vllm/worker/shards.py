@@ -31,7 +31,7 @@ def total_heads(own: int, of_model: int, ranks: int, *, all_alike: bool) -> int 
     to be the model's heads, divided in the usual way.
 
     ``all_alike``: every layer has as many heads as the model says. Otherwise one head on each rank
-    may as well be a head of its own as a copy of its neighbour's.
+    may as well be a head of its own as a copy of the next rank's.
     """
     copied = all_alike and own == 1 and ranks % of_model == 0
     return of_model if own * ranks == of_model or copied else None

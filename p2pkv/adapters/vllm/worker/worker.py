@@ -133,8 +133,11 @@ class ConnectorWorker:
 
     def take_saved(self) -> SavesDone | None:
         """Saves that are done with."""
+        timings = self._loader.take_timings()
+        if not timings and self._saver.is_idle:
+            return None
         saved = self._saver.take_done()
-        saved.loads += self._loader.take_timings()
+        saved.loads += timings
         return saved if saved.counts or saved.loads or saved.is_behind else None
 
     def count_rdma(self) -> None:
