@@ -134,6 +134,20 @@ def test_a_page_on_the_code_leads_to_definitions(page: str) -> None:
         assert re.search(rf"(def|class) {name}\b", (PACKAGE / file).read_text()), name
 
 
+def test_each_constant_on_a_requests_path_has_a_row_whose_tests_exist() -> None:
+    table = read("docs/design.md").split("| needed by |")[1].split("\n\n")[0]
+    number = r"^([A-Z_, ]+) = (?:\d|clock\.seconds|[A-Z_]+ [-+*/] )"
+    constants = set()
+    for folder in ("cache", "nodes", "placement", "vllm/scheduler", "vllm/worker"):
+        for file in (PACKAGE / "adapters" / folder).glob("*.py"):
+            for names in re.findall(number, file.read_text(), re.MULTILINE):
+                constants.update(names.split(", "))
+    assert set(re.findall(r"`([A-Z_]+)`", table)) == constants
+    code = "".join(file.read_text() for file in Path(__file__).parent.rglob("test_*.py"))
+    tests = " ".join(re.findall(r"def (test_\w+)", code))
+    assert [part for part in re.findall(r"`([a-z_]+)`", table) if part not in tests] == []
+
+
 @each_page
 def test_no_page_has_words_that_do_not_belong_there(page: Path) -> None:
     forbidden = r"/work/|/home/|/root/|pypi\.org|pythonhosted|\bTODO\b|\bFIXME\b|blazing|seamless"

@@ -158,6 +158,15 @@ def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -
     assert cache.figures()["breakers_opened_total"] == 1
 
 
+@pytest.mark.parametrize(("part", "blamed"), [(0.1, 0), (1, 1)])
+def test_a_node_is_not_blamed_for_a_call_with_little_time(cache, monkeypatch, part, blamed):
+    cache.exists(["k"])
+    monkeypatch.setattr(cache.client, "batch_exists", lambda *_, **__: [DeadlineExceeded()])
+    for _ in range(cache.config.failures_max):
+        cache.present(["k"], timeout=part * cache.config.lookup_timeout_s)
+    assert cache.figures()["breakers_opened_total"] == blamed
+
+
 def test_the_shared_index_of_a_stopped_node_answers_no_probe(etcd: EtcdCluster) -> None:
     config = CacheConfig(open_first_s=0.01, open_last_s=0.01)
     with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), config, owned=True) as cache:

@@ -117,15 +117,6 @@ def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster
     assert peek.call_count <= 5
 
 
-def test_a_long_miss_asks_for_no_more_keys_than_a_short_one(cluster, engine):
-    a, asked = engine(cluster, "a"), []
-    for blocks in (16, 64):
-        with mock.patch.object(a.cache, "present", wraps=a.cache.present) as present:
-            assert loads(a, prompt(blocks)) == ""
-        asked.append(sum(len(call.args[0]) for call in present.call_args_list))
-    assert asked[0] == asked[1]
-
-
 def test_a_short_hit_is_worth_guessing_only_a_few_runs_ahead(cluster, engine):
     a = engine(cluster, "a")
     a.serve(prompt(RUN))

@@ -34,10 +34,9 @@ from p2pkv.adapters.vllm.metadata import Run
 AHEAD = 0.15
 """This fraction of the engine's cache is saved ahead of its evictions. A load allocates all its
 blocks in one step, and one block that is lost spoils the rest of its prompt."""
-SWEEP_PARTS = 5
-"""A sweep is due when one of so many parts of that distance has been used up."""
 HEADROOM_PARTS = 3
-"""Prefills and answers may use up one of so many parts of it while a late save is under way."""
+"""A sweep is due when one of so many parts of that distance has been used up. Prefills and answers
+may use up another while its late save is under way."""
 
 Candidate = tuple[Any, bytes, "_Place"]
 """vLLM's hash object of a block, its name, and where it is saved. There is one for each block."""
@@ -116,7 +115,7 @@ class LateSaves:
     @property
     def is_due(self) -> bool:
         reach = min(self.ahead, self._pool.get_num_free_blocks())
-        return self._covered < reach - reach // SWEEP_PARTS
+        return self._covered < reach - reach // HEADROOM_PARTS
 
     def _next_free(self, count: int) -> Iterator[Any]:
         return islice(self._pool.free_block_queue.iter_blocks_after(None), count)

@@ -253,7 +253,7 @@ class SavePlanner:
         request = tracked.request
         chain, savable = self._savable(tracked)
         full = min(tracked.computed, min(request.num_computed_tokens, savable) // self._block)
-        if not full or full < tracked.saved:
+        if not full or full < tracked.saved or (full == tracked.saved and not self._windows):
             return
         if kept := self._held_blocks.kept_window(request.request_id):
             tables = whole = [list(table) for table in tables]

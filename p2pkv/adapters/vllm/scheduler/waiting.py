@@ -2,7 +2,7 @@
 
 A request whose lookup is outdated at its turn loses a step, and vLLM then walks its whole queue. So
 the lookups of those that are next in line are repeated in time. All others are looked up once,
-which marks their blocks as used and brings them up from disk.
+unless that was done at their arrival. It marks their blocks as used, and brings them up from disk.
 """
 
 from __future__ import annotations
