@@ -24,7 +24,7 @@ from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.request import Request, RequestStatus
 
-from p2pkv.adapters.vllm.scheduler import hits
+from p2pkv.adapters.vllm import connector, scheduler
 from playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, CROWDED_SHARE, Conditions
 from playback.timing import VirtualTime
 from playback.turns import Turn
@@ -37,7 +37,11 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     # Only on x86 does vLLM insist on Triton and on kernels of its own.
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
 # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
-hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+if hasattr(scheduler, "hits"):
+    scheduler.hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+else:  # The package is that of release 0.6, whose lookups would also wait in real time.
+    scheduler.lookups.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+    connector.LAUNCH_S = 1e-9
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
 tqdm.tqdm.set_lock(threading.RLock())
 
