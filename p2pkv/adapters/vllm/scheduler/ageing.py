@@ -9,7 +9,7 @@ That needs all of these, and otherwise the usual rule holds:
 
 * The nodes of this host say that their memory is tight (``server/touches.py``).
 * Conversations stay on this engine, since no other engine can load what only this one has.
-* Late saves succeed, and running requests leave enough free blocks for them.
+* Late saves keep up, and running requests leave enough free blocks for them.
 """
 
 from __future__ import annotations
@@ -31,6 +31,9 @@ from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import Tables, Tracked
 from p2pkv.protocol.wire import Touching
 
+DROPS_MAX = 0.1
+"""Late saves count as keeping up while vLLM evicts at most this fraction of its blocks unsaved. A
+burst of loads loses some now and then, which costs less than the usual rule would."""
 ANSWER_BLOCKS = 2
 """A late save leaves so many free blocks to each running answer, which last for dozens of steps."""
 SWEEPS_AWAITED = 2
@@ -67,6 +70,8 @@ class BlockAgeing:
         """vLLM must allocate so many blocks before any is redundant. A redundant block relies on
         the engine until its whole cache has turned over. So an engine that is new, was reset or
         was crowded must first have gone that far without any of these."""
+        self._excess_drops = 0.0
+        """So many more blocks than DROPS_MAX allows were lately evicted unsaved."""
         self._reserve = 0
         """Running requests may need so many blocks before the present late save has ended."""
         self._ended: dict[str, list[Callable[[], None]]] = {}
@@ -91,6 +96,9 @@ class BlockAgeing:
         if self._late is not None:
             self._late.forget()
             self._probation = self._held_blocks.pool_size
+
+    def _note_trouble(self, late: LateSaves) -> None:
+        self._probation = max(self._probation, late.ahead)
 
     def take_dropped(self) -> int:
         """Returns how many redundant blocks vLLM has evicted unsaved, since the last call."""
@@ -178,7 +186,7 @@ class BlockAgeing:
         for name in requests:
             self._ended.pop(name, None)
         if self._late is not None and jobs:
-            self._probation = max(self._probation, self._late.ahead)
+            self._note_trouble(self._late)
             if self._late_job in jobs:
                 self._late.has_failed = True
 
@@ -220,6 +228,7 @@ class BlockAgeing:
     def note_taken(self, new_tokens: int, own_tokens: int = 0) -> None:
         """Notes that vLLM has given blocks to so many new tokens, and to a hit in its own cache."""
         self._probation -= new_tokens / self._block
+        self._excess_drops = max(0, self._excess_drops - DROPS_MAX * new_tokens / self._block)
         if self._late is not None:
             self._late.note_taken((new_tokens + own_tokens) / self._block)
 
@@ -227,9 +236,13 @@ class BlockAgeing:
         """Takes the loads and saves of a step, which show what vLLM has evicted for them."""
         if (late := self._late) is None:
             return
-        self._dropped += late.note_reused(chain.from_iterable(each.blocks for each in transfers))
+        dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
+        self._dropped += dropped
+        self._excess_drops = min(self._excess_drops + dropped, 2 * late.ahead)
         if self._held_blocks.free < late.ahead:
             self._probation = self._held_blocks.pool_size
+        elif self._excess_drops > late.ahead:
+            self._note_trouble(late)
 
     def save_late(self, requests: Iterable[Tracked]) -> None:
         """Plans a late save if one is due, or cancels one that holds what answers need."""
