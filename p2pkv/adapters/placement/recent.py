@@ -33,6 +33,8 @@ class _Run(NamedTuple):
     homes: list[int]
     entries: set[int]
     remote_lookups: int
+    asked_by: tuple[int, bytes]
+    """The length of the last chain that has found it, and that chain's last name."""
 
 
 class RecentRuns:
@@ -59,9 +61,9 @@ class RecentRuns:
                 last = self._runs.pop(name, None)
                 if (is_long or is_remote) and max(some) < INTERIM_HOME_MIN:
                     entries = found.entries.intersection(range(start, stop))
-                    before = last.remote_lookups if last and now < last.until else 0
-                    lookups = before + 1 if is_remote else 0
-                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups)
+                    lookups = _lookups_of(last, chain, now) if is_remote else 0
+                    asked_by = len(chain.names), chain.names[-1]
+                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, asked_by)
         _trim(self._runs, lambda run: run.until <= now)
 
     def recall(self, chain: Chain, own: int, into: Whereabouts, now: int) -> int:
@@ -98,6 +100,14 @@ class RecentRuns:
 def _trim(table: OrderedDict[_Name, _T], has_expired: Callable[[_T], bool]) -> None:
     while table and (len(table) > REMEMBERED_MAX or has_expired(next(iter(table.values())))):
         table.popitem(last=False)
+
+
+def _lookups_of(run: _Run | None, chain: Chain, now: int) -> int:
+    """Counts one more lookup of a run, unless that is the next turn of the same conversation."""
+    if run is None or run.until <= now:
+        return 1
+    length, last = run.asked_by
+    return run.remote_lookups + (length >= len(chain.names) or chain.names[length - 1] != last)
 
 
 def _name(chain: Chain, stop: int) -> _Name:
