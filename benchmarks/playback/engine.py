@@ -37,11 +37,10 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     # Only on x86 does vLLM insist on Triton and on kernels of its own.
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
 # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
-if hasattr(scheduler, "hits"):
-    scheduler.hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
-else:  # The package is that of release 0.6, whose lookups would also wait in real time.
-    scheduler.lookups.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
-    connector.LAUNCH_S = 1e-9
+# In release 0.6, this constant is in the module of lookups.
+getattr(scheduler, "hits", scheduler.lookups).FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+# Lookups do not spend real time on waiting for the launch of their step.
+connector.LAUNCH_S = 1e-9
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
 tqdm.tqdm.set_lock(threading.RLock())
 

@@ -52,7 +52,7 @@ from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
 from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
 from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
@@ -191,7 +191,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         # Only entries of the directory tell whether conversations stay on this engine.
         saves_late = options.late_saves and by_host and caches_prefixes and layers.names_are_blocks
         self._scheduler = ConnectorScheduler(
-            Lookups(self._cache, options.lookup_wait_s, self._tally, placer),
+            Lookups(self._cache, options.lookup_wait_s, self._tally, placer, LAUNCH_S),
             options,
             layers,
             lambda fingerprint: SequenceKeys(fingerprint, layers, shards, options.blocks_per_group),

@@ -25,20 +25,29 @@ LOOKUPS_MAX = 64
 """A step has at most so many lookups, since they share the interpreter with the engine."""
 TOKENS_MAX = 16384
 """It begins no further one once they have asked for so many tokens."""
+LAUNCH_S = 0.015
+"""An engine needs the interpreter for about this long to launch a step, and then waits for it."""
 
 
 class Lookups:
     """Looks requests up, and keeps the results in each one's ``record``.
 
     One thread calls it, but another may use ``keeps_up`` and ``begin`` for a request that is still
-    its own. The requests of one step together wait up to ``wait_s`` for their lookups.
+    its own. The requests of one step together wait up to ``wait_s`` for their lookups. One that is
+    not due yet begins ``launch_s`` later.
     """
 
     def __init__(
-        self, cache: Cache, wait_s: float, tally: Tally, placer: Placer | None = None
+        self,
+        cache: Cache,
+        wait_s: float,
+        tally: Tally,
+        placer: Placer | None = None,
+        launch_s: float = 0.0,
     ) -> None:
         self._cache = cache
         self._wait_s = self._wait_left_s = wait_s
+        self._launch_s = launch_s
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
         self._ended = threading.Condition()
@@ -105,9 +114,11 @@ class Lookups:
         record.under_way, record.blocks = found, record.blocks or blocks
         self._running.add(found)
         self._of_step.add(found)
-        began = time.perf_counter()
+        began = time.perf_counter() + (0 if is_due else self._launch_s)
 
         def run() -> None:
+            if (pause_s := began - time.perf_counter()) > 0:
+                time.sleep(pause_s)
             try:
                 self._look_up(found)
             except P2PKVError:
@@ -192,7 +203,7 @@ class Lookups:
             self._cache.submit_prefetch(keys)
 
     def _end(self, found: Found, began: float) -> None:
-        seconds, unavailable = time.perf_counter() - began, int(not found.complete)
+        seconds, unavailable = max(0.0, time.perf_counter() - began), int(not found.complete)
         self._cache.savings.spent(seconds)
         self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
         with self._ended:
