@@ -212,6 +212,22 @@ def test_a_lookup_waits_for_silent_nodes_only_once(cluster, engine, paused):
     assert b.cache.figures()["misses_unavailable_total"] > 0
 
 
+@pytest.mark.timed
+def test_a_remote_hit_is_found_beside_a_silent_node(cluster, engine, paused):
+    a = engine(cluster, "a")
+    b = engine(cluster, "b", path="tcp", cache={"lookup_timeout_s": 3, "failures_max": 99})
+
+    def first_entry(names):
+        return Chain([BlockKeys(FINGERPRINT, 0, RUN)], names, RUN).entry_keys(range(1))
+
+    prompts = (prompt(RUN, str(number)) for number in range(100))
+    names = next(each for each in prompts if a.nodes(first_entry(each)) == ["c"])
+    a.serve(names)
+    assert loads(b, names) == "a" * RUN
+    paused("c")
+    assert loads(b, names) == "a" * RUN
+
+
 def test_a_node_that_sends_no_reports_is_not_asked_and_then_probed(cluster, engine, paused):
     a = engine(cluster, "a", cache={"probe_timeout_s": 0.2})
     paused("b")

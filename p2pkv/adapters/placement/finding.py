@@ -21,6 +21,10 @@ from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
+ENTRIES_PART = 0.6
+"""A read of entries gets this fraction of the time that is left. If one of their nodes is silent,
+the rest is needed to follow the entries of the others."""
+
 
 class NotAwaited(P2PKVError):
     """Another host has not answered in the time that computing the blocks takes. It is no fault."""
@@ -144,14 +148,16 @@ class BlockFinder:
             return NotAwaited("computing the rest is faster than waiting for another host")
         return DeadlineExceeded("the nodes have not answered within lookup_timeout_s")
 
-    def _round_trip(self, call: Callable[..., list[Any]], keys: list[bytes]) -> list[Any]:
-        """Makes a call with the time that is left, and returns each key's outcome."""
+    def _round_trip(
+        self, call: Callable[..., list[Any]], keys: list[bytes], part: float = 1.0
+    ) -> list[Any]:
+        """Makes a call with a part of the time that is left, and returns each key's outcome."""
         is_hasty = self._elsewhere_s < self._left_s and not all(self._cache.host.has(keys))
         timeout = self._elsewhere_s if is_hasty else self._left_s
         if timeout <= 0 or not keys:
             return [self._too_late] * len(keys)
         began = time.perf_counter()
-        outcomes = call(keys, timeout=timeout)
+        outcomes = call(keys, timeout=part * timeout)
         # The cache gives each part of a long call the whole timeout.
         waited_s = (time.perf_counter() - began) / math.ceil(len(keys) / LOOKUP_KEYS_MAX)
         self._left_s -= waited_s
@@ -208,7 +214,7 @@ class BlockFinder:
                 keys += plan.search.chain.entry_keys(run)
         table = self._cache.client.router.table
         spares = spare_keys([keys[i] for i in doubled], table) if table else []
-        values = self._round_trip(self._cache.peek, keys + spares)
+        values = self._round_trip(self._cache.peek, keys + spares, ENTRIES_PART)
         for i, spare in zip(doubled, values[len(keys) :], strict=False):
             if type(spare) is bytes and type(values[i]) is not bytes:
                 values[i] = spare
