@@ -21,7 +21,7 @@ from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
-ENTRIES_PART = 0.6
+ENTRIES_PART = 0.4
 """A read of entries gets this fraction of the time that is left. If one of their nodes is silent,
 the rest is needed to follow the entries of the others."""
 
@@ -157,7 +157,7 @@ class BlockFinder:
         if timeout <= 0 or not keys:
             return [self._too_late] * len(keys)
         began = time.perf_counter()
-        outcomes = call(keys, timeout=part * timeout)
+        outcomes = call(keys, timeout=min(timeout, part * self._left_s))
         # The cache gives each part of a long call the whole timeout.
         waited_s = (time.perf_counter() - began) / math.ceil(len(keys) / LOOKUP_KEYS_MAX)
         self._left_s -= waited_s
