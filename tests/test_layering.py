@@ -42,7 +42,7 @@ ORDER_WITHIN = {
         < finding | recent < placer
     """,
     "adapters.vllm": """
-        internals | configured | options | metadata | layer_groups | tally < patches
+        internals | options | metadata | layer_groups | tally < configured | patches
         < cacheable | identity | metrics < request_blocks < hinted
         < scheduler | worker | tier | encoder < plugin | connector
     """,

@@ -41,6 +41,8 @@ _IDENTITY: list[FitRule] = [
     Uses("vllm.multimodal.inputs:MultiModalKwargsItem", "get_data()"),
     Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
     Uses("vllm.config:ECTransferConfig", "ec_connector is_ec_consumer"),
+    Uses("vllm.config:VllmConfig", "_resolve_mm_embedding_inputs()"),
+    Uses("vllm.config:MultiModalConfig", "enable_mm_embeds allow_missing_mm_embeddings"),
     Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
     Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),
     Uses("vllm.multimodal.inputs:PlaceholderRange", "offset length is_embed"),

@@ -1,9 +1,9 @@
 """Registers the memory of this host's nodes with CUDA ahead of its use, in small steps.
 
-Registering holds a lock of the driver for about 0.1 s for each GB. The engines' launches need that
-lock, on all GPUs of the host. So each step is short, and is followed by a rest that leaves the lock
-free most of the time even if a process on every GPU does the same. The rests are much longer while
-any engine of the host computes.
+Registering takes 0.02 to 0.1 s for each GB, and for a part of that it holds a lock of the driver
+that all GPUs of the host share. Whether the engines' launches wait for it is not known. So each
+step is short, and is followed by a rest that leaves the lock free most of the time even if a
+process on every GPU does the same. The rests are much longer while any engine of the host computes.
 """
 
 from __future__ import annotations
@@ -136,6 +136,8 @@ class ArenaRegistrar:
         self._relieved: threading.Event | None = None
         self._thread: threading.Thread | None = None
         self._has_told_of_budget = False
+        self.is_paused = False
+        """While this is set, it makes no steps."""
 
     def start(self) -> None:
         """Makes the first steps, and leaves the others to a thread. Raises DeviceError."""
@@ -188,6 +190,8 @@ class ArenaRegistrar:
 
     def step(self) -> float | None:
         """Registers or unregisters a little. Returns the least rest in seconds, or None if idle."""
+        if self.is_paused:
+            return None
         mappings = self.mappings()
         arenas = list(map(gpu_arena.of, mappings))
         self._tell_of_budget(sum(arena.size for arena in arenas))

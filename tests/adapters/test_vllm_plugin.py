@@ -16,6 +16,7 @@ from p2pkv.adapters.vllm import configured, patches, register
 
 ROOT = Path(__file__).parents[2]
 WORKERS = "vllm.v1.worker.worker_base"
+CONFIG = "vllm.config"
 FACTORIES = (
     "vllm.distributed.kv_transfer.kv_connector.factory",
     "vllm.distributed.ec_transfer.ec_connector.factory",
@@ -44,7 +45,7 @@ def start_worker(monkeypatch):
             return "started"
 
     monkeypatch.setitem(sys.modules, WORKERS, SimpleNamespace(WorkerWrapperBase=WorkerWrapperBase))
-    for name in FACTORIES:
+    for name in (CONFIG, *FACTORIES):
         monkeypatch.setitem(sys.modules, name, None)
     register()
     register()
@@ -59,7 +60,7 @@ def start_worker(monkeypatch):
 
 @pytest.mark.parametrize("module", [None, SimpleNamespace()], ids=["gone", "empty"])
 def test_a_vllm_that_has_moved_everything_starts(monkeypatch, module):
-    for name in (WORKERS, *FACTORIES):
+    for name in (WORKERS, CONFIG, *FACTORIES):
         monkeypatch.setitem(sys.modules, name, module)
     register()
 

@@ -10,6 +10,7 @@ from vllm_forks import (
     Engine,
     clear_own_caches,
     connector,
+    core_of,
     prompt,
     replace_values,
     shard_of,
@@ -37,6 +38,17 @@ MODELS = {
 }
 
 
+def ranks_await_use(llm):
+    """Says for each rank whether it would put off registering the memory of its host's nodes."""
+
+    def awaits_use(worker):
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+        return get_kv_transfer_group()._worker._registered._awaits_use
+
+    return core_of(llm).model_executor.collective_rpc(awaits_use)
+
+
 def answer(engine, seed):
     assert engine.do(clear_own_caches)
     return engine.do(serve, [prompt(seed)["prompt_token_ids"]]).answers
@@ -53,6 +65,7 @@ def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
         Engine(model, connector(cluster), **arguments) as one,
         Engine(model, connector(cluster), **arguments | TWO_RANKS) as two,
     ):
+        assert two.do(ranks_await_use) == [False, False]
         for seed, (writer, reader) in enumerate([(two, one), (one, two)]):
             computed, loaded = answer(writer, seed), answer(reader, seed)
             assert [computed[0].cached, loaded[0].cached] == [0, WHOLE]

@@ -39,14 +39,16 @@ _prompts = count()
 class Rank:
     """It saves one new prompt from the blocks SAVED, and loads it into the blocks LOADED."""
 
-    def __init__(self, cache: Cache, shim: FakeTorchGpu, **options: Any) -> None:
+    def __init__(
+        self, cache: Cache, shim: FakeTorchGpu, *, awaits_use: bool = False, **options: Any
+    ) -> None:
         self.cache, self.shim, self.gpu, self.tally = cache, shim, shim.gpu, Tally()
         layers = shim.layers(LAYERS, 2 * BLOCKS, SHARDS, PIECE)
         self.pages, self._contents = TorchPages(layers), shim.contents(layers)
         buffers = 2 * max(2, cache.config.threads, cache.config.load_batches)
         staging_bytes = buffers * BLOCK_BYTES * BLOCKS // BATCHES
         read = Options(**{"staging_bytes": staging_bytes} | options)
-        self.worker = ConnectorWorker(cache, self.pages, 0, read, self.tally)
+        self.worker = ConnectorWorker(cache, self.pages, 0, read, self.tally, awaits_use=awaits_use)
         prompt, self._run = next(_prompts), read.blocks_per_group
         self._chain = [b"%16d%16d" % (block, prompt) for block in range(BLOCKS)]
         self.keys = [BlockKeys(FINGERPRINT, n, self._run).of(self._chain) for n in range(SHARDS)]

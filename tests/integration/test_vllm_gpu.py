@@ -20,14 +20,17 @@ from gpuside import (
     ENGINE_STREAM,
     LAYERS,
     LOADED,
+    SAVED,
     SHARDS,
     WAYS,
     a_rank,
     await_index,
 )
+from vllmside import FINGERPRINT
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import loads
+from p2pkv.adapters.vllm.metadata import StepPlan
+from p2pkv.adapters.vllm.worker import buffer_plan, loads
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
@@ -150,6 +153,49 @@ def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
 def test_a_new_client_registers_its_hosts_node_without_a_request(cluster: Cluster) -> None:
     with cache_of(cluster) as cache, a_rank(cache) as rank:
         wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
+
+
+def test_a_rank_on_a_second_host_registers_its_node_only_once_blocks_lie_there(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registrar, "POLL_S", 0.01)
+    with a_rank(cache, awaits_use=True) as rank:
+        with monkeypatch.context() as elsewhere:
+            elsewhere.setattr(cache.host, "has", lambda keys: [False] * len(keys))
+            rank.save()
+            rank.check_load()
+        assert rank.worker.release_memory(60)
+        rank.worker.register_memory()  # This would make the first steps itself.
+        assert gpu_arena.covered_bytes() == 0
+        rank.check_load()
+        wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
+
+
+def test_a_further_rank_of_the_first_host_registers_without_a_request(cache: Cache) -> None:
+    with a_rank(cache, awaits_use=True) as rank:
+        rank.worker.expect_local_blocks()
+        wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
+
+
+@pytest.mark.parametrize("buffers", [1, 2, 3])
+@pytest.mark.parametrize("way", [*WAYS, "remote"])
+def test_loads_and_saves_run_together_with_fewer_buffers_than_threads(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch, way: str, buffers: int
+) -> None:
+    monkeypatch.setattr(buffer_plan, "INDEXES_BYTES", buffers * buffer_plan.ALLOCATION_BYTES)
+    if way == "remote":
+        monkeypatch.setattr(cache.host, "has_in_memory", lambda keys: [False] * len(keys))
+    gpu, options = FakeCuda(seed=seeds.RUN_SEED), WAYS.get(way, WAYS["staged"])
+    with a_rank(cache, gpu, staging_bytes=1, **options) as rank:
+        assert len(rank.worker._registered._buffers) == buffers
+        rank.save()
+        first, second = rank._chain, [name[::-1] for name in rank._chain]
+        rank._chain = second
+        rank.worker.start_saves(StepPlan(FINGERPRINT, [], rank._transfers(SAVED)))
+        for rank._chain in (first, second):
+            rank.step(LOADED, [1] * LAYERS)
+            rank.worker.order_loads()
+            rank.check_load()
 
 
 def test_only_values_beyond_the_budget_are_staged(cache: Cache) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from p2pkv.adapters.vllm.internals import offloads_to_own_memory
+
 
 def naming_of(vllm_config: Any, *arguments: Any, **keywords: Any) -> str | None:
     """Returns the ``naming`` by which an engine's weights are read, or None without p2pkv."""
@@ -29,6 +31,45 @@ def may_be_replaced(vllm_config: Any) -> bool:
         vllm_config.cache_config.kv_offloading_size is not None
         and vllm_config.kv_transfer_config.kv_load_failure_policy == "recompute"
     )
+
+
+def needs_no_embeddings(vllm_config: Any) -> bool:
+    """Returns True if an engine uses p2pkv, and neither its user nor another connector may want
+    requests with embeddings in place of media."""
+    media = _media_of(vllm_config)
+    if media is None or media.enable_mm_embeds or naming_of(vllm_config) is None:
+        return False
+    transfer = vllm_config.kv_transfer_config
+    others_load = transfer is not None and _others_load(vars(transfer))
+    return not (others_load or has_foreign_encoder(vllm_config))
+
+
+def accepts_embeddings(vllm_config: Any) -> bool:
+    return bool(getattr(_media_of(vllm_config), "enable_mm_embeds", False))
+
+
+def has_foreign_encoder(vllm_config: Any) -> bool:
+    """Returns True if another connector brings the encoder's outputs, by vLLM's identifiers."""
+    encoders = vllm_config.ec_transfer_config
+    return bool(
+        encoders and encoders.is_ec_consumer and encoders.ec_connector != "P2PKVEncoderConnector"
+    )
+
+
+def _media_of(vllm_config: Any) -> Any:
+    return getattr(vllm_config.model_config, "multimodal_config", None)
+
+
+def _others_load(transfer: Mapping[str, Any]) -> bool:
+    """Returns True if a connector or tier of another project may bring a prefill's blocks."""
+    name, options = transfer.get("kv_connector"), transfer.get("kv_connector_extra_config") or {}
+    if name == "P2PKVConnector" or transfer.get("kv_role") == "kv_producer":
+        return False
+    if name == "MultiConnector":
+        return any(map(_others_load, options.get("connectors", ())))
+    if tiers := options.get("secondary_tiers"):
+        return any(tier["type"] != "P2PKVTier" for tier in tiers)
+    return not offloads_to_own_memory(transfer)
 
 
 def connector_options(transfer: Mapping[str, Any]) -> list[Mapping[str, Any]]:

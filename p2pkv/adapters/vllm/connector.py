@@ -37,7 +37,7 @@ from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
-from p2pkv.adapters.vllm import internals, register
+from p2pkv.adapters.vllm import configured, internals, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
@@ -119,6 +119,12 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._cache = self._options.open(log)
         if role == KVConnectorRole.SCHEDULER:
             ClientAccess(self._cache.client).limit_connections(SCHEDULER_DESCRIPTORS_MAX)
+            if configured.accepts_embeddings(vllm_config):
+                log.warning(
+                    "clients may send raw embeddings, and a wrong one can crash the engine. The "
+                    "cause is --enable-mm-embeds, another connector, or VLLM_PLUGINS without "
+                    "p2pkv. A server for text alone can use --language-model-only (vLLM 0.36)"
+                )
         self._cache.counts_savings = False  # A worker sees shards, and not what becomes of a load.
         self._cache.savings.listener = self._tally.add
         self._hosts: list[str] = []
@@ -149,6 +155,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         layers = layer_groups(self._kv_cache_config, kv_cache_manager, hash_tokens, retention)
         facts = core.ask_workers(_facts_of)
         self._hosts = [worker.host for worker in sorted(facts, key=lambda worker: worker.rank)]
+        if len(facts) > 1:
+            core.ask_workers(_expect_blocks_on, self._hosts[0])
         by_name = fingerprints.of_connector(config, layers, facts, DEFAULT_NONE_HASH_SEED, options)
         shape = fingerprints.across_ranks(by_name, facts)
         naming = BlockNaming(options)
@@ -462,6 +470,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             writer=first.writer,
             more_groups=more,
             registers=not sleeps_unannounced,
+            # Blocks go to the scheduler's host, and only the first rank is known to run there.
+            awaits_use=memory.facts.rank > 0 and places_by_host(options.placement, options.naming),
             rank=memory.facts.rank,
             replicas=first.replicas,
             check=first.check,
@@ -610,6 +620,13 @@ def _facts_of(worker: Any) -> WorkerFacts:
     facts = next(_our_connectors(get_kv_transfer_group()))._facts
     assert facts is not None, "vLLM gives the workers their caches before it makes the scheduler"
     return facts
+
+
+def _expect_blocks_on(worker: Any, host: str) -> None:
+    """Runs in a worker, and tells it on which host the engine saves its blocks."""
+    for each in _our_connectors(get_kv_transfer_group()):
+        if each._worker is not None and each._facts is not None and each._facts.host == host:
+            each._worker.expect_local_blocks()
 
 
 def _end_transfers(worker: Any) -> bool:

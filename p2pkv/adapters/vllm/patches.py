@@ -55,16 +55,37 @@ def wrap_init_device(hook: Callable[[Call, Any], Any]) -> None:
     """
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-    original = WorkerWrapperBase.init_device
+    _wrap_once(WorkerWrapperBase, "init_device", hook)
+
+
+def keep_embeddings_off(applies: Callable[[Any], bool]) -> None:
+    """Stops vLLM from switching ``enable_mm_embeds`` on in a VllmConfig for which this ``applies``.
+
+    vLLM takes every engine that loads blocks for a decode engine behind a trusted proxy. It decides
+    that in the API server's process, before any connector is made.
+    """
+    from vllm.config import VllmConfig
+
+    def resolve(call: Call, config: Any) -> None:
+        if applies(config):
+            config.model_config.multimodal_config.allow_missing_mm_embeddings = False
+        else:
+            call()
+
+    _wrap_once(VllmConfig, "_resolve_mm_embedding_inputs", resolve)
+
+
+def _wrap_once(owner: type, name: str, hook: Callable[[Call, Any], Any]) -> None:
+    original = getattr(owner, name)
     if hasattr(original, "p2pkv_wrapped"):
         return
 
     @wraps(original)
-    def init_device(wrapper: Any, *arguments: Any, **keywords: Any) -> Any:
-        return hook(lambda: original(wrapper, *arguments, **keywords), wrapper)
+    def hooked(instance: Any, *arguments: Any, **keywords: Any) -> Any:
+        return hook(lambda: original(instance, *arguments, **keywords), instance)
 
-    vars(init_device)["p2pkv_wrapped"] = True
-    WorkerWrapperBase.init_device = init_device
+    vars(hooked)["p2pkv_wrapped"] = True
+    setattr(owner, name, hooked)
 
 
 def wrap_loaders(naming_of: Callable[..., str | None]) -> None:

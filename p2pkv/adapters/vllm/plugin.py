@@ -23,13 +23,15 @@ MODULE = "p2pkv.adapters.vllm"
 
 
 def register() -> None:
-    """Makes the connectors known to vLLM by name, and wraps its workers. It never raises."""
+    """Makes the connectors known to vLLM by name, and wraps two methods. It never raises."""
     with _trying("register the connector"):
         patches.register_connector("P2PKVConnector", MODULE)
     with _trying("register the encoder connector"):
         patches.register_encoder_connector("P2PKVEncoderConnector", MODULE)
     with _trying("wrap vLLM's workers"):
         patches.wrap_init_device(_init_device)
+    with _trying("wrap vLLM's configuration"):
+        patches.keep_embeddings_off(_needs_no_embeddings)
 
 
 @contextmanager
@@ -39,6 +41,12 @@ def _trying(what: str) -> Iterator[None]:
         yield
     except Exception as error:
         log.debug("the plugin did not %s: %r", what, error)
+
+
+def _needs_no_embeddings(config: Any) -> bool:
+    with _trying("read the engine's configuration"):
+        return configured.needs_no_embeddings(config)
+    return False
 
 
 def _init_device(call: patches.Call, wrapper: Any) -> Any:

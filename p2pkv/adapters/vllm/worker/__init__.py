@@ -6,6 +6,7 @@ directly into the cache.
 At the engine's start:
 
 1. ``reserve`` sets memory of the GPU aside for our buffers, before vLLM sizes its cache.
+   ``buffer_plan`` divides it, once the size of a block is known.
 2. ``memory`` finds what this rank holds of each layer, and ``shards`` cuts that by KV head. Each
    shard of a block is one value in the store.
 3. ``registered_pages`` registers the GPU's memory with the client, and the memory of this host's

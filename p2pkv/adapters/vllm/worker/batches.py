@@ -185,7 +185,7 @@ class Buffers:
 
     A thread that holds one never waits for another, so they are enough for any number of threads.
     Whoever has waited longest gets the next, so that a long load cannot keep a short one out.
-    Threads that wait for a link or a disk with their buffers never hold all of them.
+    Threads that wait for a link or a disk with their buffers never hold all of several.
     Those of a GPU are allocated at once, because later the engine may have left no free memory.
     Others are allocated when they are first needed, since a CPU stages few blocks.
     """
@@ -197,7 +197,7 @@ class Buffers:
         self._free: deque[StagingBuffer | None] = deque(self.on_gpu)
         self._free += [None] * (count - len(self.on_gpu))
         self._waiting: list[tuple[SimpleQueue[StagingBuffer | None], bool]] = []
-        self._slow_left = count - 1
+        self._slow_left = max(1, count - 1)
         """So many more buffers may be taken for slow transfers."""
 
     def _allocate(self) -> StagingBuffer:

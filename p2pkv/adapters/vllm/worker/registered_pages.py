@@ -30,7 +30,8 @@ MAPPING_PAUSE_S = 0.01
 class RegisteredPages:
     """The pages of a worker's groups of layers, and the mirrors of its staging ``buffers``.
 
-    Any thread may ask, but one registers and releases.
+    Any thread may ask, but one registers and releases. With ``awaits_use``, the memory of this
+    host's nodes is registered with CUDA only once a block lies there, or after ``expect_use``.
     """
 
     def __init__(
@@ -39,7 +40,10 @@ class RegisteredPages:
         groups: Sequence[Pages],
         buffers: Sequence[StagingBuffer],
         options: Options,
+        *,
+        awaits_use: bool = False,
     ) -> None:
+        self._awaits_use = awaits_use
         self._cache, self._client, self._options = cache, cache.client, options
         self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
@@ -83,6 +87,7 @@ class RegisteredPages:
             if self._addresses and (gpus := [p.device.index for p in self._groups if p.on_gpu]):
                 budget = self._options.gpu_registered_bytes_max
                 self._registrar = ArenaRegistrar(self._client, gpus[0], budget, ranks=self._ranks)
+                self._registrar.is_paused = self._awaits_use
                 with suppress(P2PKVError):  # The registrar's thread finds a node that comes later.
                     self._map_nodes(self._registrar)
                 self._registrar.start()
@@ -90,6 +95,11 @@ class RegisteredPages:
             log.warning("blocks are staged, since the engine's cache was not registered: %s", e)
             self.release()
             self.tables, self._mirrored = {}, []
+
+    def expect_use(self) -> None:
+        self._awaits_use = False
+        if (registrar := self._registrar) is not None:
+            registrar.is_paused = False
 
     def _map_nodes(self, registrar: ArenaRegistrar) -> None:
         """Asks each node of this host for a key, since the client maps only the nodes it uses."""
@@ -135,6 +145,8 @@ class RegisteredPages:
         """Returns for each block whether its values take that path now. ``keys`` has all shards."""
         if (registrar := self._registrar) is None or pages not in self._mirrored:
             return [False] * (len(keys) // pages.shards)
+        if registrar.is_paused and any(self._cache.host.has(keys)):
+            self.expect_use()  # These may be a relay's copies, or have overflowed from a full node.
         reached = registrar.reads_directly(keys) if loads else self._client.reaches_directly(keys)
         if not (all(reached) or self._has_told_of_staging):
             self._has_told_of_staging = True

@@ -27,6 +27,7 @@ from p2pkv.adapters.vllm.worker.batches import (
     WorkerKeys,
     largest_pages,
 )
+from p2pkv.adapters.vllm.worker.buffer_plan import plan_buffers
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.loads import Loader
 from p2pkv.adapters.vllm.worker.pages import Pages
@@ -48,6 +49,7 @@ class ConnectorWorker:
         writer: bool = True,
         more_groups: Sequence[GroupMemory] = (),
         registers: bool = True,
+        awaits_use: bool = False,
         rank: int = 0,
         replicas: int = 1,
         check: FiniteCheck | None = None,
@@ -56,7 +58,7 @@ class ConnectorWorker:
 
         ``pages``, ``first_shard``, ``writer``, ``replicas`` and ``check`` are the GroupMemory of
         vLLM's first group of layers, which for many models is the only one. Without ``registers``,
-        all blocks are staged.
+        all blocks are staged. ``RegisteredPages`` explains ``awaits_use``.
         """
         self._cache = cache
         self._groups = [GroupMemory(pages, first_shard, writer, replicas, check), *more_groups]
@@ -64,19 +66,23 @@ class ConnectorWorker:
         self._options = options
         self._tally = tally
         self._keys: WorkerKeys | None = None
-        # Each thread has a buffer. One more is kept for loads from this host's memory, and with
-        # another a save gathers its next batch.
-        for_loads = max(cache.config.threads, cache.config.load_batches) + 1
-        for_saves = cache.config.threads + 1
-        rows = max(1, options.staging_bytes // (for_loads + for_saves) // self._largest.block_bytes)
-        writes = any(group.writer for group in self._groups)
+        for_loads, for_saves, rows = plan_buffers(
+            cache.config,
+            options.staging_bytes,
+            self._largest.block_bytes,
+            writes=any(group.writer for group in self._groups),
+            on_gpu=self._largest.on_gpu,
+        )
         self._load_buffers = Buffers(cache, self._largest, for_loads, rows)
-        self._save_buffers = Buffers(cache, self._largest, for_saves if writes else 0, rows)
+        self._save_buffers = Buffers(cache, self._largest, for_saves, rows)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
-        self._registered = RegisteredPages(cache, [g.pages for g in self._groups], buffers, options)
+        self._registered = RegisteredPages(
+            cache, [group.pages for group in self._groups], buffers, options, awaits_use=awaits_use
+        )
         batcher = Batcher(self._groups, self._registered, rows, tally)
         self._loader = Loader(cache, batcher, self._load_buffers, options, tally, rank)
-        self._saver = Saver(cache, batcher, self._save_buffers, options, tally)
+        of_saves = self._save_buffers if for_saves else self._load_buffers
+        self._saver = Saver(cache, batcher, of_saves, options, tally)
         self._registers = registers
         self._before_loads: Any = None
         """Loads begin behind this marker."""
@@ -167,6 +173,10 @@ class ConnectorWorker:
         self.order_loads()  # The engine may still be filling new memory with zeros.
         if self._registers:
             self._registered.register()
+
+    def expect_local_blocks(self) -> None:
+        """Has the memory of this host's nodes registered ahead of its first use."""
+        self._registered.expect_use()
 
     def release_memory(self, timeout_s: float) -> bool:
         """Works like ``settle``, and then unregisters the engine's memory.
