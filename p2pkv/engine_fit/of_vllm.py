@@ -156,6 +156,11 @@ _SCHEDULER: list[FitRule] = [
         "block_size cache_hit_alignment_tokens get_num_skipped_tokens(num_computed_tokens)",
     ),
     Uses(
+        f"{_CORE}.single_type_kv_cache_manager:DFlashSlidingWindowManager",
+        "req_to_blocks remove_skipped_blocks(request_id, processed_computed_tokens)",
+        since=(0, 35),
+    ),
+    Uses(
         f"{_CORE}.block_pool:BlockPool",
         """blocks null_block kv_event_queue touch(blocks) free_blocks(ordered_blocks)
         free_block_queue get_num_free_blocks()""",
@@ -210,7 +215,13 @@ _WORKER: list[FitRule] = [
     Uses(
         "vllm.v1.kv_cache_interface:AttentionSpec",
         """page_size_bytes unpadded_page_size_bytes num_kv_heads num_head_slots kv_quant_mode
-        max_tp_shards""",
+        max_tp_shards dcp_sharded""",
+    ),
+    Uses("vllm.v1.kv_cache_interface:MambaSpec", "tp_replicated"),
+    Uses(
+        "vllm.model_executor.layers.attention_layer_base:AttentionLayerBase",
+        "is_draft_layer",
+        since=(0, 36),
     ),
     Uses(
         "vllm.config:ParallelConfig",

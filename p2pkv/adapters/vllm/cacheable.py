@@ -13,10 +13,14 @@ KINDS = {
     "SlidingWindow": LayerKind.LOCAL,
     "SlidingWindowMLA": LayerKind.LOCAL,
     "ChunkedLocalAttention": LayerKind.LOCAL,
+    "DFlashSlidingWindow": LayerKind.DRAFT_WINDOW,
     "Mamba": LayerKind.RECURRENT,
 }
 """The kinds of layers whose blocks the connector understands, by vLLM's names."""
-WITHOUT = "start vLLM without the connector (docs/vllm-reference.md lists the models it serves)"
+WITHOUT = (
+    "start vLLM without the connector, by leaving out --kv-transfer-config "
+    "(docs/vllm-reference.md lists the models it serves)"
+)
 
 
 def check_launcher(engine: Any) -> None:
@@ -51,10 +55,13 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     if getattr(caches, "hisparse_host_num_blocks", None) is not None:
         raise ConfigError(f"P2PKVConnector does not reach the blocks of HiSparse: {WITHOUT}")
     if unknown := sorted(set[str]().union(*names.values()) - KINDS.keys()):
-        draft = "leave out the draft model if it has them, or " if engine.speculative_config else ""
+        layers = [groups[n].layer_names for n in names if not names[n].isdisjoint(unknown)]
+        example = next((f", such as {some[0]}" for some in layers if some), "")
+        draft = "leave out --speculative-config if they are the draft model's, "
         raise ConfigError(
-            f"the model has layers of kind {', '.join(unknown)}, which P2PKVConnector does not "
-            f"know: {draft}{WITHOUT}"
+            f"the model has layers of kind {', '.join(unknown)}{example}, which this version of "
+            f"P2PKVConnector does not know: upgrade p2pkv, "
+            f"{draft if engine.speculative_config else ''}or {WITHOUT}"
         )
     if left_out := sorted(names.keys() - set(caches.prefix_cacheable_group_ids)):
         kinds = sorted(set[str]().union(*(names[number] for number in left_out)))

@@ -37,7 +37,7 @@ from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
-from p2pkv.adapters.vllm import configured, internals, register
+from p2pkv.adapters.vllm import configured, internals, patches, register
 from p2pkv.adapters.vllm.cacheable import check_cacheable, check_launcher, is_plain, layer_groups
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
@@ -111,6 +111,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._facts: WorkerFacts | None = None
         self._core = PatchableCore.of_caller() if role == KVConnectorRole.SCHEDULER else None
         self._identity: EngineIdentity | None = None
+        self._draft_managers: dict[int, Any] = {}
+        """The manager of each group with a draft's windows, by the group's number."""
         self._pausing = False
         self._arriving: WeakKeyDictionary[Any, RequestLookups] = WeakKeyDictionary()
         """The lookups of the requests that are on their way to the scheduler."""
@@ -175,6 +177,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         self._identity = identity
         shards = _held_shards(facts)
+        block_bytes = [sum(own) for own in zip(*(w.saved_bytes for w in facts), strict=True)]
+        log.info("%s", layers.stored_bytes(block_bytes))
+        managers = internals.group_managers(kv_cache_manager)
+        self._draft_managers = {g.number: managers[g.number] for g in layers.draft_windows}
         pool, transfer = kv_cache_manager.block_pool, config.kv_transfer_config
         # A member of a MultiConnector has a policy of its own, which vLLM ignores.
         recomputes = outermost.kv_load_failure_policy == "recompute"
@@ -195,7 +201,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         )
         caches_prefixes = config.cache_config.enable_prefix_caching
         if caches_prefixes:
-            placer.toucher.cache_bytes = len(pool.blocks) * sum(w.saved_bytes for w in facts)
+            placer.toucher.cache_bytes = len(pool.blocks) * max(block_bytes)
         # Only entries of the directory tell whether conversations stay on this engine.
         saves_late = options.late_saves and by_host and caches_prefixes and layers.names_are_blocks
         self._scheduler = ConnectorScheduler(
@@ -291,8 +297,18 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return tokens, bool(tokens)
 
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
-        if self._scheduler is not None:
-            self._scheduler.allocated(request, blocks.get_block_ids(), num_external_tokens)
+        if self._scheduler is None:
+            return
+        tables = list(blocks.get_block_ids())
+        # Another connector that loads a part of the request may already have noted its blocks.
+        if num_external_tokens and self._draft_managers and self._loads_alone(request):
+            for number, manager in self._draft_managers.items():
+                tables[number] = patches.free_unread_blocks(manager, request)
+        self._scheduler.allocated(request, tables, num_external_tokens)
+
+    def _loads_alone(self, request: Any) -> bool:
+        assert self._core is not None
+        return self._core.connector is self or not self._loaders_of(request.request_id)
 
     def build_connector_meta(self, scheduler_output: Any) -> PlanMetadata:
         if self._scheduler is None or self._identity is None:
@@ -450,9 +466,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         reserve.release()
         memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
-        saved_bytes = max(group.pages.block_bytes * group.writer for group in memory.groups)
-        self._facts = memory.facts._replace(saved_bytes=saved_bytes)
-        first, *more = memory.groups
+        self._facts = memory.facts
+        first, *more = memory.groups + memory.further_parts
         options = self._options
         if options.gpu_registered_bytes_max is None:
             options = replace(options, gpu_registered_bytes_max=reserve.registered_bytes_max())

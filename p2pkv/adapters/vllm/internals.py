@@ -142,13 +142,23 @@ def cache_formats(worker: Any) -> list[str]:
     return [str(dtype).removeprefix("torch.") for dtype in formats]
 
 
-def draft_layers(config: Any) -> int:
-    """Returns how many layers the draft model of speculative decoding has, or 0."""
+def backend_name(config: Any, name: str) -> str:
+    """Returns the name of a layer's attention backend."""
+    layer = model_layers(config).get(name)
+    return str(layer.get_attn_backend().get_name()) if layer is not None else ""
+
+
+def draft_model(config: Any) -> Any:
+    """Returns the ModelConfig of speculative decoding's draft model, or None."""
     drafts = config.speculative_config
     model = drafts and drafts.draft_model_config
-    if not model or model is drafts.target_model_config:
-        return 0
-    return int(model.get_total_num_hidden_layers())
+    return model if model and model is not drafts.target_model_config else None
+
+
+def draft_layers(config: Any) -> int:
+    """Returns how many layers the draft model has, or 0."""
+    model = draft_model(config)
+    return int(model.get_total_num_hidden_layers()) if model else 0
 
 
 def offloads_to_own_memory(transfer: Any) -> bool:
@@ -182,6 +192,11 @@ def announces_sleep() -> bool:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
     return hasattr(KVConnectorBase_V1, "unregister_kv_caches")
+
+
+def is_draft(layer: Any) -> bool:
+    """Returns True if vLLM has marked a layer as the draft model's. Older versions mark none."""
+    return bool(getattr(layer, "is_draft_layer", False))
 
 
 def skips_loads(request: Any) -> bool:

@@ -4,6 +4,9 @@ vLLM puts layers of one kind into groups, and each group has blocks of its own. 
 every block of a prefix, a sliding window only the blocks of its last window, and a recurrent layer
 the one state at the prefix's end. A hit is the longest prefix that all groups can continue from.
 
+A DFlash or DSpark draft reads only the window at the end of the whole request, and vLLM computes no
+other. So a hit needs as much of that window as lies before the hit's end, which may be nothing.
+
 A block is named by the hash of all tokens up to its end. A hit may also end within a block, if vLLM
 hashes more finely than it allocates; that block is then named by the hash at the hit's end.
 """
@@ -12,6 +15,8 @@ from __future__ import annotations
 
 import enum
 import math
+import sys
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
@@ -21,6 +26,7 @@ class LayerKind(enum.Enum):
     FULL = "full attention"
     LOCAL = "a sliding window, or chunked attention"
     RECURRENT = "a recurrent state"
+    DRAFT_WINDOW = "a draft's window at the end of a request"
 
 
 class LayerGroup(NamedTuple):
@@ -41,6 +47,23 @@ class Needed(NamedTuple):
     """Their places among the group's names (see ``LayerGroups.names``)."""
     positions: Sequence[int]
     """Their places in the group's block table."""
+
+
+class StoredBytes(NamedTuple):
+    """What all ranks together store of a sequence."""
+
+    token: int
+    """The bytes of each token, in the layers with full attention."""
+    window: int
+    """The windows of all layers take at most so many bytes for each place where a hit can end."""
+    state: int
+    """The same for the recurrent states."""
+
+    def __str__(self) -> str:
+        text = f"a token takes {self.token:,} bytes in the store"
+        if self.window:
+            text += f", and each saved window up to {self.window:,}"
+        return f"{text}, and each saved state {self.state:,}" if self.state else text
 
 
 Presence = Sequence[Sequence[bool]]
@@ -87,6 +110,8 @@ class LayerGroups:
         self.blocks_per_block = sum(self.block_tokens // group.block_tokens for group in full)
         """A sequence takes about so many more of the engine's blocks with each of its own."""
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
+        self.draft_windows = [group for group in groups if group.kind is LayerKind.DRAFT_WINDOW]
+        self.windows = [g for g in groups if g.kind is LayerKind.LOCAL] + self.draft_windows
         self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch
         """True if a prefix of a hit is a hit too, and vLLM can keep the start of a failed load."""
         self.names_are_blocks = self.plain and self.hit_tokens == self.block_tokens
@@ -104,6 +129,20 @@ class LayerGroups:
         """Returns all that the names and keys of the groups' blocks depend on."""
         groups = " ".join(f"{g.number}:{g.kind.name}/{g.block_tokens}" for g in self.groups)
         return f"{groups}, hashes of {self.hash_tokens}, hits of {self.hit_tokens}"
+
+    def stored_bytes(self, block_bytes: Sequence[int]) -> StoredBytes:
+        """Takes the bytes of a block on all ranks, by the number of the group."""
+        token, window, state = 0.0, 0, 0
+        for group in self.groups:
+            size = block_bytes[group.number]
+            if group.kind is LayerKind.FULL:
+                token += size / group.block_tokens
+            elif group.kind is LayerKind.RECURRENT:
+                state += size
+            else:  # The first token that skips any lies behind a whole window or chunk.
+                reach = bisect_left(range(sys.maxsize), 1, key=group.skipped) - 1
+                window += size * -(-reach // group.block_tokens)
+        return StoredBytes(round(token), window, state)
 
     def blocks(self, tokens: int) -> int:
         """Returns how many blocks of the sequence these tokens take."""
@@ -137,7 +176,8 @@ class LayerGroups:
             return self.needed(group, start, end)
         size, block, step = group.block_tokens, self.block_tokens, self.window_interval
         hits = {tokens - tokens % block for tokens in ends}
-        if step:  # The window of a later multiple reaches back no further than that of the next.
+        if step and group.kind is not LayerKind.DRAFT_WINDOW:
+            # The window of a later multiple reaches back no further than that of the next.
             hits.update(range(start - start % step + step, end + step, step))
         positions: list[int] = []
         covered = start // size
@@ -167,8 +207,9 @@ class LayerGroups:
         ]
         return min(ends, default=0) // self.block_tokens * self.block_tokens
 
-    def longest_hit(self, there: Presence, limit: int) -> int:
-        """Returns the most tokens, up to ``limit``, from which all groups can continue."""
+    def longest_hit(self, there: Presence, limit: int, request_tokens: int = 0) -> int:
+        """Returns the most tokens, up to ``limit``, from which all groups can continue a request
+        that has at least ``request_tokens``."""
         if self.groups[0].kind is LayerKind.FULL:
             limit = min(limit, self.full_prefix(there) + self.block_tokens - 1)
         rows = [
@@ -177,18 +218,24 @@ class LayerGroups:
         ]
         limit = min(limit, *((len(n) + 1) * self.name_tokens(g) - 1 for g, n, _ in rows))
         for end in range(limit - limit % self.hit_tokens, 0, -self.hit_tokens):
-            if all(self._continues(*row, end) for row in rows):
+            if all(self._continues(*row, end, request_tokens) for row in rows):
                 return end
         return 0
 
     def _continues(
-        self, group: LayerGroup, there: Sequence[bool], counts: Sequence[int], end: int
+        self,
+        group: LayerGroup,
+        there: Sequence[bool],
+        counts: Sequence[int],
+        end: int,
+        request_tokens: int,
     ) -> bool:
         """Returns True if the store has all that the group needs to continue from token ``end``.
 
         ``counts[i]`` is how many of the group's first ``i`` blocks the store has.
         """
-        first = group.skipped(end) // group.block_tokens
+        reader = max(end, request_tokens) if group.kind is LayerKind.DRAFT_WINDOW else end
+        first = min(end, group.skipped(reader)) // group.block_tokens
         whole, rest = divmod(end, group.block_tokens)
         if rest and not there[end // self.name_tokens(group) - 1]:
             return False

@@ -83,7 +83,7 @@ class StepPlan(NamedTuple):
 class WorkerFacts(NamedTuple):
     """What only a worker knows."""
 
-    shards: Sequence[range]
+    shards: Sequence[Sequence[int]]
     """The shards that the worker holds, by the number of the group of layers."""
     layout: str
     """All that the order of bytes in the worker's own blocks depends on."""
@@ -92,8 +92,10 @@ class WorkerFacts(NamedTuple):
     rank: int = 0
     host: str = ""
     """A name that all workers of one host share."""
-    saved_bytes: int = 0
-    """The worker saves at most so many bytes of one of the engine's blocks."""
+    saved_bytes: Sequence[int] = ()
+    """The worker saves so many bytes of a block, by the number of the group of layers."""
+    parts: str = ""
+    """Says which layers have how many replicas, unless all have those of the whole model."""
 
 
 class SavesDone:

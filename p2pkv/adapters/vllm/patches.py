@@ -127,6 +127,16 @@ def keep_state_after(request: Any, tokens: int) -> None:
     request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
 
 
+def free_unread_blocks(manager: Any, request: Any) -> list[int]:
+    """Frees a draft's blocks before the request's last window, and returns the group's table.
+
+    vLLM gives a load the window at the hit's end, which no engine may ever have computed. Blocks
+    that stayed allocated without being loaded would enter vLLM's prefix cache as they are.
+    """
+    manager.remove_skipped_blocks(request.request_id, request.num_tokens)
+    return [block.block_id for block in manager.req_to_blocks[request.request_id]]
+
+
 def queue_event(pool: Any, event: Any) -> None:
     """Has vLLM publish a KV event as if its block pool had made it."""
     pool.kv_event_queue.append(event)

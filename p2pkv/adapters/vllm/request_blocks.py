@@ -39,6 +39,7 @@ class RequestBlocks:
         hashes: Sequence[bytes],
         own_tokens: int = 0,
         tokens_max: int = sys.maxsize,
+        request_tokens: int = 0,
         **options: Any,
     ) -> Presence:
         """Asks the store for every block that a hit can need. A block needs all its shards."""
@@ -55,7 +56,7 @@ class RequestBlocks:
             return [search.into.there(search.blocks) for search in searches]
 
         def has_hit() -> bool:
-            return self._layers.longest_hit(there(), tokens_max) > 0
+            return self._layers.longest_hit(there(), tokens_max, request_tokens) > 0
 
         self._placer.find(searches, has_hit=has_hit, **options)
         return there()
@@ -141,7 +142,9 @@ class RequestBlocks:
         names = set(layers.needed(group, 0, start).names)
         for end in {end - end % layers.hit_tokens for end in ends}:
             at_end = layers.needed(group, min(start, end - end % group.block_tokens), end).names
-            if NOWHERE not in known.homes(at_end):
+            if group.kind is LayerKind.DRAFT_WINDOW:
+                names.update(known.with_home(at_end))
+            elif NOWHERE not in known.homes(at_end):
                 names.update(at_end)
         return sorted(names)
 

@@ -122,24 +122,35 @@ class EngineIdentity:
     # -- the start
 
     def _fingerprint_of(
-        self, naming: BlockNaming, weights: WeightsReport, settings: dict[str, str]
+        self,
+        naming: BlockNaming,
+        weights: WeightsReport,
+        settings: dict[str, str],
+        *,
+        is_whole: bool = False,
     ) -> Fingerprint:
         by_name, architecture, shape = self._identifiers
         digest = weights.digest or unique()
         return naming.unchecked_fingerprint(
-            by_name, architecture, digest, settings | weights.settings, shape
+            by_name, architecture, digest, settings | weights.settings, None if is_whole else shape
         )
+
+    def _accepts(
+        self, naming: BlockNaming, weights: WeightsReport, settings: dict[str, str]
+    ) -> bool:
+        """Also tries the fingerprint of a release in which each rank stored its blocks whole."""
+        made = partial(self._fingerprint_of, naming, weights, settings)
+        return naming.accepts(made()) or naming.accepts(made(is_whole=True))
 
     def _is_accepted_already(self) -> bool:
         """Returns True if the options require no fingerprint, or one that the engine is known to
         have now or to have had under an earlier release."""
         naming, by_name = self._naming, self._identifiers[0]
-        if naming.accepts(self.fingerprint) or naming.accepts(by_name):
+        if naming.accepts(by_name) or self._accepts(naming, self._weights, self._settings):
             return True
         ask = partial(self._core.ask_workers, inspection.report, started_ns(self._core.config))
         weights, settings = _joined(ask(True, True))
-        before = self._fingerprint_of(BlockNaming.of_version_0_3(naming), weights, settings)
-        return naming.accepts(before)
+        return self._accepts(BlockNaming.of_version_0_3(naming), weights, settings)
 
     def _start(self) -> None:
         """Raises ConfigError. Only a required fingerprint is a reason to wait for the digest."""
@@ -156,7 +167,7 @@ class EngineIdentity:
     def _begin_to_share(self, *, is_serving: bool) -> None:
         """Raises ConfigError."""
         made = self._fingerprint_of(self._naming, self._weights, self._settings)
-        if self._must_compare:
+        if self._must_compare and not self._accepts(self._naming, self._weights, self._settings):
             self._naming.check(made)
         self._first = self.fingerprint = made
         self._first_weights = self._weights.digest

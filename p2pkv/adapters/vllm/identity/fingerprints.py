@@ -66,9 +66,10 @@ def of_connector(
 
 
 def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerprint:
-    """Returns the fingerprint without the tensor parallelism, if blocks are cut by KV head.
+    """Returns the fingerprint with the way in which the ranks divide a block into values.
 
-    Raises ConfigError if the workers do not agree on that.
+    If they cut it by KV head, the tensor parallelism is left out. Raises ConfigError if the workers
+    do not agree on that.
     """
     layouts = {fact.layout_by_head for fact in facts}
     if len(layouts) > 1:
@@ -77,7 +78,8 @@ def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerpr
             "same devices and attention backend"
         )
     if layouts == {""}:
-        return by_name
+        parts = "|".join(sorted({fact.parts for fact in facts}))
+        return replace(by_name, extra=(*by_name.extra, ("parts", parts))) if parts else by_name
     others = (pair for pair in by_name.extra if pair[0] != "memory")
     memory = "memory", f"by head,{layouts.pop()}"
     return replace(by_name, tensor_parallel=1, extra=(*others, memory))

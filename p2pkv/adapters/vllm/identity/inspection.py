@@ -21,7 +21,7 @@ from p2pkv.adapters.fingerprint.settings import flatten, rope_depends_on_length
 from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.vllm import patches
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS, MAXIMUM_LENGTH
-from p2pkv.adapters.vllm.internals import model_layers
+from p2pkv.adapters.vllm.internals import draft_model, model_layers
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.patches import INSPECTION_ATTRIBUTE
 
@@ -278,7 +278,7 @@ def _draft(config: Any, sampled: bool) -> dict[str, Any] | None:
     A wrong guess of a draft changes no answer, so weights that cannot be read keep nobody apart.
     """
     speculation, weights = config.speculative_config, None
-    if not _has_draft_model(config):
+    if not draft_model(config):
         return None
     if sampled:
         with suppress(UnknownWeights):
@@ -293,12 +293,6 @@ def _draft(config: Any, sampled: bool) -> dict[str, Any] | None:
     }
 
 
-def _has_draft_model(config: Any) -> bool:
-    speculation = config.speculative_config
-    draft = speculation and speculation.draft_model_config
-    return draft is not None and draft is not speculation.target_model_config
-
-
 def _draft_source(config: Any) -> WeightsSource:
     """Raises UnknownWeights."""
     speculation = config.speculative_config
@@ -309,7 +303,7 @@ def _draft_source(config: Any) -> WeightsSource:
 
 def _draft_files(worker: Any) -> LoadedFiles | None:
     config = worker.vllm_config
-    if _has_draft_model(config):
+    if draft_model(config):
         module = worker.get_draft_model() if hasattr(worker, "get_draft_model") else None
         with suppress(UnknownWeights):
             return loaders.files_of(module, partial(_draft_source, config))

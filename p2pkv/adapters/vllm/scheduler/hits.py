@@ -40,10 +40,14 @@ class Question(NamedTuple):
     """A hint asks to fetch what a hit of so many tokens needs."""
     asks_all: bool
     """True if the engine's own blocks must be asked for, even if they were found lately."""
+    request_tokens: int = 0
 
     @property
     def layers(self) -> LayerGroups:
         return self.keys.layers
+
+    def longest_hit(self, there: Presence) -> int:
+        return self.layers.longest_hit(there, self.tokens_max, self.request_tokens)
 
 
 @dataclass(eq=False)
@@ -83,16 +87,13 @@ class Found:
 
     def measure(self, there: Presence) -> None:
         """Works out the lengths of the hit from the blocks that are there."""
-        layers, limit, own = (
-            self.question.layers,
-            self.question.tokens_max,
-            self.question.own_tokens,
-        )
-        self.tokens = self.stored_tokens = layers.longest_hit(there, limit)
+        question = self.question
+        layers, own = question.layers, question.own_tokens
+        self.tokens = self.stored_tokens = question.longest_hit(there)
         self.full_prefix = self.stored_prefix = layers.full_prefix(there)
         if self.stored_tokens < own:
             there = layers.with_own(there, own - own % layers.block_tokens)
-            if (tokens := layers.longest_hit(there, limit)) > own:
+            if (tokens := question.longest_hit(there)) > own:
                 self.tokens = tokens
             if (full_prefix := layers.full_prefix(there)) > own:
                 self.full_prefix = full_prefix

@@ -178,6 +178,7 @@ class Lookups:
             question.hashes,
             question.own_tokens,
             question.tokens_max,
+            question.request_tokens,
             recalls=not question.asks_all,
             compute_s=question.compute_s,
             prefetch=layers.plain,

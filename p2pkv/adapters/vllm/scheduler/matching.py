@@ -69,6 +69,7 @@ class Matcher:
             promised=min(promised, usable // self._block),
             hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
             asks_all=tracked.is_for_others,
+            request_tokens=request.num_tokens,
         )
 
     def matched(self, tracked: Tracked, own: int, now: int, free_tokens: int) -> int | None:

@@ -61,7 +61,7 @@ class SavePlanner:
         self._blocks_of = blocks_of
         self._layers = layers
         self._block = layers.block_tokens
-        self._windows = [group for group in layers.groups if group.kind is LayerKind.LOCAL]
+        self._windows = layers.windows
         self._names = names
         self._saving = saving
         self._held_blocks = saving.held_blocks
@@ -317,8 +317,8 @@ class SavePlanner:
             names = [name for name in places if name not in saved]
             lacking = Needed(names, [places[name] for name in names])
             blocks = held(lacking, tables[group.number], self._held_blocks.null_block)
-            if len(blocks) < len(names):
-                return {}  # No hit can use a part of a window.
+            if len(blocks) < len(names) and group.kind is LayerKind.LOCAL:
+                return {}  # No hit can use a part of such a window.
             windows[group.number] = blocks
         return windows
 

@@ -22,7 +22,11 @@ from p2pkv.tensors import cuda
 
 
 class GroupMemory(NamedTuple):
-    """What a worker holds of one group of layers."""
+    """What a worker holds of one group of layers, or of a *part* of it.
+
+    A group has several parts if its layers differ in their replicas, as those of a draft and of its
+    target may. Each part of a block is stored by itself, and a hit needs all of them.
+    """
 
     pages: Pages
     first_shard: int
@@ -32,12 +36,15 @@ class GroupMemory(NamedTuple):
     """So many consecutive ranks hold the same bytes."""
     check: FiniteCheck | None = None
     """None if the group's format shows no NaNs."""
+    part_of: int | None = None
+    """A group's further parts stand behind all groups, and have its number here."""
 
 
 class LoadPart(NamedTuple):
     """Blocks of one group that a load may fetch in any order."""
 
     group: int
+    """The place of their GroupMemory."""
     blocks: list[int]
     keys: list[bytes]
     """The keys of each block's shards, side by side."""
@@ -115,22 +122,27 @@ class Batcher:
         """A staging buffer has ``rows`` of the largest blocks."""
         self.groups, self.registered, self._tally = groups, registered, tally
         self.largest = largest_pages(groups)
+        self.parts: list[list[int]] = [[] for _ in groups]
+        """The places in ``groups`` of each group's parts."""
+        for at, memory in enumerate(groups):
+            if memory.pages.shards:
+                self.parts[at if memory.part_of is None else memory.part_of].append(at)
+        self.saved_parts = [[at for at in own if groups[at].writer] for own in self.parts]
         self._buffer_bytes = rows * self.largest.block_bytes
 
-    def by_group(
-        self, keys: WorkerKeys, runs: Sequence[Run]
+    def by_part(
+        self, keys: WorkerKeys, runs: Sequence[Run], *, loads: bool
     ) -> Iterator[tuple[int, list[int], list[bytes]]]:
-        """Yields the number of each group, with its blocks in these runs and their keys."""
-        for number, of_group in groupby(runs, attrgetter("group")):
-            memory = self.groups[number]
-            if not memory.pages.shards:
-                continue
-            blocks: list[int] = []
-            names: list[bytes] = []
-            for run in of_group:
-                blocks += run.blocks
-                names += keys.of(run, memory)
-            yield number, blocks, names
+        """Yields the place of each part that this worker moves, with its blocks and their keys."""
+        for number, alike in groupby(runs, attrgetter("group")):
+            of_group = list(alike)
+            for at in (self.parts if loads else self.saved_parts)[number]:
+                blocks: list[int] = []
+                names: list[bytes] = []
+                for run in of_group:
+                    blocks += run.blocks
+                    names += keys.of(run, self.groups[at])
+                yield at, blocks, names
 
     def batches(
         self,

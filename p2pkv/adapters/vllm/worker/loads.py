@@ -132,7 +132,7 @@ class Loader:
 
     def _dispatch(self, keys: WorkerKeys, transfer: Transfer, marker: Any) -> None:
         try:
-            parts = [LoadPart(*group) for group in self._batcher.by_group(keys, transfer.runs)]
+            parts = [LoadPart(*p) for p in self._batcher.by_part(keys, transfer.runs, loads=True)]
             if marker is not None:  # This wait is the engine's time, and not the load's.
                 with self._batcher.beside_engine():
                     self._batcher.largest.wait_for(marker)
@@ -200,16 +200,22 @@ class Loader:
 
     def _load(self, load: QueuedLoad) -> int:
         """Runs one load, and returns how many blocks came without a gap."""
-        begin, done, size = time.perf_counter(), 0, 0
+        begin, done, size, came, has_gap = time.perf_counter(), 0, 0, 0, False
         with load.uploads:
-            for part in load.parts:
+            for whole in load.parts:
+                memory, part = self._groups[whole.group], whole
+                if memory.part_of is not None:  # The blocks that have just come need this part too.
+                    part, done = whole.some(range(came), memory.pages.shards), done - came
+                elif has_gap:
+                    break
+                if not part.blocks:
+                    break
                 if relay := self._relay(part, load.transfer):
                     came = self._load_relayed(part, relay, load)
                 else:
                     came = self._load_part(part, load)
-                done, size = done + came, size + came * self._groups[part.group].pages.block_bytes
-                if came < len(part.blocks):
-                    break
+                done, size = done + came, size + came * memory.pages.block_bytes
+                has_gap = came < len(whole.blocks)
         self._count(load, begin, done, size)
         return done
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,37 +12,20 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.fingerprint.settings import digest_of
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity.naming import BlockNaming
+from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.worker import shards
+from p2pkv.adapters.vllm.worker import equal_ranks, shards
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head, pages_of
+from p2pkv.adapters.vllm.worker.pages import TorchPages, distinct_layers, pages_by_head, pages_of
 from p2pkv.adapters.vllm.worker.shards import HeldShards
 from p2pkv.transport.shared_memory import host_id
 
 log = logs.logger(LOG)
 
-BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
-"""These keep all that belongs to a KV head under that head's index in the cache's tensor."""
 QUANTIZATIONS_BY_HEAD = ("NONE", "FP8_PER_TENSOR")
 """These keep no scales in the cache."""
-ALL_LAYERS_ALIKE = (
-    "gemma2",
-    "gemma3_text",
-    "glm4_moe",
-    "gpt_oss",
-    "llama",
-    "llama4_text",
-    "ministral",
-    "mistral",
-    "mixtral",
-    "qwen2",
-    "qwen2_moe",
-    "qwen3",
-    "qwen3_moe",
-)
-"""In these kinds of models every layer has the same number of KV heads."""
 
 
 class WorkerMemory:
@@ -59,43 +42,45 @@ class WorkerMemory:
         parallel = engine.parallel_config
         self._rank = parallel.rank % parallel.world_size
         every = config.kv_cache_groups
-        kept = [number for number, group in enumerate(every) if not internals.is_scratch(group)]
-        groups = [every[number] for number in kept]
-        whole = [self._whole_pages(group) for group in groups]
-        layout = "+".join(map(self._layout_of_rank, groups, whole))
-        cut = [self._by_head(group, options.shards_per_block) for group in groups]
-        held = [shard for shard in cut if shard is not None]
-        if len(held) == len(groups) and BlockNaming(options).cuts_by_head:
-            pages = list(map(self._pages_by_head, groups, held, whole))
-            layout_by_head = "+".join(map(self._layout_of_shard, groups, pages))
-        else:
-            # The stages of a hybrid model may differ in their replicas, and so in their numbering.
-            staged = parallel.pipeline_parallel_size > 1 and len(groups) > 1
-            replicas = 1 if staged else int(getattr(config, "kv_tp_replicas", 1))
-            own = shards.by_rank(self._rank, replicas)
-            held, pages, layout_by_head = [own] * len(groups), whole, ""
-        # A scratch group has no pages here, so nothing can touch its blocks.
+        groups = {at: group for at, group in enumerate(every) if not internals.is_scratch(group)}
+        whole = {at: self._pages(group, group.layer_names) for at, group in groups.items()}
+        layout = "+".join(map(self._layout_of_rank, groups.values(), whole.values()))
         self.groups = [GroupMemory(TorchPages([]), 0, writer=False)] * len(every)
-        for number, own_pages, shard in zip(kept, pages, held, strict=True):
-            check = self._check(every[number])
-            self.groups[number] = GroupMemory(
-                own_pages, shard.first, shard.writes, shard.replicas, check
-            )
-        if kernels := [each.kernels for each in pages if each.on_gpu]:
+        """The first part of each group. A scratch group has no pages, so nothing can touch it."""
+        self.further_parts: list[GroupMemory] = []
+        divides = BlockNaming(options).cuts_by_head
+        by_head = self._hold_heads(groups, whole, options.shards_per_block) if divides else ""
+        parts = self._hold_parts(groups) if divides and not by_head else ""
+        if not (by_head or parts):
+            own = shards.by_rank(self._rank, self._common_replicas(groups))
+            for at, group in groups.items():
+                self.groups[at] = self._memory(whole[at], own, group.layer_names)
+        if not by_head:
+            self._warn_of_copies(groups)
+        memories = self.groups + self.further_parts
+        if kernels := [each.pages.kernels for each in memories if each.pages.on_gpu]:
             log.info("kernels for a batch of blocks, by group of layers: %s", kernels)
-        ranges = [range(g.first_shard, g.first_shard + g.pages.shards) for g in self.groups]
+        held: list[list[int]] = [[] for _ in every]
+        saved = [0] * len(every)
+        for at, part in enumerate(memories):
+            number = at if part.part_of is None else part.part_of
+            held[number] += range(part.first_shard, part.first_shard + part.pages.shards)
+            saved[number] += part.pages.block_bytes * part.writer
         host = str(host_id() or platform.node())
-        self.facts = WorkerFacts(ranges, layout, layout_by_head, self._rank, host)
+        self.facts = WorkerFacts(held, layout, by_head, self._rank, host, saved, parts)
 
-    def _whole_pages(self, group: Any) -> TorchPages:
+    def _pages(self, group: Any, names: Sequence[str]) -> TorchPages:
         sizes = {name: spec.page_size_bytes for name, spec in internals.layer_specs(group).items()}
-        return pages_of(self._caches, group.layer_names, self._config.num_blocks, sizes)
+        return pages_of(self._caches, names, self._config.num_blocks, sizes)
 
-    def _check(self, group: Any) -> FiniteCheck | None:
+    def _memory(self, pages: TorchPages, held: HeldShards, names: Sequence[str]) -> GroupMemory:
+        return GroupMemory(pages, held.first, held.writes, held.replicas, self._check(names))
+
+    def _check(self, names: Sequence[str]) -> FiniteCheck | None:
         """A draft model's layers come last, and may not depend on the last one of its target."""
         layers = internals.model_layers(self._engine)
         numbers: dict[tuple[int, int], tuple[Any, Any]] = {}
-        for name in group.layer_names:
+        for name in names:
             # The second state of a recurrent layer sums up all tokens, and is written whole.
             layer = layers.get(name)
             tensors = internals.cached_numbers(layer, self._caches[name])[:2]
@@ -107,7 +92,71 @@ class WorkerMemory:
         last = 1 + internals.draft_layers(self._engine)
         return FiniteCheck.of(list(numbers.values()), self._config.num_blocks, last)
 
+    # -- by rank
+
+    def _common_replicas(self, groups: Mapping[int, Any]) -> int:
+        """Returns the ranks that hold the same bytes of all layers, as vLLM has counted them."""
+        # The stages of a hybrid model may differ in their replicas, and so in their numbering.
+        is_staged = self._engine.parallel_config.pipeline_parallel_size > 1 and len(groups) > 1
+        return 1 if is_staged else int(getattr(self._config, "kv_tp_replicas", 1))
+
+    def _hold_parts(self, groups: Mapping[int, Any]) -> str:
+        """Divides each group into parts, whose layers have equally many replicas, and describes
+        them. Returns "" and changes nothing unless that stores less than whole blocks do."""
+        parts = {at: self._layers_by_replicas(group) for at, group in groups.items()}
+        most = max(max(own, default=1) for own in parts.values())
+        ranks = self._engine.parallel_config.world_size
+        numbers = (1 + max(map(len, parts.values()))) * ranks
+        if most <= self._common_replicas(groups) or numbers > SHARDS_MAX:
+            return ""
+        described = []
+        for at, own in parts.items():
+            for part, (replicas, names) in enumerate(sorted(own.items(), reverse=True)):
+                held = shards.of_part(part, self._rank, replicas, ranks)
+                memory = self._memory(self._pages(groups[at], names), held, names)
+                if part:
+                    self.further_parts.append(memory._replace(part_of=at))
+                else:
+                    self.groups[at] = memory
+                described.append(f"{at}:{replicas}x{digest_of({'layers': ' '.join(names)})}")
+        return " ".join(described)
+
+    def _layers_by_replicas(self, group: Any) -> dict[int, list[str]]:
+        specs = internals.layer_specs(group)
+        layers: dict[int, list[str]] = {}
+        for name in distinct_layers(self._caches, group.layer_names):
+            replicas = equal_ranks.replicas(self._engine, name, specs[name])
+            layers.setdefault(replicas, []).append(name)
+        return layers
+
+    def _warn_of_copies(self, groups: Mapping[int, Any]) -> None:
+        doubtful = 0
+        for group in groups.values():
+            layers = internals.layer_specs(group).items()
+            doubtful += sum(equal_ranks.may_be_copied(self._engine, *layer) for layer in layers)
+        if doubtful and self._rank == 0:
+            log.warning(
+                "each rank stores its own copy of %d layers, since their KV heads are not known to "
+                "be equal on several ranks: a tensor parallelism of at most %d takes less memory",
+                doubtful,
+                self._engine.model_config.get_total_num_kv_heads(),
+            )
+
     # -- by KV head
+
+    def _hold_heads(
+        self, groups: Mapping[int, Any], whole: Mapping[int, TorchPages], shards_max: int
+    ) -> str:
+        """Cuts all groups by head, and returns a shard's layout, or "" if one cannot be cut."""
+        cut = {at: held for at in groups if (held := self._by_head(groups[at], shards_max))}
+        if len(cut) < len(groups):
+            return ""
+        layouts = []
+        for at, group in groups.items():
+            pages = self._pages_by_head(group, cut[at], whole[at])
+            self.groups[at] = self._memory(pages, cut[at], group.layer_names)
+            layouts.append(self._layout_of_shard(group, pages))
+        return "+".join(layouts)
 
     def _by_head(self, group: Any, shards_max: int) -> HeldShards | None:
         parallel = self._engine.parallel_config
@@ -123,10 +172,8 @@ class WorkerMemory:
             return 1
         cache = self._caches[name]
         separable = (
-            hasattr(spec, "num_kv_heads")
-            and spec.num_head_slots is None
+            equal_ranks.has_plain_heads(self._engine, name, spec)
             and spec.kv_quant_mode.name in QUANTIZATIONS_BY_HEAD
-            and self._backend(name).partition("/")[0] in BACKENDS_BY_HEAD
             and cache.dim() == 4
             and cache.shape[1] == spec.num_kv_heads
             and cache.nbytes == self._config.num_blocks * spec.unpadded_page_size_bytes
@@ -135,15 +182,8 @@ class WorkerMemory:
             return None
         of_model = self._engine.model_config.get_total_num_kv_heads()
         ranks = self._engine.parallel_config.tensor_parallel_size
-        return shards.total_heads(spec.num_kv_heads, of_model, ranks, all_alike=self._all_alike())
-
-    def _all_alike(self) -> bool:
-        model = self._engine.model_config.hf_text_config
-        return (
-            model.model_type in ALL_LAYERS_ALIKE
-            and not getattr(model, "is_heterogeneous", False)
-            and self._engine.speculative_config is None
-        )
+        is_certain = equal_ranks.certain_heads(self._engine, name) == of_model
+        return shards.total_heads(spec.num_kv_heads, of_model, ranks, all_alike=is_certain)
 
     def _pages_by_head(self, group: Any, held: HeldShards, whole: TorchPages) -> TorchPages:
         specs = internals.layer_specs(group).values()
@@ -185,5 +225,4 @@ class WorkerMemory:
 
     def _backend(self, name: str) -> str:
         layer = internals.model_layers(self._engine).get(name)
-        backend = layer.get_attn_backend().get_name() if layer is not None else ""
-        return f"{backend}/{getattr(layer, 'isa', '')}"
+        return f"{internals.backend_name(self._engine, name)}/{getattr(layer, 'isa', '')}"

@@ -77,6 +77,7 @@ class Pages(Protocol):
     """A block is so many values of equal size; 0 if this worker has no layer of the group."""
     on_gpu: bool
     device: Any
+    kernels: int
     rows_max: int
     """A buffer's index can name this many blocks."""
 
@@ -492,7 +493,7 @@ def pages_of(
     the bytes of a block in each layer. Raises ConfigError for memory in which blocks do not lie
     whole.
     """
-    distinct = _distinct(caches, names)
+    distinct = distinct_layers(caches, names)
     return TorchPages([_bytes_of(name, caches[name], blocks, page[name]) for name in distinct])
 
 
@@ -506,7 +507,7 @@ def pages_by_head(
     import torch
 
     layers = []
-    for name in _distinct(caches, names):
+    for name in distinct_layers(caches, names):
         cache = caches[name].view(torch.uint8)
         layer = cache.unflatten(1, (shards, -1)).unflatten(0, (blocks, -1)).transpose(1, 2)
         layers.append(layer.view(blocks, shards, -1) if layer[0, 0].is_contiguous() else layer)
@@ -523,7 +524,7 @@ def dense_bytes(cache: Any, blocks: int) -> Any:
     return _bytes_at(cache, cache.storage_offset() * size, (blocks, page), (stride, 1))
 
 
-def _distinct(caches: Mapping[str, Any], names: Sequence[str]) -> list[str]:
+def distinct_layers(caches: Mapping[str, Any], names: Sequence[str]) -> list[str]:
     """Returns the first name of each layer's memory."""
     first: dict[tuple[int, int], str] = {}
     for name in names:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -68,7 +68,7 @@ class Saver:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
         cache.client.offers_prompts = True  # The engine's scheduler makes the offers.
-        self._toucher = SaveToucher(cache, batcher.groups)
+        self._toucher = SaveToucher(cache, batcher)
         self._notices = Notices(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
@@ -83,7 +83,7 @@ class Saver:
         """Queues the saves of a step, which begin behind the work that the engine has queued."""
         marker, now, queued = self._batcher.largest.now(), time.perf_counter(), []
         for planned in saves:
-            runs = [run for run in planned.runs if self._groups[run.group].writer]
+            runs = [run for run in planned.runs if self._batcher.saved_parts[run.group]]
             blocks = len(self._batcher.blocks(runs))
             queued.append(QueuedSave(keys, planned._replace(runs=runs), blocks, marker, now))
         for save, following in pairwise(s for s in queued if not s.transfer.is_late):
@@ -178,8 +178,9 @@ class Saver:
             return
         self._notices.tell_dropped("save", why)
         for run in save.transfer.runs:  # The engine's thread may be here, so few keys are made.
-            sample = save.keys.of(run._replace(hashes=run.hashes[:1]), self._groups[run.group])
-            self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
+            first = run._replace(hashes=run.hashes[:1])
+            for _, _, sample in self._batcher.by_part(save.keys, [first], loads=False):
+                self._cache.usage.count(sample, dropped=len(sample) * len(run.hashes))
         reason = NotSaved.TOO_SLOW if why == CANCELLED else NotSaved.QUEUE_FULL
         self._save_ended(save, [reason] * save.blocks)
 
@@ -201,7 +202,8 @@ class Saver:
         """Runs saves together, and adds the engine's blocks that the store took to ``stored``."""
         begin, saved, size, cost_s = time.perf_counter(), 0, 0, saves[0].transfer.cost_s
         batches: list[BlockBatch] = []
-        for number, blocks, names in self._batcher.by_group(saves[0].keys, _runs_of(saves)):
+        runs = _runs_of(saves)
+        for number, blocks, names in self._batcher.by_part(saves[0].keys, runs, loads=False):
             good = self._leading_finite(number, blocks)
             if good < len(blocks) and len(saves) > 1:
                 for save in saves:  # A NaN concerns only its own request.
@@ -215,6 +217,7 @@ class Saver:
                 names = names[: good * self._groups[number].pages.shards]
                 batches += self._batcher.batches(number, blocks[:good], names, loads=False)
         keys, transfers, untouched = saves[0].keys, [s.transfer for s in saves], set[int]()
+        parts_left = self._several_parts(runs)
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
                 if all(save.is_cancelled for save in saves):
@@ -236,8 +239,12 @@ class Saver:
                 }
                 saves[0].failures.update(failures)
                 taken = set(blocks).difference(failures)
+                size += len(taken) * pages.block_bytes
+                if parts_left:
+                    parts_left.subtract(taken)
+                    taken = {block for block in taken if parts_left[block] <= 0}
                 stored |= taken
-                saved, size = saved + len(taken), size + len(taken) * pages.block_bytes
+                saved += len(taken)
                 untouched |= taken
                 if len(untouched) >= self._toucher.long_blocks(transfers[0]):
                     self._toucher.after_puts(keys, transfers, untouched)
@@ -246,6 +253,14 @@ class Saver:
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         self._joined_max = min(JOINED_BLOCKS_MAX, int(saved / seconds * self._behind_s / 2))
+
+    def _several_parts(self, runs: Sequence[Run]) -> Counter[int]:
+        """Returns the number of parts for each block of which this worker saves more than one."""
+        counts: Counter[int] = Counter()
+        for run in runs:
+            if (parts := len(self._batcher.saved_parts[run.group])) > 1:
+                counts.update(dict.fromkeys(run.blocks, parts))
+        return counts
 
     def _leading_finite(self, number: int, blocks: list[int]) -> int:
         """Returns how many of a group's blocks come before the first with a NaN or an infinity."""

@@ -59,6 +59,16 @@ def by_rank(rank: int, replicas: int) -> HeldShards:
     return HeldShards(rank // replicas, 1, rank % replicas == 0, replicas)
 
 
+def of_part(part: int, rank: int, replicas: int, ranks: int) -> HeldShards:
+    """Works like ``by_rank`` for one *part* of a group: its layers with so many replicas.
+
+    Another pipeline stage may number its shards ``by_rank``, so these lie above all ``ranks``. Only
+    the very first has the number 0, by which metrics count a block.
+    """
+    number = part * ranks + rank - rank % replicas
+    return by_rank(rank, replicas)._replace(first=number and ranks + number)
+
+
 def same_ranks(rank: int, replicas: int, hosts: Sequence[str]) -> SameRanks:
     """Returns a rank's place among the replicas on its host. ``hosts`` has that of each rank."""
     first = rank - rank % replicas

@@ -9,7 +9,7 @@ from itertools import compress
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.placement.touches import Toucher, spans_of
 from p2pkv.adapters.vllm.metadata import Run, Transfer
-from p2pkv.adapters.vllm.worker.batches import GroupMemory, WorkerKeys
+from p2pkv.adapters.vllm.worker.batches import Batcher, WorkerKeys
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 LONG_PARTS = 16
@@ -20,16 +20,18 @@ its request has ended, so its blocks are put in order while they are saved."""
 class SaveToucher:
     """Any thread may use it. All calls wait for the nodes."""
 
-    def __init__(self, cache: Cache, groups: Sequence[GroupMemory]) -> None:
-        self._cache, self._groups = cache, groups
+    def __init__(self, cache: Cache, batcher: Batcher) -> None:
+        self._cache, self._batcher, self._groups = cache, batcher, batcher.groups
         self._toucher = Toucher(cache)
 
     def long_blocks(self, save: Transfer) -> int:
         """Returns how many blocks make a prompt long."""
         if save.ageing is None:
             return sys.maxsize
-        pages = self._groups[save.runs[0].group].pages
-        block_bytes = pages.block_bytes // max(1, pages.shards) * len(save.ageing.shards)
+        parts = [self._groups[at] for at in self._batcher.parts[save.runs[0].group]]
+        own_bytes = sum(part.pages.block_bytes / part.replicas for part in parts)
+        own_shards = sum(part.pages.shards / part.replicas for part in parts)
+        block_bytes = own_bytes / own_shards * len(save.ageing.shards)
         node_bytes = min(self._cache.survey.choice.sizes.values(), default=sys.maxsize)
         return max(1, int(node_bytes / LONG_PARTS / max(1, block_bytes)))
 
@@ -38,7 +40,9 @@ class SaveToucher:
         assert save.ageing is not None
         spans: list[TouchSpan] = []
         for run in save.runs:
-            shards = keys.held(run, self._groups[run.group])
+            shards = []
+            for at in self._batcher.saved_parts[run.group]:
+                shards += keys.held(run, self._groups[at])
             spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
         found = iter(self._toucher.send([spans], save.ageing.engine))
         runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
