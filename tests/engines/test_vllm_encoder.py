@@ -243,3 +243,16 @@ def test_engines_that_could_share_nothing_safely_are_refused(model, cluster):
             Viewer(model, encoder(cluster, "ec_producer"), **setting)
     with pytest.raises(Failed, match="naming = 'sampled' reads too little"):
         Viewer(model, encoder(cluster), connector(cluster, naming="sampled"))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pictures", [2, 0])
+def test_an_engine_that_accepts_embeddings_warns_and_has_the_same_blocks(model, cluster, pictures):
+    arguments = PICTURES | {"limit_mm_per_prompt": {"image": pictures}}
+    with Engine(model, connector(cluster), enable_mm_embeds=True, **arguments) as accepting:
+        computed = accepting.ask(prompt())
+        assert "clients may send raw embeddings" in accepting.log()
+    with Engine(model, connector(cluster), **arguments) as refusing:
+        loaded = refusing.ask(prompt())
+    assert loaded.cached
+    assert loaded.tokens == computed.tokens
