@@ -1,11 +1,13 @@
 """Estimates how registering a node with CUDA holds up the engines of a host. Needs no GPU.
 
-    python benchmarks/gpu_registering.py [--gib 512] [--gpus 8] [--json]
+    python benchmarks/gpu_registering.py [--gib 512] [--gpus 8] [--seconds-per-gb 0.1] [--json]
 
 One rank's registrar works through a node's memory on a mock GPU, on a clock that only
 the mock's costs and the registrar's rests advance. The memory has no pages. All ranks of the
 host do the same, and are taken to share one lock of the driver. In the row ``idle`` no engine
 computes, and in the row ``computing`` another engine of the host does so all the time.
+
+The default rate is the slowest that others have reported. results.md has the likelier ones.
 
 * ``longest_hold_ms`` is the longest call, and ``held_share`` the greatest part of any second for
   which all ranks together hold the lock.
@@ -28,7 +30,7 @@ from typing import Any
 from unittest import mock
 
 from p2pkv.tensors import cuda, gpu_arena, host_ranks, registrar
-from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.fakecuda import FakeCuda, costs
 from p2pkv.testing.fakecuda.memory import zeros
 
 HOLD_MAX_MS = 5.0
@@ -93,9 +95,13 @@ def main(given: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--gib", type=int, default=512)
     parser.add_argument("--gpus", type=int, default=8)
+    parser.add_argument("--seconds-per-gb", type=float, default=1e9 / costs.REGISTER_BYTES_PER_S)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args(given)
-    rows = [estimate(arguments.gib << 30, arguments.gpus, engines) for engines in SHARES_MAX]
+    if arguments.seconds_per_gb <= 0:
+        parser.error(f"--seconds-per-gb is {arguments.seconds_per_gb}, but must be above 0")
+    with mock.patch.object(costs, "REGISTER_BYTES_PER_S", 1e9 / arguments.seconds_per_gb):
+        rows = [estimate(arguments.gib << 30, arguments.gpus, engines) for engines in SHARES_MAX]
     lines = ["  ".join(f"{name}={value}" for name, value in row.items()) for row in rows]
     print(json.dumps(rows) if arguments.json else "\n".join(lines))
     return not all(
