@@ -25,7 +25,7 @@ from vllmside import (
 from p2pkv.adapters.vllm.identity import fingerprints
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM
@@ -309,3 +309,47 @@ def test_two_ranks_each_load_their_shard_of_every_group_that_one_rank_has_saved(
         groups = [GroupMemory(pages, rank) for pages in halves]
         assert moved(store, groups, StepPlan(FINGERPRINT, [blocks], [])) == {"r": []}
         assert [pages.blocks for pages in halves] == right
+
+
+def in_two_parts(*contents: dict[int, bytes]) -> list[GroupMemory]:
+    return [GroupMemory(Memory(contents[0]), 0), GroupMemory(Memory(contents[1]), 1, part_of=0)]
+
+
+@pytest.mark.parametrize("lost", [None, b"target 2", b"draft  2", b"target 1", b"draft  3"])
+def test_a_load_fails_from_the_first_block_that_lacks_any_part(lost: bytes | None) -> None:
+    names, store = chain(3), Store()
+    blocks = Transfer(1, "r", [Run(name, [name], [n]) for n, name in enumerate(names, 1)])
+    saved = [{n: b"%s %d" % (part, n) for n in (1, 2, 3)} for part in (b"target", b"draft ")]
+    moved(store, in_two_parts(*saved), StepPlan(FINGERPRINT, [], [blocks]))
+    store.values = {key: value for key, value in store.values.items() if value != lost}
+    loaded, gap = [{}, {}], int(lost[-1:]) if lost else 4
+    failed = moved(store, in_two_parts(*loaded), StepPlan(FINGERPRINT, [blocks], []))
+    assert failed == {"r": list(range(gap, 4))}
+    assert all(loaded[part][n] == saved[part][n] for part in (0, 1) for n in range(1, gap))
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_a_block_is_saved_only_with_all_its_parts(is_broken: bool) -> None:
+    (name,), (target, draft) = chain(1), in_two_parts({1: b"target 1"}, {1: b"draft  1"})
+    draft.pages.broken, draft.pages.on_gpu = is_broken, False
+    worker = ConnectorWorker(
+        store := Store(), target.pages, 0, OPTIONS, Tally(), more_groups=[draft]
+    )
+    worker.start_saves(StepPlan(FINGERPRINT, [], [Transfer(7, "r", [Run(name, [name], [1])])]))
+    assert worker.settle(10)
+    assert b"target 1" in store.values.values()
+    assert worker.take_saved().failed == ({7} if is_broken else set())
+
+
+def test_parts_share_no_number_with_each_other_or_with_another_pipeline_stage() -> None:
+    held = [shards.of_part(part, rank, 4 >> part, 8) for part in range(3) for rank in range(4)]
+    held += [shards.by_rank(rank, 4) for rank in range(4, 8)]
+    written = [each.first for each in held if each.writes]
+    assert sorted(written) == sorted({each.first for each in held})
+
+
+def test_only_parts_change_the_fingerprint_of_whole_blocks() -> None:
+    facts = [WorkerFacts([[0]], "layout", parts=parts) for parts in ("", "one", "other")]
+    whole, *divided = (fingerprints.across_ranks(FINGERPRINT, [each, each]) for each in facts)
+    assert whole == FINGERPRINT
+    assert len({each.digest() for each in (whole, *divided)}) == 3

@@ -553,8 +553,9 @@ def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
     from p2pkv.errors import ConfigError
 
     group = SimpleNamespace(manager_cls=type("NewKindManager", (), {}), prefix_cacheable=True)
-    engine = SimpleNamespace(speculative_config=None)
-    with pytest.raises(ConfigError, match=r"layers of kind NewKind, .* without the connector"):
+    group.layer_names, engine = ["draft.attn"], SimpleNamespace(speculative_config=True)
+    ways_out = "upgrade p2pkv, leave out --speculative-config .* --kv-transfer-config"
+    with pytest.raises(ConfigError, match=f"kind NewKind, such as draft.attn, .* {ways_out}"):
         check_cacheable(SimpleNamespace(kv_cache_groups=[group]), engine)
 
 

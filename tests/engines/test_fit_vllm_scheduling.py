@@ -143,6 +143,32 @@ def test_scratch_groups_are_left_alone_and_cost_no_hit(model, cluster, scratch):
         assert engine.ask(prompt()).tokens == computed.tokens
 
 
+def test_a_hit_needs_only_the_drafts_window_at_the_end_of_its_request(model, cluster):
+    if version_of("vllm") < (0, 35):
+        pytest.skip("vLLM keeps only the last window of a DFlash draft since 0.35")
+    layout = {"worker_cls": "vllm_layouts.WorkerWithDraftWindow", "max_model_len": 768}
+    first, other = (prompt(seed, 400)["prompt_token_ids"] for seed in (0, 1))
+    with start(model, None, **layout) as plain, start(model, connector(cluster), **layout) as ours:
+
+        def hit(ids, **more):
+            answer = ours.ask({"prompt_token_ids": ids}, tokens=40, **more)
+            assert answer.tokens == plain.ask({"prompt_token_ids": ids}, tokens=40).tokens
+            assert ours.do(held_blocks) == 0
+            return answer
+
+        assert (computed := hit(first)).cached == 0
+        assert hit(first).cached == 384
+        assert hit(first + computed.tokens + other[:3]).cached == 416
+        assert hit(first[:200] + other).cached == 192, "no draft has computed a window there"
+        assert hit(first[:200], forget=False).cached == 128, "nor has the last load left one"
+        assert hit(first[:200]).cached == 192
+        drafts = [key for key in vllm_forks.stored(cluster) if vllm_forks.shard_of(key) > 1000]
+        vllm_forks.replace_values(cluster, lambda value: bytes(len(value)), drafts)
+        assert ours.ask({"prompt_token_ids": first}, tokens=40).tokens != computed.tokens
+        vllm_forks.replace_values(cluster, lambda value: value[:-8], drafts)
+        hit(first)
+
+
 @pytest.mark.parametrize("lookahead", [False, True], ids=["drafts", "lookahead of MTP"])
 def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
     if lookahead and version_of("vllm") < (0, 33):

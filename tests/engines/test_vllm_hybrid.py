@@ -18,7 +18,7 @@ from vllm_forks import (
     shard_of,
     stored,
 )
-from vllm_models import NEMOTRON, SLIDING
+from vllm_models import NEMOTRON, QWEN, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
@@ -41,14 +41,6 @@ class Family(NamedTuple):
 BFLOAT = {"dtype": "bfloat16"}
 WINDOWS = {"SlidingWindow", "FullAttention"}
 STATES = {"Mamba", "FullAttention"}
-QWEN = {
-    "head_dim": 32,
-    "layer_types": ["linear_attention", "full_attention"],
-    "linear_key_head_dim": 128,
-    "linear_value_head_dim": 128,
-    "linear_num_key_heads": 2,
-    "linear_num_value_heads": 4,
-}
 LLAMA_4 = {
     "head_dim": 32,
     "attention_chunk_size": 96,

@@ -87,7 +87,7 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
 
 def test_a_rank_holds_the_shards_of_its_heads() -> None:
     facts = memory_of({"a": (2, 8, {}), "b": (2, 8, {})}).facts
-    assert facts.shards == [range(2, 4)]
+    assert facts.shards == [[2, 3]]
     assert facts.layout_by_head
 
 
@@ -115,4 +115,4 @@ def test_a_rank_keeps_its_blocks_to_itself_where_heads_cannot_be_told_apart(
     second_layer: Any, engine: dict[str, Any]
 ) -> None:
     facts = memory_of({"a": (2, 8, {}), "b": second_layer}, **engine).facts
-    assert (facts.shards, facts.layout_by_head) == ([range(1, 2)], "")
+    assert (facts.shards, facts.layout_by_head) == ([[1]], "")

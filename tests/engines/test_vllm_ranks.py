@@ -1,9 +1,12 @@
 """Real engines with tensor parallelism, which cuts blocks by KV head, or with pipeline stages."""
 
+import re
+
 import numpy as np
 import pytest
 import vllm_models
 from clusters import Cluster
+from msgspec.structs import replace
 from vllm_forks import (
     TWO_STAGES,
     WHOLE,
@@ -11,12 +14,15 @@ from vllm_forks import (
     clear_own_caches,
     connector,
     core_of,
+    core_of,
     prompt,
     replace_values,
     shard_of,
     stored,
 )
 from vllm_traffic import differences, serve
+
+from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -73,6 +79,67 @@ def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
         assert len(set(map(shard_of, stored(cluster)))) == shards
         replace_values(cluster, lambda value: bytes(len(value)), stored(cluster))
         assert differences(answer(two, seed), computed, tolerance)
+
+
+ONE_HEAD = {"num_key_value_heads": 1}
+BFLOAT = {"dtype": "bfloat16", "max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20}
+WITH_STAND_INS = {"worker_cls": "vllm_stand_ins.CPUWorker"}
+"""Each rank then imports that module, which lets Qwen3.5 do without torchvision."""
+STORED_ONCE = {
+    "Qwen3.5": ("Qwen3_5", vllm_models.QWEN | ONE_HEAD, BFLOAT | WITH_STAND_INS, 1200),
+    "Nemotron-H": (
+        "NemotronH",
+        vllm_models.NEMOTRON | ONE_HEAD,
+        {"max_num_batched_tokens": 64, "max_num_seqs": 1},
+        200,
+    ),
+    "MLA with a draft": ("DeepseekV3", LATENT, BFLOAT | {"block_size": 32}, 200),
+}
+
+
+@pytest.mark.parametrize("name", STORED_ONCE)
+def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
+    kind, fields, arguments, tokens = STORED_ONCE[name]
+    model = vllm_models.tiny(tmp_path / "target", kind, **fields)
+    arguments, asked = arguments | TWO_RANKS, [prompt(0, tokens)["prompt_token_ids"]]
+    if "draft" in name:
+        draft = {"model": str(vllm_models.tiny(tmp_path / "draft")), "num_speculative_tokens": 2}
+        arguments["speculative_config"] = {"method": "draft_model"} | draft
+    tolerance = 0.25 if "dtype" in arguments else 0.01
+
+    def ask(engine):
+        assert engine.do(clear_own_caches)
+        return engine.do(serve, asked).answers
+
+    with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
+        # Under this naming each rank stores all that it holds.
+        with Engine(model, connector(cluster, naming="legacy"), **arguments) as engine:
+            right = ask(engine)
+        of_each_rank = {kv[key] for key in stored(cluster)}
+        kv.delete_range("kv:")
+        with Engine(model, connector(cluster), **arguments) as engine:
+            computed, loaded = ask(engine), ask(engine)
+            assert (computed[0].cached, loaded[0].cached > tokens // 2) == (0, True)
+            assert differences(computed + loaded, right * 2, tolerance) == []
+            keys = stored(cluster)
+            assert len(set(map(shard_of, keys))) == 3, "one is of both ranks, and each has its own"
+            shared = [key for key in keys if shard_of(key) == 0]
+            for value in map(kv.get, shared):
+                # Both ranks have computed these very bytes. Only a draft's tell their values apart.
+                assert sum(whole.startswith(value) for whole in of_each_rank) == 1 + (
+                    "draft" in name
+                )
+            assert "draft" in name or len(of_each_rank) == len(keys)
+            (logged,) = re.findall(r"a token takes ([\d,]+) bytes", engine.log())
+            attention = sum(len(kv[key]) for key in keys if shard_of(key) < SHARDS_MAX)
+            assert int(logged.replace(",", "")) * loaded[0].cached == attention
+            replace_values(cluster, lambda value: bytes(len(value)), shared)
+            assert differences(ask(engine), right, tolerance)
+            made = engine.do(lambda llm: core_of(llm).scheduler.connector._identity.fingerprint)
+        former = replace(made, extra=tuple(pair for pair in made.extra if pair[0] != "parts"))
+        assert former.digest() != made.digest()
+        if kind == "NemotronH":  # An engine that requires its fingerprint of 0.6 still starts.
+            Engine(model, connector(cluster, fingerprint=former.digest()), **arguments).close()
 
 
 @pytest.mark.parametrize(

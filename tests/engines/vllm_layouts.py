@@ -38,20 +38,42 @@ def _replayed(layer):
     return specs.SlidingWindowMLASpec(**_fields(layer) | latent | window)
 
 
+def _draft_window(layer):
+    return managers.DFlashSlidingWindowManager.layer_config(layer.spec, sliding_window=WINDOW)
+
+
+def _change_layer(worker, place, change):
+    layer = list(worker.vllm_config.compilation_config.static_forward_context.values())[place]
+    name = "get_kv_cache_config" if hasattr(layer, "get_kv_cache_config") else "get_kv_cache_spec"
+    usual = getattr(layer, name)
+    setattr(layer, name, lambda config: change(usual(config)))
+
+
+class WorkerWithDraftWindow(WorkerWithoutKernels):
+    """Keeps the last layer as that of a DFlash draft, but lets it decide the answer."""
+
+    def load_model(self, **options):
+        super().load_model(**options)
+        _change_layer(self, -1, _draft_window)
+
+    def _next_token(self, name, new_tokens):
+        attend = vllm_stand_ins._attend
+
+        def as_a_draft(cache, manager, table, numbers, end):
+            seen = attend(cache, manager, table, numbers, end)
+            # A draft's first token comes behind the target's last, and so does its window.
+            return seen[1:] if manager.get_num_skipped_tokens(end) else seen
+
+        with mock.patch.object(vllm_stand_ins, "_attend", as_a_draft):
+            return super()._next_token(name, new_tokens)
+
+
 class WorkerWithScratch(WorkerWithoutKernels):
     """Makes scratch of the first layer, of the kind that the variable SCRATCH names."""
 
     def load_model(self, **options):
         super().load_model(**options)
-        layer = next(iter(self.vllm_config.compilation_config.static_forward_context.values()))
-        name = (
-            "get_kv_cache_config" if hasattr(layer, "get_kv_cache_config") else "get_kv_cache_spec"
-        )
-        change, usual = (
-            {"ring": _ring, "replayed": _replayed}[os.environ["SCRATCH"]],
-            getattr(layer, name),
-        )
-        setattr(layer, name, lambda config: change(usual(config)))
+        _change_layer(self, 0, {"ring": _ring, "replayed": _replayed}[os.environ["SCRATCH"]])
 
     def _next_token(self, name, new_tokens):
         attend = vllm_stand_ins._attend

@@ -28,6 +28,14 @@ NEMOTRON = {
     "n_groups": 1,
     "chunk_size": 64,
 }
+QWEN = {
+    "head_dim": 32,
+    "layer_types": ["linear_attention", "full_attention"],
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+}
 PICTURE_TOKEN = 511
 
 

@@ -20,8 +20,10 @@ from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
 from p2pkv.adapters.placement import placer, relay, search_plan
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import DirectoryEntry
+from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.vllm.worker.worker import ConnectorWorker, GroupMemory
+from p2pkv.client import Client
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import DeadlineExceeded, OutOfMemory
 from p2pkv.protocol.buffers import address_of
@@ -449,6 +451,46 @@ def load_on_ranks(cluster, engine, running, **options):
 def test_eight_ranks_fetch_a_remote_hit_once(cluster, engine, monkeypatch):
     monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
     assert load_on_ranks(cluster, engine, range(8), relay_wait_s=FOREVER_S) == 1
+
+
+def test_ranks_fetch_a_shared_part_once_and_each_its_own_part(cluster, engine, monkeypatch):
+    monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
+    names = prompt(RUN)
+    transfer = Transfer(1, "r", [Run(names[0], names, list(range(RUN)))])
+    own = [prompt(RUN, f"rank {rank}") for rank in range(2)]
+
+    def start(rank, host):
+        one, draft = (
+            engine(cluster, host, 1, path="tcp", relay_wait_s=FOREVER_S),
+            ArrayPages(RUN, BLOCK_BYTES),
+        )
+        parts = {"writer": not rank, "more_groups": [GroupMemory(draft, 1 + rank, part_of=0)]}
+        made = ConnectorWorker(
+            one.cache, one.pages, 0, one.options, Tally(), rank=rank, replicas=2, **parts
+        )
+        return made, one.pages, draft
+
+    for rank in range(2):
+        worker, target, draft = start(rank, "a")
+        target.compute(range(RUN), names), draft.compute(range(RUN), own[rank])
+        worker.start_saves(StepPlan(FINGERPRINT, [], [transfer]))
+        assert not wait_for(worker.take_saved, "the save ends").failed
+    observer, shared = engine(cluster, "a"), BlockKeys(FINGERPRINT, 0, RUN).of(names)
+    assert len(list(observer.cache.client.scan_keys("kv:"))) == 3 * RUN
+    host = min({*"abc"} - {*observer.nodes(shared)})
+    ranks, fetched, get = [start(rank, host) for rank in range(2)], [], Client.batch_get_into
+
+    def counted(client, keys, *arguments, **options):
+        fetched.extend(key for key in keys if key.startswith(b"kv:"))
+        return get(client, keys, *arguments, **options)
+
+    monkeypatch.setattr(Client, "batch_get_into", counted)
+    for worker, _, _ in ranks:
+        worker.start_loads(StepPlan(FINGERPRINT, [transfer], [], [host] * 2))
+    for (worker, target, draft), of_draft in zip(ranks, own, strict=True):
+        assert wait_for(worker.take_finished, "the load ends") == {"r": []}
+        assert target.count_wrong(slice(RUN), names) == draft.count_wrong(slice(RUN), of_draft) == 0
+    assert len(fetched) == len(set(fetched)) == 3 * RUN
 
 
 def test_ranks_do_without_those_that_are_stopped(cluster, engine):

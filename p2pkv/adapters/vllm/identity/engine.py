@@ -22,6 +22,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.fingerprint.settings import digest_of, flatten
 from p2pkv.adapters.fingerprint.weights import unique
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.adapters.vllm.configured import has_foreign_encoder
 from p2pkv.adapters.vllm.identity import fingerprints, inspection
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.identity.harmless import HARMLESS
@@ -111,7 +112,7 @@ class EngineIdentity:
         )
         cache.usage.model = by_name.model
         self._start()
-        if hash_tokens and not _takes_foreign_outputs(config):
+        if hash_tokens and not has_foreign_encoder(config):
             core.wrap_preprocess_add_request(self._digest_media)
         core.wrap_add_request(self._add_request)
         core.wrap_collective_rpc(self._call_workers)
@@ -300,14 +301,6 @@ class EngineIdentity:
         removed = call()
         self._loras.removed(lora_id)
         return removed
-
-
-def _takes_foreign_outputs(config: Any) -> bool:
-    """Returns True if another connector brings the encoder's outputs, by vLLM's identifiers."""
-    encoders = config.ec_transfer_config
-    return bool(
-        encoders and encoders.is_ec_consumer and encoders.ec_connector != "P2PKVEncoderConnector"
-    )
 
 
 def _hashes_media(config: Any) -> bool:
