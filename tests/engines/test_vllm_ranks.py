@@ -14,7 +14,6 @@ from vllm_forks import (
     clear_own_caches,
     connector,
     core_of,
-    core_of,
     prompt,
     replace_values,
     shard_of,
