@@ -104,7 +104,6 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
     if "draft" in name:
         draft = {"model": str(vllm_models.tiny(tmp_path / "draft")), "num_speculative_tokens": 2}
         arguments["speculative_config"] = {"method": "draft_model"} | draft
-    tolerance = 0.25 if "dtype" in arguments else 0.01
 
     def ask(engine):
         assert engine.do(clear_own_caches)
@@ -113,13 +112,13 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         # Under this naming each rank stores all that it holds.
         with Engine(model, connector(cluster, naming="legacy"), **arguments) as engine:
-            right = ask(engine)
+            right = ask(engine) + ask(engine)  # A hit rounds in another way than a prefill.
         of_each_rank = {kv[key] for key in stored(cluster)}
         kv.delete_range("kv:")
         with Engine(model, connector(cluster), **arguments) as engine:
             computed, loaded = ask(engine), ask(engine)
             assert (computed[0].cached, loaded[0].cached > tokens // 2) == (0, True)
-            assert differences(computed + loaded, right * 2, tolerance) == []
+            assert differences(computed + loaded, right, 0.001) == []
             keys = stored(cluster)
             assert len(set(map(shard_of, keys))) == 3, "one is of both ranks, and each has its own"
             shared = [key for key in keys if shard_of(key) == 0]
@@ -133,7 +132,7 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
             attention = sum(len(kv[key]) for key in keys if shard_of(key) < SHARDS_MAX)
             assert int(logged.replace(",", "")) * loaded[0].cached == attention
             replace_values(cluster, lambda value: bytes(len(value)), shared)
-            assert differences(ask(engine), right, tolerance)
+            assert differences(ask(engine), right[1:], 0.001)
             made = engine.do(lambda llm: core_of(llm).scheduler.connector._identity.fingerprint)
         former = replace(made, extra=tuple(pair for pair in made.extra if pair[0] != "parts"))
         assert former.digest() != made.digest()
