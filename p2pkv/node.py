@@ -243,7 +243,7 @@ class Node:
         self._compose_replication(authority, member)
         self._compose_placement(authority)
         self._compose_hot_copies()
-        self._monitor = Monitor(self._make_metrics(), self._driver, authority, self.http_url)
+        self._monitor = Monitor(self._make_metrics(), self._driver, resources, self.http_url)
         self._site = Site(self._monitor, self._listeners.guard)
         self._route_requests()
         self._last_stats = None

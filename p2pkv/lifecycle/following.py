@@ -91,6 +91,15 @@ class Following:
     # -- while it serves
 
     @property
+    def etcd_url(self) -> str:
+        return self._term.url or self._config.etcd.endpoints[0]
+
+    @property
+    def trouble(self) -> str:
+        """Says why this node would block a take-over, or is "" if it would not."""
+        return self._trouble
+
+    @property
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.TERM: self._on_term}
 

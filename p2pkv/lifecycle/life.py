@@ -287,6 +287,7 @@ class Lifecycle:
             listeners,
             self._stopping,
             self._renewed,
+            self._following,
         )
         self._view = await authority.load()
         farewell.parts = parts = assembler.compose(resources, self._view)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.lifecycle.draining import LeftBehind
+from p2pkv.lifecycle.following import Following
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.starting import FoundCluster
 from p2pkv.membership.failure_detector import FailureDetector
@@ -41,6 +42,8 @@ class Resources(NamedTuple):
     """A part sets this event to end the node."""
     renewed: asyncio.Event
     """This event is set when the node's records may have to be written to etcd again."""
+    following: Following | None
+    """This is None unless ``p2pkv init`` has made the cluster's etcd."""
 
 
 class NodeParts(NamedTuple):

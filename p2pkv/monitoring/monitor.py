@@ -16,6 +16,7 @@ import msgspec
 
 from p2pkv import clock, ring
 from p2pkv.drivers.async_driver import AsyncDriver
+from p2pkv.lifecycle.parts import Resources
 from p2pkv.membership import members
 from p2pkv.membership.rhythm import Pause
 from p2pkv.monitoring import logs
@@ -27,7 +28,6 @@ from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
-from p2pkv.placement.authority import Authority
 from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
@@ -55,13 +55,14 @@ _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN
 class Monitor:
     """Monitors one node. ``parts`` are its components, and ``url`` is its HTTP address or ""."""
 
-    def __init__(self, parts: Metrics, driver: AsyncDriver, authority: Authority, url: str) -> None:
+    def __init__(self, parts: Metrics, driver: AsyncDriver, resources: Resources, url: str) -> None:
         self._parts = parts
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
         self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._engines = Engines()
-        self.etcd_alarms = EtcdAlarms(authority)
+        self.etcd_alarms = EtcdAlarms(resources.authority)
+        self._following = resources.following
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
         self._changed_ns = 0
@@ -252,6 +253,8 @@ class Monitor:
         report = NodeReport(
             without_etcd=without_etcd,
             etcd_alarms=self.etcd_alarms.raised,
+            etcd_url=self._following.etcd_url if self._following else "",
+            take_over_trouble=self._following.trouble if self._following else "",
             stalled=self._stalled(now) if without_etcd else 0,
             rates=self._rates(),
             round_trips_s={

@@ -41,6 +41,10 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     without_etcd: bool = False
     etcd_alarms: list[str] = []
     """The names of the alarms that etcd has raised, such as NOSPACE."""
+    etcd_url: str = ""
+    """The address of the node's etcd if ``p2pkv init`` has made that, or else ""."""
+    take_over_trouble: str = ""
+    """Why the node would block a take-over, or "" if it would not."""
     stalled: int = 0
     """The number of buckets that the node should serve, but may not without etcd."""
     rates: dict[str, float] = {}
