@@ -18,7 +18,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pkv.config import EtcdConfig, host_files
-from p2pkv.etcd.terms import Peers, Term
+from p2pkv.etcd.terms import Peers, Term, if_host_is_lost
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -50,6 +50,13 @@ def term_of(config: EtcdConfig) -> Term:
 def in_term(config: EtcdConfig, term: Term) -> EtcdConfig:
     """Returns the settings with the address that etcd has in this term."""
     return msgspec.structs.replace(config, endpoints=(term.url,)) if term.url else config
+
+
+def take_over_advice(config: EtcdConfig) -> str:
+    """Returns the clause that names etcd's present host and the take-over, or "" if it has none."""
+    if not can_move(config):
+        return ""
+    return if_host_is_lost(in_term(config, TermFiles(config).term()).endpoints[0])
 
 
 def folder_of_notes(settings: Path) -> Path:

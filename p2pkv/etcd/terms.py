@@ -15,15 +15,25 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping, Set
 from typing import Annotated
+from urllib.parse import urlsplit
 
 import msgspec
 
 FORMER_PEERS_MAX = 16
-IF_HOST_IS_LOST = (
-    "if the host with the etcd of `p2pkv init` is lost, run `p2pkv init --take-over` on another, "
-    "and restart no node before that"
-)
-"""Messages about an etcd that does not answer end with this advice."""
+
+
+def if_host_is_lost(url: str = "") -> str:
+    """Returns the advice with which messages about a silent etcd end. ``url`` is its address."""
+    name = urlsplit(url).hostname
+    host = f"etcd's host {name}" if name else "the host with the etcd of `p2pkv init`"
+    return (
+        f"if {host} is lost, run `p2pkv init --take-over` on another, "
+        "and restart no node before that"
+    )
+
+
+IF_HOST_IS_LOST = if_host_is_lost()
+"""This is the advice of those who do not know etcd's address."""
 
 
 class Term(msgspec.Struct, frozen=True, kw_only=True):
