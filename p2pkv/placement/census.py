@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import compress
-from operator import is_not
+from operator import attrgetter, is_not
 from typing import TypeVar
 
 from p2pkv.placement.records import BucketRecord, Versioned, View
 from p2pkv.types import BucketId, Member, NodeId
 
 K = TypeVar("K")
+_NAMED = attrgetter("record.primary", "record.in_sync", "record.eligible", "record.assigned")
 
 
 def copies(record: BucketRecord) -> set[Member]:
@@ -44,8 +45,12 @@ class Census:
         """
         seen = self._seen
         for bucket in compress(buckets, map(is_not, buckets.values(), map(seen.get, buckets))):
-            self._remove(bucket)
-            self._add(bucket, buckets[bucket])
+            found = buckets[bucket]
+            if bucket in seen and _NAMED(seen[bucket]) == _NAMED(found):
+                seen[bucket] = found  # After a loss of etcd's data, all records change like this.
+            else:
+                self._remove(bucket)
+                self._add(bucket, found)
             yield bucket
         if len(seen) > len(buckets):
             for bucket in seen.keys() - buckets.keys():

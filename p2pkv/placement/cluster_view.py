@@ -7,7 +7,7 @@ each bucket and the addresses of members, and builds the ring from them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -230,16 +230,24 @@ class ClusterView:
         meta = self.view.meta
         return meta is not None and meta.cluster_id != self._cluster_id
 
-    def memories(self) -> list[BucketChange]:
+    def lost_buckets(self) -> list[BucketId]:
+        """Returns the buckets of the ``memories``, with those first that this node leads."""
+        records = self.view.buckets
+        return sorted(self._lost(records), key=lambda at: records[at].record.primary != self.me)
+
+    def memories(self, among: Iterable[BucketId] | None = None) -> list[BucketChange]:
         """Returns the records that etcd has lost and no node has written back (``histories``)."""
-        if self.is_refounded:
-            return []
-        history = self.view.history
+        records = self.view.buckets
         return [
-            BucketChange(bucket, self._standing.get(bucket, Revision(0)), written_back(known))
-            for bucket, known in self.view.buckets.items()
-            if known.mod_revision and is_remembered(known, history)
+            BucketChange(at, self._standing.get(at, Revision(0)), written_back(records[at]))
+            for at in self._lost(records if among is None else among)
         ]
+
+    def _lost(self, buckets: Iterable[BucketId]) -> Iterator[BucketId]:
+        for bucket in () if self.is_refounded else buckets:
+            known = self.view.buckets.get(bucket)
+            if known and known.mod_revision and is_remembered(known, self.view.history):
+                yield bucket
 
     def affirmations(self) -> list[BucketChange]:
         """Returns the records that name this node as holding a copy, to be rewritten unchanged.

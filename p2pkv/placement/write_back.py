@@ -11,10 +11,14 @@ from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict, InvalidArgument
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.etcd_buckets import CHUNK_CHANGES_MAX
 from p2pkv.placement.records import BucketChange
 from p2pkv.protocol import tenants
 
 log = logging.getLogger("p2pkv.node")
+
+SLICES_MAX = 32
+"""Lost records are written in about so many slices. Clients wait while the node applies one."""
 
 
 class WriteBack:
@@ -45,8 +49,10 @@ class WriteBack:
             try:
                 await self._authority.update_node()
                 await self._write_back_tenants()
-                await self._write_back()
+                # Lost records need no affirmation, since none is served before its ratification,
+                # which is a guarded write too. One in between would only make that fail.
                 await self._write(self._cluster_view.affirmations())
+                await self._write_back()
             except (AuthorityUnavailable, Conflict, InvalidArgument) as e:
                 log.warning("this node's records cannot be written to etcd again yet: %s", e)
                 wanted.set()
@@ -62,10 +68,14 @@ class WriteBack:
     async def _write_back(self) -> None:
         """Writes back the bucket records that etcd has lost (``histories``), until all are there.
 
-        All nodes do so at once, since a node that knows a newer record must not be late.
+        All nodes do so at once, since a node that knows a newer record must not be late. Each
+        begins with its own buckets, and so finds most of the others written when it gets to them.
         """
-        while changes := self._cluster_view.memories():
-            await self._write(changes)
+        known = self._cluster_view
+        while lost := known.lost_buckets():
+            size = max(CHUNK_CHANGES_MAX, len(lost) // SLICES_MAX)
+            for start in range(0, len(lost), size):
+                await self._write(known.memories(lost[start : start + size]))
 
     async def _write(self, changes: list[BucketChange]) -> None:
         """Issues the changes, and repeats each one until its outcome is definite."""

@@ -31,6 +31,24 @@ step = getattr(owner, name)
 setattr(owner, name, lambda *a, **k: (step(*a, **k), os.kill(os.getpid(), 9)))
 runpy.run_module("p2pkv", run_name="__main__")
 """
+IN_STEP = """
+import os, pathlib, runpy, sys
+from p2pkv.commands.hosts import taking_over
+from p2pkv.testing.waiting import wait_for
+folder, tell = pathlib.Path(sys.argv.pop(1)), taking_over._tell_founders
+def meet(place):
+    (folder / f"{place}.{os.getpid()}").touch()
+    wait_for(lambda: len(list(folder.glob(f"{place}.*"))) == 2, "the rival", timeout_s=120)
+def tell_together(*arguments):
+    meet("before")
+    try:
+        return tell(*arguments)
+    finally:
+        meet("after")
+taking_over._tell_founders = tell_together
+runpy.run_module("p2pkv", run_name="__main__")
+"""
+"""Two commands tell the nodes their terms at once, and neither has started its etcd by then."""
 
 
 def assert_whole(client, values=VALUES):
@@ -112,13 +130,13 @@ def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
         make_cluster(first, *rivals)
         with first.client() as client, ThreadPoolExecutor() as pool:
             client.batch_put(VALUES)
-            said = list(pool.map(lambda host: host.run("init", "--take-over", code=None), rivals))
+            in_step = {"program": ("-c", IN_STEP, str(tmp_path)), "code": None}
+            said = list(pool.map(lambda host: host.run("init", "--take-over", **in_step), rivals))
+            assert sum("another take-over has won" in text for text in said) == 1, said
             assert all(first.term.url in text or "is in cluster" in text for text in said), said
             newcomer.run("join", first.ticket, *newcomer.options)
             assert all(host.term == first.term for host in (*rivals, newcomer))
-            # If the nodes had begun to fill the loser's etcd, its unfinished buckets are reset.
-            kept = {key: value for key, value in VALUES.items() if client.exists(key)}
-            assert_whole(client, kept)
+            assert_whole(client)
 
 
 @pytest.mark.long

@@ -200,6 +200,18 @@ def write(etcd: View, change: BucketChange) -> Versioned:
     return stands
 
 
+def test_each_node_writes_its_own_buckets_back_first_and_skips_what_others_have_written() -> None:
+    before = view(1000, buckets={K: at(700, record(A)), L: at(800, record(B))})
+    a, b, history = Node(A, before), Node(B, before), declared(before, raw=5)
+    etcd = view(history.since, history=history)
+    a.reads(etcd), b.reads(etcd)
+    assert (a.cluster_view.lost_buckets(), b.cluster_view.lost_buckets()) == ([K, L], [L, K])
+    assert a.cluster_view.affirmations() == []
+    write(etcd, *b.cluster_view.memories([L]))
+    a.reads(etcd)
+    assert [change.bucket for change in a.cluster_view.memories([K, L])] == [K]
+
+
 def test_nodes_write_back_what_etcd_lost_and_agree_on_the_newest() -> None:
     before = view(1000, buckets={K: at(700, record(A, B, epoch=5)), L: at(800, record(B, epoch=2))})
     newer = msgspec.convert(msgspec.to_builtins(before), View)

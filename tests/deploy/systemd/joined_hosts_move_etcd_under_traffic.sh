@@ -1,4 +1,4 @@
-# etcd moves twice under traffic, and every lookup of that time hits. No node restarts. Disks and
+# etcd moves twice under traffic, and every lookup hits, 99 % in time. No node restarts. Disks and
 # tenants outlive a later reboot of all hosts, and the first host can then leave.
 hosts=3
 source tests/deploy/in_systemd.sh
@@ -22,8 +22,7 @@ wait $!
 stop_traffic
 read -r tries found late < <(tail -n 1 "$LAB/prompts")
 expect "hits of $tries" "$found" = "$tries"
-# All hosts refill etcd on the same cores, so this figure depends on the machine.
-echo "   of those, too late for an engine: $late"
+expect "of those, too late for an engine" "$late" -le $((tries / 100))
 [[ $(on_each_host property MainPID) == "$nodes" ]] || fail "a node has restarted"
 
 reboot_all
