@@ -36,6 +36,7 @@ from p2pkv.host import descriptors
 from p2pkv.lifecycle.draining import LeftBehind
 from p2pkv.lifecycle.life import Lifecycle
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
+from p2pkv.lifecycle.program_end import Departure
 from p2pkv.lifecycle.starting import CONTACTS_LATE, CONTACTS_PER_LIMIT, FoundCluster
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing
@@ -122,19 +123,33 @@ class Node:
         assembler = Assembler(self._bind_http, self._listen, self._compose)
         self.lifecycle = Lifecycle(config, authority, assembler)
         self._random = Random()
+        self._has_drained = False
         self._clients: EmbeddedClients | None = None
         self._last_stats: wire.NodeStats | None = None
         """The result of ``stats`` once the store is closed."""
 
     # -- starting and stopping
 
-    async def start(self) -> None:
+    async def start(self, *, leave_at_exit: bool = True) -> None:
         """Join the cluster, and return once this node answers requests.
 
+        With ``leave_at_exit``, the node calls ``leave`` when the program exits or dies of SIGTERM.
         The soft limit of open files of the whole process is raised to the hard one.
         """
         descriptors.raise_limit()
-        await self.lifecycle.start()
+        on_end = Departure(self.config, self.lifecycle).on_end if leave_at_exit else None
+        await self.lifecycle.start(on_end)
+
+    async def leave(self) -> None:
+        """Hand the buckets over as ``on_stop`` says, and stop. The end of ``with`` does this too.
+
+        The node stops at once if ``drain`` has had its time before, or if the call is cancelled.
+        """
+        try:
+            await (self.stop() if self._has_drained else self.lifecycle.leave(asyncio.Event()))
+        except asyncio.CancelledError:
+            await self.stop()
+            raise
 
     async def stop(self) -> None:
         """Leave the cluster at once. Values that only this node's memory holds are lost, unless
@@ -153,6 +168,7 @@ class Node:
         every value. The call waits for nodes that are absent without having left in order.
         """
         limit = self.config.drain_timeout_s if timeout_s is None else timeout_s
+        self._has_drained = True
         return await self.lifecycle.drain(limit)
 
     async def prepare_restart(self) -> bool:
@@ -188,7 +204,7 @@ class Node:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self.stop()
+        await self.leave()
 
     # -- the parts. A lambda refers to a part that is created after the part that calls it.
 

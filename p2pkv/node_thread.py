@@ -6,12 +6,15 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pkv.client import TIMEOUT_S, Client
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.node import Node
 
 T = TypeVar("T")
@@ -31,13 +34,14 @@ class NodeThread:
     """Runs a ``Node`` for a program that has no event loop.
 
     ``with NodeThread(config) as node:`` serves the node's buckets until the block ends, and raises
-    what ``Node.start`` raises. A node that was started serves until ``stop`` is called or the
-    process ends, whether or not the program keeps this object.
+    what ``Node.start`` raises. A node that was started serves until ``leave`` or ``stop`` is
+    called, whether or not the program keeps this object. It leaves when the program ends.
     """
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
         self._loop = new_event_loop()
+        self._loop.set_default_executor(ThreadPool(thread_name_prefix="p2pkv-jobs"))
         self._thread = threading.Thread(target=self._run, name="p2pkv-node", daemon=True)
         self._pid = os.getpid()
         self._node: Node | None = None
@@ -83,6 +87,15 @@ class NodeThread:
             raise ForkedClient("the node runs in the parent process")
         return node
 
+    def leave(self) -> None:
+        """See ``Node.leave``. In a forked process this does nothing."""
+        try:
+            if (node := self._node) is not None and os.getpid() == self._pid:
+                with suppress(CancelledError):  # Another thread or a signal handler has stopped it.
+                    self._call(node.leave)
+        finally:
+            self.stop()
+
     def stop(self) -> None:
         """Leave at once, as ``Node.stop`` does. In a forked process this does nothing."""
         if os.getpid() != self._pid:
@@ -123,4 +136,4 @@ class NodeThread:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.stop()
+        self.leave()

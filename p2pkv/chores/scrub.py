@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 from msgspec.structs import replace
 
 from p2pkv import clock
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.responses import Response
@@ -77,7 +77,7 @@ class Scrubber:
 
     async def run(self) -> None:
         """Carries out each scrub that is asked for, until cancelled."""
-        with ThreadPoolExecutor(1, thread_name_prefix="p2pkv-scrub") as thread:
+        with ThreadPool(1, thread_name_prefix="p2pkv-scrub") as thread:
             while True:
                 await self._wanted.wait()
                 self._wanted.clear()
@@ -86,7 +86,7 @@ class Scrubber:
                 finally:
                     self.running = False
 
-    async def _all(self, began: int, thread: ThreadPoolExecutor) -> None:
+    async def _all(self, began: int, thread: ThreadPool) -> None:
         for items in self._slices():
             without = [item for item in items if not item.checksum]
             self.without += len(without)
@@ -107,7 +107,7 @@ class Scrubber:
                 while items := _slice(objects):
                     yield items
 
-    async def _check(self, listed: list[Object], thread: ThreadPoolExecutor) -> None:
+    async def _check(self, listed: list[Object], thread: ThreadPool) -> None:
         store = self._store
         items = list(filter(None, store.acquire_batch(listed)))
         try:
@@ -132,7 +132,7 @@ def _slice(objects: Iterator[Object]) -> list[Object]:
     return items
 
 
-async def _on(thread: ThreadPoolExecutor, job: Callable[[], list[int]]) -> list[int]:
+async def _on(thread: ThreadPool, job: Callable[[], list[int]]) -> list[int]:
     """Runs ``job`` on the thread and returns its result.
 
     Even when cancelled it waits for the thread, which uses the arena.

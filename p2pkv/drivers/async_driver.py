@@ -6,7 +6,6 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -22,6 +21,7 @@ from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host.finalizers import aside
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.operations.abandoned_writes import in_order
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
@@ -99,7 +99,7 @@ class AsyncDriver:
         self._shared = Shared(config, router, published, context, member, ucx)
         self._finding: asyncio.Task[Found] | None = None
         # The loop's default executor is avoided, because the program may have filled it.
-        self._threads = ThreadPoolExecutor(COPY_THREADS, "p2pkv-copy")
+        self._threads = ThreadPool(COPY_THREADS, "p2pkv-copy")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
         self._deadlines = _Deadlines()

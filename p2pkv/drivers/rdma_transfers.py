@@ -17,6 +17,7 @@ import msgspec
 
 from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Request
 from p2pkv.protocol.wire import Checksums, Kind
@@ -42,7 +43,7 @@ class RdmaTransfers(Transfers):
     ) -> None:
         self.route, self.needs_route, self.size = route, needs_route, route.size
         self._loop = loop
-        self._threads = None if blocking else futures.ThreadPoolExecutor(THREADS, "p2pkv-rdma")
+        self._threads = None if blocking else ThreadPool(THREADS, "p2pkv-rdma")
         self._moving: list[Any] = []
         """The limits of the moves that are under way."""
         self._stopped = False

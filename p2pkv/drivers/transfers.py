@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import Executor
 from functools import partial
 from itertools import accumulate
 from typing import Any, Protocol, TypeVar
@@ -21,6 +21,7 @@ import msgspec
 
 from p2pkv._native.library import lib
 from p2pkv.drivers.calls import LATE, Call, Steps
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.requests import Answer, Reply, Request
@@ -154,7 +155,7 @@ class SharedTransfers(Transfers):
         self._lessor: Lessor | None = None
         self._loop = loop
         self._threads = threads
-        self._view_thread = threads and ThreadPoolExecutor(1, "p2pkv-views")
+        self._view_thread = threads and ThreadPool(1, "p2pkv-views")
         """Views have a thread for each node, so that a silent node holds up no other."""
 
     def stop(self) -> None:

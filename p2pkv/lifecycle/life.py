@@ -8,6 +8,7 @@ carry out one step each:
     following     keeps the node with the right etcd after a take-over
     term_exchange asks other nodes which etcd that is
     signals       turns SIGTERM and SIGINT into the request to leave
+    program_end   lets a node inside another program leave at that program's exit or SIGTERM
     draining      moves all buckets and their values to other nodes
     restarting    tells the cluster that the node will be back, and hands over to the backups
     farewell      makes the last calls to etcd, and leaves the values to the next process
@@ -99,8 +100,10 @@ class Lifecycle:
 
     # -- what the node is told
 
-    async def start(self) -> None:
+    async def start(self, on_end: Callable[[], None] | None = None) -> None:
         self._main = asyncio.create_task(self._run(), name=f"p2pkv-node-{self._config.node_id}")
+        if on_end:
+            self._main.add_done_callback(lambda _: on_end())
         with located(self._config):
             await unless(self._ready, self.wait())
 
@@ -332,11 +335,13 @@ class Lifecycle:
                 tasks = [group.create_task(job) for job in (*parts.start(), *jobs)]
                 self._ready.set()
                 await self._stopping.wait()
-                if self.comes_back:
-                    await self._restarting.stop_serving()
-                parts.liveness.leave()
+                await self._stop_serving(parts)
                 for task in tasks:
                     task.cancel()
+        except asyncio.CancelledError:
+            # ``asyncio.run`` cancels every task at its end, and then waits for this stop.
+            self._told_to_stop = True
+            await self._stop_serving(parts)
         except ExceptionGroup as failed:
             if isinstance(first := failed.exceptions[0], ConfigError):
                 raise first from None  # Its message is for the operator.
@@ -357,6 +362,11 @@ class Lifecycle:
                 "etcd, as when etcd had lost its data and nodes of before write them back; this "
                 "node gives up what it holds, and joins that one"
             )
+
+    async def _stop_serving(self, parts: NodeParts) -> None:
+        if self.comes_back:
+            await self._restarting.stop_serving()
+        parts.liveness.leave()
 
     def _lineage(self) -> Lineage:
         assert self._authority is not None

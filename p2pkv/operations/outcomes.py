@@ -56,6 +56,7 @@ _REFUSALS: dict[int, type[P2PKVError]] = {
 }
 
 _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
+_IF_GONE = "if a node is gone for good, run `p2pkv forget NODE`"
 
 
 def name_of(key: bytes) -> str:
@@ -94,12 +95,12 @@ def gave_up(reason: str, what: str) -> P2PKVError:
     if reason in _BUCKET_WAITS:
         return errors.Stalled(
             f"{what}: its bucket is {reason} and the deadline passed; try again later, "
-            "or ask `p2pkv status` why"
+            f"or ask `p2pkv status` why; {_IF_GONE}"
         )
     if reason in (DEADLINE, DEFERRED):
         return errors.DeadlineExceeded(f"{what}: no answer before the deadline")
     return errors.Unreachable(
-        f"{what}: its owner could not be reached before the deadline ({reason})"
+        f"{what}: its owner could not be reached before the deadline ({reason}); {_IF_GONE}"
     )
 
 
@@ -107,7 +108,7 @@ def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
     """Returns the error for a primary that cannot be connected to, and that nobody has replaced."""
     return errors.Unreachable(
         f"{what}: its owner {owner} could not be reached ({reason}), and no other node has taken "
-        "over; `p2pkv status` tells whether it runs and etcd answers"
+        f"over; `p2pkv status` tells whether it runs and etcd answers; {_IF_GONE}"
     )
 
 

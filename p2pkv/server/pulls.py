@@ -19,13 +19,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.responses import Deferred, Response
@@ -66,7 +66,7 @@ class Pulls:
         self._driver = driver
         self._learning = learning
         self._is_pulling = is_pulling
-        self._threads = ThreadPoolExecutor(THREADS, "p2pkv-pull")
+        self._threads = ThreadPool(THREADS, "p2pkv-pull")
         self._under_way: dict[asyncio.Future[int], Any] = {}
         """The pulls on the threads, each with its ``p2pkv_rdma_limits``."""
         self._pinged: set[Member] = set()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, NamedTuple
 
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
 from p2pkv.disk.folders import Testimony, open_disk
+from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol.tenants import Tenants, slot_of
 from p2pkv.store.backlog import Counting, Job, steps_of
 from p2pkv.store.loads import Loads
@@ -86,9 +86,9 @@ class Tier:
             raise MemoryError("the disk tier could not allocate its memory or start its thread")
         self.loads = Loads(call, disk, memory_bytes)
         self.prompts = Prompts(call, takes_new=not ghosts)
-        self.threads = ThreadPoolExecutor(LISTERS, "p2pkv-disk")
+        self.threads = ThreadPool(LISTERS, "p2pkv-disk")
         """These threads make the calls of ``disk`` that block."""
-        self.settler = ThreadPoolExecutor(1, "p2pkv-settle") if options.threaded else None
+        self.settler = ThreadPool(1, "p2pkv-settle") if options.threaded else None
         """This thread calls ``disk.settle``, which must not wait behind other blocking calls."""
 
     def close(self) -> None:

@@ -369,6 +369,7 @@ async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_p
         second._replicas.adopt = second._replicas.decided = lambda *_: None
         await first.stop()
         await until(lambda: count("buckets_owned", second) == 8)
+        await second.stop()
     async with node("n1") as second, node("n0"):
         assert await second.client(timeout=30).batch_get(list(values)) == list(values.values())
 

@@ -28,6 +28,7 @@ async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) 
             peer.pause()
             await asyncio.to_thread(cluster.wait, lambda: not cluster.owned("n0"), "taken over")
             assert await kv.batch_get(list(values)) == list(values.values())
+            await node.stop()
 
 
 async def test_readers_in_shared_memory_are_use(etcd: EtcdCluster) -> None:

@@ -122,6 +122,7 @@ async def test_a_promotion_that_reaches_etcd_after_the_stop_costs_no_block(etcd,
             await asyncio.to_thread(cluster.wait, is_backed_up, "n1 is the backup")
             await asyncio.to_thread(fill, cluster)
             first.pause()
+            await backup.stop()
 
         def promote_and_restart():
             first.kill()

@@ -39,6 +39,10 @@ class Contribution:
         finally:
             self._node.stop()
 
+    def keep(self) -> None:
+        """Stops a node with ``on_stop = keep``, whose memory then waits for the next program."""
+        self._node.leave()
+
 
 def contribute(size: int, client: ClientConfig) -> Contribution:
     """Starts a node of ``size`` bytes. Raises ConfigError, AuthorityUnavailable, ClusterMismatch.

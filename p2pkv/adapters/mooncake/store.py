@@ -252,7 +252,7 @@ class MooncakeDistributedStore(ReplicaCalls):
 def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: RegisteredMemory) -> None:
     memory.close_registrations()
     for name in list(nodes):
-        _remove(nodes, name, None)
+        _remove(nodes, name, None, may_keep=True)
     if cache is not None:
         try:
             cache.close()
@@ -260,10 +260,14 @@ def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: Register
             log.warning("close: %s", e)
 
 
-def _remove(nodes: dict[str, Contribution], name: str, timeout_s: float | None) -> None:
+def _remove(
+    nodes: dict[str, Contribution], name: str, timeout_s: float | None, may_keep: bool = False
+) -> None:
     contribution = nodes.pop(name)
     try:
-        if not contribution.end(timeout_s):
+        if may_keep and contribution.config.on_stop == "keep":
+            contribution.keep()
+        elif not contribution.end(timeout_s):
             log.warning("node %s left without handing over all that it held", name)
     except P2PKVError as e:
         log.warning("node %s did not leave in order: %s", name, e)

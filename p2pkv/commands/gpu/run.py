@@ -189,5 +189,7 @@ def _with_own_node(setup: GpuSetup, gpus: int, report: GpuReport, stack: ExitSta
         limits=plan.LIMITS,
         etcd=etcd.config(),
     )
-    node = stack.enter_context(NodeThread(config))
+    node = NodeThread(config)
+    node.start()
+    stack.callback(node.stop)
     return replace(setup, largest=largest, endpoint=node.node.endpoint)

@@ -1,0 +1,37 @@
+"""A pool of threads that still takes jobs while the program exits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class ThreadPool(ThreadPoolExecutor):
+    """Runs a job in its caller once Python has ended the threads of all pools.
+
+    Python does so as soon as the main thread returns, but a node in the program has yet to leave.
+    """
+
+    _is_closed = False
+
+    def submit(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(job, *args, **kwargs)
+        except RuntimeError as e:
+            # After any other refusal, the job may be in the queue already.
+            if self._is_closed or "cannot schedule new futures" not in str(e):
+                raise
+        done = Future[T]()
+        try:
+            done.set_result(job(*args, **kwargs))
+        except Exception as e:
+            done.set_exception(e)
+        return done
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._is_closed = True
+        super().shutdown(wait, cancel_futures=cancel_futures)
