@@ -116,7 +116,14 @@ FOUND_BY = {
         "quietvoid": 323,
         "planatonce": 77,
     },
-    "kept": {"anysince": 335, "allwake": 11, "nodrop": 102, "notombstone": 302, "rangeunnoted": 2},
+    "kept": {
+        "anysince": 335,
+        "allwake": 11,
+        "nodrop": 102,
+        "notombstone": 302,
+        "rangeunnoted": 2,
+        "nobequest": 29,
+    },
     "takeovers": {"keepnothing": 0, "keepmutable": 11, "keepprepared": 2, "keepunforgotten": 91},
 }
 """By kind of schedule and mutant, the seed at which the search begins. It only saves time."""
@@ -215,7 +222,7 @@ def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
 
 @pytest.mark.slow
 def test_a_primary_that_is_cut_off_may_end_with_an_unanswered_write(pool: Pool) -> None:
-    passed(pool, "kept", [598097010])
+    passed(pool, "kept", [598097010, 29, 49, 57])
 
 
 @pytest.mark.slow

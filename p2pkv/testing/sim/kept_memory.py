@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from functools import reduce
 from random import Random
 
 from msgspec.structs import replace
@@ -15,15 +16,22 @@ from msgspec.structs import replace
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.lifecycle.late_return import reclaimed
 from p2pkv.lifecycle.starting import confirm_successions
+from p2pkv.placement.records import Versioned
 from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.recovery import Lineage
+from p2pkv.store.replication_log import LogEntry
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.sim import plan as measures
+from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
 from p2pkv.testing.sim.disks import DiskLife, DiskNode, DiskObjects, Disks
+from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.node import Life, Surroundings
+from p2pkv.testing.sim.objects import Content, changed
 from p2pkv.testing.sim.simulation import ScheduleVerdict
+from p2pkv.testing.sim.world import REQUESTS
 from p2pkv.types import BucketId, Member
 
 KINDS = (
@@ -34,8 +42,50 @@ AWAY_MS = (10, 100, 700, 1600, 1600)
 """A stopped node is away for about one of these times. Its buckets are reset within the longest."""
 
 
+def _is_aimed(seed: int) -> bool:
+    """Returns True for a schedule with the story of ``KeptMemory._outrun_a_backup``."""
+    return seed % 4 == 1
+
+
+class StopAuditor(Auditor):
+    """Also follows the writes that a stopping primary commits although a follower lacks them.
+
+    No client was told of these. They count if the next epoch starts the bucket anew. If the
+    follower takes over instead, a late heir may bring back only their write-once values.
+    """
+
+    def __init__(self, etcd: EtcdModel, disks: bool) -> None:
+        super().__init__(etcd, disks)
+        self._bequests: dict[tuple[int, int], Content] = {}
+        """What such a primary has left, by bucket and epoch."""
+
+    def bequeathed(self, life: Audited, bucket: int, prepared: list[LogEntry]) -> None:
+        """Checks that the primary has committed what it had ``prepared``, and nothing else."""
+        replica, traced = life.replicas.by_bucket[bucket], life.objects.traced
+        committed = [e.entry for e in traced if e.bucket == bucket and e.committed]
+        traced[:] = [e for e in traced if e.bucket != bucket]
+        if committed != prepared:
+            raise InvariantViolation(f"bequest: {life.me} commits {committed} of {prepared}")
+        history, base = self._history(bucket, replica.generation), prepared[0].seq - 1
+        left = reduce(changed, (entry.op for entry in prepared), history.states[base])
+        if not self._is_part(content := life.objects.content(bucket), left):
+            raise InvariantViolation(f"bequest: {life.me} leaves {content}, not {left}")
+        self._bequests[bucket, replica.primary_epoch] = left
+        once = {e.op.key for e in prepared if e.op.flags & WRITE_ONCE} & left.keys()
+        first = {key: left[key] for key in once} | history.states[base]
+        later = (entry.op for entry in history.operations[base:])
+        history.states[base:] = itertools.accumulate(later, changed, initial=first)
+
+    def recorded(self, bucket: BucketId, old: Versioned | None, new: Versioned) -> None:
+        left = self._bequests.get((bucket, new.record.epoch - 1))
+        if left is not None and (bucket, new.record.generation) not in self.histories:
+            self._history(bucket, new.record.generation).states[0] = left
+        super().recorded(bucket, old, new)
+
+
 class KeepingLife(DiskLife):
     node: KeepingNode
+    auditor: StopAuditor
     in_order = False
     """True if this life ends by an orderly stop."""
 
@@ -67,11 +117,14 @@ class KeepingLife(DiskLife):
         store = self.objects.store
         assert store.dormant is not None
         self.node.recovered += store.dormant.recovery.recovered
-        self.in_order &= not (self.killed or self._is_ahead_of_a_follower())
+        self.in_order &= not self.killed
         if self.in_order:
             store.dormant.freeze()
+            ahead = self.ahead_of_followers()
             self.replicas.bequeath(self.now)
             self.replicas.settle(self.now)
+            for bucket, prepared in ahead.items():
+                self.auditor.bequeathed(self, bucket, prepared)
             self._set_backups_commits_aside()
             generations = {b: replica.generation for b, replica in self.replicas.by_bucket.items()}
             self.auditor.stepped(self, generations)
@@ -79,20 +132,16 @@ class KeepingLife(DiskLife):
         if self.in_order:
             store.close()
 
-    def _is_ahead_of_a_follower(self) -> bool:
-        """Returns True if ``bequeath`` would commit a write that a living follower lacks.
-
-        No client was told of that write, so it may count or not, depending on who serves the bucket
-        next. The auditor has only one history, so this stop becomes a kill.
-        """
+    def ahead_of_followers(self) -> dict[int, list[LogEntry]]:
+        """Returns the logs in which ``bequeath`` would commit what a living follower lacks."""
         lives = self.auditor.lives
-        return any(
-            other.log.last < replica.log.last
+        return {
+            bucket: replica.log.entries()
             for bucket, replica in self.replicas.by_bucket.items()
-            if not replica.active
+            if replica.log and not (replica.active or replica.inferior)
             for member in replica.followers.keys() & lives.keys()
-            if (other := lives[member].replicas.get(bucket))
-        )
+            if (other := lives[member].replicas.get(bucket)) and other.log.last < replica.log.last
+        }
 
     def _set_backups_commits_aside(self) -> None:
         """Hides from the auditor what this life has committed in case it has become primary."""
@@ -138,9 +187,9 @@ class KeepingNode(DiskNode):
             if world.rng.random() < 0.7:
                 etcd, timeout_ns = self.around.etcd, world.rng.choice([200, 900]) * MILLISECOND_NS
                 life.ask_etcd(lambda: etcd.announce_restart(life.me, timeout_ns), lambda _: None)
-            world.after(world.rng.random() * measures.SLOW_NS, self._stop, life, may_stop)
+            world.after(world.rng.random() * measures.SLOW_NS, self.stop_now, life, may_stop)
 
-    def _stop(self, life: KeepingLife, may_stop: Callable[[KeepingNode], bool]) -> None:
+    def stop_now(self, life: KeepingLife, may_stop: Callable[[KeepingNode], bool]) -> None:
         if life.over or not may_stop(self):
             return
         world, life.in_order = self.around.world, True
@@ -159,6 +208,7 @@ class KeptMemory(Disks):
     """Beside the faults of ``Disks``: orderly stops of one node or of all."""
 
     node_type = KeepingNode
+    auditor_type = StopAuditor
     strikes = 2
     probed_key = measures.KEYS  # The others may have write-once values.
 
@@ -167,6 +217,7 @@ class KeptMemory(Disks):
         plan = Disks.draw(rng, seed)
         return replace(
             plan,
+            replication_factor=3 if _is_aimed(seed) else plan.replication_factor,
             clients=4,
             plain=rng.choice([0, 0, 0, 1]),
             fault_gap_ns=rng.choice([1, 4]) * plan.fault_gap_ns,
@@ -179,7 +230,35 @@ class KeptMemory(Disks):
             client.calls = CALLS
         for _ in range(4):
             self.world.after(self.world.rng.random() * measures.FAULTS_NS, self._stop_some)
+        if _is_aimed(self.seed):
+            self.world.after(0, self._outrun_a_backup)
         super().run()
+
+    def _outrun_a_backup(self) -> None:
+        """Waits until the first backup of a bucket has a write that the second lacks."""
+        if self.faults.weights["restore"] or self.world.now > measures.FAULTS_NS * 2 // 3:
+            return
+        lives = {node.life.me: node.life for node in self._keepers if node.life}
+        for bucket, found in self.etcd.view.buckets.items():
+            holders = [lives[m] for m in found.record.in_sync if m in lives]
+            last = [r.log.last for life in holders if (r := life.replicas.get(bucket))]
+            if len(last) == 3 and last[1] > last[2]:
+                self._fail_over_and_stop(*(life.node for life in holders))
+                self.world.after(2 * measures.SLOW_NS, self._outrun_a_backup)
+                return
+        self.world.after(MILLISECOND_NS, self._outrun_a_backup)
+
+    def _fail_over_and_stop(self, primary: DiskNode, heir: KeepingNode, behind: DiskNode) -> None:
+        wires = {(node.number, behind.number, REQUESTS) for node in (primary, heir)}
+        self.network.part(wires)
+        primary.restart()
+        for after in range(0, 2 * measures.SLOW_NS, measures.TICK_NS):
+            self.world.after(after, self._stop_if_ahead, heir)
+        self.world.after(2 * measures.SLOW_NS, self.network.mend, wires)
+
+    def _stop_if_ahead(self, node: KeepingNode) -> None:
+        if node.life and node.life.ahead_of_followers():
+            node.stop_now(node.life, self._may_stop)
 
     def _stop_some(self) -> None:
         rng = self.world.rng

@@ -647,6 +647,19 @@ def unsettled() -> list[Patch]:
 # -- kept memory and late heirs
 
 
+@mutant("a primary that stops before it has served notes its epoch, but commits nothing")
+def nobequest() -> list[Patch]:
+    bequeath = Replica.bequeath
+
+    def noting(self: Any, now: int) -> None:
+        if self.primary_epoch and not (self.active or self.inferior):
+            self.log.note_epoch(self.primary_epoch)
+        else:
+            bequeath(self, now)
+
+    return [(Replica, "bequeath", noting)]
+
+
 @mutant("tombstones count whenever they have begun")
 def anysince() -> list[Patch]:
     learned = recovery.Recovery.learned
