@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, dlpack
-from p2pkv.tensors.header import ALIGNMENT, ITEMSIZES, TensorHeader, known_dtype
+from p2pkv.tensors.header import ALIGNMENT, FLOAT4_PAIR, ITEMSIZES, TensorHeader, known_dtype
 from p2pkv.tensors.layouts import Layout, packed
 
 GATHER_MIN = 4 << 10
@@ -277,6 +277,8 @@ def host_array(framework: str, header: TensorHeader, data: memoryview) -> Any:
 def _numpy_array(header: TensorHeader, data: memoryview) -> Any:
     np = numpy()
     shape, strides, _ = header.layout
+    if header.dtype == FLOAT4_PAIR:
+        raise InvalidArgument(f"dtype {header.dtype}: numpy has none; give framework='torch'")
     if header.dtype == "bfloat16" or header.dtype.startswith("float8"):
         try:
             import ml_dtypes
@@ -321,7 +323,7 @@ def device_array(framework: str, header: TensorHeader, device: int) -> Any:
         steps = [s // itemsize for s in strides]
         return torch.empty_strided(shape, steps, dtype=dtype, device=f"cuda:{device}")
     cupy = imported("cupy")
-    if header.dtype == "bfloat16" or header.dtype.startswith("float8"):
+    if header.dtype in ("bfloat16", FLOAT4_PAIR) or header.dtype.startswith("float8"):
         raise InvalidArgument(f"dtype {header.dtype}: cupy has none; give framework='torch'")
     with cupy_on(device):
         memory = cupy.cuda.alloc(max(1, header.layout.nbytes))

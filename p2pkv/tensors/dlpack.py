@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
 from p2pkv.tensors.cuda import LEGACY_STREAM
-from p2pkv.tensors.header import FLOAT8
+from p2pkv.tensors.header import FLOAT4_PAIR, FLOAT8
 
 CPU: Final = 1
 CUDA: Final = 2
@@ -21,7 +21,7 @@ VERSION: Final = (1, 0)
 """The newest layout of a capsule that is understood."""
 
 _KINDS = {0: "int", 1: "uint", 2: "float", 4: "bfloat", 5: "complex"}
-_BOOL, _FLOAT8 = 6, 7
+_BOOL, _FLOAT8, _FLOAT4 = 6, 7, 17
 
 
 class DlTensor(NamedTuple):
@@ -124,4 +124,6 @@ def _dtype(dtype: _DataType) -> str:
         return "bool"
     if lanes == 1 and bits == 8 and 0 <= code - _FLOAT8 < len(FLOAT8):
         return f"float8_{FLOAT8[code - _FLOAT8]}"
+    if (code, bits, lanes) == (_FLOAT4, 4, 2):
+        return FLOAT4_PAIR
     return f"of DLPack's code {code} with {bits} bits and {lanes} lanes"

@@ -28,6 +28,8 @@ PREFIX = Struct("<6sBxH")
 
 FLOAT8 = ("e3m4", "e4m3", "e4m3b11fnuz", "e4m3fn", "e4m3fnuz", "e5m2", "e5m2fnuz", "e8m0fnu")
 """The formats of eight bits, in the order of DLPack's codes."""
+FLOAT4_PAIR = "float4_e2m1fn_x2"
+"""Only torch has this dtype, whose element is a byte with two numbers."""
 
 ITEMSIZES: dict[str, int] = {
     "bool": 1,
@@ -37,6 +39,7 @@ ITEMSIZES: dict[str, int] = {
     **{f"{kind}{bits}": bits // 8 for kind in ("int", "uint") for bits in (8, 16, 32, 64)},
     **{f"float{bits}": bits // 8 for bits in (16, 32, 64)},
     **{f"float8_{name}": 1 for name in FLOAT8},
+    FLOAT4_PAIR: 1,
 }
 """Bytes of an element of each dtype, by the names that numpy, ml_dtypes and torch share."""
 
