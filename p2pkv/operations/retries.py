@@ -18,6 +18,8 @@ Rules of retrying, for each request that got no answer:
 * An owner that is cut off from this client (``CallContext.cut_off``) is not waited for, if it fails
   one more ping. A read that a copy may answer still waits for every copy that is not cut off
   itself and has not declined under the present ring.
+* While a check of the ring is due, a primary is first asked without ``any_copy``, as native calls
+  do. A client that has only hits would otherwise never notice that it is fenced (``ring_checks``).
 * With ``hits_only``, a read does not wait for a stalled bucket, or for a bypassed primary.
 * Everything ends at the deadline, and waits between rounds (``backoff``). A round that made
   progress needs no wait.
@@ -31,6 +33,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import compress
 from typing import Any
+
+from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS
@@ -300,6 +304,8 @@ class _Run:
         homeless: Sequence[int] = ()
         if (self.lost or self.disturbed) and op.any_copy and table.backups:
             op.asks_copies = True
+        is_first = not (self.why or self.lost or self.late)
+        is_strict = op.any_copy and is_first and self.ctx.may_check_ring()
         for owner, items in self._groups(table).items():
             if owner < 0:
                 homeless = items
@@ -311,7 +317,10 @@ class _Run:
             )
             parts = _parts(items, op.sizes, self.ctx.limits) if len(items) > 1 else (items,)
             for part in parts:
-                sent.append(SentRequest(op.request(table.members[owner], part), part, table))
+                request = op.request(table.members[owner], part)
+                if is_strict and isinstance(request.body, wire.Get | wire.Exists):
+                    request.body = replace(request.body, any_copy=False)
+                sent.append(SentRequest(request, part, table))
         self.pending, self.unanswered, self.disturbed = list(homeless), [], bool(homeless)
         return sent
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
@@ -32,6 +33,7 @@ from p2pkv.operations.neighbourhood import Neighbourhood
 from p2pkv.operations.node_health import Absence, Absences, Usual
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.operations.registered_memory import RegisteredMemory
+from p2pkv.operations.ring_checks import RingChecks
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
@@ -76,6 +78,10 @@ def reason_of(answer: Answer) -> str:
     if answer.body.fault not in PASSING_FAULTS:
         raise refusal(answer.body, "the request")
     return str(answer.body.message)
+
+
+def _table_in(answer: Answer) -> wire.Table | None:
+    return answer.body if isinstance(answer, Reply) and answer.kind == Kind.TABLE else None
 
 
 # --- the ring, as the client knows it
@@ -271,6 +277,7 @@ class Router:
         self.near = near
         self.hedging = Hedging()
         self.neighbourhood = Neighbourhood()
+        self.ring_checks = RingChecks()
         self.revision_heard = 0
         """The highest revision of the ring that any answer has carried."""
         self.published: Reads | None = None
@@ -624,8 +631,8 @@ class CallContext:
         """Asks one node after the other for the ring, and returns True if it got a newer one.
 
         ``asked`` has the nodes that were just asked for something else, and whether they answered.
-        Those that did come first, since a node that refused knows a newer ring. Silent ones come
-        last.
+        Those that did come first, since a node that refused knows a newer ring, unless it is
+        fenced (``ring_checks``). Silent ones come last.
         """
         router, table = self.router, self.router.table
         # With backups, a failover may come at any moment, and end the wait.
@@ -694,12 +701,64 @@ class CallContext:
         for peer in peers:
             if self.expired():
                 break
-            failure = self._take_routes(peer, (yield from self._routes_of(peer)))
+            answer = yield from self._routes_of(peer)
+            failure = self._take_routes(peer, answer)
             if failure is None:
                 yield from self._report_unreached(peer)
+                if (body := _table_in(answer)) and body.is_unsure and self.may_check_ring():
+                    yield from self._check_ring(peer)
                 return None
             failed.append(failure)
         return failed
+
+    def may_check_ring(self) -> bool:
+        """Returns True if this call would ask others for the ring, should it meet a fenced node.
+
+        A cache's reads leave that to its threads, so that no hit waits for a dead node.
+        """
+        return not self.reads.hits_only and self.clock() >= self.router.ring_checks.due_ns
+
+    def _check_ring(self, fenced: Peer) -> Operation[None]:
+        """Asks a few more nodes for the ring, until one is not fenced.
+
+        They are asked by endpoint, since they may have restarted as other members.
+        """
+        router, checks, table = self.router, self.router.ring_checks, self.router.table
+        assert table is not None
+        until = checks.begin(self.began, self.clock(), self.deadline)
+        checks.pass_over(router.endpoint(fenced) or "")
+        endpoints = list(filter(None, map(router.endpoint, self.best_first(table.reachable()))))
+        for _ in range(ROUTES_PEERS_MAX):
+            if self.clock() >= until:
+                return
+            if endpoint := checks.next_of(endpoints):
+                if not (yield from self._confirms_ring(endpoint, table, until)):
+                    checks.pass_over(endpoint)
+                    continue
+                if router.table is not table:
+                    checks.end_turn()
+                return
+            if checks.found is not None:
+                checks.end_turn()
+                return
+            checks.found = ()
+            with suppress(P2PKVError):
+                found: Found = yield Rediscover(until)
+                checks.found = () if isinstance(found, Nowhere) else tuple(found)
+
+    def _confirms_ring(self, endpoint: str, table: RoutingTable, until: int) -> Operation[bool]:
+        """Takes the ring of the node at ``endpoint``, and returns True, unless that is fenced.
+
+        So brief an attempt proves no absence, and is not noted as one.
+        """
+        for revision in table.revision, 0:
+            request = Request(endpoint, Kind.ROUTES, wire.Routes(revision))
+            answers: list[Answer] = yield Exchange((request,), until)
+            if (body := _table_in(answers[0])) is None or body.is_unsure:
+                return False
+            if body.members or body.cluster_id == table.cluster_id:
+                break  # Otherwise the cluster was made anew, and its revisions are below ours.
+        return self._take_routes(endpoint, answers[0]) is None
 
     def _report_unreached(self, to: Peer) -> Operation[None]:
         """Tells a node which members this client cannot connect to, since they cannot see it.

@@ -43,7 +43,7 @@ class Admission:
         self.refused = 0
         """The number of requests that were refused as a whole."""
         self._replicas = replicas
-        self._may_serve = may_serve
+        self.may_serve = may_serve
         self._quorum_leased = quorum_leased
 
     def refuse(self, fault: Fault, message: str) -> Response:
@@ -94,7 +94,7 @@ class Admission:
         """Returns True if the node is not fenced and has read leases for all that it serves."""
         replicas = self._replicas
         granted = now < replicas.reads_until or now < replicas.read_limit(now)
-        return granted and self._may_serve(now)
+        return granted and self.may_serve(now)
 
     def bucket_status(self, bucket: int, now: int) -> Status:
         """Returns OK if the bucket may be served now, else the status for the client.
@@ -104,7 +104,7 @@ class Admission:
         """
         replicas = self._replicas
         status = replicas.status(bucket, now)
-        if not status and not self._may_serve(now) and not replicas.has_rivals(bucket):
+        if not status and not self.may_serve(now) and not replicas.has_rivals(bucket):
             return Status.STALLED
         if status == Status.MOVING and replicas.by_bucket[bucket].provisional:
             return Status.STALLED  # Unlike a hand-over, this may last as long as a node is away.

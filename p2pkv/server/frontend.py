@@ -102,7 +102,9 @@ class Frontend:
     def _on_routes(self, session: Session, body: wire.Routes, frames: Any, now: int) -> Response:
         table = self._cluster_view.table()
         if body.revision and body.revision >= table.revision:
-            table = wire.Table(table.cluster_id, table.revision, table.bucket_count, [], [], [], [])
+            # ``Table.is_unsure`` explains the revision of a fenced node.
+            revision = table.revision if self._handlers.admission.may_serve(now) else 0
+            table = wire.Table(table.cluster_id, revision, table.bucket_count, [], [], [], [])
         return Kind.TABLE, table, ()
 
     def _on_cancel(self, session: Session, body: wire.Cancel, frames: Any, now: int) -> Response:

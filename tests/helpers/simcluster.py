@@ -112,6 +112,8 @@ class SimMember:
         self.stores: dict[int, dict[bytes, bytes]] = {}
         self.moving: set[int] = set()
         self.stalled = False
+        self.fenced = False
+        """A fenced member keeps its last ring, and answers only gets of any copy."""
         self.table = cluster.table()
         self.answers: dict[int, Reply] = {}
         self.running = 0
@@ -159,7 +161,7 @@ class SimMember:
     # -- who may be served
 
     def status_of(self, bucket: int) -> Status:
-        if self.stalled:
+        if self.stalled or self.fenced:
             return Status.STALLED
         if bucket in self.moving:
             return Status.MOVING
@@ -186,6 +188,8 @@ class SimMember:
         room = self.cluster.limits.message_bytes_max
         for i, key in enumerate(body.keys):
             status = int(self.status_of(self._bucket(key)))
+            if self.fenced and body.any_copy and key in self.stores.get(self._bucket(key), ()):
+                status = Status.OK
             value = b"" if status else self._store(key).get(key)
             totals.append(len(value or b""))
             if value is not None and body.starts and not status:
@@ -367,6 +371,8 @@ class SimMember:
         return Kind.PONG, wire.Empty(), ()
 
     def _routes(self, body: wire.Routes, frames: Any) -> tuple[Kind, wire.Body, Any]:
+        if self.fenced and body.revision >= self.table.revision:
+            return Kind.TABLE, wire.Table("sim", 0, self.table.bucket_count, [], [], [], []), ()
         return Kind.TABLE, self.table, ()
 
     def _stats(self, body: wire.Empty, frames: Any) -> tuple[Kind, wire.Body, Any]:
@@ -394,6 +400,7 @@ class SimCluster:
         self.owners: list[Member | None] = [None] * bucket_count
         self.generations = [1] * bucket_count
         self.members: dict[Member, SimMember] = {}
+        self.left_behind: dict[Member, SimMember] = {}
         self.executed: list[Execution] = []
         self.seen: dict[bytes, set[bytes | None]] = {}
         """The contents that each watched key has had."""
@@ -482,6 +489,12 @@ class SimCluster:
                 self.owners[bucket] = None
         self._gone(member)
         self.note_all()
+
+    def leave_behind(self, member: Member) -> None:
+        """Goes on without a member that has lost etcd, and that clients still reach."""
+        self.left_behind[member] = self.members[member]
+        self.members[member].fenced = True
+        self.crash(member)
 
     def _gone(self, member: Member) -> None:
         del self.members[member]
@@ -606,9 +619,10 @@ class SimCluster:
         return Lost("connection lost") if chance() < trouble.answer_lost else reply
 
     def _member_of(self, peer: Peer) -> SimMember | None:
-        if isinstance(peer, str):
+        if peer == SEED_ENDPOINT:
             return self.random.choice(list(self.members.values()))
-        return self.members.get(peer)
+        running = self.members | self.left_behind
+        return next((one for m, one in running.items() if peer in (m, f"tcp://{m}:1")), None)
 
     def _deliver_late(self, only: Member | None = None) -> None:
         """Delivers the late messages, to one member or to all. A move takes longer than they do."""

@@ -77,9 +77,9 @@ class FlippingProxy:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        for listener in self._listeners:  # a thread that waits in accept keeps a descriptor
-            listener.shutdown(socket.SHUT_RDWR)
         for one in self._listeners + self._sockets:
+            with suppress(OSError):  # A thread that waits on a socket would keep it open.
+                one.shutdown(socket.SHUT_RDWR)
             one.close()
 
 

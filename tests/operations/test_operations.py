@@ -256,7 +256,7 @@ def test_what_is_too_large_is_told_from_what_is_wrong() -> None:
 
 def test_a_get_is_one_message(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0))
-    assert (script.request.to, script.request.body) == (A, wire.Get([K0], any_copy=True))
+    assert (script.request.to, script.request.body) == (A, wire.Get([K0]))
     assert script.answer(values(b"v")).result == b"v"
 
 
@@ -392,7 +392,7 @@ def ranges(total: int, *contents: bytes | Status) -> Reply:
 
 def test_a_get_of_ranges_asks_for_them_and_for_nothing_else(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get_range([K0, K1], [(2, 3), (4, None)]))
-    assert script.request.body == wire.Get([K0, K1], False, False, [2, 4], [3, -1], True)
+    assert script.request.body == wire.Get([K0, K1], False, False, [2, 4], [3, -1])
     assert script.answer(ranges(6, b"abc", b"de")).result == [b"abc", b"de"]
 
 
@@ -473,10 +473,10 @@ def test_a_call_for_one_key_never_raises_a_batch_error(
 @pytest.mark.parametrize(
     ("call", "body"),
     [
-        (lambda ops: ops.batch_exists([K0, K1]), wire.Exists([K0, K1], any_copy=True)),
+        (lambda ops: ops.batch_exists([K0, K1]), wire.Exists([K0, K1])),
         (
             lambda ops: ops.batch_exists([K0, K1], options=wire.Exists([], True)),
-            wire.Exists([K0, K1], True, any_copy=True),
+            wire.Exists([K0, K1], True),
         ),
         (lambda ops: ops.batch_delete([K0, K1]), wire.Delete([K0, K1])),
         (lambda ops: ops.pin([K0, K1], 1.5), wire.Pin([K0, K1], 1500)),

@@ -33,6 +33,7 @@ from p2pkv.errors import (
 from p2pkv.operations.calls import Operations, ScanCursor
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.wire import Kind, PutOptions, Status
+from p2pkv.ring import bucket_of
 
 pytestmark = pytest.mark.slow
 
@@ -300,6 +301,40 @@ def test_losses_alone_are_invisible(seeds: Sequence[int]) -> None:
         trouble = Mishaps(refused=0.02, lost=0.02, answer_lost=0.02, late=0.02, twice=0.1)
         caller = run_schedule(seed, trouble, calls=10, timeout_s=60)
         assert not caller.endings
+
+
+@pytest.mark.parametrize("only_reads", [False, True])
+def test_a_client_leaves_the_nodes_that_were_left_behind(
+    seeds: Sequence[int], only_reads: bool
+) -> None:
+    """The bound is that of ``docs/guarantees.md``. All nodes that the client knows may be gone."""
+    for seed in seeds:
+        print(f"seed {seed}")
+        caller = Caller(seed, Mishaps(), timeout_s=0.3)
+        cluster, random, ops = caller.cluster, caller.random, caller.ops
+        for _ in range(random.randrange(5)):
+            cluster.join()
+        cluster.tell_all()
+        cluster.run(ops.batch_put({b"k": b"old"}, PutOptions(write_once=True)))
+        owner = cluster.owners[bucket_of(b"k", cluster.bucket_count)]
+        assert owner is not None
+        others = [m for m in cluster.members if m != owner and random.random() < 0.6]
+        cluster.members[owner].fenced = True
+        for _ in range(random.randrange(4)):
+            assert caller.call(ops.batch_get([b"k"]), [b"k"]) == [b"old"]
+            cluster.now += random.randrange(SECOND_NS)
+        cluster.leave_behind(owner)
+        for member in others:
+            random.choice([cluster.leave_behind, cluster.crash])(member)
+        cluster.join()
+        cluster.calm()
+        bound = cluster.now + (2 + len(others)) * SECOND_NS
+        while True:
+            assert cluster.now < bound, "the client stays with the old ring"
+            call = ops.batch_get([b"k"]) if only_reads else ops.batch_put({b"k": b""}, PutOptions())
+            if caller.call(call, [b"k"]) == [None if only_reads else 1]:
+                break
+            cluster.now += SECOND_NS // 20
 
 
 def test_a_write_that_was_given_up_undoes_no_later_one(seeds: Sequence[int]) -> None:

@@ -108,6 +108,7 @@ class Cache:
         self.calls = calls = GuardedCalls(client, config, self._announcer.renew_soon, write_once)
         self.host = ThisHost(client, calls.health, host)
         self.survey = NodeSurvey(client, self.host, config.probe_timeout_s, calls.note_silent)
+        calls.follow_ring = self.survey.follow_ring
         self.savings = Savings(self.usage)
         self.counts_savings = True
         """An adapter that knows better what its loads have spared the engine turns this off, and

@@ -34,6 +34,8 @@ class GuardedCalls:
         self._write_once = write_once
         self.prober = Prober(client, config, CacheReads(hits_only=write_once), recovered)
         self.health = self.prober.health
+        self.follow_ring: Callable[[], None] = lambda: None
+        """This is called at each read that a fenced node may answer, and must not wait."""
 
     def write(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Returns each key's outcome of a call that needs a serving primary."""
@@ -54,6 +56,8 @@ class GuardedCalls:
 
         A call that ``is_hasty`` has so little time that a late node has not failed.
         """
+        if self._write_once:
+            self.follow_ring()
         away = self.health.away
         refused, bypassed = self.refused(keys, away), set(filter(None, away))
         of_backups = self._with_backups(keys, refused, bypassed) if refused else set()

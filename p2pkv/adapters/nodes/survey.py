@@ -65,6 +65,7 @@ class NodeSurvey:
         """The disks of these nodes take only the prompts that are offered to them."""
         self._primaries: tuple[RoutingTable | None, frozenset[Member]] = None, frozenset()
         self._last_ns = self._due_ns = 0
+        self._created_ns = clock.monotonic()
         self._pause_ns = PAUSE_MIN_NS
         self._is_wanted = False
         """True from when a round is ordered until it has ended."""
@@ -93,6 +94,14 @@ class NodeSurvey:
                 self._thread = threading.Thread(target=self._run, name="p2pkv-survey", daemon=True)
                 self._thread.start()
             self._changed.notify()
+
+    def follow_ring(self) -> None:
+        """Orders a round if there was none for the longest pause, since that fetches the ring.
+
+        A cache that has only hits would otherwise stay with a fenced node for good.
+        """
+        if clock.monotonic() >= max(self._last_ns, self._created_ns) + PAUSE_MAX_NS:
+            self.ask_soon()
 
     def _run(self) -> None:
         while True:

@@ -199,6 +199,14 @@ class Table(Body, frozen=True):
     backups: Annotated[list[list[int]], Limit(max_length=BATCH_KEYS_MAX)] = []
     """Lists the other in-sync replicas of each bucket. It is empty if no bucket has any."""
 
+    @property
+    def is_unsure(self) -> bool:
+        """True if the node has no newer ring, but is fenced and would not have heard of one.
+
+        It says so by revision 0, which older clients ignore in a table without members.
+        """
+        return not (self.members or self.revision)
+
 
 class Hosts(Body, frozen=True):
     """Asks where these members run, so that an engine finds the nodes of its host without

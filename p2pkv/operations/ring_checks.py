@@ -1,0 +1,49 @@
+"""Decides whom a client asks for the ring in place of a fenced node, and when. Pure.
+
+A fenced node does not learn that its buckets have gone to others. It goes on refusing writes, and
+answering with write-once values that may have been deleted since. But all nodes may be fenced, or
+dead, while etcd is away, so the search for a better ring must cost the reads little.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+
+CHECK_INTERVAL_NS = SECOND_NS
+"""A client checks a fenced node's ring at most once in this time."""
+CHECK_NS = 200 * MILLISECOND_NS
+"""A check may take this long, or as long as its call has waited already."""
+CHECK_PARTS = 3
+"""A check takes at most its call's remaining time divided by this number."""
+
+
+class RingChecks:
+    """Goes through the ring's endpoints in turn, and then through the seeds or those in etcd.
+
+    Any thread may use it, since its collections are replaced and never changed.
+    """
+
+    def __init__(self) -> None:
+        self.due_ns = 0
+        self.found: tuple[str, ...] | None = None
+        """The seeds, or the endpoints in etcd, once this turn has come to them."""
+        self._passed: frozenset[str] = frozenset()
+
+    def begin(self, began: int, now: int, deadline: int) -> int:
+        """Notes that a call begins a check, and returns when that has to end."""
+        self.due_ns = now + CHECK_INTERVAL_NS
+        wanted = min(max(CHECK_NS, now - began), CHECK_INTERVAL_NS)
+        return now + min(wanted, (deadline - now) // CHECK_PARTS)
+
+    def next_of(self, endpoints: Iterable[str]) -> str | None:
+        """Returns the first endpoint that has not been passed in this turn."""
+        return next((e for e in (*endpoints, *(self.found or ())) if e not in self._passed), None)
+
+    def pass_over(self, endpoint: str) -> None:
+        """Notes that the node there is fenced, or has not answered."""
+        self._passed |= {endpoint}
+
+    def end_turn(self) -> None:
+        self.found, self._passed = None, frozenset()
