@@ -190,15 +190,14 @@ def awaited() -> Iterable[Target]:
 
 
 def two_copies() -> Iterable[Target]:
-    """Twice the bytes allow at most half the rate. A put also waits for the backup's answer. A
-    single put of 1 MiB reaches only about a quarter, for which no cause is known."""
+    """Twice the bytes allow at most half the rate. A put also waits for the backup's answer."""
     one, two = "1 copy, 2 nodes", "2 copies, 2 nodes"
     for call, size, keys, wanted in (
         ("batch_put", 4 * KIB, 128, 0.33),
         ("batch_put", 64 * KIB, 32, 0.33),
         ("batch_put", MIB, 32, 0.3),
         ("put", 64 * KIB, 1, 0.25),
-        ("put", MIB, 1, 0.2),
+        ("put", MIB, 1, 0.4),
     ):
         what = f"two copies, {call} {keys} × {name_of(size)}"
         yield Target(what, "of one copy", wanted, to_store(f"{call}+copies", size, keys, two, one))
