@@ -514,6 +514,17 @@ def test_every_dtype_of_torch_is_kept(one: Any, dtype: str) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.skipif(not hasattr(torch, "float4_e2m1fn_x2"), reason="no torch with float4")
+def test_pairs_of_float4_come_back_only_to_torch(one: Any) -> None:
+    tensor = torch.arange(8, dtype=torch.uint8).view(torch.float4_e2m1fn_x2)
+    assert dlpack.read(tensor).dtype == "float4_e2m1fn_x2"
+    one.put_tensor("pairs", tensor)
+    assert same(one.get_tensor("pairs", framework="torch"), tensor)
+    with pytest.raises(InvalidArgument, match="numpy has none; give framework='torch'"):
+        one.get_tensor("pairs")
+
+
+@pytest.mark.processes
 @needs_torch
 @pytest.mark.parametrize("shape", [(), (0, 3), (1,), (5, 300, 70)])
 def test_a_tensor_of_torch_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
