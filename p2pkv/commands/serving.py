@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import faulthandler
 import gc
 import logging
@@ -68,4 +69,8 @@ def _announce(node: Node, as_json: bool) -> None:
         log.info("status page and /metrics at %s", node.http_url)
     if as_json:
         event = {"event": "ready", "member": str(node.member), "endpoint": node.endpoint}
-        print_json({**event, "pid": os.getpid(), "http": node.http_url or None})
+        try:
+            print_json({**event, "pid": os.getpid(), "http": node.http_url or None})
+        except OSError as e:  # A full disk must not cost the node the memory that it has adopted.
+            if e.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise

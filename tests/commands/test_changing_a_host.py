@@ -170,6 +170,25 @@ def test_the_drop_in_follows_the_settings_and_keeps_the_operators_lines():
     assert {"User=two", "TimeoutStopSec=930", "ProtectHome=no", "Nice=5"} <= set(lines)
 
 
+def test_the_units_follow_their_programs_but_keep_the_operators_command(monkeypatch):
+    ours, own = 'ExecStart="/old/python" "-P" "-m" "p2pkv" "node"', "ExecStart=numactl p2pkv node"
+    monkeypatch.setattr("sys.executable", "/new/python")
+    assert services.drop_in_for(NodeConfig(), "one", ours) == ours.replace("old", "new")
+    assert services.drop_in_for(NodeConfig(), "one", own) == own
+    monkeypatch.setattr("sys.executable", "/tmp/python")
+    assert services.drop_in_for(NodeConfig(), "one", ours) == ours
+    assert services.with_program('ExecStart="/a b" -x', "/c") == 'ExecStart="/c" -x'
+
+
+def test_on_a_full_disk_no_node_is_stopped_or_started(host, monkeypatch):
+    monkeypatch.setattr(services, "LOG_ROOM_BYTES", 1 << 60)
+    for options in ([], ["--memory=32MiB"]):
+        said = CliRunner().invoke(app, ["init", *options]).output
+        assert "make room" in said
+        assert "Changing" not in said
+        assert not list(host.folders.background.iterdir())
+
+
 @pytest.mark.parametrize(
     ("running", "failed", "finished_bytes", "is_busy"),
     [(4, 2, 100, True), (4, 9, 200, True), (4, 9, 100, False), (0, 2, 100, False)],

@@ -8,6 +8,8 @@ import fcntl
 import json
 import os
 import socket
+import subprocess
+import sys
 import textwrap
 from pathlib import Path
 
@@ -157,6 +159,28 @@ def test_the_address_is_that_of_the_default_route_or_the_only_one():
         addresses.choose_address(two, routes)
 
 
+@pytest.mark.processes
+def test_a_temporary_ipv6_address_is_passed_over():
+    network = """ip link set lo up; ip link add a type veth peer name b
+    cd /proc/sys/net/ipv6/conf/a; echo 2 >use_tempaddr; echo 0 >accept_dad
+    ip link set a up; ip link set b up; ip address add fd00::2/64 dev a nodad mngtmpaddr
+    exec "$@" """
+    program = """if True:
+        import socket
+        from p2pkv.commands.hosts.addresses import _lasting_address
+        from p2pkv.testing.waiting import wait_for
+        def connection():
+            made = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+            made.connect(("fd00::1", 1))
+            return made
+        wait_for(lambda: connection().getsockname()[0] != "fd00::2", "a temporary address")
+        print(_lasting_address(connection()))"""
+    inside = ["unshare", "--map-root-user", "--net", "sh", "-ec", network, "-"]
+    if subprocess.run([*inside, "true"], capture_output=True).returncode:
+        pytest.skip("ip and a network namespace with IPv6 are needed")
+    assert subprocess.check_output([*inside, sys.executable, "-c", program]) == b"fd00::2\n"
+
+
 def test_a_ticket_survives_wrapping_and_no_damage_goes_unnoticed():
     text = TICKET.encode().strip()
     assert ticket.decode("\r\n".join(textwrap.wrap(text, 40)).encode(), "it") == TICKET
@@ -252,7 +276,8 @@ def hosts(tmp_path):
 @pytest.mark.processes
 def test_the_ticket_of_a_new_cluster_has_buckets_for_any_fleet(hosts):
     first = hosts[0]
-    first.run("init", "--etcd-only", f"--address={first.address}")
+    first.run("init", "--etcd-only", "--replicas=2", f"--address={first.address}")
+    assert "an etcd of three members" in first.last_stderr
     assert ticket.read_ticket(first.ticket).settings["bucket_count"] == "4096"
 
 

@@ -18,6 +18,8 @@ from p2pkv.config.config_syntax import is_host_name
 
 CONNECT_S = 5.0
 _SIOCGIFADDR = 0x8915
+_IPV6_ADDR_PREFERENCES = 72
+_IPV6_PREFER_SRC_PUBLIC = 2
 _PORTS_TRIED = 100
 
 
@@ -52,14 +54,18 @@ def with_port(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
+def listen(address: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    return socket.create_server((address, port), family=family)
+
+
 def free_port(address: str, usual: int, taken: set[int]) -> int:
     """Returns the first free port from ``usual`` on, and adds it to ``taken``. Raises Failure."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
     for port in range(usual, usual + _PORTS_TRIED):
         if port in taken:
             continue
         try:
-            socket.create_server((address, port), family=family).close()
+            listen(address, port).close()
         except OSError as e:
             if e.errno == errno.EADDRINUSE:
                 continue
@@ -111,6 +117,17 @@ def reach_etcd(endpoints: Sequence[str]) -> str:
     return reach(endpoints[-1], "etcd")
 
 
+def _lasting_address(connection: socket.socket) -> str:
+    """Returns this host's address on a connection's path. For IPv6, the kernel may have chosen a
+    temporary one, which ends within days."""
+    if connection.family == socket.AF_INET6:
+        with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            probe.setsockopt(socket.IPPROTO_IPV6, _IPV6_ADDR_PREFERENCES, _IPV6_PREFER_SRC_PUBLIC)
+            probe.connect(connection.getpeername())
+            return str(probe.getsockname()[0])
+    return str(connection.getsockname()[0])
+
+
 def reach(url: str, owner: str) -> str:
     """Connects to a port of ``owner``, and returns this host's address on the path to it.
 
@@ -119,7 +136,7 @@ def reach(url: str, owner: str) -> str:
     place = urlsplit(url)
     try:
         with socket.create_connection((place.hostname, place.port or 0), CONNECT_S) as connection:
-            return str(connection.getsockname()[0])
+            return _lasting_address(connection)
     except OSError as e:
         raise Failure(
             f"cannot reach {owner} at {place.netloc} ({e.strerror or e}): see that it runs, and "

@@ -1,12 +1,16 @@
 """Makes the certificates of the cluster's etcd with the program openssl.
 
 etcd and all nodes share one certificate, as they share the cluster's key. The authority that signs
-it stays on one host and outlives it, so that hosts can take a renewed one at any time.
+it outlives it, so that hosts can take a renewed one at any time.
+
+Each host has the authority's key, in order to certify its address when it takes etcd over. That
+opens nothing more than the shared certificate's key does, and a revocation replaces both.
 """
 
 from __future__ import annotations
 
 import secrets
+import ssl
 import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -55,18 +59,23 @@ def new_private_key() -> str:
 def new_authority(key: Path) -> str:
     """Returns the certificate of an authority with this private key."""
     options = ["-selfsign", "-keyfile", str(key), "-extensions", "authority"]
-    return _issue(key, AUTHORITY_NAME, CERTIFIED_ADDRESS, AUTHORITY_DAYS, options)
+    start = datetime.now(UTC) - BACKDATED
+    return _issue(key, AUTHORITY_NAME, CERTIFIED_ADDRESS, start, AUTHORITY_DAYS, options)
 
 
 def new_certificate(key: Path, address: str, authority: Path, authority_key: Path) -> str:
     """Returns a certificate for the etcd at ``address`` and for its clients."""
     options = ["-cert", str(authority), "-keyfile", str(authority_key), "-extensions", "shared"]
-    return _issue(key, "p2pkv", address, CERTIFICATE_DAYS, options)
+    # It starts with its authority, so that the others accept it even if this host's clock is ahead.
+    date = run("openssl", "x509", "-noout", "-startdate", "-in", authority).partition("=")[2]
+    start = datetime.fromtimestamp(ssl.cert_time_to_seconds(date.strip()), UTC)
+    return _issue(key, "p2pkv", address, start, CERTIFICATE_DAYS, options)
 
 
-def _issue(key: Path, name: str, address: str, days: int, options: list[str]) -> str:
+def _issue(
+    key: Path, name: str, address: str, start: datetime, days: int, options: list[str]
+) -> str:
     """Uses ``openssl ca``, since no other command takes a start date before OpenSSL 3.4."""
-    start = (datetime.now(UTC) - BACKDATED).strftime("%Y%m%d%H%M%SZ")
     with tempfile.TemporaryDirectory() as folder:
         text = _CONFIGURATION.format(folder=folder, address=address, certified=CERTIFIED_ADDRESS)
         Path(folder, "openssl.cnf").write_text(text)
@@ -74,5 +83,5 @@ def _issue(key: Path, name: str, address: str, days: int, options: list[str]) ->
         Path(folder, "serial").write_text(f"01{secrets.token_hex(15)}\n")
         ours, request = ["-config", f"{folder}/openssl.cnf"], f"{folder}/request"
         run("openssl", "req", "-new", *ours, "-key", key, "-subj", f"/CN={name}", "-out", request)
-        dates = ["-startdate", start, "-days", str(days)]
+        dates = ["-startdate", start.strftime("%Y%m%d%H%M%SZ"), "-days", str(days)]
         return run("openssl", "ca", "-batch", "-notext", *ours, "-in", request, *dates, *options)

@@ -21,17 +21,17 @@ from p2pkv.commands.hosts import addresses, own_etcd, requirements, settings
 from p2pkv.commands.hosts.installation import (
     NODE_SETTINGS,
     SHARED_FILES,
+    TICKET,
     Installation,
     engines_user,
 )
 from p2pkv.commands.hosts.programs import run
-from p2pkv.commands.hosts.services import require_access, services_of
+from p2pkv.commands.hosts.services import require_node_access, services_of
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER
-from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
+from p2pkv.commands.output import FAILED, USAGE, Failure, progress, say
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, replace
 from p2pkv.config.config_sources import variable_of
 from p2pkv.errors import P2PKVError
-from p2pkv.etcd.terms import Term
 from p2pkv.host.node_lock import remove_stale_locks
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -91,7 +91,7 @@ def plan(
         requirements.require_memory(config)
     user = host.record.user if user is None else engines_user(host.folders, user)
     if user != host.record.user:
-        require_access(host, user)
+        require_node_access(host, user)
     former = settings.read_variables(host.path(NODE_SETTINGS))
     written = settings.node_variables(config)
     variables = {name: written.get(name) for name in map(variable_of, _differences(before, config))}
@@ -181,21 +181,6 @@ def _consequences(before: NodeConfig, config: NodeConfig) -> dict[str, Any]:
     return derived
 
 
-def require_etcd(host: Installation, change: HostChange, heard: Term | None = None) -> None:
-    """Raises Failure if the change would stop a node that cannot start again for lack of etcd."""
-    if not (change.summary and host.record.has_node and addresses.is_own(change.before.bind)):
-        return
-    config = own_etcd.catch_up(host, change.before, heard)
-    if host.record.etcd_program:
-        return  # This run starts it.
-    try:
-        own_etcd.read_cluster(config)
-    except P2PKVError as e:
-        raise Failure(
-            f"nothing was changed, because the node cannot restart without etcd: {e}", UNREACHABLE
-        ) from None
-
-
 @contextmanager
 def applied(host: Installation, change: HostChange) -> Iterator[None]:
     """Writes the change for a block that starts the host's processes.
@@ -203,19 +188,23 @@ def applied(host: Installation, change: HostChange) -> Iterator[None]:
     If they do not start, the former settings are restored. Raises Failure.
     """
     former, variables = settings.read_variables(host.path(NODE_SETTINGS)), change.variables
-    if change.summary:
-        say(f"Changing {change.summary}.")
-        _write(host, change.before, variables, change.user)
     try:
+        if change.summary:
+            say(f"Changing {change.summary}.")
+            _write(host, change.before, variables, change.user)
         yield
-    except Failure as e:
+    except (Failure, P2PKVError, OSError) as e:
         if not change.summary or not addresses.is_own(change.before.bind):
             raise
         _write(host, change.config, {n: former.get(n) for n in variables}, change.user_before)
+        if host.record.etcd_program:  # It may have followed the new address.
+            config = own_etcd.start(host, settings.installed(host))
+            host.write(TICKET, settings.ticket_for(config).encode())
         if host.record.has_node:
             say(str(e))
             services_of(host).start_node(settings.installed(host))
-            raise Failure("the node runs with its former settings again", e.code) from None
+            code = e.code if isinstance(e, Failure) else FAILED
+            raise Failure("the node runs with its former settings again", code) from None
         raise
 
 

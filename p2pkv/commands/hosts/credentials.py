@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from p2pkv.commands.hosts import addresses, certificates, own_etcd
 from p2pkv.commands.hosts.installation import AUTHORITY_KEY, SHARED_FILES, Installation
@@ -39,12 +38,7 @@ def renew(host: Installation, config: NodeConfig) -> None:
             "`p2pkv init --revoke` on the host with etcd makes all certificates anew",
             USAGE,
         )
-    etcd = config.etcd
-    address = str(urlsplit(etcd.endpoints[0]).hostname)
-    certificate = certificates.new_certificate(
-        Path(etcd.key_file), address, Path(etcd.ca_file), host.path(AUTHORITY_KEY)
-    )
-    host.write_shared({"etcd.cert_file": certificate})
+    own_etcd.certify(host, config)
 
 
 def revoke(host: Installation, config: NodeConfig) -> None:
@@ -95,6 +89,8 @@ def take(host: Installation, config: NodeConfig, ticket: JoinTicket) -> bool:
             read_with_ticket(replace(config, **{field: f"{folder}/{field}" for field in files}))
     if is_revocation:
         host.path(AUTHORITY_KEY).unlink(missing_ok=True)
+    if AUTHORITY_KEY in ticket.files:
+        files[AUTHORITY_KEY] = ticket.files[AUTHORITY_KEY]
     with _notes_signed_again(config):
         host.write_shared(files)
     return not is_stopped

@@ -39,7 +39,8 @@ SHARED_FILES = {
     "etcd.cert_file": "etcd.crt",
     "etcd.key_file": "etcd.key",
 }
-"""The files that a ticket carries, by the fields that name them."""
+"""The files that a ticket carries, by the fields that name them. It also carries AUTHORITY_KEY,
+under that name."""
 _CLIENT_FILES = (host_files.CLIENT_FILE, SHARED_FILES["key_file"])
 _FILES = (
     *(f"{host_files.CLIENT_FOLDER}/{name}" for name in _CLIENT_FILES),
@@ -193,7 +194,7 @@ class Installation:
 
     def write_shared(self, files: Mapping[str, str]) -> None:
         """Writes the files of a ticket."""
-        for field, name in SHARED_FILES.items():
+        for field, name in (SHARED_FILES | {AUTHORITY_KEY: AUTHORITY_KEY}).items():
             if field in files:
                 self.write(name, files[field])
 

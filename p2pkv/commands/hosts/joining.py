@@ -24,6 +24,7 @@ from p2pkv.commands.hosts import (
     leaving,
     own_etcd,
     requirements,
+    restarting,
     settings,
     taking_over,
 )
@@ -37,7 +38,7 @@ from p2pkv.commands.hosts.installation import (
     engines_user,
 )
 from p2pkv.commands.hosts.programs import pause
-from p2pkv.commands.hosts.services import require_access, services_of
+from p2pkv.commands.hosts.services import require_node_access, services_of
 from p2pkv.commands.hosts.ticket import JoinTicket
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, print_json, progress, say, size
 from p2pkv.config import (
@@ -79,7 +80,7 @@ def init(
     if host is None:
         return _create(folders, flags, user, etcd_only)
     change = changing.plan(host, flags, user, task)
-    changing.require_etcd(host, change)
+    restarting.require_possible(host, change)
     with changing.applied(host, change):
         config = own_etcd.catch_up(host, change.config)
         if task == "--renew":
@@ -118,7 +119,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
             "cluster, or get a current ticket from `p2pkv init` on another host",
             USAGE,
         )
-    changing.require_etcd(host, change, ticket.term)
+    restarting.require_possible(host, change, ticket.term)
     with changing.applied(host, change):
         config = own_etcd.catch_up(host, config, ticket.term)
         if renew and not credentials.take(host, config, ticket):
@@ -169,6 +170,12 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
         host.write(TICKET, settings.ticket_for(config).encode())
         _write_settings(host, config, View())
         _start(host, config)
+    if program and config.replication_factor > 1:
+        say(
+            "This etcd has one member. If its host is lost, the copies protect only write-once "
+            "values, such as KV cache. Data that cannot be recomputed need an etcd of three "
+            "members, which --etcd names."
+        )
     return host
 
 
@@ -258,7 +265,7 @@ def _write_settings(host: Installation, config: NodeConfig, view: View) -> None:
 def _start(host: Installation, config: NodeConfig) -> None:
     """Starts those of the host's processes that do not run, and waits until they serve."""
     host.grant_access()
-    require_access(host)
+    require_node_access(host, host.record.user)
     services = services_of(host)
     if host.record.etcd_program:
         config = own_etcd.start(host, config)

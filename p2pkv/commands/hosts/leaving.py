@@ -18,7 +18,13 @@ from p2pkv.commands.drain import (
 )
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
-from p2pkv.commands.hosts.own_etcd import catch_up, read_cluster
+from p2pkv.commands.hosts.own_etcd import (
+    ETCD_START_S,
+    await_view,
+    catch_up,
+    read_cluster,
+    read_filled,
+)
 from p2pkv.commands.hosts.programs import pause
 from p2pkv.commands.hosts.services import services_of
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, say
@@ -55,7 +61,7 @@ def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
             if host.record.etcd_program:
                 _refuse_unless_last(host, config)
             elif host.record.has_node:
-                _drain(host, config, limit_s)
+                _drain_across_take_overs(host, config, limit_s)
         except (AuthorityUnavailable, ConfigError) as e:
             way_out = "bring etcd back, or give --force, which loses this node's values"
             raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
@@ -68,7 +74,7 @@ def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
 
 
 def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
-    view = read_cluster(config)
+    view = read_filled(host, config)
     # A host that is only switched off is not registered, but may still have its buckets.
     others = {*view.restarting, *survey.ring_parts(view)}
     if host.record.has_node:
@@ -82,10 +88,27 @@ def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
         )
 
 
+def _drain_across_take_overs(host: Installation, config: NodeConfig, limit_s: float) -> None:
+    """Goes on with the new etcd if that moves. To the former one, the nodes seem to be stopped."""
+    deadline = time.monotonic() + limit_s
+    while True:
+        rank = term_of(config.etcd).rank
+        try:
+            _drain(host, config, limit_s)
+        except (P2PKVError, Failure):
+            config = catch_up(host, config)
+            if term_of(config.etcd).rank == rank:
+                raise
+        if term_of(config.etcd).rank == rank:
+            return
+        await_view(config, ETCD_START_S, lambda view: True)
+        limit_s = max(0, deadline - time.monotonic())
+
+
 def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
     """Moves the node's buckets away, for as long as it runs and another node can take them."""
     node, operator = NodeId(config.node_id), settings.as_operator(config)
-    view = read_cluster(config)
+    view = read_filled(host, config)
     if not _can_drain(view, node):
         return
     has_limit = limit_s < math.inf
@@ -106,7 +129,7 @@ def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
             services_of(host).interrupt_node()
             return
         pause(POLL_S)
-        view = read_cluster(config)
+        view = read_filled(host, config)
         if not _can_drain(view, node):
             return
         if not view.nodes[node].draining:  # The node may have restarted.

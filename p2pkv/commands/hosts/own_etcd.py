@@ -6,25 +6,35 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
-from p2pkv.commands.hosts import addresses, settings
-from p2pkv.commands.hosts.installation import ETCD_SETTINGS, Installation
+from p2pkv.commands.hosts import addresses, certificates, settings
+from p2pkv.commands.hosts.installation import (
+    AUTHORITY_KEY,
+    ETCD_ACCOUNT,
+    ETCD_SETTINGS,
+    Installation,
+)
 from p2pkv.commands.hosts.programs import pause
-from p2pkv.commands.hosts.services import services_of
-from p2pkv.commands.output import MISS, USAGE, Failure, progress, say
+from p2pkv.commands.hosts.services import ETCD, NODE, require_etcd_access, services_of
+from p2pkv.commands.output import MISS, UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import can_move
 from p2pkv.etcd.terms import Term, highest
 from p2pkv.etcd_server import ENVIRONMENT, find_etcd, is_sound
 from p2pkv.lifecycle.term_exchange import TermExchange
+from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.placement.records import View
 
 ETCD_START_S = 120.0
 """A new etcd may take this long from opening its port to its first answer."""
+FILL_S = 120.0
+"""A command that needs the records waits this long for the nodes to fill an empty etcd."""
 
 
 def find_program(alternative: str = "") -> str:
@@ -54,6 +64,16 @@ def new_url(config: NodeConfig, taken: set[int]) -> str:
     return f"https://{addresses.with_port(config.advertised, port)}"
 
 
+def require_reachable(config: NodeConfig) -> None:
+    """Raises Failure if this host would not reach an etcd at its own outer address."""
+    if not addresses.is_own(config.advertised):
+        with ExitStack() as stack:
+            with suppress(OSError):  # etcd may listen there already.
+                stack.enter_context(addresses.listen(config.bind, settings.ETCD_PORT))
+            place = addresses.with_port(config.advertised, settings.ETCD_PORT)
+            addresses.reach(f"https://{place}", "this host's etcd")
+
+
 def catch_up(host: Installation, config: NodeConfig, heard: Term | None = None) -> NodeConfig:
     """Finds out where the cluster's etcd is now, and returns the settings with that address.
 
@@ -74,26 +94,85 @@ def catch_up(host: Installation, config: NodeConfig, heard: Term | None = None) 
 def write_settings(host: Installation, config: NodeConfig) -> None:
     taken = {urlsplit(config.etcd.endpoints[0]).port or 0}
     host.write(ETCD_SETTINGS, settings.etcd_file(host, config, taken))
+    try:
+        certify(host, config)
+    except Failure as e:  # Nodes accept the former certificate at any address.
+        say(f"p2pkv: warning: etcdctl will need --insecure-skip-tls-verify, because {e}")
+
+
+def certify(host: Installation, config: NodeConfig) -> None:
+    """Writes a certificate with etcd's present address. Raises Failure."""
+    etcd, authority_key = config.etcd, host.path(AUTHORITY_KEY)
+    if not authority_key.exists():
+        raise Failure("this host's ticket was too old to let it certify etcd's new address")
+    certificate = certificates.new_certificate(
+        Path(etcd.key_file), _address_in(etcd.endpoints[0]), Path(etcd.ca_file), authority_key
+    )
+    host.write_shared({"etcd.cert_file": certificate})
+
+
+def _address_in(url: str) -> str:
+    return str(urlsplit(url).hostname)
 
 
 def start(host: Installation, config: NodeConfig) -> NodeConfig:
     """Starts etcd unless it runs, and returns the settings with its address once it answers."""
+    former, services = host.record.etcd_program, services_of(host)
+    has_former = os.access(former, os.X_OK)
+    # PATH differs between shells, and must not swap a working etcd for another version.
+    program = former if has_former and not os.environ.get(ENVIRONMENT) else find_program()
+    require_etcd_access(host, program)
+    if program != former:
+        services.require_room(ETCD_ACCOUNT)
+        say(f"Changing etcd's program to {program}.")
+        services.change_etcd(program)
     with progress("starting etcd"):
         config = _follow_the_host(host, config)
-        services_of(host).start_etcd(config)
-        # etcd opens its port earlier, and its client takes a handshake that nobody answers for a
-        # wrong setting.
-        await_view(config, ETCD_START_S, lambda view: True)
+        try:
+            _run(host, config)
+        except (Failure, AuthorityUnavailable, ConfigError):
+            if program != former and has_former:
+                services.change_etcd(former)
+                _run(host, config)
+                say(f"{former} runs again.")
+            raise
     return config
 
 
+def _run(host: Installation, config: NodeConfig) -> None:
+    """Waits for etcd's first answer. It opens its port before it reads its data, and its client
+    takes a handshake that nobody answers for a wrong setting."""
+    services, deadline = services_of(host), time.monotonic() + ETCD_START_S
+    services.start_etcd(config)
+    while True:
+        try:
+            read_cluster(config)
+        except (AuthorityUnavailable, ConfigError):
+            if not services.is_running(ETCD):
+                raise Failure(f"{ETCD} has ended after its start; its log says why") from None
+            if time.monotonic() > deadline:
+                raise
+            pause(POLL_S)
+        else:
+            return
+
+
 def _follow_the_host(host: Installation, config: NodeConfig) -> NodeConfig:
-    """Gives etcd the node's address, if the host has lost the former one. The data stay."""
-    address = str(urlsplit(config.etcd.endpoints[0]).hostname)
-    if address == config.advertised or addresses.is_own(address) or not can_move(config.etcd):
+    """Gives etcd the node's address, if it has another. The data stay."""
+    url = config.etcd.endpoints[0]
+    inner = settings.read_variables(host.path(ETCD_SETTINGS)).get("ETCD_LISTEN_CLIENT_URLS", url)
+    can_listen = addresses.is_own(_address_in(inner.split(",")[0]))
+    if (can_listen and _address_in(url) == config.advertised.lower()) or not can_move(config.etcd):
         return config
-    services_of(host).stop_etcd()
     exchange = TermExchange(config)
+    if addresses.is_own(_address_in(url)):
+        said = asyncio.run(exchange.ask(exchange.files.peers().of_voters, Term()))
+        for place, why in said.items():
+            if isinstance(why, str):
+                say(f"p2pkv: warning: etcd stays at {url}, because the node at {place} {why}")
+                return config
+    services_of(host).require_room(ETCD_ACCOUNT)
+    services_of(host).stop_etcd()
     term = exchange.files.term().moved(new_url(config, set()))
     config = settings.with_present_etcd(config, term)
     write_settings(host, config)
@@ -120,6 +199,30 @@ def read_cluster(config: NodeConfig) -> View:
         if e.code != MISS:
             raise
         return View()
+
+
+def read_filled(host: Installation, config: NodeConfig) -> View:
+    """Returns the records, once this host's node is not needed to write them back.
+
+    A node that stops earlier loses its values. Raises Failure, or as ``read_cluster`` does.
+    """
+    view = read_cluster(config)
+    if _is_filled(view) or not services_of(host).is_running(NODE):
+        return view
+    with progress("waiting for the nodes to fill etcd"):
+        view = await_view(config, FILL_S, _is_filled)
+    if not _is_filled(view):
+        raise Failure(
+            f"the nodes are still filling etcd after {FILL_S:.0f} s: see `p2pkv status`, and run "
+            "this again",
+            UNREACHABLE,
+        )
+    return view
+
+
+def _is_filled(view: View) -> bool:
+    has_all = view.meta is not None and len(view.buckets) >= view.meta.bucket_count
+    return has_all and not has_provisional_records(view)
 
 
 def await_view(config: NodeConfig, timeout_s: float, is_wanted: Callable[[View], bool]) -> View:

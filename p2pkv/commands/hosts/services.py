@@ -29,7 +29,8 @@ from p2pkv.commands.hosts.installation import (
 )
 from p2pkv.commands.hosts.programs import pause, run
 from p2pkv.commands.local_cluster import tail
-from p2pkv.commands.output import USAGE, Failure, say
+from p2pkv.commands.output import USAGE, Failure, say, size
+from p2pkv.commands.secret_files import check_writable, write_secret
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.host.local_state import ProcessIdentity
 from p2pkv.host.processes import start_time
@@ -41,13 +42,16 @@ STOP_MARGIN_S = 30
 """A process is killed if it has not ended this long after its drain_timeout_s."""
 OOM_SCORE_ADJUST = -900
 """A node in the background gets the same as the unit, which gives the reason."""
+LOG_ROOM_BYTES = 1 << 20
+"""A process is started in the background only if its log can grow by this much."""
 _POLL_S = 0.1
 _FIRST_LOGIN_USER = 1000
 _LINGERING = Path("/var/lib/systemd/linger")
 _HOMES = ("/home/", "/root/", "/run/user/")
 _PRIVATE_TMP = ("/tmp/", "/var/tmp/")
 _PASSED_ON = ("PATH", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON", "UCX_", "P2PKV_")
-_NODE_COMMAND = (sys.executable, "-P", "-m", "p2pkv", "node")
+_NODE_ARGUMENTS = ("-P", "-m", "p2pkv", "node")
+_OUR_NODE_COMMAND = re.compile(r'(?m)^ExecStart="[^"]*" (?:"-P" )?"-m" "p2pkv" "node"$')
 
 
 class SystemdServices:
@@ -61,13 +65,29 @@ class SystemdServices:
         text = units.ETCD.format(etcd_account=ETCD_ACCOUNT, command=command)
         self._start(ETCD, {f"{ETCD}.service": text})
 
+    def change_etcd(self, program: str) -> None:
+        """Stops etcd, whose next start runs this program."""
+        self.stop_etcd()
+        if (unit := UNITS / f"{ETCD}.service").exists():
+            write_secret(str(unit), with_program(unit.read_text(), program))
+        self._host.update(etcd_program=program)
+
+    def is_running(self, name: str) -> bool:
+        return run("systemctl", "show", "--value", "--property=MainPID", name).strip() != "0"
+
+    def require_room(self, user: str) -> None:
+        """Raises Failure if the node's unit cannot be updated. The journal needs no room."""
+        check_writable(str(UNITS / f"{NODE}.service"))
+
     def start_node(self, config: NodeConfig) -> None:
         self._set_lingering(self._host.record.user)
         unit, drop_in = UNITS / f"{NODE}.service", UNITS / f"{NODE}.service.d/host.conf"
         former = drop_in.read_text() if drop_in.exists() else ""
         on_this_host = drop_in_for(config, self._host.record.user, former)
         if former not in ("", on_this_host):
-            drop_in.write_text(on_this_host)
+            write_secret(str(drop_in), on_this_host)
+            if _OUR_NODE_COMMAND.findall(former) != _OUR_NODE_COMMAND.findall(on_this_host):
+                say(f"From its next start on, the node runs with {sys.executable}.")
         if unit.exists() and hashlib.sha256(unit.read_bytes()).hexdigest() in units.FORMER_NODES:
             unit.write_text(units.NODE)
         files = {
@@ -153,9 +173,12 @@ class SystemdServices:
 def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
     """Returns the node's drop-in. Of a ``former`` one, only what these settings need is changed."""
     stop_s = int(config.drain_timeout_s) + STOP_MARGIN_S
+    command = _quoted([sys.executable, *_NODE_ARGUMENTS])
     text = former or units.NODE_ON_THIS_HOST.format(
-        user=user, etcd_account=ETCD_ACCOUNT, command=_quoted(_NODE_COMMAND), stop_s=stop_s
+        user=user, etcd_account=ETCD_ACCOUNT, command=command, stop_s=stop_s
     )
+    if not _is_hidden(sys.executable):
+        text = _OUR_NODE_COMMAND.sub(lambda _: f"ExecStart={command}", text)
     text = re.sub(r"(?m)^User=.*", lambda _: f"User={user}", text)
     text = re.sub(r"(?m)(?<=^TimeoutStopSec=)\d+$", lambda n: str(max(int(n[0]), stop_s)), text)
     # Release 0.5 wrote this line, with quotes. Without "-", a missing folder fails the unit.
@@ -165,6 +188,11 @@ def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
     if any(f"{os.path.realpath(path)}/".startswith(_HOMES) for path in config.disk_path):
         text = text.replace("ProtectHome=read-only", "ProtectHome=no")
     return text
+
+
+def with_program(unit: str, program: str) -> str:
+    """Returns the text of a unit with another program, and the same arguments."""
+    return re.sub(r'(?m)(?<=^ExecStart=)("[^"]*"|\S+)', lambda _: _quoted([program]), unit)
 
 
 def _quoted(words: Sequence[str]) -> str:
@@ -191,13 +219,32 @@ class BackgroundServices:
         environ |= settings.read_variables(self._host.path(ETCD_SETTINGS))
         self._start(ETCD, [self._host.record.etcd_program], environ, ETCD_ACCOUNT, listens)
 
+    def change_etcd(self, program: str) -> None:
+        self.stop_etcd()
+        self._host.update(etcd_program=program)
+
+    def is_running(self, name: str) -> bool:
+        return self._running(name) is not None
+
+    def require_room(self, user: str) -> None:
+        """Raises Failure if a process of this user could write no log, or its id not be noted."""
+        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        disk = os.statvfs(self._folder)
+        free = (disk.f_bfree if user == "root" else disk.f_bavail) * disk.f_frsize
+        if disk.f_blocks and free < LOG_ROOM_BYTES:  # Some file systems report no size.
+            raise Failure(
+                f"the disk of {self._folder} has {size(free)} free, but a start needs "
+                f"{size(LOG_ROOM_BYTES)} for its log: make room, and run this again"
+            )
+        check_writable(str(self._folder / f"{NODE}.json"))
+
     def start_node(self, config: NodeConfig) -> None:
         user = self._host.record.user
         self._make_folder(self._host.folders.node_state, user)
         in_the_file = settings.read_variables(self._host.path(NODE_SETTINGS))
         environ = config_sources.as_environment(config, {**self._inherited(), **in_the_file})
         environ["XDG_STATE_HOME"] = str(self._host.folders.state)
-        command = [*_NODE_COMMAND, "--json"]
+        command = [sys.executable, *_NODE_ARGUMENTS, "--json"]
         self._start(NODE, command, environ, user, lambda log: b'"event":"ready"' in log)
         if process := self._running(NODE):
             with suppress(OSError):  # Only root may lower it.
@@ -226,7 +273,7 @@ class BackgroundServices:
         """Starts the process unless it runs, and waits until ``is_ready`` accepts its log."""
         if self._running(name):
             return
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        self.require_room(user)
         log = self._folder / f"{name}.log"
         with suppress(FileNotFoundError):
             log.replace(log.with_suffix(".previous.log"))
@@ -306,10 +353,13 @@ def as_user(user: str, *more_groups: str) -> dict[str, Any]:
     return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": groups}
 
 
+def _is_hidden(program: str) -> bool:
+    return any(path.startswith(_PRIVATE_TMP) for path in (program, os.path.realpath(program)))
+
+
 def _require_visible(host: Installation, unit: str, program: str) -> None:
-    """Raises Failure if a new unit would not find its program. An installed unit has its own."""
-    is_new = host.folders.has_systemd and not (UNITS / f"{unit}.service").exists()
-    if is_new and any(p.startswith(_PRIVATE_TMP) for p in (program, os.path.realpath(program))):
+    """Raises Failure if a unit would not find this program."""
+    if host.folders.has_systemd and _is_hidden(program):
         raise Failure(
             f"the unit {unit} cannot run {program}, because systemd hides /tmp and /var/tmp from "
             "it: install that elsewhere, such as in /opt or /usr/local",
@@ -317,23 +367,31 @@ def _require_visible(host: Installation, unit: str, program: str) -> None:
         )
 
 
-def require_access(host: Installation, node_user: str = "") -> None:
+def require_access(host: Installation) -> None:
     """Raises Failure if root has p2pkv or etcd in a place that their users cannot reach."""
-    if not host.folders.is_system:
-        return
-    trials = {}
-    if host.record.has_node:
-        _require_visible(host, NODE, sys.executable)
-        trials[node_user or host.record.user] = [sys.executable, "-P", "-c", "import p2pkv"]
-    if host.record.etcd_program:
-        _require_visible(host, ETCD, host.record.etcd_program)
-        trials[ETCD_ACCOUNT] = [host.record.etcd_program, "--version"]
-    for user, command in trials.items():
-        try:
-            subprocess.run(command, cwd="/", capture_output=True, check=True, **as_user(user))
-        except (PermissionError, subprocess.CalledProcessError):
-            raise Failure(
-                f"the user {user} cannot run {' '.join(command)}: install it where every user "
-                "can read it, such as in /opt or /usr/local",
-                USAGE,
-            ) from None
+    require_node_access(host, host.record.user)
+    require_etcd_access(host, host.record.etcd_program)
+
+
+def require_node_access(host: Installation, user: str) -> None:
+    if host.folders.is_system and host.record.has_node:
+        if not (UNITS / f"{NODE}.service").exists():  # An installed unit keeps its own Python.
+            _require_visible(host, NODE, sys.executable)
+        _require_runnable(user, sys.executable, "-P", "-c", "import p2pkv.node")
+
+
+def require_etcd_access(host: Installation, program: str) -> None:
+    if host.folders.is_system and program:
+        _require_visible(host, ETCD, program)
+        _require_runnable(ETCD_ACCOUNT, program, "--version")
+
+
+def _require_runnable(user: str, *command: str) -> None:
+    try:
+        subprocess.run(command, cwd="/", capture_output=True, check=True, **as_user(user))
+    except (OSError, subprocess.CalledProcessError):
+        raise Failure(
+            f"the user {user} cannot run {' '.join(command)}: install it where every user "
+            "can read it, such as in /opt or /usr/local",
+            USAGE,
+        ) from None

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from p2pkv.commands.hosts.addresses import free_port, is_own, with_port
-from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
+from p2pkv.commands.hosts.installation import AUTHORITY_KEY, NODE_SETTINGS, Installation
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER, JoinTicket
 from p2pkv.commands.output import USAGE, Failure
 from p2pkv.config import (
@@ -27,7 +27,7 @@ from p2pkv.config import (
     load,
     replace,
 )
-from p2pkv.etcd.term_files import term_of
+from p2pkv.etcd.term_files import can_move, term_of
 from p2pkv.etcd.terms import Term
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
@@ -254,6 +254,10 @@ def ticket_for(config: NodeConfig) -> JoinTicket:
         if name in OF_THE_CLUSTER and value != "":
             shared[name] = ",".join(value) if isinstance(value, list | tuple) else str(value)
     files = etcd_files(config) | {"key_file": Path(config.key_file).read_text()}
+    if can_move(config.etcd):
+        authority_key = Path(config.etcd.ca_file).with_name(AUTHORITY_KEY)
+        if authority_key.exists():
+            files[AUTHORITY_KEY] = authority_key.read_text()
     return JoinTicket(shared, files, term)
 
 
