@@ -1,7 +1,7 @@
 """All that adapters need of a client beyond its public calls.
 
-An adapter may also read ``Client.router``, and set ``Client.offers_prompts``. It changes nothing
-else, and uses no private field. This interface may change in any release.
+An adapter may also read ``Client.router``, set ``Client.offers_prompts``, and give ``PinRules`` to
+a put. It changes nothing else, and uses no private field. This interface may change in any release.
 """
 
 from __future__ import annotations

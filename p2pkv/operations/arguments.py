@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -279,11 +279,20 @@ def _within(name: str, seconds: float, bound: float) -> float:
     return float(seconds)
 
 
+class PinRules(NamedTuple):
+    """An adapter may pass this as a put's ``soft_pin``, to say more than a bool can."""
+
+    soft_pin_s: int
+    """The value gets a soft pin for this many seconds, or none if this is 0."""
+    kept_pins: int
+    """This field has the meaning of ``PutOptions.kept_pins``."""
+
+
 def put_options(
     config: ClientConfig,
     if_absent: bool,
     write_once: bool,
-    soft_pin: bool,
+    soft_pin: bool | PinRules,
     hard_pin: bool,
     ttl: float | None,
     min_replicas: int,
@@ -301,9 +310,21 @@ def put_options(
     min_replicas = whole_number(
         "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for what the cluster asks for"
     )
+    soft_pin_s = kept_pins = 0
+    if isinstance(soft_pin, PinRules):
+        soft_pin_s, kept_pins = soft_pin
+        soft_pin = soft_pin_s > 0
     flags = bool(if_absent), bool(write_once), bool(soft_pin), bool(hard_pin)
     cost_us = 0 if cost is None else min(max(1, nanoseconds("cost", cost) // 1000), COST_US_MAX)
-    return PutOptions(*flags, ttl_ms, min_replicas, bool(batch), cost_us)
+    return PutOptions(
+        *flags,
+        ttl_ms,
+        min_replicas,
+        bool(batch),
+        cost_us,
+        soft_pin_s=soft_pin_s,
+        kept_pins=kept_pins,
+    )
 
 
 def get_options(within: float | None) -> Get | None:

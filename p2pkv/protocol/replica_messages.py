@@ -57,6 +57,7 @@ class Op(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     """Holds flags of COPIED, or NO_ROOM. A receiver ignores flags that it does not know."""
     checksum: Annotated[int, Limit(ge=0)] = 0
     extra: Annotated[bytes, Limit(max_length=1024)] = b""
+    """In a PUT whose soft pin ends, holds the seconds until then, as 4 bytes in little endian."""
 
 
 WRITE_ONCE, SOFT_PIN, HARD_PIN, BATCH, COSTLY = 1, 2, 4, 64, 128
@@ -66,6 +67,9 @@ NO_ROOM = 8
 """Marks an EVICT that was a PUT, on a node that had no space for the value."""
 IF_FREE = 512
 """Marks a value of a snapshot for which the learner should evict nothing."""
+SOFT_PIN_SHIFT = 32
+"""From this bit on, the flags of a snapshot's value hold the seconds that are left of its soft pin.
+Earlier versions ignore these bits, while they would refuse a new field."""
 
 
 class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):

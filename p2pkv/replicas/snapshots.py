@@ -46,7 +46,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import COPIED, COSTLY, IF_FREE, SyncSession
+from p2pkv.protocol.replica_messages import COPIED, COSTLY, IF_FREE, SOFT_PIN_SHIFT, SyncSession
 from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
@@ -607,7 +607,7 @@ def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> E
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
     ttl = _ttl_ms(item.expires_at, now)
-    flags = item.flags & COPIED | (COSTLY if warm else 0)
+    flags = item.flags & COPIED | (COSTLY if warm else 0) | item.soft_pin_s << SOFT_PIN_SHIFT
     return Entry(key, item.size, ttl, flags, item.checksum, stamp=item.stamp)
 
 
@@ -623,6 +623,7 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
             now,
             flags=flags & (COPIED | COLD) | DECIDED,
             ttl_ms=ttl_ms,
+            soft_pin_s=flags >> SOFT_PIN_SHIFT,
         )
     for entry, item in zip(entries, made, strict=True):
         if isinstance(item, Object):

@@ -22,7 +22,7 @@ from p2pkv.clock import SECOND_NS, Clock
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import ObjectState
-from p2pkv.protocol.replica_messages import OpKind, Prepare
+from p2pkv.protocol.replica_messages import SOFT_PIN_SHIFT, OpKind, Prepare
 from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.snapshots import allocate
@@ -213,7 +213,8 @@ class Oversized:
         if len(of_sender) >= VALUES_MAX:
             self._forget(min(of_sender, key=lambda b: self._values[b].touched_ns))
         op = body.op
-        entry = wire.Entry(op.key, op.size, op.ttl_ms, op.flags)
+        soft_pin_s = int.from_bytes(op.extra[:4], "little")
+        entry = wire.Entry(op.key, op.size, op.ttl_ms, op.flags | soft_pin_s << SOFT_PIN_SHIFT)
         [item] = allocate(self._store, body.bucket, [entry], now)
         value = self._values[body.bucket] = _Value(sender, body.epoch, body.seq, item)
         return value

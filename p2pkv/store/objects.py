@@ -84,6 +84,8 @@ class Object(msgspec.Struct, array_like=True, eq=False, gc=False):
     the write."""
     checksum: int
     """This is the value's XXH3, or 0 for none. Set it before the object is sealed or committed."""
+    soft_pin_s: int = 0
+    """The value's soft pin ends after this many seconds, or never if this is 0."""
 
     @property
     def extent_bytes(self) -> int:

@@ -557,6 +557,7 @@ class Store:
         *,
         flags: int = 0,
         ttl_ms: int = 0,
+        soft_pin_s: int = 0,
         hold: bool = False,
         within: Reservation | None = None,
     ) -> list[Object | Status]:
@@ -566,7 +567,8 @@ class Store:
         them.
         """
         rows = list(zip(buckets, keys, sizes, strict=True))
-        how = now, int(hold), int(within is not None), flags, ttl_ms, within or (0, 0, 0)
+        options = flags, ttl_ms, soft_pin_s
+        how = now, int(hold), int(within is not None), *options, within or (0, 0, 0)
         if within is None:
             return self.with_pages(
                 sizes, lambda items: self._call("allocate", *how, [rows[i] for i in items])[0]

@@ -110,6 +110,17 @@ def decode(value: memoryview | bytes, size: int, name: str) -> TensorHeader:
 
     Raises TensorMismatch, CorruptValue.
     """
+    header, expected = measure(value, name)
+    if size != expected:
+        raise CorruptValue(f"{name}: {size} bytes for a tensor {header}")
+    return header
+
+
+def measure(value: memoryview | bytes, name: str) -> tuple[TensorHeader, int]:
+    """Returns the header with which ``value`` begins, and the size of a value with that header.
+
+    Raises TensorMismatch, CorruptValue.
+    """
     length = header_bytes(value, name)
     _, _, body = PREFIX.unpack_from(value)
     try:
@@ -119,9 +130,7 @@ def decode(value: memoryview | bytes, size: int, name: str) -> TensorHeader:
         raise CorruptValue(f"{name}: not the header of a tensor: {e}") from None
     if header.dtype not in ITEMSIZES:
         raise TensorMismatch(f"{name}: a tensor of the unknown dtype {header.dtype!r}")
-    if size != length + prod(header.shape) * ITEMSIZES[header.dtype]:
-        raise CorruptValue(f"{name}: {size} bytes for a tensor {header}")
-    return header
+    return header, length + prod(header.shape) * ITEMSIZES[header.dtype]
 
 
 def _padded(body: int) -> int:

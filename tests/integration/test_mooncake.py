@@ -259,6 +259,8 @@ def test_dummy_clients_have_a_pool() -> None:
     store = MooncakeDistributedStore()
     assert store.setup_dummy(1 << 20, 0, "127.0.0.1:50052") == 0
     ptr = store.alloc_from_mem_pool(4096)
+    assert [store.register_buffer(ptr, size) for size in (4096, 4097)] == [0, INVALID]
+    assert store.unregister_buffer(ptr) == 0
     ctypes.memmove(ptr, b"pooled", 6)
     assert store.put_from("pooled", ptr, 6) == 0
     assert store.get("pooled") == b"pooled"
@@ -486,13 +488,52 @@ def test_soft_pin_config_forwarding(store: MooncakeDistributedStore) -> None:
     assert store.put("plain", block) == 0
     assert store.put("soft", block, soft) == 0
     assert store.put("hard", block, hard) == 0
+    assert store.put_batch(["soft anew", "unpinned"], [block] * 2, soft) == 0
+    assert store.put_batch(["hard anew", "hard tensor"], [block] * 2, hard) == 0
+    soft.soft_pin_action = SoftPinAction.DISABLE
+    assert store.upsert("soft anew", block) == 0
+    assert store.upsert_tensor("hard tensor", np.zeros(1 << 17)) == 0
+    assert store.upsert_batch(["hard anew", "unpinned"], [block] * 2, soft) == 0
     for i in range(300):
         assert store.put(f"filler{i}", block) == 0
     assert store.batch_is_exist(["plain", "soft", "hard"]) == [0, 1, 1]
     assert store.batch_remove(["soft", "hard"]) == [0, 0]
+    replaced = ["soft anew", "hard anew", "hard tensor", "unpinned"]
+    assert store.batch_remove(replaced) == [0, 0, 0, MISSING]
+
+
+def test_a_soft_pin_ends_after_its_time(own: Cluster) -> None:
+    store, brief = MooncakeDistributedStore(), ReplicateConfig()
+    assert store.setup(config("16MB")) == 0
+    with pytest.raises(TypeError, match="soft_pin_ttl_ms = -1"):
+        brief.soft_pin_ttl_ms = -1
+    brief.soft_pin_ttl_ms = 1
+    assert store.put("brief", b"v", brief) == INVALID
+    brief.with_soft_pin = True
+    assert store.put("brief", b"v", brief) == 0
+
+    def is_evicted() -> bool:
+        for _ in range(40):
+            assert store.put(os.urandom(8).hex(), bytes(1 << 20)) == 0
+        return not store.is_exist("brief")
+
+    wait_for(is_evicted)
+    assert store.close() == 0
 
 
 # -- registered memory
+
+
+def test_a_value_may_lie_across_adjacent_buffers(store: MooncakeDistributedStore) -> None:
+    memory = bytearray(os.urandom(400))
+    ptr, value = address_of(memoryview(memory)), bytes(memory[50:250])
+    assert [store.register_buffer(ptr + at, 100) for at in (0, 100, 200)] == [0, 0, 0]
+    assert store.put_from("across", ptr + 50, 200) == 0
+    assert store.batch_get_into_multi_buffers(["across"], [[ptr + 100]], [[200]]) == [200]
+    assert memory[100:300] == value
+    assert [store.get_into("across", ptr + at, 200) for at in (-1, 101)] == [INVALID] * 2
+    assert store.unregister_buffer(ptr + 100) == 0
+    assert store.get_into("across", ptr + 50, 200) == INVALID
 
 
 def test_zero_copy_operations(store: MooncakeDistributedStore) -> None:
@@ -733,6 +774,9 @@ def test_tensors_in_registered_memory(store: MooncakeDistributedStore) -> None:
     assert store.put_tensor_from("copy", pool.ptr, size) == 0
     assert store.get_tensor("copy")[0, 0] == 7
     assert store.upsert_tensor_from("copy", pool.ptr, size) == 0
+    assert store.upsert_tensor_from("copy", pool.ptr, 4096) == 0
+    assert store.get_size("copy") == size
+    assert store.batch_get_tensor_into(["t", "copy"], [pool.ptr], [4096]) == [INVALID] * 2
     assert store.put_tensor_from("bad", pool.ptr, size - 1) == INVALID
     assert store.put_tensor_from("bad", pool.ptr + 1, size) == INVALID
     assert store.get_tensor_into("t", pool.ptr, 8) is None

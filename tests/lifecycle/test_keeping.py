@@ -214,6 +214,16 @@ def test_times_to_live_pins_and_the_eviction_order_stay(start):
     assert second.stats.hard_pinned == 1
 
 
+def test_a_soft_pin_still_ends_after_a_restart(start):
+    first = start().serve(1)
+    first.fill([b"soft"], flags=SOFT_PIN, soft_pin_s=3600)
+    first.stop()
+    second = start().serve(2)
+    for seconds, flags in [(3599, SOFT_PIN), (3601, 0)]:
+        second.store.reap(first.now + seconds * S)
+        assert second.find(b"soft")[0].flags == flags
+
+
 def test_a_value_that_has_expired_meanwhile_is_not_served(start):
     stopped_full(start, ttl_ms=60_000)
     second = start().serve(2)

@@ -11,7 +11,7 @@ from nodeside import KIB, MIB, MS, A, B, C, S, holds_of
 from replicating import LOG, Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import SOFT_PIN
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Copy, Role
 from p2pkv.store.objects import RemovalReason
@@ -419,6 +419,38 @@ def test_a_bucket_moves_with_more_pins_than_its_log_takes(log_is_full: bool) -> 
         cluster.run_until(lambda: a.journal.reap(cluster.now) or 0 in b.replicas.served)
         assert len(b.sessions.pins) == 31
         assert not b.sessions.pins.end_of(a.client.owner, keys[10])
+
+
+@pytest.mark.parametrize("way", ["log", "pieces", "snapshot"])
+def test_a_soft_pin_outlasts_a_write_and_ends_on_each_copy(way: str) -> None:
+    with ExitStack() as stack, Cluster(stack, arena_bytes=16 * MIB) as cluster:
+        a = cluster.start(A) if way == "snapshot" else cluster.start(A, B)
+        a.put(K, soft_pin=True, soft_pin_s=100)
+        a.put(L, soft_pin=True)
+        cluster.settle()
+        value = bytes(LOG.message_bytes_max + 1 if way == "pieces" else 1)
+        a.put(K, value=value, kept_pins=SOFT_PIN)
+        if way == "snapshot":
+            cluster.write(0, assigned=(A.node, B.node))
+        cluster.run_until(lambda: cluster[B].content().get(K, [None])[0] == value)
+        for seconds, pin in [(90, SOFT_PIN), (110, 0)]:
+            for node in (a, cluster[B]):
+                node.store.reap(cluster.now + seconds * S)
+                assert [node.content()[key][2] for key in (K, L)] == [pin, SOFT_PIN]
+
+
+def test_pinned_values_are_replaced_while_the_quota_is_used_up(
+    cluster: Cluster, a: Node, b: Node
+) -> None:
+    size = a.store.stats().hard_pin_quota_bytes // 2 - KIB
+    a.put(K, L, value=b"1" * size, hard_pin=True)
+    cluster.settle()
+    assert a.put(K, value=bytes(size + 4 * KIB), kept_pins=HARD_PIN).statuses == [Status.QUOTA]
+    a.put(K, L, value=b"2" * size, kept_pins=HARD_PIN)
+    cluster.settle()
+    cluster.tick()
+    for node in (a, b):
+        assert [(v[:1], pin) for v, _, pin, *_ in node.content().values()] == [(b"2", HARD_PIN)] * 2
 
 
 def test_options_and_checksums_reach_the_copies(cluster: Cluster, a: Node, b: Node) -> None:

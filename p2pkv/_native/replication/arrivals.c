@@ -48,6 +48,8 @@ static enum p2pkv_status allocate(Logs *logs, const struct p2pkv_op *op,
                                   struct p2pkv_arriving *value, uint64_t now) {
     uint32_t flags = (op->flags & COPIED) | P2PKV_DECIDED;
     struct p2pkv_put put = {op->key, op->size, {.ttl_ms = op->ttl_ms, .flags = flags}};
+    if (op->extra_length == sizeof put.options.soft_pin_s)
+        memcpy(&put.options.soft_pin_s, op->extra, op->extra_length);
     struct p2pkv_allocation made = p2pkv_allocate(logs->store, &put, NULL, now);
     value->ref = made.ref;
     return made.status;

@@ -175,13 +175,16 @@ static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status stat
 
 /* -- what clients ask for */
 
+/* Returns the PUT of a value. Its `extra` points to `soft_pin_s`, which must outlive it. */
 static struct p2pkv_op put_of(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value,
-                              uint64_t now) {
+                              uint32_t *soft_pin_s, uint64_t now) {
     struct p2pkv_object object = p2pkv_object_of(logs->store, value);
+    *soft_pin_s = object.soft_pin_s;
     if (object.expires_at)
         object.ttl_ms = (object.expires_at - now + MILLISECOND - 1) / MILLISECOND;
     return (struct p2pkv_op){P2PKV_OP_PUT, *key, object.size, object.ttl_ms, object.flags & COPIED,
-                             p2pkv_checksum_of(logs->store, value), .value = value};
+                             p2pkv_checksum_of(logs->store, value), (const uint8_t *)soft_pin_s,
+                             *soft_pin_s ? sizeof *soft_pin_s : 0, value};
 }
 
 static void submit_put(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *result,
@@ -195,7 +198,8 @@ static void submit_put(Logs *logs, const struct p2pkv_op *op, struct p2pkv_resul
         decline(logs, op, old.by, status, result);
     } else {
         p2pkv_seal(logs->store, op->value, op->checksum);
-        struct p2pkv_op put = put_of(logs, &op->key, op->value, now);
+        uint32_t soft_pin_s;
+        struct p2pkv_op put = put_of(logs, &op->key, op->value, &soft_pin_s, now);
         append(logs, &put, P2PKV_OK, result, now);
     }
 }
@@ -314,7 +318,8 @@ bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint
     if (value && !there && log == logs->compared && *written(logs, key))
         return false;
     p2pkv_seal(logs->store, value, 0);
-    struct p2pkv_op op = value ? put_of(logs, key, value, now)
+    uint32_t soft_pin_s;
+    struct p2pkv_op op = value ? put_of(logs, key, value, &soft_pin_s, now)
                                : (struct p2pkv_op){P2PKV_OP_EVICT, *key};
     struct entry *entry = propose(log, entry_new(&op));
     if (entry && p2pkv_acquire(logs->store, there))

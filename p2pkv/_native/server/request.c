@@ -117,6 +117,8 @@ static void put_options(struct parser *p, struct p2pkv_put_options *options) {
     options->flags |= flag(p) * P2PKV_BATCH;
     options->cost_us = (uint32_t)number(p, UINT32_MAX);
     options->flags |= flag(p) * P2PKV_OFFERED;
+    options->soft_pin_s = (uint32_t)number(p, UINT32_MAX);
+    options->kept_pins = (uint32_t)number(p, UINT8_MAX);
     skip_unknown_options(p);
     p->fields = behind;
 }

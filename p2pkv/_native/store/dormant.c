@@ -131,12 +131,13 @@ uint64_t p2pkv_wake(Store *store, uint32_t number, enum p2pkv_waking which, uint
 }
 
 bool p2pkv_confirm(Store *store, const struct p2pkv_key *key, uint64_t stamp, uint64_t expires_at,
-                   uint32_t flags) {
+                   uint64_t flags) {
     uint32_t id = is_open(store, key->bucket) ? find_dormant(store, key) : 0;
     if (!id || store->records[id].stamp != stamp)
         return false;
     store->entries[id].expires_at = expires_at;
-    set_pins(store, id, flags);
+    set_pins(store, id, (uint32_t)flags);
+    soft_pin_set_end(store, id, soft_pin_end_after(flags >> P2PKV_SOFT_PIN_SHIFT, store->now));
     return wake(store, id, key);
 }
 

@@ -236,6 +236,7 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     while (count < steps && expire_one(store, expired))
         if (++count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
+    soft_pins_sweep(store, steps, now);
     tier_sweep(store, steps);
     const struct metrics *metrics = &store->metrics;
     bool full = (!store->growing && metrics->free_bytes < store->usable / 8) ||

@@ -62,7 +62,8 @@ static bool list_value(const Store *store, uint32_t id, uint64_t now, struct p2p
         .version = entry->version,
         .stamp = record->stamp,
         .ttl_ns = entry->expires_at ? entry->expires_at - now : 0,
-        .flags = record->flags & LISTED,
+        .flags = (record->flags & LISTED) |
+                 (uint64_t)soft_pin_seconds(store, id, now) << P2PKV_SOFT_PIN_SHIFT,
         .quarters = (store->accounts[slot_of(store, id)].quarter - record->quarter) % 32,
         .written = record->written,
         .read = p2pkv_reference_bits(store->index)[id],
@@ -361,6 +362,8 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
     store->entries[row->id].version = facts->version;
     store->entries[row->id].expires_at = facts->ttl_ns ? listed_at + facts->ttl_ns : 0;
     record->flags = facts->flags & LISTED;
+    soft_pin_set_end(store, row->id,
+                     soft_pin_end_after(facts->flags >> P2PKV_SOFT_PIN_SHIFT, listed_at));
     struct claim claim = claim_of(store, row->id);
     if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, &claim, false))
         record->flags = (record->flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;

@@ -131,6 +131,7 @@ static uint32_t destroy(Store *store, uint32_t id) {
     object_charge(store, id, -1);
     if (is_erased(store, account_of(store, id), store->entries[id].key))
         erasing_wipe(store, id);
+    soft_pin_set_end(store, id, 0);
     key_erase(store, id);
     return extent_free(store, id);
 }
@@ -492,6 +493,8 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
         return P2PKV_QUOTA;
     object_leave_ring(store, id);
     record->flags = (record->flags & ~(clear & pins)) | (set & pins);
+    if (clear & P2PKV_SOFT_PIN)
+        soft_pin_set_end(store, id, 0);
     record->redundant = record->redundant_when_written = false;
     object_enter_ring(store, id, 0);
     uint8_t bytes[P2PKV_KEY_MAX];
@@ -600,6 +603,7 @@ struct p2pkv_object p2pkv_object_of(const Store *store, p2pkv_ref ref) {
         .expires_at = record->stamp ? entry->expires_at : 0,
         .bucket = entry->bucket,
         .flags = record->flags & ~SORTED,
+        .soft_pin_s = soft_pin_seconds(store, (uint32_t)ref, store->now),
     };
 }
 
@@ -616,8 +620,8 @@ void p2pkv_add_object(struct p2pkv_packer *out, const Store *store, p2pkv_ref re
     uint8_t key[P2PKV_KEY_MAX];
     struct p2pkv_object o = p2pkv_object_of(store, ref);
     uint64_t checksum = p2pkv_checksum_of(store, ref);
-    const uint64_t fields[] = {o.bucket, ref,      o.offset,     o.size,  o.version,
-                               o.flags,  o.ttl_ms, o.expires_at, o.stamp, checksum};
+    const uint64_t fields[] = {o.bucket, ref,          o.offset, o.size,   o.version,   o.flags,
+                               o.ttl_ms, o.expires_at, o.stamp,  checksum, o.soft_pin_s};
     p2pkv_add_array(out, 1 + sizeof fields / sizeof *fields);
     p2pkv_add_bytes(out, key, p2pkv_copy_key(store, ref, key));
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++)

@@ -4,9 +4,10 @@
 /*
  * The files of the store share these declarations. From the bottom up the files are table.c
  * (numbers, keys, chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c
- * (adding and removing objects), compaction.c, eviction.c, put.c, hot.c, uses.c and touch.c. The
- * disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add dormant.c,
- * tombstones.c and inventory.c. Tenants add shares.c, which lies below objects.c, and erasing.c.
+ * (adding and removing objects), soft_pins.c, compaction.c, eviction.c, put.c, hot.c, uses.c and
+ * touch.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add
+ * dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which lies below objects.c, and
+ * erasing.c.
  *
  * Every extent of the arena, free or not, has a number, which the code calls `id`. It selects the
  * extent's entry in the index and its private record. Number 0 stands for none.
@@ -328,6 +329,13 @@ struct p2pkv_store {
     /* This is the heap of values by expiry time, and each value's position in it. `heap_at` takes
      * no pages where nothing expires. */
     uint32_t *heap, *heap_at;
+    struct soft_pins {
+        /* This has the last second of each entry's soft pin, or 0 if it has no pin that ends. It
+         * takes pages only where there are such pins, so objects are not charged for it. */
+        uint32_t *ends;
+        /* `count` counts the ends that are not 0, and the sweep looked at entry `swept` last. */
+        uint32_t count, swept;
+    } soft_pins;
     /* For each entry of the index, this is the reference bit as it was last reported to the
      * backups. */
     uint16_t *reported;
@@ -574,6 +582,17 @@ void heap_add(Store *store, uint32_t id);
 void heap_remove(Store *store, uint32_t id);
 /* Returns the object that expires first if it has expired by `now`, and 0 otherwise. */
 uint32_t heap_due(const Store *store, uint64_t now);
+
+/* -- soft_pins.c. An end or a number of seconds is 0 for a pin that never ends. */
+
+uint32_t soft_pin_end_after(uint32_t seconds, uint64_t now);
+uint32_t soft_pin_end(const Store *store, uint32_t id);
+/* Returns the seconds that are left of the object's soft pin, and 1 if it is overdue. */
+uint32_t soft_pin_seconds(const Store *store, uint32_t id, uint64_t now);
+/* Sets the end of the object's soft pin. An object without that pin gets no end. */
+void soft_pin_set_end(Store *store, uint32_t id, uint32_t end);
+/* Removes at most `steps` soft pins whose time is over. */
+void soft_pins_sweep(Store *store, uint64_t steps, uint64_t now);
 
 /* -- order.c */
 

@@ -42,6 +42,18 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
     return true;
 }
 
+/* Returns true if the quota allows a put's hard pin. A value that replaces a pinned one needs quota
+ * only for its growth, or nothing could be updated once the quota is used up. */
+static bool may_pin(Store *store, const struct p2pkv_put *put, struct claim claim) {
+    uint32_t old = table_find(store, &put->key);
+    if (old && store->records[old].flags & P2PKV_HARD_PIN) {
+        if (claim.bytes[MEMORY] <= length_of(store, old))
+            return true;
+        claim = (struct claim){claim.account, {claim.bytes[MEMORY] - length_of(store, old)}};
+    }
+    return quota_allows(store, &claim, put->options.flags & P2PKV_DECIDED);
+}
+
 /* Returns true, and sets `*status`, if the put stores nothing. This is checked before memory is
  * freed, so that nothing is evicted for such a put. */
 static bool is_refused(Store *store, const struct p2pkv_put *put, const struct claim *claim,
@@ -63,7 +75,7 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, const struct c
     else if (!store->buckets[put->key.bucket].deleting &&
              old_stays(store, &put->key, table_find(store, &put->key), flags, status, now))
         return true;
-    else if (flags & HARD && !quota_allows(store, claim, flags & P2PKV_DECIDED))
+    else if (flags & HARD && !may_pin(store, put, *claim))
         *status = P2PKV_QUOTA;
     else
         return false;
@@ -204,10 +216,30 @@ static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
     return cuts ? extent_cut(store, hole, claim->bytes[MEMORY], ALLOCATED) : 0;
 }
 
+/* Gives a put the pins that it keeps of the key's present value. This precedes the allocation, which
+ * may evict that value. */
+static void keep_pins(const Store *store, struct p2pkv_put *put, uint32_t *pin_end, uint64_t now) {
+    uint32_t old = (uint32_t)p2pkv_find(store, &put->key, now), *flags = &put->options.flags;
+    uint32_t kept = old ? store->records[old].flags & put->options.kept_pins : 0;
+    if (kept & P2PKV_HARD_PIN) {
+        *flags = (*flags & ~P2PKV_SOFT_PIN) | P2PKV_HARD_PIN;
+    } else if (kept & P2PKV_SOFT_PIN && !(*flags & (P2PKV_SOFT_PIN | P2PKV_HARD_PIN))) {
+        *flags |= P2PKV_SOFT_PIN;
+        *pin_end = soft_pin_end(store, old);
+    }
+}
+
 struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now) {
     enum p2pkv_status status = P2PKV_OUT_OF_MEMORY;
     store->now = now > store->now ? now : store->now;
+    uint32_t pin_end = soft_pin_end_after(put->options.soft_pin_s, now);
+    struct p2pkv_put pinned;
+    if (put->options.kept_pins) {
+        pinned = *put;
+        keep_pins(store, &pinned, &pin_end, now);
+        put = &pinned;
+    }
     struct account *account = account_in(store, p2pkv_tenant_slot(put->key.bytes, put->key.length));
     const struct claim claim = {account,
                                 {p2pkv_extent_bytes(put->size), P2PKV_METADATA + put->key.length}};
@@ -224,6 +256,7 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
         return (struct p2pkv_allocation){.status = status};
     }
     object_begin(store, id, put);
+    soft_pin_set_end(store, id, pin_end);
     if (put->options.cost_us && weigh_cost(account, put))
         store->records[id].flags |= P2PKV_COSTLY;
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};

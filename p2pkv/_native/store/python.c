@@ -320,6 +320,7 @@ METHOD(allocate) {
     struct p2pkv_reservation from;
     uint64_t now = number(c), hold = number(c), reserved = number(c);
     put.options.flags = (uint32_t)number(c), put.options.ttl_ms = number(c);
+    put.options.soft_pin_s = (uint32_t)number(c);
     TAKE(from);
     p2pkv_add_array(&c->out, 2);
     EACH {

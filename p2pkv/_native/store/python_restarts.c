@@ -32,7 +32,7 @@ METHOD(confirm) {
     EACH {
         struct p2pkv_key key = row_key(c);
         uint64_t stamp = number(c), expires_at = number(c), flags = number(c);
-        give(c, !c->in.failed && p2pkv_confirm(store, &key, stamp, expires_at, (uint32_t)flags));
+        give(c, !c->in.failed && p2pkv_confirm(store, &key, stamp, expires_at, flags));
     }
 }
 

@@ -20,7 +20,7 @@ _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struc
  * most objects there may be, so none is ever copied. */
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
-    return entries * (sizeof(struct record) + 2 * sizeof(uint32_t) + sizeof(uint16_t)) +
+    return entries * (sizeof(struct record) + 3 * sizeof(uint32_t) + sizeof(uint16_t)) +
            DEPARTURES * sizeof(struct departure);
 }
 
@@ -41,7 +41,8 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
     }
     store->heap = (void *)(store->records + store->index->layout.entries);
     store->heap_at = store->heap + store->index->layout.entries;
-    store->departures = (void *)(store->heap_at + store->index->layout.entries);
+    store->soft_pins.ends = store->heap_at + store->index->layout.entries;
+    store->departures = (void *)(store->soft_pins.ends + store->index->layout.entries);
     store->reported = (void *)(store->departures + DEPARTURES);
     p2pkv_set_shares(store, NULL, 0);
     return store;

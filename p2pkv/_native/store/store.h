@@ -64,6 +64,10 @@ enum {
     P2PKV_OFFERED = 1 << 16
 };
 
+/* In a snapshot and in the list of kept values, the flags from this bit on hold the seconds that are
+ * left of a soft pin. Earlier versions ignore those bits. */
+enum { P2PKV_SOFT_PIN_SHIFT = 32 };
+
 /* These are the reasons for which an object leaves the store. objects.RemovalReason has the same
  * numbers. */
 enum p2pkv_reason {
@@ -219,6 +223,8 @@ struct p2pkv_put_options {
     uint32_t flags;
     uint32_t min_replicas; /* This many in-sync replicas must have each value. */
     uint32_t cost_us;      /* Computing each value took this long. */
+    uint32_t soft_pin_s;   /* A soft pin ends after this many seconds. */
+    uint32_t kept_pins;    /* Each value takes these pins over from the one that it replaces. */
 };
 
 struct p2pkv_put {
@@ -294,6 +300,7 @@ struct p2pkv_object {
      * after it. */
     uint64_t ttl_ms, expires_at;
     uint32_t bucket, flags;
+    uint32_t soft_pin_s; /* Its soft pin ends after this many seconds, or never if this is 0. */
 };
 struct p2pkv_object p2pkv_object_of(const struct p2pkv_store *store, p2pkv_ref ref);
 uint64_t p2pkv_checksum_of(const struct p2pkv_store *store, p2pkv_ref ref);
@@ -445,7 +452,7 @@ uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_wakin
 /* Serves the key's dormant value again, with this expiry and these pins, if it stems from the write
  * that `stamp` identifies. */
 bool p2pkv_confirm(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t stamp,
-                   uint64_t expires_at, uint32_t flags);
+                   uint64_t expires_at, uint64_t flags);
 /* Frees up to `steps` of the bucket's dormant values, and returns their number. It lets other threads
  * have the store's lock in between. */
 uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);

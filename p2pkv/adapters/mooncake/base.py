@@ -8,12 +8,14 @@ from typing import Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp
-from p2pkv.adapters.mooncake.types import ReplicateConfig
+from p2pkv.adapters.mooncake.memory import CallerMemory
+from p2pkv.adapters.mooncake.types import ReplicateConfig, SoftPinAction
 from p2pkv.adapters.notices import Notices
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
-from p2pkv.operations.registered_memory import RegisteredMemory
+from p2pkv.operations.arguments import PinRules
 from p2pkv.protocol.buffers import bytes_of
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -28,9 +30,12 @@ WITHOUT_EFFECT = (
     "prefer_alloc_in_same_node",
     "preferred_nof_segments",
     "preferred_segments",
-    "soft_pin_ttl_ms",
 )
 """Fields of ReplicateConfig."""
+SOFT_PIN_TTL_MS = 30 * 60 * 1000
+"""A soft pin lasts this long by default, as in Mooncake."""
+SOFT_PIN_S_MAX = (1 << 32) - 1
+KEEP_PINS = PinRules(0, SOFT_PIN | HARD_PIN)
 
 
 class Base:
@@ -45,7 +50,7 @@ class Base:
         self._prefix = b""
         self._limits = Limits()
         self._key_bytes_max = self._limits.key_bytes_max
-        self._memory = RegisteredMemory()
+        self._memory = CallerMemory()
         self._notices = Notices(log)
         self._untold: Sequence[str] = WITHOUT_EFFECT
 
@@ -169,10 +174,16 @@ class Base:
             limit = self._limits.value_bytes_max
             raise InvalidArgument(f"value: {size} bytes, must be 1 to {limit}")
 
+    def _storing(self, config: ReplicateConfig | None, if_absent: bool) -> Call:
+        """Returns the call that stores values. A bad ``config`` fails all of its keys."""
+        return lambda cache, names, values: cache.store(
+            names, values, if_absent=if_absent, **self._options(config)
+        )
+
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:
-        """Translates a ReplicateConfig into the options of a put."""
+        """Translates a ReplicateConfig into the options of a put. Raises InvalidArgument."""
         if config is None:
-            return {}
+            return {"soft_pin": KEEP_PINS}
         if config.replica_num > 1:
             self._notices.tell(
                 "ReplicateConfig",
@@ -182,7 +193,20 @@ class Base:
         if unused := [name for name in self._untold if getattr(config, name, None)]:
             self._untold = [name for name in self._untold if name not in unused]
             log.warning("ReplicateConfig: no effect here: %s", ", ".join(unused))
-        return {"soft_pin": config.with_soft_pin, "hard_pin": bool(config.with_hard_pin)}
+        return {"soft_pin": _pin_rules(config), "hard_pin": bool(config.with_hard_pin)}
+
+
+def _pin_rules(config: ReplicateConfig) -> PinRules:
+    """Returns what a write does to a key's pins. None ends a hard pin. Raises InvalidArgument."""
+    action, ttl_ms = config.soft_pin_action, config.soft_pin_ttl_ms
+    if action is SoftPinAction.ENABLE:
+        seconds = -(-(SOFT_PIN_TTL_MS if ttl_ms is None else ttl_ms) // 1000)
+        return PinRules(min(seconds, SOFT_PIN_S_MAX), HARD_PIN)
+    if ttl_ms is not None:
+        raise InvalidArgument(
+            f"soft_pin_ttl_ms = {ttl_ms}: must be None unless soft_pin_action is ENABLE"
+        )
+    return PinRules(0, HARD_PIN) if action is SoftPinAction.DISABLE else KEEP_PINS
 
 
 def _attempt(cache: Cache, names: list[bytes], values: list[Any], call: Call) -> Sequence[Any]:

@@ -5,9 +5,64 @@ from __future__ import annotations
 import ctypes
 import mmap
 import threading
+from bisect import bisect_right
+from typing import Any
 
-from p2pkv.operations.registered_memory import check_mapped
+from p2pkv.errors import InvalidArgument
+from p2pkv.operations.registered_memory import RegisteredMemory, check_mapped, is_place
 from p2pkv.protocol.buffers import address_of
+
+
+class CallerMemory(RegisteredMemory):
+    """Registered memory, by Mooncake's wider rules.
+
+    A value may lie across adjacent buffers, since programs register large pools in chunks. Blocks
+    of the store's own pool are always registered, and programs may register them all the same.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._own: tuple[range, ...] = ()
+
+    def register_own(self, address: int, size: int) -> None:
+        """Registers a block of the store's pool for good. Only one thread may call it at a time."""
+        super().register(address, size)
+        self._own += (range(address, address + size),)
+
+    def _is_own(self, address: Any, size: Any) -> bool:
+        place = address, size
+        return is_place(place) and any(
+            block.start <= address < address + size <= block.stop for block in self._own
+        )
+
+    def register(self, memory: Any, length: int | None = None) -> int:
+        return int(memory) if self._is_own(memory, length) else super().register(memory, length)
+
+    def unregister(self, memory: Any) -> None:
+        if not self._is_own(memory, 1):
+            super().unregister(memory)
+
+    def view(self, address: int, length: int) -> memoryview:
+        """Returns the memory at an address. Raises InvalidArgument unless all is registered."""
+        try:
+            return super().view(address, length)
+        except InvalidArgument:
+            if length > 0 and (joined := self._across(int(address), int(length))):
+                return joined
+            raise
+
+    def _across(self, address: int, length: int) -> memoryview | None:
+        """Returns memory that several buffers cover, or None if they leave a gap."""
+        _, views, starts = self.pools
+        reached, readonly = address, False
+        for i in range(max(0, bisect_right(starts, address) - 1), len(starts)):
+            if not starts[i] <= reached < starts[i] + len(views[i]):
+                break
+            reached, readonly = starts[i] + len(views[i]), readonly or views[i].readonly
+            if reached >= address + length:
+                view = memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B")
+                return view.toreadonly() if readonly else view
+        return None
 
 
 class BufferHandle(bytearray):
@@ -50,4 +105,4 @@ class MooncakeHostMemAllocator:
             block.close()
 
 
-__all__ = ["BufferHandle", "MooncakeHostMemAllocator", "check_mapped"]
+__all__ = ["BufferHandle", "CallerMemory", "MooncakeHostMemAllocator", "check_mapped"]

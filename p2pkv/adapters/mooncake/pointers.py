@@ -121,13 +121,8 @@ class PointerCalls(ValueCalls):
         config: ReplicateConfig | None,
         if_absent: bool,
     ) -> list[int]:
-        options = self._options(config)
         outcomes = self._batch(
-            what,
-            keys,
-            (buffer_ptrs, sizes),
-            self._source,
-            lambda cache, names, values: cache.store(names, values, if_absent=if_absent, **options),
+            what, keys, (buffer_ptrs, sizes), self._source, self._storing(config, if_absent)
         )
         return put_codes(outcomes, if_absent)
 

@@ -44,9 +44,9 @@ class SessionCalls(PointerCalls):
         self, keys: Sequence[str], sizes: Sequence[int], config: ReplicateConfig | None = None
     ) -> list[int]:
         """Starts writing values of these sizes, and returns the code of each."""
-        options = self._options(config)
 
         def begin(_: Cache, names: list[bytes], wanted: list[Any]) -> list[Any]:
+            options = self._options(config)
             return [self._stage(key, size, options) for key, size in wanted]
 
         outcomes = self._batch("batch_put_session_start", keys, (keys, sizes), self._wanted, begin)

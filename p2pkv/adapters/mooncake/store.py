@@ -12,9 +12,9 @@ from weakref import finalize
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.mooncake import options as opts
-from p2pkv.adapters.mooncake.codes import ErrorCode, code_of
+from p2pkv.adapters.mooncake.codes import code_of
 from p2pkv.adapters.mooncake.contribution import Contribution, contribute
-from p2pkv.adapters.mooncake.memory import MooncakeHostMemAllocator
+from p2pkv.adapters.mooncake.memory import CallerMemory, MooncakeHostMemAllocator
 from p2pkv.adapters.mooncake.replicas import ReplicaCalls
 from p2pkv.adapters.options import described
 from p2pkv.client import Client
@@ -155,7 +155,8 @@ class MooncakeDistributedStore(ReplicaCalls):
         if self._dropped is not None:
             self._dropped.detach()
         self._end_sessions()
-        self._memory = RegisteredMemory()
+        self._memory = CallerMemory()
+        self._pool_left = 0
         self._hostname = ""
 
     def get_hostname(self) -> str:
@@ -225,7 +226,10 @@ class MooncakeDistributedStore(ReplicaCalls):
         self, path: str, size: int, offset: int = 0, protocol: str = "tcp", location: str = ""
     ) -> dict[str, Any]:
         """Refuses with -600, since a node makes its own memory (``allocate_and_mount_segment``)."""
-        error = ConfigError(f"path = {path!r}: memory of others cannot be given to the cluster")
+        error = ConfigError(
+            f"path = {path!r}: a node cannot use a file or the memory of a GPU; give host memory "
+            "with global_segment_size or allocate_and_mount_segment"
+        )
         return {"ret": self._refuse("mount_segment", error), "segment_ids": []}
 
     def unmount_local_disk_segment(self, grace_period_seconds: int = 0) -> int:
@@ -240,10 +244,10 @@ class MooncakeDistributedStore(ReplicaCalls):
             if not 0 < size <= self._pool_left:
                 return 0
             address = self._pool.alloc(size)
-            if address and self.register_buffer(address, size) == int(ErrorCode.OK):
+            if address:
+                self._memory.register_own(address, size)
                 self._pool_left -= size
-                return address
-        return 0
+            return address
 
 
 # -- what does not know the store, so that it can be dropped

@@ -12,7 +12,7 @@ from p2pkv.adapters.mooncake.sessions import SessionCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 from p2pkv.tensors import arrays
-from p2pkv.tensors.header import decode
+from p2pkv.tensors.header import decode, measure
 
 
 class MooncakeTensorCalls(SessionCalls):
@@ -96,9 +96,8 @@ class MooncakeTensorCalls(SessionCalls):
         config: ReplicateConfig | None = None,
         replace: bool = False,
     ) -> list[int]:
-        options = {"if_absent": not replace, **self._options(config)}
-
         def put(cache: Cache, names: list[bytes], values: list[Any]) -> Sequence[Any]:
+            options = {"if_absent": not replace, **self._options(config)}
             timeout = cache.patience(sum(arrays.memory_of(v).layout.nbytes for v in values))
             return cache.ask(
                 names,
@@ -144,7 +143,7 @@ class MooncakeTensorCalls(SessionCalls):
     def batch_get_tensor_into(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int]
     ) -> list[Any]:
-        """Runs ``get_tensor_into`` for many keys."""
+        """Runs ``get_tensor_into`` for many keys. Lists of unequal lengths give -600 for each."""
         framework = _framework()
 
         def fetch(cache: Cache, names: list[bytes], targets: list[Any]) -> list[Any]:
@@ -156,6 +155,8 @@ class MooncakeTensorCalls(SessionCalls):
 
         columns = (buffer_ptrs, sizes)
         outcomes = self._batch("get_tensor_into", keys, columns, self._memory.view, fetch)
+        if not len(keys) == len(buffer_ptrs) == len(sizes):
+            return codes(outcomes)
         return [None if isinstance(o, P2PKVError) else o for o in outcomes]
 
     def put_tensor_from(self, key: str, buffer_ptr: int, size: int) -> int:
@@ -191,18 +192,21 @@ class MooncakeTensorCalls(SessionCalls):
             keys,
             (buffer_ptrs, sizes),
             self._encoded_tensor,
-            lambda cache, names, values: cache.store(names, values, if_absent=not replace),
+            self._storing(None, not replace),
         )
         return put_codes(outcomes, not replace)
 
     def _encoded_tensor(self, address: int, size: int) -> memoryview:
-        """Returns the bytes at this address. Raises InvalidArgument unless they are a tensor."""
+        """Returns the tensor with which this buffer begins, as bytes. Raises InvalidArgument."""
         view = self._memory.view(address, size)
+        name = f"the {size} bytes at {address:#x}"
         try:
-            decode(view, len(view), f"the {size} bytes at {address:#x}")
+            _, length = measure(view, name)
         except P2PKVError as e:
             raise InvalidArgument(str(e)) from None
-        return view
+        if length > size:
+            raise InvalidArgument(f"{name}: the tensor there has {length} bytes")
+        return view[:length]
 
     # -- shards
 

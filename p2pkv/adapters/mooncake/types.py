@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from numbers import Integral
 from typing import Any, NamedTuple
 
 
@@ -50,8 +51,8 @@ class ReplicateConfig:
     """How an object is to be kept. All fields may be set; pins are what p2pkv acts on.
 
     ``with_hard_pin`` and ``soft_pin_action`` (or its older form, ``with_soft_pin``) become the
-    pins of p2pkv. The cluster decides how many copies there are and where: the other fields are
-    taken and have no effect.
+    pins of p2pkv, and ``soft_pin_ttl_ms`` ends a soft pin. The cluster decides how many copies
+    there are and where: the other fields are taken and have no effect.
     """
 
     __slots__ = (
@@ -88,6 +89,14 @@ class ReplicateConfig:
         self.residency_affinity_ids: list[str] | None = None
         self.preferred_hca_names: list[str] | None = None
         self.per_key_preferred_hca_names: list[list[str]] | None = None
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Raises TypeError, as Mooncake does, for a ``soft_pin_ttl_ms`` that is no uint64."""
+        if name == "soft_pin_ttl_ms" and value is not None:
+            if not isinstance(value, Integral) or not 0 <= int(value) < 1 << 64:
+                raise TypeError(f"{name} = {value!r}: must be None, or 0 to 2**64 - 1")
+            value = int(value)
+        super().__setattr__(name, value)
 
     @property
     def preferred_segment(self) -> str:

@@ -69,14 +69,7 @@ class ValueCalls(Base):
         if_absent: bool = False,
     ) -> list[int]:
         """Stores many values, and returns the code of each."""
-        options = self._options(config)
-        outcomes = self._batch(
-            what,
-            keys,
-            (values,),
-            self._value,
-            lambda cache, names, parts: cache.store(names, parts, if_absent=if_absent, **options),
-        )
+        outcomes = self._batch(what, keys, (values,), self._value, self._storing(config, if_absent))
         return put_codes(outcomes, if_absent)
 
     def _put_parts(
@@ -87,13 +80,8 @@ class ValueCalls(Base):
         config: ReplicateConfig | None,
         if_absent: bool = False,
     ) -> int:
-        options = self._options(config)
         outcomes = self._batch(
-            what,
-            [key],
-            ([parts],),
-            self._parts,
-            lambda cache, names, values: cache.store(names, values, if_absent=if_absent, **options),
+            what, [key], ([parts],), self._parts, self._storing(config, if_absent)
         )
         return put_codes(outcomes, if_absent)[0]
 

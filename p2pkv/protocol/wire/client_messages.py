@@ -182,6 +182,10 @@ class PutOptions(msgspec.Struct, frozen=True, array_like=True):
     """The time that each value took to compute, or 0 if it is unknown."""
     offered: bool = False
     """True if the writer offers the prompts of these blocks to a disk that is behind."""
+    soft_pin_s: Annotated[int, Limit(ge=0, lt=1 << 32)] = 0
+    """A soft pin ends after this many seconds. With 0, it lasts as long as its value."""
+    kept_pins: Annotated[int, Limit(ge=0, le=255)] = 0
+    """Each value takes these pins, of SOFT_PIN and HARD_PIN, over from the one that it replaces."""
 
 
 PLAIN = PutOptions()

@@ -1,0 +1,42 @@
+/* Ends the soft pins that were given for a limited time. Each copy goes by its own clock. A pin that
+ * ends a little late does no harm, so a sweep takes the place of a heap. */
+
+#include "private.h"
+
+/* One sweep looks at no more than this many entries of the index. */
+enum { SWEPT_MAX = 1 << 16 };
+
+uint32_t soft_pin_end_after(uint32_t seconds, uint64_t now) {
+    return seconds ? (uint32_t)min(now / SECOND + seconds, UINT32_MAX) : 0;
+}
+
+uint32_t soft_pin_end(const Store *store, uint32_t id) {
+    return store->soft_pins.count ? store->soft_pins.ends[id] : 0;
+}
+
+uint32_t soft_pin_seconds(const Store *store, uint32_t id, uint64_t now) {
+    uint32_t end = soft_pin_end(store, id);
+    return end > now / SECOND ? (uint32_t)(end - now / SECOND) : end != 0;
+}
+
+void soft_pin_set_end(Store *store, uint32_t id, uint32_t end) {
+    uint32_t old = soft_pin_end(store, id);
+    if (!(store->records[id].flags & P2PKV_SOFT_PIN))
+        end = 0;
+    if (end != old) {
+        store->soft_pins.count += (end != 0) - (old != 0);
+        store->soft_pins.ends[id] = end;
+    }
+}
+
+void soft_pins_sweep(Store *store, uint64_t steps, uint64_t now) {
+    struct soft_pins *pins = &store->soft_pins;
+    for (uint64_t left = min(SWEPT_MAX, store->numbers.used); left && steps && pins->count; left--) {
+        uint32_t id = pins->swept = pins->swept + 1 < store->numbers.used ? pins->swept + 1 : 0;
+        if (pins->ends[id] && pins->ends[id] < now / SECOND) {
+            p2pkv_repin(store, ref_of(store, id), 0, P2PKV_SOFT_PIN);
+            if (--steps % STEPS_PER_YIELD == 0)
+                p2pkv_yield(store);
+        }
+    }
+}
