@@ -916,6 +916,20 @@ def test_what_lies_on_a_store_that_is_closed_goes_to_the_others(own: Cluster) ->
     assert second.close() == 0
 
 
+@pytest.mark.parametrize(("quota", "taken"), [(None, 15), ("0.5", 7)])
+def test_hard_pins_may_fill_the_given_memory_unless_a_quota_is_set(
+    own: Cluster, monkeypatch: pytest.MonkeyPatch, quota: str | None, taken: int
+) -> None:
+    if quota:
+        monkeypatch.setenv("P2PKV_HARD_PIN_QUOTA", quota)
+    store, hard = MooncakeDistributedStore(), ReplicateConfig()
+    hard.with_hard_pin = True
+    assert store.setup(config("16MB")) == 0
+    codes = [store.put(f"k{i}", bytes(1 << 20), hard) for i in range(taken + 1)]
+    assert codes == [0] * taken + [ErrorCode.NO_AVAILABLE_HANDLE]
+    assert store.close() == 0
+
+
 def test_segments_are_given_and_taken_back(own: Cluster) -> None:
     store = MooncakeDistributedStore()
     assert store.setup(config("32MB")) == 0

@@ -71,6 +71,8 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
         flags["weight"] = min(1000.0, size / GiB)
     if "drain_timeout_s" not in config_sources.origins(defaults):
         flags["drain_timeout_s"] = DRAIN_TIMEOUT_S
+    if "hard_pin_quota" not in config_sources.origins(defaults):
+        flags["hard_pin_quota"] = 1.0  # In Mooncake, hard pins may fill a segment.
     for slot in range(SLOTS_MAX):
         config = load(NodeConfig, {**flags, "node_id": f"{defaults.node_id[:48]}-engine-{slot}"})
         node = NodeThread(config)
