@@ -48,7 +48,7 @@ async def serve(config: NodeConfig, as_json: bool) -> End:
     node, signals, systemd = Node(config), StopSignals(), Systemd()
     alive = asyncio.create_task(systemd.show_life())
     try:
-        await unless(signals.leave, node.start())
+        await unless(signals.leave, node.start(leave_at_exit=False))
         if not signals.leave.is_set():
             _announce(node, as_json)
             systemd.ready()
