@@ -601,6 +601,8 @@ class Node:
                     self._resources.stopping.set()
                 elif delta.tenants is not msgspec.UNSET:
                     self._on_tenants()
+                if delta.tenants is not msgspec.UNSET or delta.copies is not msgspec.UNSET:
+                    self.lifecycle.operator_has_acted.set()
                 if delta.nodes or delta.links:
                     self._link_prober.adopt(view)
                 if delta.nodes or delta.gap:

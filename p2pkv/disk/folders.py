@@ -116,6 +116,8 @@ class Testimony(NamedTuple):
     receipt: int = 0
     failed: bytes = b""
     """This is the id of a disk that is recorded as failed, or empty."""
+    carried_over: str = ""
+    """The disk with this id needs no receipt, because ``Store.carry_over`` will sift its blocks."""
 
 
 def shape_for(limit_bytes: int, devices: int, buckets: int) -> Shape:
@@ -382,7 +384,8 @@ def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) 
     current."""
     if whole[0].disk_id.encode() == testimony.failed:
         return "it has failed before"
-    if max(map(_receipt_in, whole[1])) > testimony.receipt:
+    needs_receipt = whole[0].disk_id != testimony.carried_over
+    if needs_receipt and max(map(_receipt_in, whole[1])) > testimony.receipt:
         return "etcd has gone back behind what it knows, as after a restore"
     return ""
 

@@ -1,4 +1,4 @@
-"""Signs terms, and keeps a host's term and its peers' addresses in files.
+"""Signs terms, and keeps a host's term, its peers' addresses and its records in files.
 
 Engines have the cluster's key, and their user owns the node's folder. So messages and files count
 only with a signature by etcd's private key, which engines cannot read.
@@ -28,7 +28,8 @@ CERTIFIED_ADDRESS = "127.0.0.1"
 """Each certificate of that authority has this address, whichever host uses it."""
 TERM_FILE = "etcd-term"
 PEERS_FILE = "peers"
-_BYTES_MAX = 1 << 20
+RECORDS_FILE = "records"
+_BYTES_MAX = 32 << 20
 
 
 def can_move(config: EtcdConfig) -> bool:
@@ -90,27 +91,35 @@ class TermFiles:
             raise OSError(f"{self._key_file} is empty")
         return hmac.digest(key, kind.__name__.encode() + line, hashlib.sha256).hex().encode()
 
+    def noted(self, name: str, kind: type[T]) -> T | None:
+        """Returns the content of a file, or None if it is missing, damaged or forged."""
+        return self.verified(self._read(name), kind)
+
+    def note(self, name: str, content: msgspec.Struct) -> None:
+        """Replaces a file, and waits until it is synced. Raises OSError."""
+        self._write(name, self.signed(content))
+
     def term(self) -> Term:
-        return self.verified(self._read(TERM_FILE), Term) or Term()
+        return self.noted(TERM_FILE, Term) or Term()
 
     def peers(self) -> Peers:
-        return self.verified(self._read(PEERS_FILE), Peers) or Peers()
+        return self.noted(PEERS_FILE, Peers) or Peers()
 
     def note_term(self, term: Term) -> None:
         """Notes the term, unless the file has one that is as high. Raises OSError."""
         if term.rank > self.term().rank:
-            self._write(TERM_FILE, self.signed(term))
+            self.note(TERM_FILE, term)
 
     def note_peers(self, peers: Peers) -> None:
         """Notes the peers. Raises OSError."""
         if peers != self.peers():
-            self._write(PEERS_FILE, self.signed(peers))
+            self.note(PEERS_FILE, peers)
 
     def _read(self, name: str) -> bytes:
         # Root reads what another user may have replaced with a link or a pipe.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
         with suppress(OSError), open(os.open(self.folder / name, flags), "rb") as file:
-            return file.read(_BYTES_MAX) or b""
+            return file.read(min(os.fstat(file.fileno()).st_size, _BYTES_MAX)) or b""
         return b""
 
     def _write(self, name: str, content: bytes) -> None:

@@ -7,7 +7,8 @@ The etcd of a new term is empty, and the nodes write back what they remember, as
 its data (``placement/histories.py``). Those rules expect that the former etcd has ended. But it may
 run on, or return, and go on issuing revisions. So a term lists its *founders*, and its etcd is
 started only after each of them has left the former one. Any other node that hears of the term
-drops what it remembers and holds, and joins as a new member.
+drops what it remembers and holds, and joins as a new member. Only the write-once values on its disk
+may stay (``placement/noted_records.py``).
 """
 
 from __future__ import annotations

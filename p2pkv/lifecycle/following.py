@@ -18,9 +18,12 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.etcd.terms import Peers, Term, TermStep, highest, step_for
+from p2pkv.lifecycle.returning import Returning
 from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion, TermReport, digest_of
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.etcd_view import copy
+from p2pkv.placement.noted_records import claims_of_founder
 from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
@@ -53,24 +56,30 @@ class Following:
         self._trouble = ""
         self._begun_ns = 0
         self._news = asyncio.Event()
-        self._foundings = asyncio.Queue[tuple[Term, Term, str]]()
-        """Holds the former term, the new one, and the mark of etcd's history before it."""
+        self._foundings = asyncio.Queue[tuple[Term, Term, View]]()
+        """Holds the former term, the new one, and the last view of the former etcd."""
         self._random = Random()
         self._view, self._census, self._revision = View(), Census(), 0
         self.must_rejoin = False
         """This is True once the node has to end its registration, and start again empty."""
 
+    @property
+    def term(self) -> Term:
+        return self._term
+
     # -- before the node registers
 
-    async def begin(self, authority: Authority) -> None:
+    async def begin(self, authority: Authority, returning: Returning) -> None:
         """Turns to the highest term, before the node has read anything from etcd."""
         self.must_rejoin = False
         await self._turn_to(await self._exchange.learn(self._heard), authority)
+        await returning.found_again(self._term)
         if self._config.node_id in self._term.dead:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._config.reset_after_s):
                     await self._await_forgetting(authority)
         self._begun_ns = clock.monotonic()
+        await returning.claim(self._term)
 
     async def _await_forgetting(self, authority: Authority) -> None:
         """Waits until the former boots are forgotten, which would end a new one too."""
@@ -135,37 +144,53 @@ class Following:
                 case TermStep.STAY:
                     await self._news.wait()
                 case TermStep.FOLLOW:
-                    former, term, history = self._term, self._heard, self._view.history.mark
-                    await self._turn_to(term, authority)
-                    if former.mark != term.mark and self._config.node_id == min(term.founders):
-                        self._foundings.put_nowait((former, term, history))
+                    former, term = self._term, self._heard
+                    known = await self._turn_to(term, authority)
+                    if former.mark != term.mark:
+                        self._foundings.put_nowait((former, term, known))
                 case TermStep.REJOIN:
                     # The stop still goes to the former etcd. A receipt from the new one would let
                     # the next start trust the disk.
                     self.must_rejoin = True
                     stopping.set()
 
-    async def _turn_to(self, term: Term, authority: Authority) -> None:
+    async def _turn_to(self, term: Term, authority: Authority) -> View:
+        """Returns the last view of the former etcd."""
         await self._note(term)
         await authority.turn_to(term)
+        known = copy(self._view)
         former, self._term = self._term, term
         self._hear(term)
         if term != former:
             log.warning("the cluster's etcd is now at %s (term %d)", term.url, term.number)
         if term.mark != former.mark:
             await self._exchange.leave_in_etcd(former, term)
+        return known
 
     async def _found(self, authority: Authority) -> None:
-        """Does the first founder's work, which must not depend on a command that can be killed."""
+        """Does a founder's work, which must not depend on a command that can be killed."""
         untold: list[Term] = []
         while True:
             with suppress(TimeoutError):
                 waiting = asyncio.wait_for(self._foundings.get(), FORMER_ETCD_S)
-                former, term, history = await waiting
-                untold = [*untold[-ASKED_AT_ONCE:], former]
-                await self._forget_the_dead(authority, term, history)
+                former, term, known = await waiting
+                if self._config.node_id == min(term.founders):
+                    untold = [*untold[-ASKED_AT_ONCE:], former]
+                    await self._forget_the_dead(authority, term, known.history.mark)
+                await self._claim(authority, term, known)
                 continue
             untold = [t for t in untold if not await self._exchange.leave_in_etcd(t, self._term)]
+
+    async def _claim(self, authority: Authority, term: Term, known: View) -> None:
+        """Tells the absent nodes which buckets have gone on without them, should they return."""
+        while term.dead and self._term.mark == term.mark:
+            if self._view.history.mark != known.history.mark:
+                marks = self._view.history.mark, known.history.mark
+                claimed = claims_of_founder(known, term.founders)
+                with suppress(P2PKVError):
+                    await authority.claims.claim_as_founder(marks, self._config.node_id, claimed)
+                    return
+            await asyncio.sleep(POLL_S)
 
     async def _forget_the_dead(self, authority: Authority, term: Term, history: str) -> None:
         left = set(term.dead)
@@ -218,7 +243,7 @@ class Following:
         except OSError as e:
             trouble = f"cannot write to {self._files.folder}: {e.strerror or e}"
             if trouble != self._trouble:
-                log.warning("this node %s, so `p2pkv init --take-over` will refuse", trouble)
+                log.warning("this node %s, so `p2pkv init --take-over` needs --yes", trouble)
             self._trouble = trouble
         else:
             self._trouble = ""

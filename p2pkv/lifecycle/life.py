@@ -7,6 +7,8 @@ carry out one step each:
     starting      asks etcd about the cluster, opens the store and registers the node
     following     keeps the node with the right etcd after a take-over
     term_exchange asks other nodes which etcd that is
+    noting        keeps on the host what a take-over needs if the node is stopped then
+    returning     brings that, and the disk, into the etcd of such a take-over
     signals       turns SIGTERM and SIGINT into the request to leave
     program_end   lets a node inside another program leave at that program's exit or SIGTERM
     draining      moves all buckets and their values to other nodes
@@ -32,8 +34,8 @@ from typing import Any, TypeVar
 from p2pkv.config import NodeConfig, may_use_rdma
 from p2pkv.config.config_sources import located
 from p2pkv.disk.blocks import Disk
-from p2pkv.errors import ClosedClient, ConfigError, Conflict
-from p2pkv.etcd.term_files import can_move
+from p2pkv.errors import AuthorityUnavailable, ClosedClient, ConfigError, Conflict
+from p2pkv.etcd.term_files import TermFiles, can_move, take_over_advice
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
@@ -43,9 +45,11 @@ from p2pkv.lifecycle.farewell import Farewell
 from p2pkv.lifecycle.following import Following
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.late_return import LateReturn
+from p2pkv.lifecycle.noting import Noting
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
 from p2pkv.lifecycle.receipts import Receipts
 from p2pkv.lifecycle.restarting import Restarting
+from p2pkv.lifecycle.returning import Returning
 from p2pkv.membership.rhythm import Pause
 from p2pkv.placement.authority import Authority
 from p2pkv.server.one_sided import Fabric
@@ -91,6 +95,8 @@ class Lifecycle:
         self._parts: NodeParts | None = None
         """This is None until the node has joined its cluster."""
         self._following = Following(config) if not authority and can_move(config.etcd) else None
+        self.operator_has_acted = asyncio.Event()
+        """The node sets this when the tenants or the number of copies change."""
         self._ready = asyncio.Event()
         self._renewed = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -205,6 +211,10 @@ class Lifecycle:
                 if self._told_to_stop or not self._must_rejoin:
                     return
                 log.warning("etcd has moved without this node, which joins the cluster anew")
+            except AuthorityUnavailable as e:
+                if advice := take_over_advice(config.etcd):
+                    raise AuthorityUnavailable(f"{e}; {advice}") from None
+                raise
             except _Refounded as e:
                 if given is not None or self._told_to_stop:
                     raise
@@ -223,8 +233,9 @@ class Lifecycle:
         # 1. The node asks etcd about its cluster. A stop does not wait for the answer.
         await authority.open()
         at_stop.push_async_callback(authority.close)
+        returning = Returning(config, authority)
         if self._following:
-            await unless(self._stopping, self._following.begin(authority))
+            await unless(self._stopping, self._following.begin(authority, returning))
         found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
         if found is None:
             return
@@ -237,7 +248,7 @@ class Lifecycle:
 
         # 3. It adopts its kept memory, or takes new memory, and registers that for RDMA.
         # The lock proves that the last process has taken its last receipt.
-        testimony = await authority.disks.testimony(config.node_id)
+        testimony = returning.for_disk(await authority.disks.testimony(config.node_id))
         keeping = Keeping(config, meta.cluster_id, found.expects_memory)
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         at_stop.push_async_callback(keeping.aclose)
@@ -267,6 +278,7 @@ class Lifecycle:
         at_stop.push_async_callback(farewell.leave_values)
         if isinstance(disk, BaseException):
             raise disk  # Only now does a failed start keep the adopted memory.
+        await returning.carry_over(store, found.view)
         if config.published_index:
             store.publish()
         if self._following:
@@ -297,11 +309,22 @@ class Lifecycle:
         at_stop.push_async_callback(farewell.close_parts)
 
         # 7. It serves until it is stopped. If an error ends it instead, it keeps no memory.
-        await self._serve(authority, parts, self._jobs(resources, parts, receipts, lock))
+        jobs = self._jobs(resources, parts, receipts, lock, returning)
+        if following := self._following:
+            files, view = TermFiles(config.etcd), parts.cluster_view
+            noting = Noting(files, lambda: following.term, view, store, returning.noted)
+            jobs.append(noting.run(self.operator_has_acted))
+            at_stop.push_async_callback(noting.note)
+        await self._serve(authority, parts, jobs)
         farewell.in_order, farewell.keeps_memory = True, self.comes_back
 
     def _jobs(
-        self, resources: Resources, parts: NodeParts, receipts: Receipts, lock: HostLock
+        self,
+        resources: Resources,
+        parts: NodeParts,
+        receipts: Receipts,
+        lock: HostLock,
+        returning: Returning,
     ) -> list[Coroutine[Any, Any, None]]:
         """Creates the parts that drain, restart and return, and lists what they do meanwhile."""
         config, authority, store = self._config, resources.authority, resources.store
@@ -314,7 +337,12 @@ class Lifecycle:
         )
         late_return = LateReturn(authority, view, store, parts.driver)
         parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
-        jobs = [self._draining.run(), late_return.run(), _watch_backlog(store.backlog)]
+
+        async def get_buckets_back() -> None:
+            await returning.await_resets(store, view.view)
+            await late_return.run()
+
+        jobs = [self._draining.run(), get_buckets_back(), _watch_backlog(store.backlog)]
         jobs.append(_watch_files(resources.keeping, lock, pause))
         if self._following:
             parts.handlers.answer_also(self._following.handlers)

@@ -32,6 +32,7 @@ from p2pkv.errors import (
 from p2pkv.etcd.client import EtcdClient, LeaseLost, delete, get, if_revision, if_value, put
 from p2pkv.etcd.terms import Term
 from p2pkv.placement import etcd_buckets, etcd_view
+from p2pkv.placement.claim_board import ClaimBoard
 from p2pkv.placement.disk_board import DiskBoard
 from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.etcd_follower import EtcdFollower
@@ -69,6 +70,7 @@ class Authority(Protocol):
 
     loads: LoadBoard
     disks: DiskBoard
+    claims: ClaimBoard
     voters: VoterBoard
 
     async def open(self) -> None:
@@ -254,6 +256,7 @@ class EtcdAuthority:
         )
         self.loads = LoadBoard(self._client, cluster, lambda: self._registration.lease)
         self.disks = DiskBoard(self._client, cluster)
+        self.claims = ClaimBoard(self._client, cluster, FORGOTTEN_S)
         self.voters = VoterBoard(self._client, cluster, lambda: self._history.mark)
         self._history = etcd_view.FIRST
         self._node = NodeId("")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.store.backlog import Job, steps_of
-from p2pkv.store.recovery import Recovery
-from p2pkv.store.tier import Tier
+from p2pkv.store.recovery import Lineage, Recovery, is_comparable, note_of
+from p2pkv.store.tier import DormantBlocks, Tier
 
 
 class BucketJobs(NamedTuple):
@@ -46,6 +46,28 @@ class BucketJobs(NamedTuple):
         self._open(bucket, tombstones_since=epoch)
         for recovery in self.recoveries:
             yield from recovery.keep_write_once(bucket)
+
+    def carry_over(
+        self, kept: Container[int], former: Lineage, present: Lineage, epoch: int
+    ) -> Job:
+        assert self.tier is not None
+        disk, recovery = self.tier.disk, self.tier.recovery
+        blocks, next_note, sifted = DormantBlocks(self.call, disk), note_of(present, epoch), []
+        for bucket in range(disk.shape.buckets):
+            note = disk.note(bucket)
+            # A start that has failed later on has left the next note already.
+            if bucket in kept and (is_comparable(note, former) or note.startswith(next_note)):
+                yield from blocks.mark_unverified(bucket)
+                self._open(bucket, tombstones_since=epoch)
+                yield from blocks.revive(bucket)
+                recovery.outdated += yield from blocks.drop_unverified(bucket)
+                yield from self.close(bucket, keep=False)
+                sifted.append(bucket)
+            elif any(note) or disk.count(bucket):
+                yield from recovery.drop(bucket)
+        disk.settle()  # No power cut may leave the next note with the values that were dropped.
+        for bucket in sifted:
+            disk.set_note(bucket, next_note)
 
     def learned(self, bucket: int) -> Job:
         def tombstones_since() -> int:

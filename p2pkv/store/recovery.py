@@ -29,6 +29,7 @@ What is still unverified at the end of a snapshot is dropped.
 
 All three ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If
 etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/receipts.py``).
+Only a take-over carries write-once values into the next lineage (``placement/noted_records.py``).
 """
 
 from __future__ import annotations

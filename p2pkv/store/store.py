@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -347,6 +347,14 @@ class Store:
         """Starts an open bucket anew in ``epoch``, with only its write-once values."""
         self._call("announce_close", bucket)
         self.backlog.add(bucket, self._jobs.keep_write_once(bucket, epoch))
+
+    def carry_over(
+        self, kept: Container[int], former: Lineage, present: Lineage, epoch: int
+    ) -> None:
+        """Drops all from the disk but the write-once values of the ``kept`` buckets, which then
+        count as served in ``epoch``. The call blocks, and no bucket may be open."""
+        for _ in self._jobs.carry_over(kept, former, present, epoch):
+            pass
 
     def note_epoch(self, bucket: int, epoch: int) -> None:
         """Notes that this node serves the bucket in ``epoch``, and has all earlier writes."""

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -54,8 +55,8 @@ class LoopbackHost:
         return done.stderr if done.returncode else done.stdout
 
     def files(self):
-        """Returns the content of each file, but for the peers, which the running node notes."""
-        paths = (path for path in self.folder.iterdir() if "peers" not in path.name)
+        """Returns the content of each file, but for those that the running node keeps writing."""
+        paths = (p for p in self.folder.iterdir() if not re.search("peers|records", p.name))
         return {path: path.read_bytes() for path in paths if path.is_file()}
 
     @property

@@ -14,7 +14,8 @@ from p2pkv.commands.hosts.ticket import JoinTicket
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.etcd.term_files import TermFiles, can_move
+from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles, can_move
+from p2pkv.placement.noted_records import NotedRecords
 from p2pkv.placement.records import View
 
 
@@ -106,12 +107,14 @@ def _listens(config: NodeConfig) -> bool:
 @contextmanager
 def _notes_signed_again(config: NodeConfig) -> Iterator[None]:
     files = TermFiles(config.etcd)
-    term, peers = files.term(), files.peers()
+    term, peers, records = files.term(), files.peers(), files.noted(RECORDS_FILE, NotedRecords)
     try:
         yield
     finally:
         files.note_term(term)
         files.note_peers(peers)
+        if records:
+            files.note(RECORDS_FILE, records)
 
 
 def read_with_ticket(config: NodeConfig) -> View:

@@ -21,7 +21,7 @@ from p2pkv.commands.hosts.programs import run
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.commands.secret_files import write_mounted_secret, write_secret
 from p2pkv.config import host_files
-from p2pkv.etcd.term_files import PEERS_FILE, TERM_FILE, folder_of_notes
+from p2pkv.etcd.term_files import PEERS_FILE, RECORDS_FILE, TERM_FILE, folder_of_notes
 from p2pkv.etcd.terms import Term
 
 ETCD_ACCOUNT = "p2pkv-etcd"
@@ -279,7 +279,7 @@ class Installation:
         if self.path(RECORD).exists():
             self.record = msgspec.structs.replace(self.record, is_complete=False)
             self.begin()  # If this command is killed now, the next one removes the rest.
-        for name in (TERM_FILE, PEERS_FILE):
+        for name in (TERM_FILE, PEERS_FILE, RECORDS_FILE):
             (folder_of_notes(folders.settings) / name).unlink(missing_ok=True)
         for name in (*_FILES, RECORD):
             self.path(name).unlink(missing_ok=True)

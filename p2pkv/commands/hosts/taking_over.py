@@ -1,8 +1,8 @@
 """The steps of ``p2pkv init --take-over``, which moves the cluster's etcd to this host.
 
 The command asks all nodes, tells them a new term, and only then starts an empty etcd, which they
-fill (``etcd/terms.py``). A second run goes on with that etcd if it is installed. Otherwise it
-begins a higher term, so no step needs to be undone.
+fill (``etcd/terms.py``). If none runs, this host's node does that from its notes. A second run goes
+on with that etcd if it is installed. Otherwise it begins a higher term, so nothing is to be undone.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from p2pkv.commands.drain import POLL_S
 from p2pkv.commands.hosts import own_etcd, settings
 from p2pkv.commands.hosts.installation import Installation
 from p2pkv.commands.hosts.programs import pause
-from p2pkv.commands.hosts.services import require_access
+from p2pkv.commands.hosts.services import require_access, services_of
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.etcd.term_files import can_move, term_of
+from p2pkv.etcd.term_files import RECORDS_FILE, can_move, term_of
 from p2pkv.etcd.terms import Term, TermStep, highest, is_majority, step_for
 from p2pkv.host import descriptors
 from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.noted_records import NotedRecords
 from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
@@ -49,9 +50,16 @@ Values that only they hold are lost. The other nodes keep their write-once value
 can return if only a dead node saw it deleted. Other values are dropped from buckets that had a copy
 on a dead node, or were fenced for long. A host with the former etcd that is only cut off
 serves outdated values to its own clients, until it reaches another host."""
-_NOBODY = """\
-No node answers, so the cluster will start empty and without tenants. Each disk tier will need
-`p2pkv disk forget`."""
+_FROM_NOTES = """\
+No node answers, so the cluster starts again from this host's notes, with its tenants and its number
+of copies. Disks keep only their write-once values. Such a value, or a tenant's key, can return if
+only absent hosts saw it removed."""
+_WITHOUT_NOTES = """\
+No node answers, and this host has no notes of the cluster, although another may. From here, the
+cluster will start empty and without tenants, and each disk tier will need `p2pkv disk forget`."""
+_IF_THEY_RETURN = """\
+A node that starts again brings back the write-once values on its disk. Under systemd it does so by
+itself; otherwise run `p2pkv init` on its host."""
 
 
 class RollCall(NamedTuple):
@@ -86,10 +94,15 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
         )
     if not is_new:
         refill(host, config, others_are_off=others_are_off)
+    if host.record.has_node and config.node_id not in term.founders:
+        host.grant_access()
+        with progress("starting the node, which takes its memory"):
+            services_of(host).start_node(config)
     view = _settle(host, config)
     say("The cluster's etcd now runs on this host.")
     if dead := ", ".join(sorted({*term.dead, *view.forgotten} - {*view.nodes, *view.restarting})):
         say(f"These nodes were declared dead, and values that only they held are lost: {dead}.")
+        say(_IF_THEY_RETURN)
     return config
 
 
@@ -131,8 +144,12 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     descriptors.raise_limit()  # Each node that is asked takes several.
     with progress("asking the nodes"):
         roll = _call_the_roll(host, config, exchange, others_are_off)
-    _require_consent(roll, others_are_off)
+    has_notes = exchange.files.noted(RECORDS_FILE, NotedRecords) is not None
+    _require_consent(roll, others_are_off, has_notes)
 
+    if host.record.has_node and config.node_id not in roll.present:
+        # systemd keeps starting it, and the next start would share the failure of one under way.
+        services_of(host).stop_node(config)
     own_etcd.remove(host)
     url = own_etcd.new_url(config, set())
     term = roll.term.taken_over(secrets.token_hex(8), url, roll.present, roll.voters)
@@ -164,9 +181,7 @@ def _call_the_roll(
         reports = {place: r for place, r in said.items() if not isinstance(r, str)}
         places.update(*(report.peers.of_voters for report in reports.values()))
     for place, report in said.items():
-        why = report if isinstance(report, str) else report.trouble
-        if why and not (why == FOREIGN and others_are_off):
-            raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
+        _require_fit(config, place, report, others_are_off)
     term = highest(term, *(report.term for report in reports.values()))
     present = {
         report.node: place
@@ -185,6 +200,27 @@ def _call_the_roll(
     return RollCall(term, present, voters or set(noted.voters))
 
 
+def _require_fit(config: NodeConfig, place: str, report: TermReport | str, is_told: bool) -> None:
+    """Raises Failure if this node stands in the way. ``is_told`` stands for --yes."""
+    if isinstance(report, str):
+        why = "" if report == FOREIGN and is_told else report
+    elif not report.trouble:
+        why = ""
+    elif report.node == config.node_id:
+        why = f"{report.trouble}. Mend that, or take over on another host"
+    elif not is_told:
+        why = f"{report.trouble}. Mend that, or give --yes"
+    else:
+        # The node follows all the same. After a restart it asks its peers, as an absent one does.
+        why = ""
+        say(
+            f"p2pkv: warning: {report.node} {report.trouble}. Until that is mended, commands on "
+            "its host do not find the new etcd."
+        )
+    if why:
+        raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
+
+
 def _glance(config: NodeConfig) -> View:
     """Returns the records of the present etcd, or none if that does not answer."""
     with suppress(AuthorityUnavailable, ConfigError):
@@ -197,21 +233,22 @@ def _living(config: NodeConfig, earlier: View) -> set[str]:
     return {*view.nodes, *view.restarting}
 
 
-def _require_consent(roll: RollCall, others_are_off: bool) -> None:
+def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> None:
     absent = roll.voters - roll.present.keys()
     if roll.present and not absent:
         return
-    warning = _ABSENT.format(nodes=", ".join(sorted(absent))) if roll.present else _NOBODY
+    nobody = _FROM_NOTES if has_notes else _WITHOUT_NOTES
+    warning = _ABSENT.format(nodes=", ".join(sorted(absent))) if roll.present else nobody
     asks = sys.stdin.isatty() and not others_are_off
     if not (asks or others_are_off or is_majority(roll.present.keys(), roll.voters)):
         raise Failure(
             f"nothing was changed, because only {len(roll.present)} of "
             f"{len(roll.present) + len(absent)} nodes answer, and {', '.join(sorted(absent))} may "
-            "only be cut off. If their hosts are off, run this again with --yes",
+            "only be cut off. If they are stopped or off, run this again with --yes",
             USAGE,
         )
     say(warning)
-    if asks and not typer.confirm("Are the absent hosts off?", err=True):
+    if asks and not typer.confirm("Are the absent nodes stopped, or their hosts off?", err=True):
         raise Failure("nothing was changed")
 
 

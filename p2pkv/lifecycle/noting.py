@@ -1,0 +1,90 @@
+"""Keeps the file with the node's ``NotedRecords`` up to date (``placement/noted_records.py``)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Lock
+
+from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
+from p2pkv.etcd.terms import Term
+from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.noted_records import NotedRecords, OperatorRecords, held_by
+from p2pkv.store.store import Store
+
+log = logging.getLogger("p2pkv.node")
+
+NOTE_S = 2.0
+"""Changes of buckets are noted this often. Those by an operator are noted at once."""
+
+
+class Noting:
+    """Writes the notes of one boot. ``last`` is what the file had before."""
+
+    def __init__(
+        self,
+        files: TermFiles,
+        term: Callable[[], Term],
+        cluster_view: ClusterView,
+        store: Store,
+        last: NotedRecords | None,
+    ) -> None:
+        self._files = files
+        self._term = term
+        self._cluster_view = cluster_view
+        self._store = store
+        self._last = last
+        self._noted_state: object = None
+        self._has_failed = False
+        self._writing = Lock()
+        """A write goes on when its task is cancelled, and must not overtake the next one."""
+
+    async def run(self, urgent: asyncio.Event) -> None:
+        """Notes the changes until it is cancelled."""
+        while True:
+            urgent.clear()
+            await self.note()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(NOTE_S):
+                    await urgent.wait()
+
+    async def note(self) -> None:
+        """Writes the file if anything has changed. A failure is logged."""
+        known, store, tier = self._cluster_view, self._store, self._store.tier
+        view, disk_id = known.view, tier.disk.id if tier and not tier.off else ""
+        state = view.revision, known.revision, disk_id, bool(store.backlog)
+        if state == self._noted_state or view.meta is None or known.is_refounded:
+            return
+        last, earlier = self._last, {}
+        if last and (last.history, last.disk_id) == (view.history, disk_id):
+            earlier = last.held
+        ready = {bucket for bucket in store.buckets if bucket not in store.backlog}
+        self._last = NotedRecords(
+            member=known.me,
+            term_mark=self._term().mark,
+            history=view.history,
+            meta=view.meta,
+            operators=OperatorRecords(view.revision, view.replication_factor, view.tenants),
+            boots=dict(view.boots),
+            disk_id=disk_id,
+            held=held_by(known.me, view, ready, earlier),
+        )
+        try:
+            threads = tier.threads if tier else None
+            await asyncio.get_running_loop().run_in_executor(threads, self._write, self._last)
+        except OSError as e:
+            if not self._has_failed:
+                message = "%s cannot be written (%s), so it may be outdated after a power cut"
+                log.warning(message, self._files.folder / RECORDS_FILE, e.strerror or e)
+            self._has_failed = True
+        else:
+            self._noted_state, self._has_failed = state, False
+
+    def _write(self, noted: NotedRecords) -> None:
+        with self._writing:
+            if self._store.tier and noted.disk_id:
+                # Blocks that were dropped as a bucket came here must not return with the note.
+                self._store.tier.disk.settle()
+            self._files.note(RECORDS_FILE, noted)

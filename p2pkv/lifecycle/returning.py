@@ -1,0 +1,120 @@
+"""Brings a node's notes and disk into an etcd that has taken over while the node was stopped.
+
+``placement/noted_records.py`` has the rules. Each step does nothing at any other start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+from p2pkv import clock
+from p2pkv.chores import revocations
+from p2pkv.config import NodeConfig
+from p2pkv.disk.folders import Testimony
+from p2pkv.errors import AuthorityUnavailable
+from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
+from p2pkv.etcd.terms import Term
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.noted_records import HeldBucket, NotedRecords, homecomings
+from p2pkv.placement.provisional import has_provisional_records
+from p2pkv.placement.records import View, is_same_cluster
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.store import Store
+from p2pkv.types import BucketId
+
+log = logging.getLogger("p2pkv.node")
+
+POLL_S = 0.5
+ATTEMPTS = 3
+"""A node tries this often to write a record that others change at the same time."""
+
+
+class Returning:
+    """Has the steps of one start, in their order. They raise AuthorityUnavailable."""
+
+    def __init__(self, config: NodeConfig, authority: Authority) -> None:
+        self.noted: NotedRecords | None = None
+        self._config = config
+        self._authority = authority
+        self._marks = "", ""
+        self._kept: dict[BucketId, HeldBucket] = {}
+
+    async def found_again(self, term: Term) -> None:
+        """Reads the notes, and fills etcd if this host has taken over while no node ran."""
+        config, authority = self._config, self._authority
+        noted = self.noted = TermFiles(config.etcd).noted(RECORDS_FILE, NotedRecords)
+        is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
+        is_due = is_heir and noted is not None and noted.term_mark != term.mark
+        if noted and is_due and await authority.claims.found_again(noted, term):
+            log.warning(
+                "no node ran during the take-over, so this host's notes fill etcd"
+            )
+
+    async def claim(self, term: Term) -> None:
+        """Tells etcd what the notes know better, and finds out which buckets may stay."""
+        noted, authority = self.noted, self._authority
+        if noted is None:
+            return
+        view = await authority.load()
+        if not is_same_cluster(view.meta, noted.meta):
+            self.noted = None
+            return
+        self._marks = view.history.mark, noted.history.mark
+        has_missed = noted.term_mark != term.mark and view.history.mark != noted.history.mark
+        if has_missed and noted.member.node == self._config.node_id:
+            await authority.claims.end_unknown_boot(noted.member)
+            if await self._are_claims_complete(term, bool(noted.disk_id), view):
+                revisions = {bucket: held.revision for bucket, held in noted.held.items()}
+                claims = await authority.claims.claim(self._marks, revisions, noted.operators)
+                self._kept = {b: noted.held[b] for b in claims.unrivalled(noted.held)}
+        await revocations.write_back(authority, [noted.operators.tenants], view.tenants)
+
+    async def _are_claims_complete(self, term: Term, has_disk: bool, view: View) -> bool:
+        board, is_worth_waiting = self._authority.claims, has_disk and has_provisional_records(view)
+        deadline = clock.monotonic() + clock.seconds(self._config.reset_after_s)
+        while term.founders.keys() - await board.founders(self._marks):
+            if not is_worth_waiting or clock.monotonic() > deadline:
+                return False
+            await asyncio.sleep(POLL_S)
+        return await board.read(self._marks) is not None
+
+    def for_disk(self, testimony: Testimony | None) -> Testimony | None:
+        """Returns the testimony with which the disk opens despite the former etcd's receipt."""
+        if self.noted and self._kept and testimony and not testimony.receipt:
+            return testimony._replace(carried_over=self.noted.disk_id)
+        self._kept = {}
+        return testimony
+
+    async def carry_over(self, store: Store, view: View) -> None:
+        """Leaves only what may stay on the disk, and asks for its buckets to be reset here."""
+        noted, kept, authority = self.noted, self._kept, self._authority
+        self._kept = {}
+        if not (noted and kept and store.tier and store.tier.disk.id == noted.disk_id):
+            return
+        present, former = (Lineage(mark, 0) for mark in self._marks)
+        await asyncio.to_thread(store.carry_over, kept, former, present, view.history.base)
+        self._kept = {b: held for b, held in kept.items() if store.tier.disk.count(b)}
+        log.warning(
+            "etcd was taken over while this node was stopped, so its disk keeps only %d write-once "
+            "values",
+            store.tier.disk.held(self._kept)[0],
+        )
+        for _ in range(ATTEMPTS):
+            view = await authority.load()
+            changes = homecomings(noted.member, self._kept, view)
+            if not changes or view.history.mark != present.mark:
+                break
+            await authority.update_buckets(changes)
+
+    async def await_resets(self, store: Store, view: View) -> None:
+        """Returns when all buckets are reset. Until then, it yields to nodes with newer notes."""
+        while self._kept and store.tier and has_provisional_records(view):
+            with suppress(AuthorityUnavailable):
+                if claims := await self._authority.claims.read(self._marks):
+                    for bucket in self._kept.keys() - claims.unrivalled(self._kept) - store.buckets:
+                        del self._kept[bucket]
+                        store.backlog.add(bucket, store.tier.recovery.drop(bucket))
+            await asyncio.sleep(POLL_S)

@@ -1,0 +1,120 @@
+"""Writes to the new etcd of a take-over what ``noted_records`` decides.
+
+Under ``/p2pkv/<cluster>:claims/<mark of the new history>-<mark of the former one>/``::
+
+    all            Claims
+    founders/<id>  empty; this founder's claims are among them
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.json import encode
+from msgspec.structs import replace
+
+from p2pkv.etcd import _etcd_pb2 as pb
+from p2pkv.etcd.client import EtcdClient, get, if_revision, put
+from p2pkv.etcd.terms import Term
+from p2pkv.placement.etcd_follower import BOOTS_AT_ONCE
+from p2pkv.placement.etcd_view import ROOT, Declaration, Decoder, Keys
+from p2pkv.placement.histories import following
+from p2pkv.placement.noted_records import Claims, NotedRecords, OperatorRecords, caught_up
+from p2pkv.placement.records import Meta, View
+from p2pkv.types import BucketId, Member, NodeId
+
+Marks = tuple[str, str]
+"""The marks of the new history and of the former one."""
+
+
+class ClaimBoard:
+    """Reads and writes the claims. Calls raise what those of ``EtcdClient`` do."""
+
+    def __init__(self, client: EtcdClient, cluster: str, forgotten_s: int) -> None:
+        self._client = client
+        self._prefix = ROOT + cluster.encode() + b":claims/"
+        self._keys = Keys(cluster)
+        self._forgotten_s = forgotten_s
+
+    def _key(self, marks: Marks, name: str = "all") -> bytes:
+        return self._prefix + f"{'-'.join(marks)}/{name}".encode()
+
+    async def found_again(self, noted: NotedRecords, term: Term) -> bool:
+        """Fills an empty etcd, in which all former boots are forgotten. Returns False if it has a
+        cluster. That appears only with the last write, so a second call finishes a broken one."""
+        keys, is_empty = self._keys, [if_revision(self._keys.meta, 0)]
+        lease, puts = await self._client.grant(self._forgotten_s), []
+        for node in {*noted.boots, *map(NodeId, term.dead)}:
+            boot = b"%d" % _above(noted.boots.get(node, 0))
+            puts.append(put(keys.boot(node), boot))
+            if node in term.dead:
+                puts.append(put(keys.forgotten(node), boot, lease.id))
+        for at in range(0, len(puts), BOOTS_AT_ONCE):
+            await self._client.txn(is_empty, puts[at : at + BOOTS_AT_ONCE])
+        known = View(revision=noted.operators.revision, history=noted.history)
+        history = following(known, secrets.token_hex(8), term.first_revision)
+        puts = [
+            put(keys.history, encode(msgspec.convert(history, Declaration, from_attributes=True))),
+            put(self._key((history.mark, noted.history.mark)), encode(Claims({}, noted.operators))),
+            *self._puts_of(noted.meta, noted.operators),
+        ]
+        return (await self._client.txn(is_empty, puts)).succeeded
+
+    def _puts_of(self, meta: Meta, records: OperatorRecords) -> list[pb.RequestOp]:
+        return [
+            put(self._keys.meta, encode(meta.with_format_for(records.tenants))),
+            put(self._keys.copies, b"%d" % records.copies),
+            put(self._keys.tenants, encode(records.tenants)),
+        ]
+
+    async def end_unknown_boot(self, member: Member) -> None:
+        """Keeps a node of which this etcd has never heard from getting a former boot again."""
+        key = self._keys.boot(member.node)
+        await self._client.txn([if_revision(key, 0)], [put(key, b"%d" % _above(member.boot))])
+
+    async def read(self, marks: Marks) -> Claims | None:
+        found = await self._client.get(self._key(marks))
+        return msgspec.json.decode(found.value, type=Claims) if found else None
+
+    async def founders(self, marks: Marks) -> set[str]:
+        """Returns the founders that have made their claims."""
+        prefix = self._key(marks, "founders/")
+        found = await self._client.get_prefix(prefix)
+        return {kv.key.removeprefix(prefix).decode() for kv in found.kvs}
+
+    async def claim_as_founder(
+        self, marks: Marks, node: str, revisions: Mapping[BucketId, int]
+    ) -> None:
+        await self.claim(marks, revisions, None)
+        await self._client.put(self._key(marks, f"founders/{node}"), b"")
+
+    async def claim(
+        self, marks: Marks, revisions: Mapping[BucketId, int], noted: OperatorRecords | None
+    ) -> Claims:
+        """Adds a node's claims, and its ``noted`` records if they are the newest. Returns all."""
+        keys = self._keys
+        names = self._key(marks), keys.meta, keys.copies, keys.tenants
+        while True:
+            reads = (await self._client.txn([], list(map(get, names)))).reads
+            found = msgspec.json.decode(reads[0][0].value, type=Claims) if reads[0] else Claims()
+            view = Decoder(keys).view(0, [kv for kvs in reads[1:] for kv in kvs], View())
+            claims, taken, puts = found.raised(revisions), found.operators, []
+            if view.meta and noted and taken and noted.revision > taken.revision:
+                puts = self._puts_of(view.meta, caught_up(view, taken, noted))
+                claims = replace(claims, operators=noted)
+            if claims == found:
+                return claims
+            guards = [
+                if_revision(name, kvs[0].mod_revision if kvs else 0)
+                for name, kvs in zip(names, reads, strict=True)
+            ]
+            if (await self._client.txn(guards, [put(names[0], encode(claims)), *puts])).succeeded:
+                return claims
+
+
+def _above(boot: int) -> int:
+    """Returns a boot above all that a node may have had since, as ``Registration`` does."""
+    return max(boot + 1, int(time.time()))

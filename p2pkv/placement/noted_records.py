@@ -1,0 +1,143 @@
+"""Decides what a node that was stopped during a take-over brings into the new etcd. Pure.
+
+Running nodes write back what they remember (``histories``). For the others, each node keeps
+``NotedRecords`` on its host. If no node ran, the one on etcd's new host founds the cluster again
+from them, in a new history without bucket records. So every bucket is reset (``provisional``).
+
+A stopped node cannot know what was written after its last note. It keeps only write-once values,
+so the only harm is that a deleted one returns. ``Claims`` in the new etcd limit that harm:
+
+- Each founder claims every bucket at the revision that it remembers, and for good if a founder has
+  a copy. Nothing is kept before all founders have done so.
+- Each node that returns claims the buckets that it held, at the revision that it has noted.
+
+A node keeps a bucket's values unless a claim is newer than its own. A delete that it has missed was
+then seen by no founder, and the take-over has forgotten all other nodes. The values count as those
+of the epoch before the reset, so ``store/recovery.py`` protects all that is written afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pkv.placement.census import copies
+from p2pkv.placement.records import NUMBER_MAX, BucketChange, BucketRecord, EtcdHistory, Meta, View
+from p2pkv.protocol.tenants import Tenants, merged
+from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
+
+
+class HeldBucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Describes the last record of a bucket that had this node in sync."""
+
+    revision: int
+    generation: int
+    is_primary: bool
+    assigned: tuple[NodeId, ...]
+
+
+class OperatorRecords(msgspec.Struct, frozen=True):
+    """Holds what an operator had set at one revision."""
+
+    revision: Revision
+    copies: int
+    tenants: Tenants
+
+
+class NotedRecords(msgspec.Struct, frozen=True, kw_only=True):
+    """Holds what a node needs of etcd's records, if etcd is lost while the node is stopped."""
+
+    member: Member
+    term_mark: str
+    history: EtcdHistory
+    meta: Meta
+    operators: OperatorRecords
+    boots: dict[NodeId, BootId]
+    disk_id: str
+    """This is empty unless the node had a working disk."""
+    held: dict[BucketId, HeldBucket]
+
+
+class Claims(msgspec.Struct, frozen=True):
+    """Says how far the surviving nodes have followed the former etcd."""
+
+    revisions: dict[BucketId, int] = {}
+    operators: OperatorRecords | None = None
+    """These came from the newest note so far. They are None if founders have filled etcd."""
+
+    def raised(self, revisions: Mapping[BucketId, int]) -> Claims:
+        newer = {b: at for b, at in revisions.items() if at > self.revisions.get(b, 0)}
+        return replace(self, revisions=self.revisions | newer)
+
+    def unrivalled(self, held: Mapping[BucketId, HeldBucket]) -> set[BucketId]:
+        """Returns the buckets of which no surviving node claims a later state."""
+        return {b for b, own in held.items() if own.revision >= self.revisions.get(b, 0)}
+
+
+def held_by(
+    me: Member, view: View, ready: Container[int], earlier: Mapping[BucketId, HeldBucket]
+) -> dict[BucketId, HeldBucket]:
+    """Returns the buckets to note. The store has finished opening the ``ready`` ones.
+
+    A node that shuts down hands its buckets to their backups. It goes on noting those in which it
+    keeps its place, since that backup may be on the host that is lost.
+    """
+    held = {}
+    for bucket, found in view.buckets.items():
+        record, before = found.record, earlier.get(bucket)
+        if bucket in ready and me in record.in_sync and record.epoch > view.history.base:
+            is_primary = record.primary == me
+            held[bucket] = HeldBucket(
+                found.mod_revision, record.generation, is_primary, record.assigned
+            )
+        elif before and before.generation == record.generation and me.node in record.assigned:
+            held[bucket] = before
+    return held
+
+
+def claims_of_founder(known: View, founders: Collection[str]) -> dict[BucketId, int]:
+    """Returns what a founder claims, given its last view of the former etcd."""
+    claimed: dict[BucketId, int] = {}
+    for bucket, found in known.buckets.items():
+        has_copy = any(member.node in founders for member in copies(found.record))
+        claimed[bucket] = NUMBER_MAX if has_copy else found.mod_revision
+    return claimed
+
+
+def caught_up(present: View, taken: OperatorRecords, newer: OperatorRecords) -> OperatorRecords:
+    """Returns what holds once a newer note appears. An operator's change since then stays."""
+    count, tenants = present.replication_factor, present.tenants
+    return OperatorRecords(
+        newer.revision,
+        newer.copies if count == taken.copies else count,
+        merged(newer.tenants, tenants) if tenants == taken.tenants else tenants,
+    )
+
+
+def homecomings(
+    former: Member, kept: Mapping[BucketId, HeldBucket], view: View
+) -> list[BucketChange]:
+    """Returns provisional records by which the planner resets these buckets on their node.
+
+    Each names only a boot that has ended, so nobody can ratify it. Of two equal copies the
+    primary's wins, since a backup may not have committed the last deletes.
+    """
+    changes = []
+    for bucket, own in kept.items():
+        found, epoch = view.buckets.get(bucket), Epoch(min(own.revision, view.history.base))
+        if found and (found.record.epoch > epoch or found.record.in_sync == (former,)):
+            continue
+        is_taken = found and found.record.epoch == epoch and len(found.record.in_sync) == 1
+        if own.is_primary or not is_taken:
+            record = BucketRecord(
+                epoch=epoch,
+                generation=own.generation,
+                primary=former,
+                in_sync=(former,),
+                assigned=own.assigned,
+            )
+            expected = found.mod_revision if found else Revision(0)
+            changes.append(BucketChange(bucket, expected, record))
+    return changes
