@@ -1,12 +1,14 @@
 """``p2pkv init --take-over`` while some nodes or all are stopped, with real disks and etcds."""
 
 import signal
+from pathlib import Path
 
 import pytest
 from loopback_hosts import loopback_hosts, make_cluster
 
 from p2pkv.commands import survey
 from p2pkv.commands.hosts import own_etcd, settings
+from p2pkv.commands.output import USAGE
 from p2pkv.protocol import tenants
 from p2pkv.testing.waiting import wait_for
 
@@ -96,3 +98,28 @@ def test_a_node_that_has_stopped_before_the_take_over_keeps_its_blocks(tmp_path)
 
             heir.run("init", "--take-over", "--yes")
             await_exactly(client, {k: BLOCKS[k] for k in BLOCKS if nodes[k] != first.node_id})
+
+
+def test_a_node_that_cannot_write_its_notes_follows_at_the_operators_word(tmp_path):
+    with loopback_hosts(tmp_path, 2) as (first, heir):
+        make_cluster(first, heir)
+        obstacles = [first.folder / "etcd-term", first.folder / "peers"]
+        first.send(signal.SIGSTOP)
+        for path in obstacles:
+            path.unlink(missing_ok=True)
+            path.mkdir()
+        first.send(signal.SIGCONT)
+        try:
+            wait_for(lambda: "cannot write" in Path(first.process().log).read_text(), "the warning")
+            with heir.client() as client:
+                client.batch_put(PLAIN)
+                assert "give --yes" in heir.run("init", "--take-over", code=USAGE)
+                heir.run("init", "--take-over", "--yes")
+                first.stop_node()
+                for path in obstacles:
+                    path.rmdir()
+                first.run("join", heir.ticket)
+                await_exactly(client, PLAIN)
+        finally:
+            for path in filter(Path.is_dir, obstacles):
+                path.rmdir()

@@ -233,6 +233,12 @@ def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
 
 @pytest.mark.slow
 @with_seeds(4, 40)
+def test_stopped_nodes_bring_the_right_values_through_a_take_over(pool: Pool, seeds: range) -> None:
+    assert any(v.recovered for v in passed(pool, "powercuts", seeds))
+
+
+@pytest.mark.slow
+@with_seeds(4, 40)
 def test_nodes_of_two_versions_violate_no_invariant(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "mixed", seeds))
 

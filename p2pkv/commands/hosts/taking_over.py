@@ -92,12 +92,12 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
             "them, and run this again",
             UNREACHABLE,
         )
-    if not is_new:
-        refill(host, config, others_are_off=others_are_off)
     if host.record.has_node and config.node_id not in term.founders:
         host.grant_access()
         with progress("starting the node, which takes its memory"):
             services_of(host).start_node(config)
+    if not is_new:
+        refill(host, config, others_are_off=others_are_off)
     view = _settle(host, config)
     say("The cluster's etcd now runs on this host.")
     if dead := ", ".join(sorted({*term.dead, *view.forgotten} - {*view.nodes, *view.restarting})):
@@ -119,8 +119,8 @@ def refill(host: Installation, config: NodeConfig, *, others_are_off: bool = Fal
         await asyncio.gather(*map(authority.forget, missing(view)))
 
     view = _await(host, config, ROLL_CALL_S, is_complete)
-    may_declare = others_are_off or is_majority(view.nodes.keys(), _absent(view))
-    if may_declare and _has_all_records(view) and not _is_settled(view):
+    has_majority = _has_all_records(view) and is_majority(view.nodes.keys(), _absent(view))
+    if (others_are_off or has_majority) and not _is_settled(view):
         if missing(view):
             say(_ABSENT.format(nodes=", ".join(sorted(missing(view)))))
             survey.change(settings.as_operator(config), forget)

@@ -23,6 +23,7 @@ WITH = {
     "kept": "memory and disks that outlast stops and long absences",
     "rolling": "nodes that stop in order to come back",
     "takeovers": "etcd moving to another host, and the former one returning",
+    "powercuts": "a take-over while some nodes or all are stopped",
     "mixed": "the rules for large clusters, beside nodes of version 0.5",
 }
 MEANS = "acknowledged committed records generations evicted rests quorum_leased recovered"

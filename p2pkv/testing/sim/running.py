@@ -20,6 +20,7 @@ from p2pkv.testing.sim.kept_memory import KeptMemory
 from p2pkv.testing.sim.mixed_versions import MixedVersions
 from p2pkv.testing.sim.mutants import SWITCHES, planted
 from p2pkv.testing.sim.outages import Outages
+from p2pkv.testing.sim.power_cuts import PowerCuts
 from p2pkv.testing.sim.races import Races
 from p2pkv.testing.sim.rolling_restarts import RollingRestarts
 from p2pkv.testing.sim.simulation import Lossless, ScheduleVerdict, Simulation
@@ -36,6 +37,7 @@ KINDS = {
     "kept": KeptMemory,
     "rolling": RollingRestarts,
     "takeovers": TakeOvers,
+    "powercuts": PowerCuts,
     "mixed": MixedVersions,
 }
 
