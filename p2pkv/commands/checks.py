@@ -20,8 +20,7 @@ from p2pkv.commands.output import size
 from p2pkv.config import FLEET_BUCKETS, ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
 from p2pkv.etcd.client import EtcdClient
-from p2pkv.etcd.term_files import can_move, in_term, term_of
-from p2pkv.etcd.terms import IF_HOST_IS_LOST
+from p2pkv.etcd.term_files import in_term, take_over_advice, term_of
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
@@ -219,10 +218,8 @@ async def _etcd(config: EtcdConfig, endpoint: str, cluster: str) -> DoctorCheck:
             version = (await client.status()).version
             took_s = median([await _time_read(client, Keys(cluster).meta) for _ in range(3)])
     except P2PKVError as e:
-        advice = f"; {IF_HOST_IS_LOST}" if can_move(config) else ""
-        return DoctorCheck(
-            name, "failed", str(e), f"start etcd, or correct --etcd-endpoints{advice}"
-        )
+        remedies = "start etcd, or correct --etcd-endpoints", take_over_advice(config)
+        return DoctorCheck(name, "failed", str(e), "; ".join(filter(None, remedies)))
     found = f"version {version}, {took_s * 1e3:.1f} ms"
     remedy = "; ".join(filter(None, [*map(str, slow_etcd(took_s)), etcd_advice(version)]))
     return DoctorCheck(name, "note" if remedy else "ok", found, remedy)
@@ -254,6 +251,8 @@ def etcd_advice(version: str) -> str:
 def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     """Yields checks of the nodes and the ring, followed by the findings, which carry the
     remedies."""
+    if seen.etcd_url and not seen.etcd_error:
+        yield DoctorCheck("host of etcd", "ok", seen.etcd_host)
     for who, answer in seen.nodes.items():
         found = "answers" if answer.stats else answer.reason
         if answer.round_trip_us:

@@ -40,7 +40,8 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "buckets": {"total", "without_owner", "moving", "lost_owner", "short_of_copies", "reset",
     "restarting"}, "moves", "balance", "totals", "rates", "engines", "savings", "local_share",
     "events", "sizing": what advise prints}. "local_share" is the part of the engines' loaded bytes
-    that came from their own host, from 0 to 1, or null if they have reported none.
+    that came from their own host, from 0 to 1, or null if they have reported none. "etcd" has the
+    "url" and "host" of the etcd of `p2pkv init`, and is null for any other.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
@@ -191,6 +192,8 @@ def _print_status(report: dict[str, Any]) -> None:
         print(report["moves"]["message"])
     if "tenants" in report:
         _print_tenants(report["tenants"])
+    if etcd := report["etcd"]:
+        print_line(f"etcd: {etcd['url']} (on {etcd['host']})")
     if node := next((node for node in report["nodes"] if node["http"]), None):
         print_line(f"status page: {node['http']} (on {node['host']})")
 

@@ -22,12 +22,11 @@ from p2pkv.config import (
 )
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
-from p2pkv.etcd.term_files import can_move
-from p2pkv.etcd.terms import IF_HOST_IS_LOST
+from p2pkv.etcd.term_files import can_move, in_term, take_over_advice, term_of
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import EngineUsage, KeyTrace, NodeAnswer
+from p2pkv.monitoring.reports import KeyTrace, NodeAnswer
 from p2pkv.operations.routing import Router
 from p2pkv.placement import seeds
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
@@ -83,7 +82,7 @@ async def _read_view(config: ClientConfig) -> View:
     try:
         view = await discover(config.etcd, config.cluster)
     except (AuthorityUnavailable, ConfigError) as e:
-        advice = f"; {IF_HOST_IS_LOST}" if can_move(config.etcd) else ""
+        advice = f"; {take_over_advice(config.etcd)}" if can_move(config.etcd) else ""
         raise type(e)(f"{e}{whence(config.cluster, origin)}{advice}") from None
     if view.meta is None:
         names = await clusters(config.etcd)
@@ -159,12 +158,21 @@ class ClusterObserver:
             return await self._by_nodes(sorted(known), str(e))
         places = list(control_endpoints(view).values())
         local_state.note_nodes(cluster, etcd.endpoints, places)
-        answers = await self.ask(places)
-        return Observation(cluster, view, answers, "", self._engines(), time.time())
+        return self._observation(view, await self.ask(places))
 
     async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
         """Observes without etcd, using the records of the node that was in contact with it last."""
-        answers = await self.ask(places)
+        first = await self.ask(places)
+        view, answers = await self._with_records(first)
+        if _one_has_etcd(answers) and not _one_has_etcd(first):
+            # Those records were outdated, but have led to a node that has the present ones.
+            view, answers = await self._with_records(answers)
+        return self._observation(view, answers, etcd_error)
+
+    async def _with_records(
+        self, answers: dict[str, NodeAnswer]
+    ) -> tuple[View | None, dict[str, NodeAnswer]]:
+        """Returns the latest records of these nodes, and adds the answers of the nodes in them."""
         able = [place for place, reply in answers.items() if reply.report.events]
         view = None
         if able:
@@ -173,12 +181,14 @@ class ClusterObserver:
         if view is not None:
             own = [reply.label("endpoint") for reply in answers.values() if reply.stats]
             answers = await self.ask([*control_endpoints(view).values(), *own])
-        return Observation(
-            self._config.cluster, view, answers, etcd_error, self._engines(), time.time()
-        )
+        return view, answers
 
-    def _engines(self) -> dict[str, list[EngineUsage]]:
-        return dict(self._poller.engines)
+    def _observation(
+        self, view: View | None, answers: dict[str, NodeAnswer], etcd_error: str = ""
+    ) -> Observation:
+        cluster, etcd, engines = self._config.cluster, self._config.etcd, dict(self._poller.engines)
+        url = in_term(etcd, term_of(etcd)).endpoints[0] if etcd and can_move(etcd) else ""
+        return Observation(cluster, view, answers, etcd_error, engines, time.time(), url)
 
     async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
         return await self._poller.latest(endpoints)
@@ -191,6 +201,10 @@ class ClusterObserver:
         )
         answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
         return {who: trace for who, answer in answers if (trace := document(answer, KeyTrace))}
+
+
+def _one_has_etcd(answers: dict[str, NodeAnswer]) -> bool:
+    return any(reply.stats and not reply.report.without_etcd for reply in answers.values())
 
 
 def _node_here(cluster: str) -> list[str]:

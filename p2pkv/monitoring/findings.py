@@ -13,7 +13,7 @@ from statistics import median
 
 import msgspec
 
-from p2pkv.etcd.terms import IF_HOST_IS_LOST
+from p2pkv.etcd.terms import if_host_is_lost
 from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeAnswer
@@ -111,7 +111,7 @@ def _dead(seen: Observation) -> Findings:
         level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
         if lacks_etcd:
-            remedy += f". Both need etcd: {IF_HOST_IS_LOST}"
+            remedy += f". Both need etcd: {_way_out(seen)}"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
 
 
@@ -239,35 +239,65 @@ def _encryption(seen: Observation) -> Findings:
 # -- etcd
 
 
+def _way_out(seen: Observation) -> str:
+    return if_host_is_lost(seen.etcd_url)
+
+
 def _is_etcd_away(seen: Observation) -> bool:
-    return bool(seen.answering) and all(said.report.without_etcd for _, said in _each(seen))
+    if not seen.answering:
+        return bool(seen.etcd_error)
+    return all(said.report.without_etcd for _, said in _each(seen))
 
 
 def _etcd_away(seen: Observation, others: list[Finding]) -> Finding:
     """Returns the finding that leads while no node has etcd. It is an error if requests fail."""
-    age = duration(min(said.metric("etcd_contact_age_s") for _, said in _each(seen)))
+    message = "neither etcd nor any node answers, and no node can start without etcd"
+    if seen.answering:
+        age = duration(min(said.metric("etcd_contact_age_s") for _, said in _each(seen)))
+        message = f"no node has reached etcd for {age}, so nothing moves or fails over"
     return Finding(
         ERROR if any(finding.level == ERROR for finding in others) else WARNING,
         "etcd",
-        f"no node has reached etcd for {age}, so nothing moves or fails over",
-        f"check etcd and the nodes' logs, and wait if its host only reboots; {IF_HOST_IS_LOST}",
+        message,
+        f"check etcd and the nodes' logs, and wait if its host only reboots; {_way_out(seen)}",
     )
+
+
+def _shut_out(seen: Observation) -> Findings:
+    remedy = f"let it reach {seen.etcd_url or 'etcd'} again (its log has the cause), or stop it"
+    if seen.etcd_url:
+        remedy += "; after `p2pkv init --revoke`, run `p2pkv join TICKET --renew` on its host"
+    for who in seen.shut_out:
+        message = f"{node_of(who)} runs, but is shut out of etcd, so the cluster goes on without it"
+        yield Finding(ERROR, "etcd", message, remedy)
+
+
+def _each_not_shut_out(seen: Observation) -> Iterator[tuple[str, NodeAnswer]]:
+    """Leaves out the nodes that ``_shut_out`` names, for which a take-over is the wrong remedy."""
+    return ((node_of(who), s) for who, s in seen.answering.items() if who not in seen.shut_out)
+
+
+def _take_over(seen: Observation) -> Findings:
+    for node, said in _each(seen):
+        if trouble := said.report.take_over_trouble:
+            message = f"{node} would block a take-over of etcd, because it {trouble}"
+            remedy = "free that drive, or let the node write there; it needs no restart"
+            yield Finding(WARNING, "etcd", message, remedy)
 
 
 def _etcd(seen: Observation) -> Findings:
     if _is_etcd_away(seen):
         return
-    without = {node: said for node, said in _each(seen) if said.report.without_etcd}
+    without = {node: said for node, said in _each_not_shut_out(seen) if said.report.without_etcd}
     if without:
         age = duration(min(said.metric("etcd_contact_age_s") for said in without.values()))
         message = f"etcd has not answered {listed(without)} for {age}"
-        remedy = f"check etcd, the network and the nodes' logs; {IF_HOST_IS_LOST}"
+        remedy = f"check etcd, the network and the nodes' logs; {_way_out(seen)}"
         yield Finding(WARNING, "etcd", message, remedy)
     elif seen.etcd_error:
         message = "etcd does not answer here; this is what the nodes know"
-        yield Finding(
-            WARNING, "etcd", message, f"check etcd and `etcd.endpoints`; {IF_HOST_IS_LOST}"
-        )
+        remedy = f"check etcd and `etcd.endpoints`; {_way_out(seen)}"
+        yield Finding(WARNING, "etcd", message, remedy)
 
 
 def _etcd_alarms(seen: Observation) -> Findings:
@@ -296,7 +326,7 @@ def slow_etcd(round_trip_s: float) -> Findings:
 
 
 def _fenced(seen: Observation) -> Findings:
-    for node, said in _each(seen):
+    for node, said in _each_not_shut_out(seen):
         if said.label("serving") != "true":
             message = (
                 f"{node} is fenced, so it saves nothing, and only write-once values in its "
@@ -306,7 +336,7 @@ def _fenced(seen: Observation) -> Findings:
             message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
         else:
             continue
-        remedy = f"let it reach etcd again (its log has the cause); {IF_HOST_IS_LOST}"
+        remedy = f"let it reach etcd again (its log has the cause); {_way_out(seen)}"
         yield Finding(ERROR, "etcd", message, remedy)
 
 
@@ -333,7 +363,7 @@ def _unserved(seen: Observation) -> Findings:
         )
         if not awaited.isdisjoint(seen.view.nodes):
             # Until etcd drops the node, it may be lost too, which the others take seconds to see.
-            remedy += f". All that needs etcd: {IF_HOST_IS_LOST}"
+            remedy += f". All that needs etcd: {_way_out(seen)}"
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
     if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
         remedy = "a node takes over within seconds, if it reaches etcd and has a `weight`"
@@ -385,7 +415,10 @@ def _copies(seen: Observation) -> Findings:
 
 
 def _came_back(seen: Observation) -> str:
-    """Says how many values the running nodes have brought back from their last restart."""
+    """Says how many values the running nodes have brought back from their last restart.
+
+    If there are none, it says what they hold, since buckets also restart on nodes that run on.
+    """
     parts = []
     for metric, place in (
         ("memory_recovered_total", "in memory"),
@@ -393,7 +426,10 @@ def _came_back(seen: Observation) -> str:
     ):
         if values := sum(said.metric(metric) for _, said in _each(seen)):
             parts.append(f"{counted(values, 'value', 'values')} {place}")
-    return f"the running nodes have come back with {' and '.join(parts) or 'no values'}"
+    if parts:
+        return f"the running nodes have come back with {' and '.join(parts)}"
+    held = counted(sum(said.metric("objects") for _, said in _each(seen)), "value", "values")
+    return f"the running nodes now hold {held} in memory"
 
 
 def _short_of_copies(seen: Observation, factor: int) -> int:
@@ -527,15 +563,17 @@ def _disk(seen: Observation) -> Findings:
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
 
 
-_NEED_ETCD = (_dead, _restarting, _fenced, _unserved, _provisional, _copies, _load)
+_NEED_ETCD = (_dead, _restarting, _shut_out, _fenced, _unserved, _provisional, _copies, _load)
 """The remedies of these rules are left out while etcd is away, because it must be back first."""
 _RULES = (
     _silent,
     _dead,
     _restarting,
+    _shut_out,
     _etcd_alarms,
     _etcd,
     _fenced,
+    _take_over,
     _links,
     _limits,
     _unserved,

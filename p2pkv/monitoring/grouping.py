@@ -22,7 +22,7 @@ _UNITS = {"B", "KiB", "MiB", "GiB", "TiB", "s", "min", "h", "days"}
 def grouped(found: Iterable[Finding], seen: Observation) -> list[Finding]:
     """Replaces many findings that differ only in names and numbers by the first of them, which
     then names the other nodes too."""
-    nodes = {*map(node_of, (*seen.nodes, *seen.restarting)), *(m.node for m in seen.dead)}
+    nodes = set(map(node_of, (*seen.nodes, *seen.restarting, *seen.shut_out, *map(str, seen.dead))))
     ignored = nodes | _UNITS | {said.label("host") for said in seen.answering.values()}
     kinds: dict[tuple[str, ...], list[Finding]] = defaultdict(list)
     for finding in found:

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -13,7 +14,7 @@ from p2pkv.monitoring.engines import merged
 from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
 from p2pkv.placement.planner import copies, registered
 from p2pkv.placement.records import BucketRecord, View
-from p2pkv.types import Member
+from p2pkv.types import Member, NodeId
 
 
 class Buckets(msgspec.Struct):
@@ -73,6 +74,27 @@ class Observation:
     answer."""
     time: float = 0.0
     """The Unix time of the observation."""
+    noted_etcd_url: str = ""
+    """The address that the observer's host has for the etcd of ``p2pkv init``, or ""."""
+
+    @cached_property
+    def etcd_url(self) -> str:
+        """Returns the address of the etcd of ``p2pkv init``, or "" for any other etcd.
+
+        Nodes that reach etcd are believed first, since the others may have missed a take-over.
+        """
+        reports = [said.report for said in self.answering.values() if said.report.etcd_url]
+        best = min(reports, key=lambda report: report.without_etcd, default=None)
+        return best.etcd_url if best else self.noted_etcd_url
+
+    @property
+    def etcd_host(self) -> str:
+        """Returns the name of the host at ``etcd_url``, or its address if it has no node."""
+        address = urlsplit(self.etcd_url).hostname or ""
+        for record in (self.view or View()).nodes.values():
+            if record.host and any(urlsplit(e).hostname == address for e in record.control):
+                return record.host
+        return address
 
     @cached_property
     def restarting(self) -> dict[str, float]:
@@ -132,6 +154,20 @@ class Observation:
             member, _, status = opinion.partition("=")
             opinions[member][status] = count
         return dict(opinions)
+
+    @cached_property
+    def shut_out(self) -> list[str]:
+        """Returns the members that still run, although etcd has dropped their registration."""
+        view = self.view or View()
+        running = {who for who, opinion in self.opinions.items() if set(opinion) == {"alive"}}
+        running.update(who for who, said in self.answering.items() if said.report.without_etcd)
+
+        def was_dropped(who: str) -> bool:
+            node, _, boot = who.partition("@")
+            # A higher boot has registered after the records were read.
+            return node not in view.nodes and int(boot) <= view.boots.get(NodeId(node), 0)
+
+        return sorted(filter(was_dropped, running - self.restarting.keys()))
 
     def is_down(self, who: str) -> bool:
         """Returns true if the member does not answer, unless all other nodes see it as alive."""

@@ -62,6 +62,7 @@ def overview(seen: Observation) -> Overview:
         "findings": found,
         "grouped_findings": grouped(found, seen),
         "advice": list(map(str, found)),
+        "etcd": {"url": seen.etcd_url, "host": seen.etcd_host} if seen.etcd_url else None,
         "planner": str(view.planner) if view and view.planner else None,
         "replication_factor": view.replication_factor if view else None,
         "nodes": [_node(seen, who, said) for who, said in seen.nodes.items()],

@@ -56,11 +56,17 @@ class Site:
         }
 
     def respond(self, path: str, authorization: bytes, peer: str) -> HttpResponse:
-        if path not in self._public and not self._guard.admits_token(_token(authorization), peer):
+        if path not in self._public and not self._admits(path, authorization, peer):
             return _NO_TOKEN
         if path not in self._paths:
             return HttpResponse(404, f"the paths are {' '.join(sorted(self._paths))}\n".encode())
         return self._paths[path].answer()
+
+    def _admits(self, path: str, authorization: bytes, peer: str) -> bool:
+        if not authorization and (path == "/" or path not in self._paths):
+            # A browser asks for the page and its icons before it logs in, which is no refusal.
+            return None in self._guard.keys
+        return self._guard.admits_token(_token(authorization), peer)
 
     def close(self) -> None:
         """Stops asking the node. Call it before the node's components are closed."""

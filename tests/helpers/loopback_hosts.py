@@ -38,7 +38,7 @@ class LoopbackHost:
         self.address = f"127.54.{os.getpid() % 250}.{number}"
         self.options = ["--memory=16MiB", f"--address={self.address}"]
         self.ticket = str(self.folder / "ticket")
-        self.last_stderr = ""
+        self.last_stdout = self.last_stderr = ""
         self.variables = variables | {"P2PKV_UCX": "off", "P2PKV_NODE_ID": self.node_id}
 
     def run(self, *arguments, code=0, program=("-m", "p2pkv")):
@@ -51,7 +51,7 @@ class LoopbackHost:
             text=True,
         )
         assert code in (None, done.returncode), done.stderr
-        self.last_stderr = done.stderr
+        self.last_stdout, self.last_stderr = done.stdout, done.stderr
         return done.stderr if done.returncode else done.stdout
 
     def files(self):

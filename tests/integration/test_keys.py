@@ -126,8 +126,8 @@ def test_every_port_refuses_who_has_no_key(keyed, session):
             assert not answer_to(sock, stream.preface(id, welcome.token[:16]) + PING)
     tried = {stream.parse_endpoint(endpoint) for (endpoint,) in (*kinds, record.data)}
     url = stats(keyed).labels["http"]
-    with refusing(keyed, "no_key", 4):
-        assert {get(url, path)[0] for path in ("/", "/status", "/metrics", "/targets")} == {401}
+    with refusing(keyed, "no_key", 3):
+        assert {get(url, path)[0] for path in ("/status", "/metrics", "/targets")} == {401}
     tried.add(stream.parse_endpoint(url.replace("http", "tcp")))
     sockets = psutil.Process(keyed["n0"].pid).net_connections()
     assert {tuple(one.laddr) for one in sockets if one.status == "LISTEN"} == tried
@@ -140,6 +140,13 @@ def test_http_takes_the_token_from_programs_and_browsers(keyed):
         assert '"state":"serving"' in get(url, "/status", Authorization=good)[1]
     for bad in f"Bearer {OLD.token}", "Basic x", b"Bearer \xff":
         assert get(url, "/status", Authorization=bad)[0] == 401
+
+
+def test_a_browser_that_has_yet_to_log_in_does_not_count_as_refused(keyed):
+    url = stats(keyed).labels["http"]
+    with refusing(keyed, "no_key", 0), refusing(keyed, "wrong_key"):
+        assert {get(url, path)[0] for path in ("/", "/favicon.ico")} == {401}
+        assert get(url, "/", Authorization=f"Bearer {OLD.token}")[0] == 401
 
 
 def test_an_open_page_tells_that_its_token_is_retired(etcd, tmp_path):

@@ -145,11 +145,11 @@ def test_findings(cluster, expected):
 @pytest.mark.parametrize(
     ("figures", "ending"),
     [
-        ({}, "no values"),
-        ({"memory_recovered_total": 100}, "200 values in memory"),
+        ({"objects": 3}, "now hold 6 values in memory"),
+        ({"memory_recovered_total": 100}, "have come back with 200 values in memory"),
         (
             {"memory_recovered_total": 1, "disk_recovered_total": 4},
-            "2 values in memory and 8 values on disk",
+            "have come back with 2 values in memory and 8 values on disk",
         ),
     ],
 )
@@ -158,8 +158,7 @@ def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
     view.buckets[0] = record("ab", generation=2)
     (note,) = findings(seen(view, a=figures, b=figures))
     assert str(note) == (
-        "1 bucket has restarted since the cluster was created, "
-        f"and the running nodes have come back with {ending}"
+        f"1 bucket has restarted since the cluster was created, and the running nodes {ending}"
     )
 
 
@@ -180,6 +179,33 @@ def test_the_take_over_is_named_until_etcd_has_dropped_a_silent_node():
     assert findings(seen(view, b=SILENT))[1].remedy.endswith(IF_HOST_IS_LOST)
     del view.nodes["b"]
     assert findings(seen(view, b=SILENT))[0].remedy.endswith("`p2pkv forget b`")
+
+
+@pytest.mark.parametrize(
+    ("boots", "opinions", "is_named"),
+    [
+        ({"d": 2}, ("alive", "alive"), True),
+        ({"d": 3}, ("alive", "alive"), True),  # It was forgotten.
+        ({"d": 1}, ("alive", "alive"), False),  # It has only just registered.
+        ({"d": 2}, ("alive", "left"), False),
+        ({"d": 2}, ("alive", "suspect"), False),
+    ],
+)
+def test_a_node_that_runs_on_without_its_registration_is_named(boots, opinions, is_named):
+    a, b = ({"members": f"c@1=alive,d@2={opinion}"} for opinion in opinions)
+    found = findings(seen(replace(a_view(), boots=boots | {"c": 1}), a=a, b=b))
+    assert [f.message.startswith("d runs, but is shut out") for f in found] == [True] * is_named
+
+
+def test_the_host_of_etcd_is_named_by_a_node_that_reaches_it():
+    view = a_view()
+    view.nodes["b"] = NodeRecord(boot=1, control=("tcp://[fd00::2]:1",), host="heir")
+    former, present = ({"etcd_url": f"https://[fd00::{n}]:2"} for n in (1, 2))
+    assert overview(seen(view, a=former | LOST, b=present))["etcd"]["host"] == "heir"
+    assert overview(seen(view, a=former))["etcd"]["host"] == "fd00::1"
+    assert overview(seen(view))["etcd"] is None
+    (away,) = findings(seen(a=former | LOST, b=LOST, c=LOST))
+    assert "host fd00::1 is lost, run `p2pkv init --take-over`" in away.remedy
 
 
 def test_disks_are_summed_where_nodes_have_them():
