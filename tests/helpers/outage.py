@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 from clusters import Cluster
 
 
@@ -11,4 +13,10 @@ def leave_alone(cluster: Cluster, name: str) -> None:
     for node in cluster:
         if node is not cluster[name]:
             node.pause()
-    cluster.wait(lambda: cluster[name].said("is fenced"), f"{name} is not fenced")
+
+    def is_fenced() -> bool:
+        # On a busy machine, the log may also tell of an earlier fence that has ended.
+        log = cluster[name].log(sys.maxsize)
+        return log.rfind("is fenced") > log.rfind("serves again")
+
+    cluster.wait(is_fenced, f"{name} is not fenced")
