@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -10,10 +11,11 @@ from typing import Self, TypeVar
 
 import msgspec
 
+from p2pkv.commands.hosts import settings
+from p2pkv.commands.hosts.installation import NODE_SETTINGS
 from p2pkv.commands.output import MISS, USAGE, Failure
 from p2pkv.config import (
     ClientConfig,
-    EtcdConfig,
     NodeConfig,
     config_sources,
     host_files,
@@ -114,6 +116,7 @@ class ClusterObserver:
         self._driver = AsyncDriver(config, Router())
         self._poller = Poller(self._driver, config.timeout_s)
         self._known: Sequence[str] = ()
+        self._etcd_url = ""
 
     async def __aenter__(self) -> Self:
         return self
@@ -132,7 +135,10 @@ class ClusterObserver:
         config = self._config
         seen = await self._by_nodes(self._known or await self._seeds())
         if config.etcd is not None and seen.view is None:
-            seen = await self._by_etcd(config.etcd)
+            seen = await self._by_etcd(config)
+        elif _is_silent(seen) and (operator := _as_operator_of_host(config)):
+            # After a power cut, only etcd itself can show whether the nodes wait for it.
+            seen = await self._by_etcd(operator, list(seen.answers))
         self._known = list(seen.answers) if seen.answering else ()
         for place, reply in seen.answers.items():
             if reply.wants_key and not seen.answering:
@@ -147,12 +153,15 @@ class ClusterObserver:
             raise Unreachable(found.why)
         return found
 
-    async def _by_etcd(self, etcd: EtcdConfig) -> Observation:
-        cluster = self._config.cluster
+    async def _by_etcd(self, config: ClientConfig, asked: Sequence[str] = ()) -> Observation:
+        cluster, etcd = config.cluster, config.etcd
+        assert etcd is not None
+        self._etcd_url = in_term(etcd, term_of(etcd)).endpoints[0] if can_move(etcd) else ""
         try:
-            view = await _read_view(self._config)
+            view = await _read_view(config)
         except AuthorityUnavailable as e:
             known = {*local_state.noted_nodes(cluster, etcd.endpoints), *_node_here(cluster)}
+            known.update(asked)
             if not known:
                 raise AuthorityUnavailable(f"{e}; --seeds asks nodes without etcd") from None
             return await self._by_nodes(sorted(known), str(e))
@@ -186,9 +195,8 @@ class ClusterObserver:
     def _observation(
         self, view: View | None, answers: dict[str, NodeAnswer], etcd_error: str = ""
     ) -> Observation:
-        cluster, etcd, engines = self._config.cluster, self._config.etcd, dict(self._poller.engines)
-        url = in_term(etcd, term_of(etcd)).endpoints[0] if etcd and can_move(etcd) else ""
-        return Observation(cluster, view, answers, etcd_error, engines, time.time(), url)
+        cluster, engines = self._config.cluster, dict(self._poller.engines)
+        return Observation(cluster, view, answers, etcd_error, engines, time.time(), self._etcd_url)
 
     async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
         return await self._poller.latest(endpoints)
@@ -201,6 +209,21 @@ class ClusterObserver:
         )
         answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
         return {who: trace for who, answer in answers if (trace := document(answer, KeyTrace))}
+
+
+def _is_silent(seen: Observation) -> bool:
+    return not any(reply.stats or reply.refuses for reply in seen.answers.values())
+
+
+def _as_operator_of_host(config: ClientConfig) -> ClientConfig | None:
+    """Returns settings with the etcd of `p2pkv init`, if this user may read them on this host."""
+    if is_from_host_file(config) and (file := host_files.client_file()):
+        with suppress(OSError, Failure, ConfigError):
+            variables = settings.read_variables(file.with_name(NODE_SETTINGS))
+            node = load(NodeConfig, {"etcd.total_timeout_s": config.timeout_s}, environ=variables)
+            if can_move(node.etcd) and os.access(node.etcd.key_file, os.R_OK):
+                return settings.as_operator(node)
+    return None
 
 
 def _one_has_etcd(answers: dict[str, NodeAnswer]) -> bool:

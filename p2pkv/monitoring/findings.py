@@ -281,7 +281,7 @@ def _take_over(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if trouble := said.report.take_over_trouble:
             message = f"{node} would block a take-over of etcd, because it {trouble}"
-            remedy = "free that drive, or let the node write there; it needs no restart"
+            remedy = "free that drive, or let the node write there; else a take-over needs --yes"
             yield Finding(WARNING, "etcd", message, remedy)
 
 

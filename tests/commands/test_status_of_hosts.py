@@ -5,7 +5,6 @@ import signal
 
 import pytest
 from loopback_hosts import PATIENT, loopback_hosts, make_cluster
-from untimed import FOREVER_S
 
 from p2pkv.commands.output import FAILED, UNREACHABLE
 from p2pkv.testing.waiting import wait_for
@@ -13,12 +12,12 @@ from p2pkv.testing.waiting import wait_for
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-def await_status(host, text, *options):
+def await_status(host, text):
     def says_it():
-        host.run("status", *options, code=None)
+        host.run("status", code=None)
         return text in host.last_stdout
 
-    wait_for(says_it, f"status says {text!r}", timeout_s=FOREVER_S)
+    wait_for(says_it, f"status says {text!r}", timeout_s=60)
 
 
 def failed_checks(host, *options):
@@ -30,6 +29,7 @@ def test_a_blocking_node_a_node_that_is_shut_out_and_the_host_of_etcd_are_named(
     variables = PATIENT | {"P2PKV_ETCD__SESSION_TTL_S": "4"}
     with loopback_hosts(tmp_path, 2, variables) as (first, second):
         make_cluster(first, second)
+        first.variables = second.variables = {}  # Settings for etcd would hide the host's file.
         notes = second.folder / "peers"
         wait_for(notes.exists, "the node notes its peers")
         second.send(signal.SIGSTOP)
@@ -47,7 +47,7 @@ def test_a_blocking_node_a_node_that_is_shut_out_and_the_host_of_etcd_are_named(
         shut_out = f"{second.node_id} runs, but is shut out of etcd"
         await_status(first, f"error: {shut_out}")
         assert shut_out in failed_checks(first)
-        await_status(second, f"error: {shut_out}", "--timeout=1")
+        await_status(second, f"error: {shut_out}")
 
         for host in (first, second):
             host.send(signal.SIGKILL)

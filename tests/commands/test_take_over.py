@@ -16,7 +16,7 @@ from p2pkv.commands.hosts import own_etcd
 from p2pkv.commands.output import UNREACHABLE, USAGE
 from p2pkv.config import replace
 from p2pkv.errors import P2PKVError
-from p2pkv.etcd.terms import IF_HOST_IS_LOST
+from p2pkv.etcd.terms import if_host_is_lost
 from p2pkv.lifecycle.term_exchange import TermExchange
 from p2pkv.testing.waiting import wait_for
 
@@ -86,10 +86,11 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
 
         first.send(signal.SIGKILL)
         second.run("init")
-        assert IF_HOST_IS_LOST in second.last_stderr
+        way_out = if_host_is_lost(url)
+        assert way_out in second.last_stderr
         before = second.files()
-        assert IF_HOST_IS_LOST in second.run("init", "--memory=32MiB", code=UNREACHABLE)
-        assert IF_HOST_IS_LOST in second.run("leave", code=UNREACHABLE)
+        assert way_out in second.run("init", "--memory=32MiB", code=UNREACHABLE)
+        assert way_out in second.run("leave", code=UNREACHABLE)
         assert second.files() == before
         assert nodes[1].alive
         said = newcomer.run("join", first.ticket, *newcomer.options, code=UNREACHABLE)
