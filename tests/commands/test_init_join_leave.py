@@ -161,9 +161,9 @@ def test_the_address_is_that_of_the_default_route_or_the_only_one():
 
 @pytest.mark.processes
 def test_a_temporary_ipv6_address_is_passed_over():
-    network = """ip link set lo up; ip link add a type veth peer name b
-    cd /proc/sys/net/ipv6/conf/a; echo 2 >use_tempaddr; echo 0 >accept_dad
-    ip link set a up; ip link set b up; ip address add fd00::2/64 dev a nodad mngtmpaddr
+    network = """ip link set lo up; ip link add v0 type veth peer name v1
+    cd /proc/sys/net/ipv6/conf/v0; echo 2 >use_tempaddr; echo 0 >accept_dad
+    ip link set v0 up; ip link set v1 up; ip address add fd00::2/64 dev v0 nodad mngtmpaddr
     exec "$@" """
     program = """if True:
         import socket
