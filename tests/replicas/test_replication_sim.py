@@ -226,6 +226,11 @@ def test_a_primary_that_is_cut_off_may_end_with_an_unanswered_write(pool: Pool) 
 
 
 @pytest.mark.slow
+def test_a_reset_may_keep_the_value_of_an_unanswered_put(pool: Pool) -> None:
+    passed(pool, "kept", [761000330])
+
+
+@pytest.mark.slow
 @with_seeds(4, 40)
 def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "takeovers", seeds))

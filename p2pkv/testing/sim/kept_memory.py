@@ -7,7 +7,7 @@ write left, in this generation or before. Clients also put write-once values, fo
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import reduce
 from random import Random
 
@@ -75,6 +75,16 @@ class StopAuditor(Auditor):
         first = {key: left[key] for key in once} | history.states[base]
         later = (entry.op for entry in history.operations[base:])
         history.states[base:] = itertools.accumulate(later, changed, initial=first)
+
+    def stepped(self, life: Audited, generations: Mapping[int, int]) -> None:
+        """A reset that keeps write-once values first commits the unanswered writes in the log."""
+        for event in life.objects.traced:
+            if event.committed and self._is_carried_over(life, generations, event):
+                bucket, entry = event.bucket, event.entry
+                if entry.seq > len(self._history(bucket, generations[bucket]).operations):
+                    anew = self._history(bucket, life.replicas.by_bucket[bucket].generation)
+                    anew.states[0] = changed(anew.states[0], entry.op)
+        super().stepped(life, generations)
 
     def recorded(self, bucket: BucketId, old: Versioned | None, new: Versioned) -> None:
         left = self._bequests.get((bucket, new.record.epoch - 1))
