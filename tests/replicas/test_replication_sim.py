@@ -231,6 +231,11 @@ def test_a_reset_may_keep_the_value_of_an_unanswered_put(pool: Pool) -> None:
 
 
 @pytest.mark.slow
+def test_a_late_heir_may_bring_an_evicted_value_back(pool: Pool) -> None:
+    passed(pool, "kept", [761000568])
+
+
+@pytest.mark.slow
 @with_seeds(4, 40)
 def test_a_take_over_keeps_the_right_values(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "takeovers", seeds))

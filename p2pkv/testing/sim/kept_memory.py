@@ -18,11 +18,11 @@ from p2pkv.lifecycle.late_return import reclaimed
 from p2pkv.lifecycle.starting import confirm_successions
 from p2pkv.placement.records import Versioned
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import WRITE_ONCE
+from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.recovery import Lineage
-from p2pkv.store.replication_log import LogEntry
+from p2pkv.store.replication_log import LogEntry, Traced
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Audited, Auditor, InvariantViolation
@@ -58,6 +58,19 @@ class StopAuditor(Auditor):
         super().__init__(etcd, disks)
         self._bequests: dict[tuple[int, int], Content] = {}
         """What such a primary has left, by bucket and epoch."""
+        self._write_once: set[int] = set()
+
+    def _applied(self, life: Audited, generation: int, event: Traced) -> None:
+        """An evicted write-once value stays valid, since a late heir may bring it back."""
+        super()._applied(life, generation, event)
+        op, seq = event.entry.op, event.entry.seq
+        states = self._history(event.bucket, generation).states
+        if op.kind == OpKind.PUT and op.flags & WRITE_ONCE:
+            self._write_once.add(op.checksum)
+        elif op.kind == OpKind.EVICT and not op.flags and seq == len(states) - 1:
+            held = states[seq - 1].get(op.key)
+            if held and held[0] in self._write_once:
+                states[seq][op.key] = held
 
     def bequeathed(self, life: Audited, bucket: int, prepared: list[LogEntry]) -> None:
         """Checks that the primary has committed what it had ``prepared``, and nothing else."""
