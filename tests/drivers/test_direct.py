@@ -391,7 +391,7 @@ def test_options_reach_the_nodes(kv: Any, a: Owner) -> None:
     assert a.asked[0].body.options == wire.PutOptions(ttl_ms=1000, batch=True, cost_us=500_000)
     assert [head.body for head in a.asked[1:]] == [
         wire.Exists(A[:1], True, True, 9000),
-        wire.Exists(A[:1], True, True, any_copy=True),
+        wire.Exists(A[:1], True, True),
         wire.Get(A[:1], within_ms=9000),
     ]
 
