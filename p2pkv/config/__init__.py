@@ -97,9 +97,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     key_bytes_max: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)] = KEY_BYTES_MAX
     """The length of the longest key that is accepted."""
-    value_bytes_max: Annotated[int, Limit(ge=1)] = 1025 * MiB
-    """The size of the largest value that is accepted. The default fits a tensor of 1 GiB with its
-    header. To store larger values, raise it on both nodes and clients."""
+    value_bytes_max: Annotated[int, Limit(ge=1)] = 1 * GiB
+    """The size of the largest value that is accepted. A tensor's header counts, with up to 1 KiB.
+    To store larger values, such as a tensor of 1 GiB, raise it on both nodes and clients."""
     batch_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 16384
     """The most keys in one message. A client splits a larger batch into several messages."""
     head_bytes_max: Annotated[int, Limit(ge=4 * KiB)] = 32 * MiB

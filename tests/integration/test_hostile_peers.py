@@ -156,7 +156,7 @@ BAD_REQUESTS: dict[str, tuple[Kind, wire.Body, Sequence[bytes]]] = {
     "sizes for more keys": (Kind.PUT, wire.Put([b"bad"], [1, 1], wire.PutOptions()), (b"xx",)),
     "an alloc over value_bytes_max": (
         Kind.ALLOC,
-        wire.Alloc([b"bad"], [(1025 << 20) + 1], wire.PutOptions()),
+        wire.Alloc([b"bad"], [(1 << 30) + 1], wire.PutOptions()),
         (),
     ),
     "an alloc without a size": (Kind.ALLOC, wire.Alloc([b"bad"], [], wire.PutOptions()), ()),

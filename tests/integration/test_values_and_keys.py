@@ -150,7 +150,7 @@ def test_a_message_full_of_small_values_comes_back(kv: Any) -> None:
 
 @pytest.mark.long
 def test_a_value_of_one_gibibyte(etcd: EtcdCluster) -> None:
-    """It fits by default, also as a tensor. One byte over the limit is refused at once."""
+    """The largest that value_bytes_max allows by default; one byte more is refused at once."""
     block = random.Random(3).randbytes(MiB)
     value = bytearray(GiB)
     for i in range(1024):
@@ -164,15 +164,9 @@ def test_a_value_of_one_gibibyte(etcd: EtcdCluster) -> None:
         buffer = bytearray(GiB)
         assert kv.get_into("huge", buffer, timeout=60) == GiB
         assert buffer == value
-        kv.delete("huge")
-        assert kv.put_tensor("huge", np.frombuffer(value, np.float16), timeout=60) == 1
-        out = np.frombuffer(buffer, np.float16)
-        out.fill(0)
-        kv.get_tensor("huge", out=out, timeout=60)
-        assert buffer == value
-        most = GiB + MiB
-        with pytest.raises(TooLarge, match=f"{most + 1} bytes, limit value_bytes_max = {most}"):
-            kv.put("more", bytes(most + 1))
+        value.append(0)
+        with pytest.raises(TooLarge, match=f"{GiB + 1} bytes, limit value_bytes_max = {GiB}"):
+            kv.put("more", value)
         assert kv.put("huge", b"small again") == 1
         assert kv.get("huge") == b"small again"
 
