@@ -276,6 +276,7 @@ class Node:
             self._handlers,
             self._driver,
             self.liveness,
+            self._fencing,
             self._rhythm,
             self._left_behind,
             self.stats,

@@ -20,6 +20,7 @@ from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.etcd.terms import Peers, Term, TermStep, highest, step_for
 from p2pkv.lifecycle.returning import Returning
 from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion, TermReport, digest_of
+from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.census import Census, voters_of
 from p2pkv.placement.etcd_view import copy
@@ -113,11 +114,11 @@ class Following:
         return {Kind.TERM: self._on_term}
 
     def jobs(
-        self, authority: Authority, view: View, stopping: asyncio.Event
+        self, authority: Authority, view: View, fencing: Fencing, stopping: asyncio.Event
     ) -> list[Coroutine[Any, Any, None]]:
         self._view, self._revision = view, 0
         return [
-            self._follow(authority, stopping),
+            self._follow(authority, fencing, stopping),
             self._look_around(authority),
             self._found(authority),
         ]
@@ -137,7 +138,9 @@ class Following:
         self._heard = highest(self._heard, term)
         self._news.set()
 
-    async def _follow(self, authority: Authority, stopping: asyncio.Event) -> None:
+    async def _follow(
+        self, authority: Authority, fencing: Fencing, stopping: asyncio.Event
+    ) -> None:
         while not self.must_rejoin:
             self._news.clear()
             match step_for(self._config.node_id, self._term, self._heard):
@@ -145,7 +148,7 @@ class Following:
                     await self._news.wait()
                 case TermStep.FOLLOW:
                     former, term = self._term, self._heard
-                    known = await self._turn_to(term, authority)
+                    known = await self._turn_to(term, authority, fencing)
                     if former.mark != term.mark:
                         self._foundings.put_nowait((former, term, known))
                 case TermStep.REJOIN:
@@ -154,10 +157,14 @@ class Following:
                     self.must_rejoin = True
                     stopping.set()
 
-    async def _turn_to(self, term: Term, authority: Authority) -> View:
+    async def _turn_to(
+        self, term: Term, authority: Authority, fencing: Fencing | None = None
+    ) -> View:
         """Returns the last view of the former etcd."""
         await self._note(term)
         await authority.turn_to(term)
+        if fencing and term.mark != self._term.mark:
+            fencing.count_founders(term.founders)
         known = copy(self._view)
         former, self._term = self._term, term
         self._hear(term)

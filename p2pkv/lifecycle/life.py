@@ -346,7 +346,7 @@ class Lifecycle:
         jobs.append(_watch_files(resources.keeping, lock, pause))
         if self._following:
             parts.handlers.answer_also(self._following.handlers)
-            jobs += self._following.jobs(authority, view.view, self._stopping)
+            jobs += self._following.jobs(authority, view.view, parts.fencing, self._stopping)
         if receipts.are_allowed and (store.tier or config.on_stop == "keep"):
             jobs.append(receipts.run(view.view, pause))
         if receipts.are_allowed and store.tier:

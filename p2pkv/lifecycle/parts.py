@@ -13,6 +13,7 @@ from p2pkv.lifecycle.following import Following
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.starting import FoundCluster
 from p2pkv.membership.failure_detector import FailureDetector
+from p2pkv.membership.fencing import Fencing
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
@@ -55,6 +56,7 @@ class NodeParts(NamedTuple):
     handlers: Handlers
     driver: AsyncDriver
     liveness: FailureDetector
+    fencing: Fencing
     rhythm: Rhythm
     left_behind: LeftBehind
     stats: Callable[[], wire.NodeStats]

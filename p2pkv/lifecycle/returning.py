@@ -49,9 +49,7 @@ class Returning:
         is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
         is_due = is_heir and noted is not None and noted.term_mark != term.mark
         if noted and is_due and await authority.claims.found_again(noted, term):
-            log.warning(
-                "no node ran during the take-over, so this host's notes fill etcd"
-            )
+            log.warning("no node ran during the take-over, so this host's notes fill etcd")
 
     async def claim(self, term: Term) -> None:
         """Tells etcd what the notes know better, and finds out which buckets may stay."""

@@ -371,6 +371,13 @@ class Fencing:
         """Takes a set that may stand in this node's record from now on. Call it before writing."""
         self._voters[voters] = _TIME_MAX
 
+    def count_founders(self, founders: Iterable[str]) -> None:
+        """Also needs a majority of a take-over's founders, until the new etcd has the voters.
+
+        This node's voters may have shrunk in the former etcd, which the others will never read.
+        """
+        self.propose_voters(frozenset(map(NodeId, founders)))
+
     def confirm_voters(self, voters: frozenset[NodeId], now: int) -> None:
         """Notes that the record holds ``voters``, and that no earlier write can replace them."""
         for earlier, replaced_ns in self._voters.items():

@@ -26,7 +26,10 @@ not() { ! "$@"; }
 shm_mib() { on-host "$1" du -sm /dev/shm | cut -f1; }
 node_pid() { on-host "$1" pgrep -f 'bin/p2pkv node'; }
 values() { in_client python - "$@" <tests/deploy/values.py; }
-settled() { says ' 0 moving.* 0 under-replicated' in_client p2pkv status; }
+settled() {  # Buckets move in waves, between which only the planner's queue shows that more will.
+    says ' 0 moving.* 0 under-replicated' in_client p2pkv status &&
+        not says '[0-9] to move' in_client p2pkv status --json
+}
 
 start_traffic() {  # COUNT: reads what `values fill COUNT` has stored, and overwrites other keys.
     : >"$LAB/traffic"

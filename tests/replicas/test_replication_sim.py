@@ -379,6 +379,10 @@ def test_the_command_tells_what_it_found(capsys: pytest.CaptureFixture[str]) -> 
     assert '"violations": 0' in capsys.readouterr().out
 
 
+def test_a_founder_that_was_alone_with_the_former_etcd_is_no_majority(pool: Pool) -> None:
+    passed(pool, "takeovers", [7700901])
+
+
 def test_a_founder_may_hear_late_of_a_commit_under_the_former_etcd(pool: Pool) -> None:
     passed(pool, "takeovers", [5217885])
 

@@ -341,6 +341,8 @@ class TakeOvers(Disks):
             self.etcd.left.add(host.number)
         if step is TermStep.REJOIN:
             host.restart()
+        elif isinstance(host.life, VotingLife):
+            host.life.fencing.count_founders(term.founders)
         for nodes in self._former_clusters:
             if host in nodes:
                 nodes.remove(host)
