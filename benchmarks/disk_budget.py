@@ -4,7 +4,7 @@
 
 vLLM's connector plays the start of a trace against a real node, once for each budget. The clock
 and the number and order of values are those of Llama 3 70B on eight GPUs, but a value has 512 bytes
-instead of 640 KiB. The format of traces is told in traces.py. Each row has:
+instead of 640 KiB. The format of traces is told in lib/traces.py. Each row has:
 
 budget        the fraction of the new bytes that the disk may write; 0 means no disk
 written       the fraction that it wrote
@@ -32,9 +32,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
-from eight_ranks import BLOCK_TOKENS, RANKS, REAL_VALUE_BYTES, VALUE_BYTES, EightRanks
+from lib.eight_ranks import BLOCK_TOKENS, RANKS, REAL_VALUE_BYTES, VALUE_BYTES, EightRanks
+from lib.traces import TRACE_BLOCK_TOKENS, Row, read_or_exit, read_rows
 from modelless import TIMEOUT_S
-from traces import TRACE_BLOCK_TOKENS, Row, read_or_exit, read_rows
 
 from p2pkv.config import GiB, parse_size
 from p2pkv.store.objects import extent_bytes

@@ -44,19 +44,19 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from contest import busy, busy_sglang, first_token, models, report, tight_memory
-from contest.arms import ARMS, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS, EarlierP2PKV
-from contest.busy import environment
-from contest.busy import report as busy_report
-from contest.busy import running as busy_running
-from contest.busy import workloads as busy_workloads
-from contest.busy_sglang import manual
-from contest.busy_sglang import running as sglang_running
-from contest.busy_sglang import workloads as sglang_workloads
-from contest.rounds import FULL, QUICK, ROUNDS
-from contest.running import Contest, Say
-from contest.workloads import CONVERSATIONS, WORKLOADS
-from earlier import package_of
+from lib.contest import busy, busy_sglang, first_token, models, report, tight_memory
+from lib.contest.arms import ARMS, ARMS_IN_TIGHT_MEMORY, USUAL_ARMS, EarlierP2PKV
+from lib.contest.busy import environment
+from lib.contest.busy import report as busy_report
+from lib.contest.busy import running as busy_running
+from lib.contest.busy import workloads as busy_workloads
+from lib.contest.busy_sglang import manual
+from lib.contest.busy_sglang import running as sglang_running
+from lib.contest.busy_sglang import workloads as sglang_workloads
+from lib.contest.rounds import FULL, QUICK, ROUNDS
+from lib.contest.running import Contest, Say
+from lib.contest.workloads import CONVERSATIONS, WORKLOADS
+from lib.earlier import package_of
 
 import p2pkv
 from p2pkv.testing import isolation

@@ -7,7 +7,7 @@
 Each host has a real node, and an engine without a model (modelless.py) whose own cache holds a
 third of what its node does. All arms have the same memory. The fleet gets two copies of the trace,
 with different blocks and shifted in time, and the first quarter only fills the caches. The format
-of traces is told in traces.py. Shares are from 0 to 1:
+of traces is told in lib/traces.py. Shares are from 0 to 1:
 
     found_share       the prompts' blocks that were not computed
     local_share       the loaded bytes whose node is on the engine's host
@@ -22,7 +22,7 @@ has moved in the trace's last quarter.
 With --events, something happens to a fleet of six hosts while its engines run side by side and by
 the clock, at 16 requests a second in all. Nodes and engines have the timeouts that we ship.
 Sessions stay on their host, and every prompt begins with the same four blocks, the system prompt.
-An event that takes one node takes the one that has these. events/catalog.py tells each event.
+An event that takes one node takes the one that has these. lib/events/catalog.py tells each event.
 
 Each row has a new fleet with full nodes, and is a ratio to the same requests in a run without the
 event. Only tokens from the store count, and not those of an engine's own cache:
@@ -60,11 +60,11 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from events import rows as event_rows
-from events.catalog import EVENTS
-from events.engine import Shape
-from events.hosts import ARMS
-from fleet_traffic import (
+from lib.events import rows as event_rows
+from lib.events.catalog import EVENTS
+from lib.events.engine import Shape
+from lib.events.hosts import ARMS
+from lib.fleet_traffic import (
     RUN_BLOCKS,
     OwnCache,
     Trace,
@@ -74,8 +74,8 @@ from fleet_traffic import (
     prefix,
     read,
 )
+from lib.traces import read_or_exit
 from modelless import ArrayPages, ModellessEngine
-from traces import read_or_exit
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes

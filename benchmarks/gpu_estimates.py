@@ -34,7 +34,7 @@ from random import Random
 from typing import Any
 
 import torch
-from earlier import ROOT, output_with, package_of
+from lib.earlier import ROOT, output_with, package_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint

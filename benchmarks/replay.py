@@ -5,7 +5,7 @@
 A client does to real nodes what an engine does: it gets the longest prefix that is there, and puts
 the remaining blocks. Shares are tokens found, of those that unlimited memory finds. `restart_share`
 counts the ten seconds of the trace that follow the restart; its clock stands while no node serves.
-The format of traces is told in traces.py.
+The format of traces is told in lib/traces.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from traces import Request, read_or_exit, read_whole_blocks
+from lib.traces import Request, read_or_exit, read_whole_blocks
 
 from p2pkv import Client, clock
 from p2pkv.config import MiB, parse_size

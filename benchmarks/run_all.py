@@ -16,15 +16,16 @@ import sys
 import time
 from pathlib import Path
 
-from peers import chosen
+from lib.options import chosen
 
 HERE = Path(__file__).absolute().parent
+RUN = HERE / "run.py"
 CONTEST_PYTHON = HERE.parent / ".venv-engines/layers/contest/bin/python"
 TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
     f"--trace {{traces}}/{name}_trace.jsonl.xz" for name in ("conversation", "synthetic", "agentic")
 ]
 STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
-RESTART = f"restart.py {CONVERSATION} --folder {{out}}"
+RESTART = f"restarts/restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
     "two_caches": [f"two_caches.py {trace} --json" for trace in TRACES],
     "busy": ["engines.py --json --rounds busy --pairs 3"],
@@ -37,17 +38,17 @@ SECTIONS = {
     "tight_memory": ["engines.py --json --rounds tight_memory --arms p2pkv,offloading"],
     "placement": [f"fleet.py {AGENTIC} --quick --json"],
     "events": [f"fleet.py {AGENTIC} --events --arms host --quick --json"],
-    "soak": [f"fleet_soak.py {{out}}/soak {AGENTIC}"],
+    "soak": [f"leaks/fleet_soak.py {{out}}/soak {AGENTIC}"],
     "scale": ["scale.py --json"],
     "stores": [
-        "peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
+        "transfers/peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
         f"--mooncake-python {{contest}} --stores {STORES}",
     ],
     "replay": [f"replay.py {trace} --kill --folder {{out}}" for trace in TRACES],
     "disk": [
-        "cold_reads.py {out} --rounds 5",
-        "drives.py {out} {out} {out} {out} --rate 25MiB",
-        "cold_hit.py {out}",
+        "disk/cold_reads.py {out} --rounds 5",
+        "disk/drives.py {out} {out} {out} {out} --rate 25MiB",
+        "disk/cold_hit.py {out}",
     ],
     "disk_budget": [f"disk_budget.py {CONVERSATION} --json"],
     "restarts": [
@@ -55,37 +56,38 @@ SECTIONS = {
         f"{RESTART} --rows rolling --on-stop keep,drain --disks no --copies 1",
         f"{RESTART} --rows rolling --on-stop keep --disks no --copies 2",
     ],
-    "large_node": ["large_node.py {out} --json"],
-    "status": ["fleet_status.py"],
+    "large_node": ["restarts/large_node.py {out} --json"],
     "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
-    "lost_node": [f"lost_node.py {AGENTIC} --folder {{out}}"],
+    "lost_node": [f"restarts/lost_node.py {AGENTIC} --folder {{out}}"],
     "load": [
-        "load.py --parts hot --mbits 80",
-        "load.py --parts sick --batches 300 --clients blocking unhedged",
+        "transfers/load.py --parts hot --mbits 80",
+        "transfers/load.py --parts sick --batches 300 --clients blocking unhedged",
     ],
-    "tenants": [f"tenants.py {CONVERSATION}"],
-    "checksums": ["checksums.py --seconds 0.2 --rounds 7"],
-    "encryption": ["encryption.py --rounds 7"],
+    "tenants": [f"memory/tenants.py {CONVERSATION}"],
+    "checksums": ["transfers/checksums.py --seconds 0.2 --rounds 7"],
+    "encryption": ["transfers/encryption.py --rounds 7"],
     "long_prompt": [
-        "long_prompt.py --parts scheduler relay --mbits 200",
-        "long_prompt.py --parts links",
+        "connector/long_prompt.py --parts scheduler relay --mbits 200",
+        "connector/long_prompt.py --parts links",
     ],
-    "restart_stalls": ["restart_stalls.py"],
+    "restart_stalls": ["restarts/restart_stalls.py"],
     "gpu_estimates": [
         "gpu_estimates.py --saves --ways mirrored --rounds 5",
-        "gpu_registering.py",
-        "gpu_answers.py",
+        "gpu/gpu_registering.py",
+        "gpu/gpu_answers.py",
     ],
-    "weights": ["weights.py --folder {out}"],
+    "weights": ["connector/weights.py --folder {out}"],
 }
 
 
 def command_of(line: str, places: dict[str, Path]) -> list[str]:
     script, *words = (word.format_map(places) for word in line.split())
     finds_its_engine = "busy" in words or "sglang" in words
-    needs_vllm = script in ("engines.py", "fleet_soak.py", "two_caches.py") and not finds_its_engine
+    needs_vllm = (
+        script in ("engines.py", "leaks/fleet_soak.py", "two_caches.py") and not finds_its_engine
+    )
     python = str(places["contest"]) if needs_vllm else sys.executable
-    return [python, str(HERE / script), *words]
+    return [python, str(RUN), str(HERE / script), *words]
 
 
 def run(command: list[str], output: Path) -> bool:

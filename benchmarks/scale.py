@@ -35,9 +35,9 @@ import time
 from contextlib import ExitStack
 from typing import Any
 
-from peers import chosen
-from scaling.fleets import RealFleet, SimulatedFleet
-from scaling.measures import PARTS, etcd_at_rest
+from lib.options import chosen
+from lib.scaling.fleets import RealFleet, SimulatedFleet
+from lib.scaling.measures import PARTS, etcd_at_rest
 
 from p2pkv.config import CacheConfig
 from p2pkv.host.descriptors import raise_limit

@@ -6,7 +6,7 @@
 It needs a Python with vLLM, and neither a model nor a GPU. Each host has a node, and an engine with
 vLLM's own scheduler and block pool and with our connector. Sizes are those of Llama 3 70B, whose
 blocks are shrunk to 8 KiB. Each host adds a copy of the trace, and the first quarter only fills the
-caches. traces.py tells the format, and README.md the method. Shares are from 0 to 1:
+caches. lib/traces.py tells the format, and README.md the method. Shares are from 0 to 1:
 
     found_share              the prompts' blocks that were not computed
     saved_share              the bytes that were saved, over those of the computed tokens
@@ -37,13 +37,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from earlier import package_of
-from playback import report
-from playback.hosts import EngineFailed, Hosts, variables_with, write_model
-from playback.player import Player
-from playback.scale import Case, Conditions
-from playback.turns import Turn, for_fleet, read_turns
-from traces import read_or_exit
+from lib.earlier import package_of, variables_with
+from lib.playback import report
+from lib.playback.hosts import EngineFailed, Hosts, write_model
+from lib.playback.player import Player
+from lib.playback.scale import Case, Conditions
+from lib.playback.turns import Turn, for_fleet, read_turns
+from lib.traces import read_or_exit
 
 import p2pkv
 from p2pkv.adapters.vllm.options import Options

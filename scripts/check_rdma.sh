@@ -175,7 +175,7 @@ has_etcd() {
 # measure_ways [--existing]
 measure_ways() {
     say "the ways of values (UCX_TLS=$tls)"
-    UCX_TLS=$tls "$python" "$root/benchmarks/rdma_ways.py" "$@" ${small[@]+"${small[@]}"} \
+    UCX_TLS=$tls "$python" "$root/benchmarks/rdma/rdma_ways.py" "$@" ${small[@]+"${small[@]}"} \
         ${baselines[@]+"${baselines[@]}"} || bad "not every way was proven; see above"
 }
 
@@ -184,7 +184,7 @@ measure() {
     local memory=$1
     shift
     say "writes and reads by p2pkv, $memory memory here (UCX_TLS=$tls)"
-    if timeout 150 "$python" "$root/benchmarks/ucx_micro.py" --tls "$tls" --device "$memory" \
+    if timeout 150 "$python" "$root/benchmarks/rdma/ucx_micro.py" --tls "$tls" --device "$memory" \
         ${small[@]+"${small[@]}"} "$@"; then
         good "all bytes verified"
     else
@@ -208,7 +208,7 @@ if [ "${1:-}" = serve ]; then
         trap 'kill -- -$perftests 2>/dev/null' EXIT
     fi
     set +m
-    "$python" "$root/benchmarks/ucx_micro.py" serve --bind "$2" --port "${3:-18515}" --tls "$tls"
+    "$python" "$root/benchmarks/rdma/ucx_micro.py" serve --bind "$2" --port "${3:-18515}" --tls "$tls"
     exit
 fi
 

@@ -15,22 +15,26 @@ import pytest
 BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
-import advice  # noqa: E402
 import disk_budget  # noqa: E402
-import disk_endurance  # noqa: E402
-import lost_node  # noqa: E402
-import readme_picture  # noqa: E402
 import replay  # noqa: E402
-import restart  # noqa: E402
 import run_all  # noqa: E402
-import soak  # noqa: E402
-import targets  # noqa: E402
-import tenants  # noqa: E402
-import traces  # noqa: E402
 import two_caches  # noqa: E402
-from compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
-from compare.report import table  # noqa: E402
-from compare.work import RUN, Work  # noqa: E402
+from disk import disk_endurance  # noqa: E402
+from leaks import soak  # noqa: E402
+from lib import traces  # noqa: E402
+from lib.compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
+from lib.compare.report import table  # noqa: E402
+from lib.compare.work import RUN, Work  # noqa: E402
+from memory import (
+    advice,
+    tenants,
+)
+from pictures import readme_picture  # noqa: E402
+from restarts import (
+    lost_node,
+    restart,
+)
+from transfers import targets  # noqa: E402
 
 KIB = 1 << 10
 WORK = {"size": KIB, "batch": 8, "set_bytes": 64 * KIB}
@@ -316,7 +320,9 @@ def test_a_run_saves_each_output_and_goes_on_after_failures(tmp_path: Path, monk
 
 def test_the_run_has_each_script_that_the_results_name() -> None:
     page = (BENCHMARKS / "results.md").read_text()
-    named = set(re.findall(r"(?:benchmarks|scripts)/(\w+\.py)", page)) - {"run_all.py"}
+    named = set(re.findall(r"(?:benchmarks|scripts)/(?:run\.py \w+/)?(\w+\.py)", page)) - {
+        "run_all.py"
+    }
     lines = [line for section in run_all.SECTIONS.values() for line in section]
     assert {Path(line.split()[0]).name for line in lines} == named
 
@@ -344,7 +350,7 @@ def test_memory_may_vary_by_two_megabytes_and_not_more() -> None:
 def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
     rows = readme_picture.comparisons(readme_picture.RESULTS.read_text())
     drawn = readme_picture.PICTURE.read_text()
-    assert drawn == readme_picture.draw(rows), "run benchmarks/readme_picture.py"
+    assert drawn == readme_picture.draw(rows), "run benchmarks/pictures/readme_picture.py"
     quoted = re.findall(r"\*\*(\d\.\d+)\*\*", (BENCHMARKS.parent / "README.md").read_text())
     assert list(map(float, quoted)) == [row.ratio for row in rows]
 
@@ -358,7 +364,7 @@ def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:
 @pytest.mark.processes
 def test_plots_are_drawn_of_a_run(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
-    import plot
+    from pictures import plot
 
     rows = [
         row(store, size_bytes=size, workload=workload)

@@ -12,11 +12,11 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
-from contest import arms, first_token, report, rounds, running, tight_memory, workloads
-from contest.conversations import BLOCK_TOKENS, Conversations
-from contest.models import OWN_CACHE_TOKENS, Model
-from contest.report import Answer, Exchange
-from contest.running import Contest
+from lib.contest import arms, first_token, report, rounds, running, tight_memory, workloads
+from lib.contest.conversations import BLOCK_TOKENS, Conversations
+from lib.contest.models import OWN_CACHE_TOKENS, Model
+from lib.contest.report import Answer, Exchange
+from lib.contest.running import Contest
 
 import p2pkv
 
@@ -269,7 +269,7 @@ def test_the_first_token_is_measured_until_the_interval_is_narrow(tmp_path, monk
 @pytest.mark.processes
 def test_the_plot_has_the_arms_that_ran(tmp_path):
     pytest.importorskip("matplotlib")
-    import plot
+    from pictures import plot
 
     ran = report.row("p2pkv", "healthy", [Answer("a", 1, 2, 3), Answer(None)], 0, None)
     rows = [ran, report.absent("mooncake", "healthy", "it is not installed")]
@@ -279,6 +279,6 @@ def test_the_plot_has_the_arms_that_ran(tmp_path):
 @pytest.mark.processes
 def test_the_plot_has_a_colour_for_each_arm():
     pytest.importorskip("matplotlib")
-    import plot
+    from pictures import plot
 
     assert plot.ARMS.keys() == arms.ARMS.keys()

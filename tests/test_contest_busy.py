@@ -10,10 +10,10 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
-from contest.busy import environment, report, workloads
-from contest.busy.node import Nodes
-from contest.busy.steps import StepCounters
-from contest.busy.workloads import WORKLOADS, Request, Run, Setup
+from lib.contest.busy import environment, report, workloads
+from lib.contest.busy.node import Nodes
+from lib.contest.busy.steps import StepCounters
+from lib.contest.busy.workloads import WORKLOADS, Request, Run, Setup
 
 import p2pkv
 from p2pkv.config import EtcdConfig

@@ -10,8 +10,8 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[1] / "benchmarks"))
 
 import engines
-from contest.busy import report
-from contest.busy_sglang import arms, manual, workloads
+from lib.contest.busy import report
+from lib.contest.busy_sglang import arms, manual, workloads
 
 from p2pkv.adapters.sglang.host_pool import ADVISED
 from p2pkv.adapters.sglang.options import read

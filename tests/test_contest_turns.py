@@ -13,12 +13,12 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
-from contest.busy import running, turns, workloads
-from contest.busy.chat import Chat, result_of
-from contest.busy.hosts import new_host
-from contest.busy.node import Nodes
-from contest.busy.turns import Turn
-from contest.busy.workloads import MODEL_TOKENS_MAX, TOKEN_BYTES, WORKLOADS, Run
+from lib.contest.busy import running, turns, workloads
+from lib.contest.busy.chat import Chat, result_of
+from lib.contest.busy.hosts import new_host
+from lib.contest.busy.node import Nodes
+from lib.contest.busy.turns import Turn
+from lib.contest.busy.workloads import MODEL_TOKENS_MAX, TOKEN_BYTES, WORKLOADS, Run
 
 TURNS = WORKLOADS["turns"].setup
 REFUSED_ANSWER_TOKENS, BROKEN_ANSWER_TOKENS = 5, 6

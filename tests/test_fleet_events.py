@@ -13,10 +13,10 @@ import pytest
 BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
-from events import growth, rows, scores  # noqa: E402
-from events.real_engine import are_alike  # noqa: E402
-from fleet_soak import complaints  # noqa: E402
-from fleet_traffic import SYSTEM_PROMPT, OwnCache, endless  # noqa: E402
+from leaks.fleet_soak import complaints  # noqa: E402
+from lib.events import growth, rows, scores  # noqa: E402
+from lib.events.real_engine import are_alike  # noqa: E402
+from lib.fleet_traffic import SYSTEM_PROMPT, OwnCache, endless  # noqa: E402
 
 
 def outcome(number, loaded=10, **changes):
@@ -81,7 +81,7 @@ def test_a_row_has_the_failures_of_its_control():
 @pytest.mark.processes
 def test_a_rolling_restart_is_drawn(tmp_path):
     pytest.importorskip("matplotlib")
-    import plot
+    from pictures import plot
 
     run = rows.Run(CONTROL, 1, 5, 0, None, "")
     (file,) = plot.write([rows.row_of("host", "restart", run, run)], tmp_path)
@@ -127,7 +127,7 @@ def trace(tmp_path):
 
 
 def run(script, *arguments):
-    command = [sys.executable, BENCHMARKS / script, *arguments]
+    command = [sys.executable, BENCHMARKS / "run.py", script, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -147,7 +147,9 @@ def test_the_other_hosts_hit_while_the_system_prompts_node_is_dead(trace):
 @pytest.mark.processes
 def test_a_short_soak_loads_blocks_through_its_events(trace, tmp_path):
     """Its exit code is not looked at, since nothing levels off within a minute."""
-    done = run("fleet_soak.py", tmp_path / "out", "--trace", trace, "--minutes", "1", "--no-vllm")
+    done = run(
+        "leaks/fleet_soak.py", tmp_path / "out", "--trace", trace, "--minutes", "1", "--no-vllm"
+    )
     assert "Traceback" not in done.stderr, done.stderr
     counts = json.loads(done.stdout.splitlines()[-1])
     assert counts["events"]

@@ -73,7 +73,7 @@ def with_p2pkv(cluster: Cluster, zero_copy: bool = True, **options: Any) -> dict
 def as_in_the_manual(cluster: Cluster, **options: Any) -> dict[str, Any]:
     """Returns the arguments of the manual's first command, and those that a CPU needs."""
     sys.path.append(str(Path(__file__).parents[2] / "benchmarks"))
-    from contest.busy_sglang.manual import BACKEND_CONFIG, first_command
+    from lib.contest.busy_sglang.manual import BACKEND_CONFIG, first_command
 
     taught = first_command()
     extra = taught[BACKEND_CONFIG] | {"p2pkv": backend(cluster, **options)["p2pkv"]}

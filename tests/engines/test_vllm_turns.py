@@ -24,7 +24,7 @@ def test_the_plain_copies_of_lazy_offload_bring_back_each_layer_of_a_block(monke
     import torch
 
     monkeypatch.syspath_prepend(BENCHMARKS)
-    from contest.lazy_offload import PlainCopyBackend
+    from lib.contest.lazy_offload import PlainCopyBackend
 
     first = torch.arange(24).view(2, 4, 3)
     device, host, events = first.clone(), torch.zeros(2, 2, 3, dtype=first.dtype), []

@@ -309,7 +309,7 @@ def test_100_blocks_of_80_layers_take_one_copy_or_few_kernels(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", [str(Path(__file__).parents[2] / "benchmarks"), *sys.path])
-    import vllm_blocks
+    from connector import vllm_blocks
 
     # The native call waits for every answer, so the counts do not depend on the machine's load.
     monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 10**10)

@@ -11,7 +11,7 @@ from p2pkv.errors import P2PKVError
 
 sys.path.append(str(Path(__file__).parents[2] / "benchmarks"))
 import scale
-from scaling import fleets
+from lib.scaling import fleets
 
 
 def test_a_simulated_peer_serves_and_counts_its_own_keys_unless_it_is_paused(monkeypatch):

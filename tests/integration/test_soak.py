@@ -13,7 +13,7 @@ BENCHMARKS = Path(__file__).parent.parent.parent / "benchmarks"
 
 
 def run(script: str, *arguments: str) -> str:
-    command = [sys.executable, str(BENCHMARKS / script), *arguments]
+    command = [sys.executable, str(BENCHMARKS / "run.py"), script, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=460, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -23,7 +23,7 @@ def run(script: str, *arguments: str) -> str:
 def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) -> None:
     file = tmp_path / "out.json"
     stores = "p2pkv-auto,p2pkv-tcp,p2pkv-zmq,memcpy,socket"
-    text = run("peers.py", "--quick", "--stores", stores, "--json", str(file))
+    text = run("transfers/peers.py", "--quick", "--stores", stores, "--json", str(file))
     rows = json.loads(file.read_text())["rows"]
     parts = {"calls", "sequences", "pieces", "clients", "spin", "asyncio", "copies"}
     assert {r["part"] for r in rows} == parts
@@ -45,5 +45,5 @@ def test_what_client_and_node_hold_does_not_grow() -> None:
         "--deaths",
         "12",
     ]
-    text = run("soak.py", *counts)
+    text = run("leaks/soak.py", *counts)
     assert text.count("flat") >= 20

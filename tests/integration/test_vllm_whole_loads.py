@@ -267,7 +267,7 @@ def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(
 
 
 def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines() -> None:
-    assert not runpy.run_path(str(BENCHMARKS / "gpu_registering.py"))["main"](["--gib", "66"])
+    assert not runpy.run_path(str(BENCHMARKS / "gpu/gpu_registering.py"))["main"](["--gib", "66"])
 
 
 @pytest.mark.long

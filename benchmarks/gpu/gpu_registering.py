@@ -1,0 +1,117 @@
+"""Estimates how registering a node with CUDA holds up the engines of a host. Needs no GPU.
+
+    python benchmarks/run.py gpu/gpu_registering.py [--gib 512] [--gpus 8] [--seconds-per-gb 0.1]
+        [--json]
+
+One rank's registrar works through a node's memory on a mock GPU, on a clock that only
+the mock's costs and the registrar's rests advance. The memory has no pages. All ranks of the
+host do the same, and are taken to share one lock of the driver. In the row ``idle`` no engine
+computes, and in the row ``computing`` another engine of the host does so all the time.
+
+The default rate is the slowest that others have reported. results.md has the likelier ones.
+
+* ``longest_hold_ms`` is the longest call, and ``held_share`` the greatest part of any second for
+  which all ranks together hold the lock.
+* ``first_64_gib_s`` and ``whole_s`` say when that much is registered.
+
+The exit code is 1 if a call takes over 5 ms, memory is left out, or the share exceeds a third on
+the idle host or 3 % on the other.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from bisect import bisect_right
+from itertools import accumulate
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from p2pkv.tensors import cuda, gpu_arena, host_ranks, registrar
+from p2pkv.testing.fakecuda import FakeCuda, costs
+from p2pkv.testing.fakecuda.memory import zeros
+
+HOLD_MAX_MS = 5.0
+SHARES_MAX = {"idle": 1 / 3, "computing": 0.03}
+
+
+class EmptyNode:
+    """Stands for the mapping of a node that has taken all its pages."""
+
+    def __init__(self, size: int) -> None:
+        self.view = memoryview(zeros(size))
+        self.taken, self.is_kept = lambda: size, lambda: False
+
+    def allow_writes(self) -> None:
+        """It is writable already."""
+
+
+def estimate(size: int, gpus: int, engines: str = "idle") -> dict[str, Any]:
+    gpu, node, now, begins = FakeCuda(), EmptyNode(size), [0.0], []
+
+    def hold(seconds: float) -> None:
+        begins.append(now[0])
+        now[0] += seconds
+
+    gpu.library.moves_bytes, gpu.library.while_registering = False, hold
+    with (
+        cuda.using(gpu),
+        mock.patch.object(gpu_arena, "populate"),
+        mock.patch.object(registrar, "gpus_of_host", return_value=gpus),
+        TemporaryDirectory() as own_host,
+        mock.patch.object(host_ranks, "SHM_DIRECTORY", own_host),
+    ):
+        ranks, other = (host_ranks.HostRanks(lambda: 1e9 + now[0]) for _ in range(2))
+        client = SimpleNamespace(_ops=None)
+        own: Any = registrar.ArenaRegistrar(client, 0, None, lambda: now[0], ranks)
+        own.mappings = lambda: [node]
+
+        def wait(seconds: float) -> None:
+            now[0] += seconds
+            if engines == "computing":
+                other.note_step()
+
+        def has_ended() -> bool:
+            return gpu_arena.covered_bytes() == size or now[0] > max(begins[-1:], default=0) + 60
+
+        own.pace.repeat(own.step, SimpleNamespace(wait=wait, is_set=has_ended))
+        holds, registered = list(gpu.library.costs.holds_s), gpu.registered_bytes
+        gpu_arena.forget()
+    begins, held = begins[: len(holds)], [0.0, *accumulate(holds)]
+    busiest = max(held[bisect_right(begins, at + 1)] - held[i] for i, at in enumerate(begins))
+    return {
+        "engines": engines,
+        "registered_gib": registered / (1 << 30),
+        "longest_hold_ms": round(1000 * max(holds), 1),
+        "held_share": round(gpus * busiest, 3),
+        "first_64_gib_s": round(begins[min(len(holds), len(holds) * (64 << 30) // size) - 1]),
+        "whole_s": round(begins[-1]),
+    }
+
+
+def main(given: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--gib", type=int, default=512)
+    parser.add_argument("--gpus", type=int, default=8)
+    parser.add_argument("--seconds-per-gb", type=float, default=1e9 / costs.REGISTER_BYTES_PER_S)
+    parser.add_argument("--json", action="store_true")
+    arguments = parser.parse_args(given)
+    if arguments.seconds_per_gb <= 0:
+        parser.error(f"--seconds-per-gb is {arguments.seconds_per_gb}, but must be above 0")
+    with mock.patch.object(costs, "REGISTER_BYTES_PER_S", 1e9 / arguments.seconds_per_gb):
+        rows = [estimate(arguments.gib << 30, arguments.gpus, engines) for engines in SHARES_MAX]
+    lines = ["  ".join(f"{name}={value}" for name, value in row.items()) for row in rows]
+    print(json.dumps(rows) if arguments.json else "\n".join(lines))
+    return not all(
+        row["longest_hold_ms"] <= HOLD_MAX_MS
+        and row["held_share"] <= SHARES_MAX[row["engines"]]
+        and row["registered_gib"] == arguments.gib
+        for row in rows
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

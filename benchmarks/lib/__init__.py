@@ -1,0 +1,1 @@
+"""The code that the benchmarks import. Nothing here is run by hand."""

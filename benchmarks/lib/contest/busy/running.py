@@ -1,0 +1,217 @@
+"""Makes the runs of the round. Each has new engines and a new store, which is filled first."""
+
+from __future__ import annotations
+
+import json
+import operator
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from lib.compare.processes import StoreFailed, cpu_seconds
+from lib.earlier import package_of
+from p2pkv.errors import P2PKVError
+
+from ..arms import Connection, lazy_offload_connection, offloading_connection
+from ..report import EARLIER, Row
+from ..running import Say
+from . import report, router, turns, workloads
+from .chat import Chat, result_of
+from .hosts import Host, new_host
+from .node import Nodes
+from .servers import Engine, ForkServer
+from .workloads import (
+    LAZY_OFFLOAD,
+    OFFLOADING,
+    OUR_ARMS,
+    PREFIX_TOKENS,
+    TOKEN_BYTES,
+    Request,
+    Run,
+    Setup,
+    random_tokens,
+)
+
+RUN_TIMEOUT_S = 900.0
+PREPARE_TIMEOUT_S = 120.0
+WARM_UP_TOKENS = 2048
+PATIENT = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 0}
+"""These settings are only for the engine that stores the prefixes, which is not measured."""
+Sent = tuple[list[list[Request]], list[dict[str, Any]]]
+"""These are the requests of each load generator, and its result."""
+
+
+class Measure(NamedTuple):
+    """How a round with busy engines makes the figures of a run."""
+
+    layout: report.Layout
+    start_forks: Callable[[ExitStack, Path, Path | None], ForkServer]
+    figures_of: Callable[[Run, ForkServer, int, Path], Row]
+    """This takes the run's seed and the folder for its logs."""
+
+
+def rows_of(
+    runs: Iterable[Run], against: str | None, seed: int, folder: Path, say: Say
+) -> Iterator[Row]:
+    return measured(runs, Measure(report.BUSY, ForkServer, _figures_of), against, seed, folder, say)
+
+
+def measured(
+    runs: Iterable[Run], measure: Measure, against: str | None, seed: int, folder: Path, say: Say
+) -> Iterator[Row]:
+    with ExitStack() as stack:
+        current = earlier = measure.start_forks(stack, folder / "forks", None)
+        if against:
+            package = stack.enter_context(package_of(against))
+            earlier = measure.start_forks(stack, folder / "forks-before", package)
+        for run in runs:
+            logs = folder / f"{run.workloads[0]}-{run.arm}-{run.pair}"
+            logs.mkdir()
+            forks = earlier if run.arm == EARLIER else current
+            try:
+                figures = measure.figures_of(run, forks, seed + run.pair, logs)
+            except (StoreFailed, P2PKVError, OSError) as e:
+                figures = {"reason": str(e)}
+            for row in report.rows_of(run, figures, measure.layout):
+                say(report.line(row, measure.layout))
+                with (folder / "rows.jsonl").open("a") as file:
+                    print(json.dumps(row), file=file)
+                yield row
+
+
+def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
+    setup, figures = run.setup, {}
+    with ExitStack() as stack:
+        hosts = []
+        if setup.has_turns:
+            router.check_needs()
+            hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
+        nodes = Nodes(stack, setup, logs, hosts) if run.arm in OUR_ARMS else None
+        engines = []
+        for number in range(setup.engines):
+            host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
+            connection, log = _connection(run, nodes, host), logs / f"vllm-{number}.log"
+            engines.append(Engine(stack, forks, connection, setup.cache_tokens, log, host, port))
+        if nodes:
+            nodes.fill()
+        if setup.has_slow_link:
+            _store_prefixes(nodes, forks, setup, seed, logs)
+            figures["link_bytes_per_s"] = nodes.slow_down()
+        with ThreadPoolExecutor(len(engines)) as threads:
+            list(threads.map(partial(_prepare, run), engines))
+        if setup.has_pauses:
+            stack.enter_context(nodes.pausing())
+        if setup.has_turns:
+            load = _begin_conversations(stack, engines, setup, seed, logs)
+        else:
+            load = partial(_send_at_once, engines, forks, setup, seed, logs)
+        return figures | _measure(engines, nodes, load)
+
+
+def _connection(run: Run, nodes: Nodes | None, host: Host | None) -> Connection:
+    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
+    if nodes:
+        return nodes.connection(host=host.name) if host else nodes.connection()
+    if run.arm == OFFLOADING:
+        # Where answers return, an operator would have the offloading save them, as p2pkv does.
+        more = {"offload_prompt_only": False} if run.setup.has_turns else {}
+        return offloading_connection(own_memory_bytes, "BackgroundCopiesSpec", **more)
+    if run.arm == LAZY_OFFLOAD:
+        return lazy_offload_connection(own_memory_bytes)
+    return Connection()
+
+
+def _prepare(run: Run, engine: Engine) -> None:
+    engine.wait_until_up()
+    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
+    if run.arm == OFFLOADING:
+        _fill_offloading(engine, own_memory_bytes)
+    elif run.arm == LAZY_OFFLOAD:  # It saves nothing until the engine's own cache is full.
+        _fill_offloading(engine, own_memory_bytes + run.setup.cache_tokens * TOKEN_BYTES)
+    _warm_up(engine, until_it_saves=run.arm in OUR_ARMS)
+
+
+def _fill_offloading(engine: Engine, memory_bytes: int) -> None:
+    with engine.without_sleep():
+        for number in range(memory_bytes // (PREFIX_TOKENS * TOKEN_BYTES) + 1):
+            engine.ask(random_tokens(f"filler {number}", PREFIX_TOKENS))
+
+
+def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:
+    """Has another engine compute the prefixes, until it finds them all in the store."""
+    with ExitStack() as stack:
+        connection = nodes.connection(cache=PATIENT)
+        engine = Engine(stack, forks, connection, setup.cache_tokens, logs / "vllm-storing.log")
+        engine.wait_until_up()
+        _warm_up(engine, until_it_saves=True)
+        stack.enter_context(engine.without_sleep())
+        deadline = time.monotonic() + PREPARE_TIMEOUT_S
+        while engine.counters.prefill_tokens:
+            if time.monotonic() > deadline:
+                raise StoreFailed("the prefixes could not be stored")
+            engine.counters.reset()
+            for prefix in workloads.prefixes_of(seed):
+                engine.ask([*prefix, 0])
+
+
+def _warm_up(engine: Engine, until_it_saves: bool) -> None:
+    """Sends a first request. The connector saves only once it has read the model's weights."""
+    deadline = time.monotonic() + PREPARE_TIMEOUT_S
+    while (now := time.monotonic()) < deadline:
+        engine.ask(random_tokens(f"warm-up {now}", WARM_UP_TOKENS), answer_tokens=16)
+        if not until_it_saves or engine.metrics().get("p2pkv_saved_blocks"):
+            return
+    raise StoreFailed("the engine saves nothing")
+
+
+def _send_at_once(
+    engines: Sequence[Engine], forks: ForkServer, setup: Setup, seed: int, logs: Path
+) -> Sent:
+    result, urls = logs / "bench.json", [engine.url for engine in engines]
+    with ExitStack() as stack:
+        load = forks.fork(stack, "bench", logs / "bench.log", str(result), urls, setup, seed)
+        failure = "the load generator did not finish"
+        load.wait_for(lambda: load.has_ended and result.exists(), failure, RUN_TIMEOUT_S)
+    return workloads.requests_of(setup, seed), json.loads(result.read_text())
+
+
+def _begin_conversations(
+    stack: ExitStack, engines: Sequence[Engine], setup: Setup, seed: int, logs: Path
+) -> Callable[[], Sent]:
+    """Plays the turns that are not measured. Returns the function that plays the others."""
+    url = router.start_router(stack, [engine.url for engine in engines], setup.is_sticky, logs)
+    chat = Chat(url, turns.system_prompt(seed), turns.clients_of(setup))
+    plan = turns.plan_of(setup, seed)
+    for exchange in chat.play([*plan.opening, *plan.settling]):
+        if exchange.error:
+            raise StoreFailed(f"a turn failed before the measurement: {exchange.error}")
+
+    def play_measured_turns() -> Sent:
+        exchanges = chat.play(plan.measured)
+        return [[exchange.request for exchange in exchanges]], [result_of(exchanges)]
+
+    return play_measured_turns
+
+
+def _measure(engines: Sequence[Engine], nodes: Nodes | None, load: Callable[[], Sent]) -> Row:
+    def totals() -> Counter[str]:
+        counts = Counter(node_cpu_s=cpu_seconds([p.pid for p in nodes.processes] if nodes else []))
+        for engine in engines:
+            counts.update(engine.metrics(), engine_cpu_s=cpu_seconds([engine.counters.pid]))
+        return counts
+
+    def answered() -> list[int]:
+        return [round(engine.metrics()["request_success"]) for engine in engines]
+
+    for engine in engines:
+        engine.counters.reset()
+    answered_before, before = answered(), totals()
+    requests, results = load()
+    counters = [engine.counters for engine in engines]
+    figures = report.figures_of(requests, results, counters, totals() - before)
+    return figures | {"requests_by_engine": list(map(operator.sub, answered(), answered_before))}

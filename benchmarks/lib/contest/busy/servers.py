@@ -1,0 +1,174 @@
+"""Starts and asks ``vllm serve`` and its load generator, which are forks of ``forks``."""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import mmap
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from lib.compare.processes import BENCHMARKS, StoreFailed, connects, free_port
+from p2pkv.testing.waiting import wait_for
+
+from ..arms import Connection
+from ..serving import DIRECTLY, ENVIRONMENT, START_TIMEOUT_S, UNWANTED_VARIABLES
+from .hosts import Host
+from .report import counters_in
+from .steps import StepCounters
+from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES
+
+ANSWER_TIMEOUT_S = 60.0
+POLL_S = 0.05
+
+C = TypeVar("C", bound=StepCounters)
+
+
+def mapped(kind: type[C], path: Path) -> C:
+    """Returns counters that lie in a new file, which an engine then maps too."""
+    with path.open("w+b") as file:
+        file.truncate(ctypes.sizeof(kind))
+        return kind.from_buffer(mmap.mmap(file.fileno(), 0))
+
+
+def _failure(what: str, log: Path) -> StoreFailed:
+    errors = re.findall(r"\b\w*(?:Error|Exception): .*", log.read_text(errors="replace"))
+    return StoreFailed(f"{what}: {errors[0] if errors else '--logs keeps its log'}")
+
+
+class Fork:
+    def __init__(self, pid: int, log: Path) -> None:
+        self._pid, self._log = pid, log
+
+    @property
+    def has_ended(self) -> bool:
+        return not Path(f"/proc/{self._pid}").exists()
+
+    def wait_for(self, condition: Callable[[], bool], failure: str, timeout_s: float) -> None:
+        """Raises StoreFailed if the process ends or the time passes before the condition holds."""
+        deadline = time.monotonic() + timeout_s
+        while not self.has_ended and time.monotonic() < deadline:
+            if condition():
+                return
+            time.sleep(POLL_S)
+        if not condition():
+            raise _failure(failure, self._log)
+
+    def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self._pid, signal.SIGKILL)
+
+
+class ForkServer:
+    """The process of a ``module`` like ``forks``. ``package`` may have the p2pkv of a commit."""
+
+    def __init__(
+        self,
+        stack: ExitStack,
+        folder: Path,
+        package: Path | None,
+        module: str = f"{__package__}.forks",
+        variables: Mapping[str, str] = {},
+    ) -> None:
+        folder.mkdir(parents=True)
+        self.model, self._log = str(folder / "model"), folder / "forks.log"
+        variables = {**os.environ, **ENVIRONMENT, **variables}
+        variables |= {"TORCH_COMPILE_DISABLE": "1", "no_proxy": "127.0.0.1"}
+        for name in UNWANTED_VARIABLES:
+            variables.pop(name, None)
+        path = [str(package or ""), variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+        with self._log.open("w") as log:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", module, self.model],
+                env=variables,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                bufsize=0,
+            )
+        stack.enter_context(self._process)
+        stack.callback(self._process.kill)
+
+    def fork(self, stack: ExitStack, function: str, log: Path, *arguments: Any) -> Fork:
+        """Calls a function of ``forks`` in a new process, which the stack ends."""
+        with suppress(BrokenPipeError):
+            self._process.stdin.write(json.dumps([function, str(log), *arguments]).encode() + b"\n")
+        if not (answer := self._process.stdout.readline()):
+            raise _failure("the engine could not be imported", self._log)
+        fork = Fork(int(answer), log)
+        stack.callback(fork.kill)
+        return fork
+
+
+class Engine:
+    """One server, which is started at once and ended by the stack."""
+
+    def __init__(
+        self,
+        stack: ExitStack,
+        forks: ForkServer,
+        connection: Connection,
+        cache_tokens: int,
+        log: Path,
+        host: Host | None = None,
+        port: int = 0,
+    ) -> None:
+        self._port = port or free_port()
+        # An engine of the last run keeps its port until the kernel has freed its memory.
+        wait_for(lambda: not connects(self._port), f"port {self._port} is free")
+        self.url = f"http://127.0.0.1:{self._port}"
+        counters_file = log.with_suffix(".counters")
+        self.counters = mapped(StepCounters, counters_file)
+        arguments = [
+            forks.model,
+            f"--served-model-name={MODEL}",
+            "--host=127.0.0.1",
+            f"--port={self._port}",
+            "--dtype=bfloat16",
+            "--enforce-eager",
+            "--skip-tokenizer-init",
+            "--disable-uvicorn-access-log",
+            "--distributed-executor-backend=uni",
+            f"--block-size={BLOCK_TOKENS}",
+            "--max-num-seqs=256",
+            f"--max-num-batched-tokens={MODEL_TOKENS_MAX}",
+            f"--kv-cache-memory-bytes={cache_tokens * TOKEN_BYTES}",
+        ]
+        if transfer := connection.transfer_config():
+            arguments.append(f"--kv-transfer-config={json.dumps(transfer)}")
+        self._fork = forks.fork(stack, "serve", log, str(counters_file), arguments, host)
+
+    def wait_until_up(self) -> None:
+        failure = "vllm serve did not start"
+        self._fork.wait_for(lambda: connects(self._port), failure, START_TIMEOUT_S)
+
+    def ask(self, prompt: list[int], answer_tokens: int = 1) -> None:
+        """Sends a request that is not measured."""
+        body = {"prompt": prompt, "max_tokens": answer_tokens, "temperature": 0, "ignore_eos": True}
+        request = urllib.request.Request(
+            f"{self.url}/v1/completions",
+            json.dumps(body).encode(),
+            {"Content-Type": "application/json"},
+        )
+        with DIRECTLY.open(request, timeout=ANSWER_TIMEOUT_S) as response:
+            response.read()
+
+    def metrics(self) -> dict[str, float]:
+        with DIRECTLY.open(f"{self.url}/metrics", timeout=ANSWER_TIMEOUT_S) as response:
+            return counters_in(response.read().decode())
+
+    @contextmanager
+    def without_sleep(self) -> Iterator[None]:
+        self.counters.skips_sleep = True
+        yield
+        self.counters.skips_sleep = False

@@ -1,0 +1,49 @@
+"""Reads the options of the manual's first command, so that what it teaches is what is measured."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+PAGE = Path(__file__).resolve().parents[4] / "docs" / "sglang.md"
+BACKEND_CONFIG = "hicache_storage_backend_extra_config"
+
+Options = dict[str, Any]
+"""SGLang's options, by the names of its arguments. A flag has the value True."""
+
+
+def options_in(command: str) -> Options:
+    """Returns the options of a shell command. A value that is JSON is decoded."""
+    options: Options = {}
+    name = ""
+    for word in shlex.split(command.replace("\\\n", " ")):
+        if word.startswith("--"):
+            name, _, word = word.removeprefix("--").partition("=")
+            name = name.replace("-", "_")
+            options[name] = _decoded(word) if word else True
+        elif name:
+            options[name] = _decoded(word)
+    return options
+
+
+def _decoded(word: str) -> Any:
+    return json.loads(word) if re.match(r"[{\d]", word) else word
+
+
+def first_command() -> Options:
+    """Returns the options of the first command, without the model."""
+    options = options_in(PAGE.read_text().split("```")[1])
+    del options["model_path"]
+    return options
+
+
+def words_of(options: Options) -> list[str]:
+    words = []
+    for name, value in options.items():
+        flag = f"--{name.replace('_', '-')}"
+        text = value if isinstance(value, str) else json.dumps(value)
+        words.append(flag if value is True else f"{flag}={text}")
+    return words

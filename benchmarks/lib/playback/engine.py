@@ -1,0 +1,221 @@
+"""An engine's process: vLLM's core, scheduler and block pool with our connector. Needs vLLM.
+
+Importing this module also imports all that an engine needs, so that its forks do not have to.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import os
+import threading
+from collections import Counter
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+import tqdm
+import transformers
+import vllm.entrypoints.llm
+import vllm.model_executor.models.llama
+from vllm.model_executor.models import registry
+from vllm.platforms import CpuArchEnum, current_platform
+from vllm.v1.request import Request, RequestStatus
+
+from lib.playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, CROWDED_SHARE, Conditions
+from lib.playback.timing import VirtualTime
+from lib.playback.turns import Turn
+from lib.playback.worker import TOKEN
+from lib.traces import TRACE_BLOCK_TOKENS
+from p2pkv.adapters.vllm import connector, scheduler
+
+# vLLM would start another Python to look at a model's class.
+registry._run_in_subprocess = lambda look: look()
+if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs.
+    torch.ops._C.init_cpu_memory_env = lambda nodes: None
+    # Only on x86 does vLLM insist on Triton and on kernels of its own.
+    type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
+# The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
+# In release 0.6, this constant is in the module of lookups.
+getattr(scheduler, "hits", scheduler.lookups).FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+# Lookups do not spend real time on waiting for the launch of their step.
+connector.LAUNCH_S = 1e-9
+# A killed engine would leave the semaphore of vLLM's progress bars behind.
+tqdm.tqdm.set_lock(threading.RLock())
+
+REQUESTS_MAX = 1024
+"""vLLM's own limit on running requests is this high, so that only memory limits them."""
+SAMPLE_STEPS = 7
+"""The blocks of running requests are counted in one of so many steps, since that takes long."""
+
+
+def write_model(folder: Path) -> None:
+    """Writes a model whose only purpose is to give a block ``BLOCK_BYTES``."""
+    width = BLOCK_BYTES // (2 * BLOCK_TOKENS * torch.float32.itemsize)
+    config = transformers.LlamaConfig(
+        vocab_size=64,
+        hidden_size=width,
+        intermediate_size=width,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        max_position_embeddings=1 << 17,
+    )
+    transformers.LlamaForCausalLM(config).save_pretrained(folder)
+
+
+@cache
+def hash_of(block: int) -> bytes:
+    """A block's number stands for its whole prefix, so no tokens need to be hashed."""
+    return hashlib.sha256(b"%d" % block).digest()
+
+
+class Engine:
+    """An engine with a cache of ``blocks``, whose prompts have up to ``longest`` blocks."""
+
+    def __init__(
+        self, model: Path, blocks: int, longest: int, options: Any, conditions: Conditions
+    ) -> None:
+        gc.disable()  # The start makes many objects and no garbage.
+        self._llm = vllm.LLM(
+            model=str(model),
+            worker_cls="lib.playback.worker.PlaybackWorker",
+            distributed_executor_backend="uni",
+            async_scheduling=False,
+            enforce_eager=True,
+            skip_tokenizer_init=True,
+            dtype="float32",
+            block_size=BLOCK_TOKENS,
+            max_model_len=(longest + 1) * BLOCK_TOKENS,
+            max_num_seqs=min(REQUESTS_MAX, conditions.step_blocks * BLOCK_TOKENS),
+            max_num_batched_tokens=conditions.step_blocks * BLOCK_TOKENS,
+            num_gpu_blocks_override=blocks + 1,  # vLLM keeps one block empty.
+            kv_cache_memory_bytes=(blocks + 1) * BLOCK_BYTES,
+            kv_transfer_config={
+                "kv_connector": "P2PKVConnector",
+                "kv_role": "kv_both",
+                "kv_load_failure_policy": "recompute",
+                "kv_connector_extra_config": options,
+            },
+        )
+        gc.enable()
+        self._core = core = self._llm.llm_engine.engine_core.engine_core
+        self._scheduler, self._blocks, self._time = core.scheduler, blocks, VirtualTime()
+        self._time.replace_clocks()
+        self._worker = core.model_executor.driver_worker.worker
+        self._worker.attach(core.scheduler, self._time, conditions)
+        self._counts = self._worker.counts
+        self._is_crowded = conditions.is_crowded
+        self._sampling = vllm.SamplingParams(
+            max_tokens=ANSWER_TOKENS, ignore_eos=True, detokenize=False
+        )
+        self._turns: dict[str, tuple[Turn, Request]] = {}
+        """The requests that have not ended."""
+        self._users: Counter[int] = Counter()
+        """In a crowded engine, this tells how many of those requests have each block."""
+        self._lingering: dict[int, str] = {}
+        """The requests of a crowded engine that only hold their blocks, by session and age."""
+        # vLLM would take the counters in every step, and discard them.
+        ours = core.scheduler.connector
+        self._stats = ours.get_kv_connector_stats, self._worker.connector.get_kv_connector_stats
+        ours.get_kv_connector_stats = lambda: None
+
+    def run(
+        self, now_s: float, arrivals: list[tuple[int, Turn]], until_s: float
+    ) -> tuple[float, bool, dict[int, int]]:
+        """Takes new requests, and steps until one is answered or the time has come.
+
+        Returns the engine's time, whether it has work left, and the blocks that were computed for
+        each answered request.
+        """
+        time, worker, scheduler = self._time, self._worker, self._scheduler
+        time.now_s, worker.until_s = max(time.now_s, now_s), until_s
+        for number, turn in arrivals:
+            self._add(str(number), turn)
+        answers: dict[int, int] = {}
+        while scheduler.has_requests() and time.now_s < until_s and not answers:
+            self._step()
+            while worker.answered:
+                answers |= self._answered(worker.answered.pop(0))
+        return time.now_s, scheduler.has_requests(), answers
+
+    def _step(self) -> None:
+        began_s = self._time.now_s
+        self._core.step()
+        self._worker.settle()
+        self._counts["steps"] += 1
+        if self._time.steps % SAMPLE_STEPS == 0:
+            seconds = self._time.now_s - began_s
+            self._counts["sampled_s"] += seconds
+            self._counts["running_s"] += seconds * self._running_blocks() / self._blocks
+
+    def _running_blocks(self) -> int:
+        """Counts the blocks of the requests that run or load. Those of saves alone do not count."""
+        (manager,) = self._scheduler.kv_cache_manager.coordinator.single_type_managers
+        return len(set().union(*(map(id, table) for table in manager.req_to_blocks.values())))
+
+    def _add(self, name: str, turn: Turn) -> None:
+        hashes = list(map(hash_of, turn.blocks))
+        request = Request(
+            request_id=name,
+            # vLLM always computes the last token, so that one lies behind the whole blocks.
+            prompt_token_ids=[TOKEN] * (len(hashes) * BLOCK_TOKENS + 1),
+            sampling_params=self._sampling,
+            pooling_params=None,
+            arrival_time=self._time.now_s,
+            block_hasher=lambda request: [] if request.block_hashes else hashes,
+        )
+        self._turns[name] = turn, request
+        if self._is_crowded:
+            self._users.update(turn.blocks)
+            self._make_room(turn.session)
+        self._core.add_request(request)
+
+    def _make_room(self, session: int) -> None:
+        """Ends the session's last answer, and the oldest others beyond ``CROWDED_SHARE``."""
+        lingering, blocks_max = self._lingering, CROWDED_SHARE * self._blocks
+        if session in lingering:
+            self._stop(lingering.pop(session))
+        while lingering and len(self._users) + len(self._turns) > blocks_max:
+            self._stop(lingering.pop(next(iter(lingering))))
+
+    def _stop(self, name: str) -> None:
+        self._scheduler.finish_requests([name], RequestStatus.FINISHED_STOPPED)
+        for block in self._forget(name).blocks:
+            self._users[block] -= 1
+            if not self._users[block]:
+                del self._users[block]
+
+    def _answered(self, name: str) -> dict[int, int]:
+        session, computed = self._turns[name][0].session, self._worker.computed.pop(name, 0)
+        if not self._is_crowded:
+            self._forget(name)
+        elif self._lingering.get(session) == name:
+            return {}  # The request was preempted after its answer, and has come back.
+        else:
+            self._lingering[session] = name
+        return {int(name): computed}
+
+    def _forget(self, name: str) -> Turn:
+        turn, request = self._turns.pop(name)
+        self._counts["preemptions"] += request.num_preemptions
+        return turn
+
+    def take_counts(self) -> Counter[str]:
+        """Returns the engine's and the connector's counts since the last call."""
+        counts = Counter(self._counts)
+        self._counts.clear()
+        for stats in filter(None, (take() for take in self._stats)):
+            counts.update({f"connector_{name}": count for name, count in stats.data.items()})
+        return counts
+
+
+def serve(pipe: Any, log: Path, *arguments: Any) -> None:
+    """Starts an engine, and calls its methods for the other end of the pipe."""
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    engine = Engine(*arguments)
+    while True:
+        method, given = pipe.recv()
+        pipe.send(getattr(engine, method)(*given))

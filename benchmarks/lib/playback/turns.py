@@ -1,0 +1,60 @@
+"""Makes a fleet's requests from a trace. Pure."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from lib.traces import TRACE_BLOCK_TOKENS, read_rows
+
+
+class Turn(NamedTuple):
+    at_s: float
+    session: int
+    blocks: list[int]
+    """The numbers of the prompt's whole blocks."""
+    host: int = 0
+
+
+def read_turns(path: Path) -> Iterator[Turn]:
+    """Yields the requests that fill a block, with times from the trace's start.
+
+    A request continues a session if it repeats over half of that session's last prompt.
+    """
+    rows = sorted(read_rows(path), key=lambda row: row.timestamp)
+    numbers: dict[int, int] = {}
+    last_prompts: dict[int, tuple[int, int]] = {}
+    for number, row in enumerate(rows):
+        whole = row.hash_ids[: max(0, row.input_length) // TRACE_BLOCK_TOKENS]
+        blocks = [numbers.setdefault(name, len(numbers)) for name in whole]
+        depth = next((i for i, b in enumerate(blocks) if b not in last_prompts), len(blocks))
+        session, length = last_prompts[blocks[depth - 1]] if depth else (number, 0)
+        if depth < 2 or 2 * depth <= length:
+            session = number
+        last_prompts.update(dict.fromkeys(blocks, (session, len(blocks))))
+        if blocks:
+            yield Turn((row.timestamp - rows[0].timestamp) / 1000, session, blocks)
+
+
+def for_fleet(trace: Sequence[Turn], hosts: int, moves: float) -> list[Turn]:
+    """Returns a copy of the trace for each host, with blocks of its own and shifted in time.
+
+    New sessions go to the hosts in turn. With the chance ``moves``, a turn goes to any host.
+    """
+    span, turns = trace[-1].at_s + 1, []
+    for copy in range(hosts):
+        base, shift = copy << 32, span * copy / hosts
+        turns += [
+            Turn((at_s + shift) % span, base + session, [base + block for block in blocks])
+            for at_s, session, blocks, _ in trace
+        ]
+    turns.sort(key=lambda turn: turn.at_s)
+    homes: dict[int, int] = {}
+    chance, routed = random.Random(1), []
+    for turn in turns:
+        home = homes.get(turn.session, len(homes) % hosts)
+        homes[turn.session] = chance.randrange(hosts) if chance.random() < moves else home
+        routed.append(turn._replace(host=homes[turn.session]))
+    return routed
