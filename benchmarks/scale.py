@@ -3,7 +3,7 @@
     python benchmarks/scale.py [--json] [--real 8,32] [--simulated 32,256,1000] [--parts lookups]
 
 `rows` has a row for each size. Where both methods have run, it is the real one, `simulated` has the
-other, and `disagreements` names the fields in which they differ. README.md describes the methods.
+other, and `disagreements` names the fields in which they differ. scale.md describes the methods.
 
 part         field
 lookups      asked_local, asked_miss, asked_remote

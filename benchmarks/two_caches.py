@@ -6,7 +6,8 @@
 It needs a Python with vLLM, and neither a model nor a GPU. Each host has a node, and an engine with
 vLLM's own scheduler and block pool and with our connector. Sizes are those of Llama 3 70B, whose
 blocks are shrunk to 8 KiB. Each host adds a copy of the trace, and the first quarter only fills the
-caches. lib/traces.py tells the format, and README.md the method. Shares are from 0 to 1:
+caches. lib/traces.py tells the format, and two_caches.md the method.
+Shares are from 0 to 1:
 
     found_share              the prompts' blocks that were not computed
     saved_share              the bytes that were saved, over those of the computed tokens

@@ -12,30 +12,25 @@ from typing import Any
 
 import pytest
 
-BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
-sys.path.insert(0, str(BENCHMARKS))
+sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
-import disk_budget  # noqa: E402
-import replay  # noqa: E402
-import run_all  # noqa: E402
-import two_caches  # noqa: E402
-from disk import disk_endurance  # noqa: E402
-from leaks import soak  # noqa: E402
-from lib import traces  # noqa: E402
-from lib.compare.processes import Spec, StoreFailed, WorkerProcess  # noqa: E402
-from lib.compare.report import table  # noqa: E402
-from lib.compare.work import RUN, Work  # noqa: E402
-from memory import (
-    advice,
-    tenants,
-)
-from pictures import readme_picture  # noqa: E402
-from restarts import (
-    lost_node,
-    restart,
-)
-from transfers import targets  # noqa: E402
+import disk_budget
+import replay
+import run
+import run_all
+import two_caches
+from disk import disk_endurance
+from leaks import soak
+from lib import traces
+from lib.compare.processes import Spec, StoreFailed, WorkerProcess
+from lib.compare.report import table
+from lib.compare.work import RUN, Work
+from memory import advice, tenants
+from pictures import readme_picture
+from restarts import lost_node, restart
+from transfers import targets
 
+BENCHMARKS = run_all.HERE
 KIB = 1 << 10
 WORK = {"size": KIB, "batch": 8, "set_bytes": 64 * KIB}
 
@@ -307,7 +302,7 @@ def test_many_clients_are_compared_with_as_many_of_redis() -> None:
 @pytest.mark.processes
 def test_a_run_saves_each_output_and_goes_on_after_failures(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "fails.py").write_text("raise SystemExit('broken')")
-    (tmp_path / "works.py").write_text("print(6 * 7)")
+    (tmp_path / "works.py").write_text("import lib.options; print(6 * 7)")
     monkeypatch.setattr(run_all, "HERE", tmp_path)
     monkeypatch.setattr(run_all, "SECTIONS", {"a": ["fails.py", "engines.py"], "b": ["works.py"]})
     out = tmp_path / "out"
@@ -325,6 +320,12 @@ def test_the_run_has_each_script_that_the_results_name() -> None:
     }
     lines = [line for section in run_all.SECTIONS.values() for line in section]
     assert {Path(line.split()[0]).name for line in lines} == named
+
+
+def test_the_readme_names_each_script() -> None:
+    page = (BENCHMARKS / "README.md").read_text()
+    scripts = [*run.scripts(), *(file.name for file in BENCHMARKS.glob("*.py"))]
+    assert not [script for script in scripts if f"`{script}`" not in page]
 
 
 # -- growth

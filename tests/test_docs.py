@@ -17,7 +17,7 @@ from p2pkv.config import PORTS, ClientConfig, EtcdConfig, Limits, NodeConfig, lo
 
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "p2pkv"
-FOLDERS = (".", "docs", "benchmarks", "p2pkv/**")
+FOLDERS = (".", "docs", "benchmarks/**", "p2pkv/**")
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
 COMMANDS = typer.main.get_command(app).commands  # type: ignore[attr-defined]
 

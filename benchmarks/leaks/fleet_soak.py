@@ -1,6 +1,6 @@
 """The default product under random events, for an hour: what its processes hold must level off.
 
-    .venv-engines/vllm/bin/python benchmarks/run.py leaks/fleet_soak.py FOLDER --trace TRACE.jsonl[.xz]
+    .venv-engines/vllm/bin/python benchmarks/run.py leaks/fleet_soak.py FOLDER --trace TRACE
 
 Six hosts have a node with a disk, and an engine without a model as in ``fleet.py --events``. These
 belong to two tenants, of which one may use shared memory. A third tenant has a real vLLM, whose

@@ -2,8 +2,8 @@
 
     python benchmarks/rdma/ucx_micro.py                       both here, over TCP
     python benchmarks/rdma/ucx_micro.py --tls ""              both here, over what UCX chooses
-    python benchmarks/rdma/ucx_micro.py serve --bind 10.0.0.2 --port 7777 --tls rc       on one host
-    python benchmarks/rdma/ucx_micro.py --peer 10.0.0.2:7777 --tls rc                    on the other
+    python benchmarks/rdma/ucx_micro.py serve --bind 10.0.0.2 --port 7777 --tls rc    on one host
+    python benchmarks/rdma/ucx_micro.py --peer 10.0.0.2:7777 --tls rc                 on the other
 
 Batches of 16 pieces each (fewer from 4 MiB on, so that a batch has at most 64 MiB), medians of the
 runs; the bytes are verified after each size. ``--device cuda`` has this side's memory on a GPU (by
