@@ -4,6 +4,9 @@ The node announces the restart in etcd (``records.Restart``), and the rest follo
 The planner keeps the node's buckets for it, primaries go on without it, and its own replicas hand
 over to their backups. This module only waits for these steps, each within a bound, since a step
 that is left out costs no more than a failover.
+
+A stop waits for a backup that is still catching up, for at most the smaller of ``drain_timeout_s``
+and ``restart_timeout_s``. Without etcd, backups take over only when etcd is back.
 """
 
 from __future__ import annotations

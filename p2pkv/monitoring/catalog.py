@@ -38,7 +38,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("node_info",
            "Always 1. The labels identify the node.",
            labels=("cluster", "node", "version", "host", "zone")),
-        _M("ready", "1 if `/ready` answers 200, and 0 otherwise."),
+        _M("ready", "1 if `/ready` answers 200."),
         _M("uptime_seconds", "Time since the node started."),
         _M("start_time_seconds", "The Unix time at which the node started."),
     ],
@@ -280,8 +280,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "network or of its threads, whichever is higher."),
         _M("load_mean_ratio", "The mean of `load_ratio` over several rounds of `balance_every_s`."),
         _M("load_unreported",
-           "1 if etcd refuses this node's load reports, so that its load is not balanced, and 0 "
-           "otherwise."),
+           "1 if etcd refuses this node's load reports, so that its load is not balanced."),
         _M("buckets_balanced_total",
            "Moves of buckets that this node, as the planner, has ordered to balance the load."),
         _M("hot_keys",
@@ -302,7 +301,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Time that the node has spent without etcd. The first `peer_contact_s` of each outage "
            "are not counted."),
         _M("fenced",
-           "1 if the node is fenced, and 0 otherwise. A fenced node refuses writes because "
+           "1 if the node is fenced. A fenced node refuses writes because "
            "it has lost etcd and may have been replaced."),
         _M("fences_total", "Times that the node became fenced."),
         _M("fenced_seconds_total", "Time that the node has spent fenced."),
@@ -338,8 +337,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Data connections that the node closed because they sent malformed data, stalled, or "
            "were too many."),
         _M("hidden_from_clients",
-           "1 if the node gives up its buckets because clients cannot connect to it, and 0 "
-           "otherwise. Check the firewall and `advertise`."),
+           "1 if the node gives up its buckets because clients cannot connect to it. Check the "
+           "firewall and `advertise`."),
         _M("read_connections", "Open data connections that have been used for a get or a lookup."),
         _M("read_connections_dropped_total",
            "Dropped data connections that had been used for a get or a lookup."),
@@ -390,9 +389,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("disk_limit_bytes",
            "The most disk space that the tier may take, as set by `disk_limit`."),
         _M("disk_full",
-           "1 if a drive is out of space, so that the tier holds less than its limit, and 0 "
-           "otherwise."),
-        _M("disk_uring", "1 if the disk tier reads through io_uring, and 0 otherwise."),
+           "1 if a drive is out of space, so that the tier holds less than its limit."),
+        _M("disk_uring", "1 if the disk tier reads through io_uring."),
         _M("disk_blocks", "Values on disk, including those that the node holds as a backup."),
         _M("disk_value_bytes", "Bytes of the values on disk."),
         _M("disk_dormant_blocks",
@@ -400,10 +398,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("disk_index_bytes", "Memory taken by the disk tier's index."),
         _M("disk_writes_waiting", "Values that are waiting to be written to disk."),
         _M("disk_behind",
-           "1 while the disk cannot take every block and chooses whole prompts, and 0 otherwise."),
+           "1 while the disk cannot take every block and chooses whole prompts."),
         _M("disk_over_budget",
-           "1 if writes are waiting because the budget of `disk_writes_per_day` is used up, and "
-           "0 otherwise."),
+           "1 if writes are waiting because the budget of `disk_writes_per_day` is used up."),
         _M("disk_written_total", "Values that were written to disk."),
         _M("disk_written_bytes_total", "Bytes that were written to disk."),
         _M("disk_skipped_total", "Values that left memory before they could be written to disk."),

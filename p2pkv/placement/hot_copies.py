@@ -4,6 +4,8 @@ A key's primary decides, about once a second. It makes copies only while it, or 
 carry more than the others do. It also gives each holder a *fraction* of the reads, and shifts the
 fractions towards the less loaded ones. Readers go by those: if each picked the least loaded holder,
 they would all pick the same.
+
+Only values between 4 KiB and ``limits.message_bytes_max`` are copied, and never within a host.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 *Work* is bytes per second, with ``KEY_BYTES`` for each key. *Load* is the part of its network or
 threads that a node uses, whichever is larger. Its *speed* is the work that would make that 1.
+
+Reads through shared memory cause no load, while puts through it count as network traffic.
 """
 
 from __future__ import annotations

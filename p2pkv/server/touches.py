@@ -1,4 +1,8 @@
-"""Answers TOUCH, by which engines say how their blocks age (``_native/store/touch.c``)."""
+"""Answers TOUCH, by which engines say how their blocks age (``_native/store/touch.c``).
+
+A redundant block becomes an ordinary one if it is read, touched by another engine, or pinned. On a
+node with a disk it becomes redundant only once it is written.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ A client on the node's host fills reservations, holds views and reads the index 
 may go on with that after the node has restarted, since it may have been paused in the middle of a
 copy. So the next process leaves these parts alone until ``host.mapping_locks`` proves that nobody
 can reach them.
+
+If a changed ``memory_limit_bytes`` would cut through such a part, the node uses only the memory
+below it until the next restart. It starts empty if that would cost over a sixteenth of the limit.
 """
 
 from __future__ import annotations

@@ -30,6 +30,11 @@ What is still unverified at the end of a snapshot is dropped.
 All three ways rest on epochs that never repeat, which holds only within one ``Lineage`` of etcd. If
 etcd is rolled back and shows no sign of it, receipts reveal that (``lifecycle/receipts.py``).
 Only a take-over carries write-once values into the next lineage (``placement/noted_records.py``).
+
+Some valid values are dropped too. Tombstones are a Bloom filter of 4 KiB, so 1,700 of them cost a
+late heir about 1 % of its values. It loses all after a ``delete_range``, a second reset, or a
+restart of the bucket's primary. If a process fails just as it registers, its successor cannot prove
+that it wrote nothing, and may drop sole copies.
 """
 
 from __future__ import annotations
