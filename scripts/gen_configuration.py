@@ -55,8 +55,8 @@ client too. You can also give the *engine* settings in the adapter's
 [`p2pkv init` and `join`](operations.md#one-command-on-each-host) write `client.toml`, with the
 cluster's name, seeds and key file. Engines and commands on that host therefore need no settings.
 They look for the file in `P2PKV_DIRECTORY` if that is set, and otherwise in `~/.config/p2pkv`
-(`XDG_CONFIG_HOME`) and then `/etc/p2pkv`. The file and the key are links into the subdirectory
-`client`, which is all that [a container](vllm.md#in-docker) needs to mount.
+(`XDG_CONFIG_HOME`) and then `/etc/p2pkv`. [A container](vllm.md#in-docker) mounts only the
+subdirectory `client`.
 
 A client ignores the whole file if you give it seeds, a setting of etcd, another cluster's name or
 another key, or while `p2pkv up` runs on the host. Nodes never read the file.

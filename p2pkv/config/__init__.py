@@ -98,8 +98,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     key_bytes_max: Annotated[int, Limit(ge=1, le=KEY_BYTES_MAX)] = KEY_BYTES_MAX
     """The length of the longest key that is accepted."""
     value_bytes_max: Annotated[int, Limit(ge=1)] = 1 * GiB
-    """The size of the largest value that is accepted. A tensor's header counts, with up to 1 KiB.
-    To store larger values, such as a tensor of 1 GiB, raise it on both nodes and clients."""
+    """The size of the largest value that is accepted. A tensor's header counts, with up to 1
+    KiB."""
     batch_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 16384
     """The most keys in one message. A client splits a larger batch into several messages."""
     head_bytes_max: Annotated[int, Limit(ge=4 * KiB)] = 32 * MiB
@@ -256,8 +256,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     replication_port: Port = 0
     """The port on which nodes exchange heartbeats and read leases. 0 picks a free port."""
     http_address: str = "127.0.0.1:0"
-    """The ``ADDRESS:PORT`` that serves metrics, health checks and the status page, or ``off``. Set
-    it to ``0.0.0.0:7405``, for example, so that Prometheus on another host can reach it."""
+    """The ``ADDRESS:PORT`` that serves metrics, health checks and the status page, or ``off``."""
     advertise: str = ""
     """The IP address that clients and other nodes connect to, if it differs from ``bind``. It is
     required if ``bind`` is ``0.0.0.0`` or ``::``."""
@@ -284,7 +283,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     different hosts. Set it if the host name is that of a container."""
     zone: str = ""
     """The name of the node's rack, room or availability zone. The copies of a bucket are assigned
-    to different zones. Set it so that values with two copies survive the loss of a whole zone."""
+    to different zones."""
 
     # -- Set when the cluster is created
     bucket_count: BucketCount = 1024
@@ -296,12 +295,9 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     there is none yet. The Helm chart sets 4096, so that an existing cluster keeps its count."""
 
     replication_factor: Copies = default_copies(nodes=1)
-    """How many copies of each value the cluster keeps, on different hosts if there are enough. With
-    1, a node that dies takes its values with it, so **set it to 2 for data that cannot be
-    recomputed**, and for blocks that are spread by hash. That halves what the memory holds. Such
-    data also need an etcd of three members, because copies do not protect them from the loss of
-    etcd's only host. The first node sets the number. Later nodes cannot change it, but
-    ``p2pkv replicas`` can."""
+    """How many copies of each value the cluster keeps, on different hosts if there are enough.
+    **Data that cannot be recomputed need 2, and an etcd of three members.** The first node sets the
+    number, and only ``p2pkv replicas`` changes it."""
     min_in_sync: Copies = 1
     """A bucket refuses writes while fewer than this many of its copies are in sync, which means
     that they receive every write. With 1, writes go on as long as any copy lives. It can never be
@@ -334,12 +330,11 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     never does. ``on`` allows any transport of UCX, and the node refuses to start without UCX.
     Without RDMA, use ``on`` only in tests, because a client that dies may crash the node."""
     rdma_devices: tuple[RdmaDevice, ...] = ()
-    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each connection
-    spreads its transfers over up to four of them. By default UCX may use all NICs, and takes the
-    best two for each connection."""
+    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. A connection uses up
+    to four of them, and by default the host's best two."""
     ucx_quarantine_s: Positive = 30.0
     """How long the node leaves memory unused after a client has abandoned an RDMA write to it,
-    because the write may still arrive. Raise it if your network can delay a write for longer."""
+    because the write may still arrive."""
 
     published_index: bool = True
     """Lets clients on this host find and read values in shared memory without asking the node. If
@@ -359,8 +354,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- Disk
     disk_path: tuple[str, ...] = ()
-    """The directories of the disk tier, one on each drive. Set it to keep values that no longer fit
-    into memory, and to keep values over a crash or a reboot."""
+    """The directories of the disk tier, one on each drive."""
     disk_limit: Bytes = 0
     """The most space that the disk tier may take in all its directories together. It is required
     with ``disk_path``."""
@@ -368,15 +362,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     """Chooses the values that are written to disk. ``all`` writes every value. ``second_use``
     writes a value once it has been read or put again, which wears the drive less."""
     disk_write_bytes_per_s: Annotated[int, Limit(ge=1)] = 1 * GiB
-    """The highest rate at which the node writes to each drive. Lower it if writes slow down the
-    drive's other work."""
+    """The highest rate at which the node writes to each drive."""
     disk_writes_per_day: Annotated[float, Limit(ge=0, le=1e6)] = 3.0
     """How many times ``disk_limit`` may be written in a day. Set it from the drive's endurance
     rating (DWPD). 0 means no limit."""
     disk_index_limit_bytes: Bytes = 0
-    """The most memory for the disk tier's index, which takes 48 bytes for each value. 0 means
-    1/768 of ``disk_limit`` (1/1024 for a tier from before 0.6), and at least 128 MiB. Raise it if
-    values are smaller than 36 KiB on average."""
+    """The most memory for the disk tier's index, which takes 48 bytes for each value. 0 means 1/768
+    of ``disk_limit`` (or the fraction that the tier was made with), and at least 128 MiB."""
     disk_wipe: bool = False
     """Lets the node erase a disk tier that it cannot use, such as that of another cluster."""
 
@@ -394,8 +386,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     sessions_max: Annotated[int, Limit(ge=1)] = 4096
     """The most sessions that the node accepts at the same time. A client needs one for each thread
     that is in a call. Half of the sessions are divided equally among the tenants and the cluster
-    key, and a tenant gets its part even beyond this limit. So do the clients of the node's own
-    host, for a quarter of it. The limit is at most a quarter of the node's limit of open files."""
+    key. Even beyond the limit, a tenant gets its part, and the host's own clients get a quarter.
+    The limit is at most a quarter of the node's limit of open files."""
 
     view_quota_bytes: Bytes = 0
     """The most bytes that one connection may hold as ``zero_copy`` views. A client has one
@@ -412,16 +404,14 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     moves_max: Annotated[int, Limit(ge=1, le=64)] = 2
     """The most buckets that the node hands over to other nodes at the same time."""
     move_bytes_per_s: Annotated[int, Limit(ge=1)] = 512 * MiB
-    """The highest rate at which the node sends buckets to other nodes. Raise it for faster drains
-    and rebuilds, or lower it to leave more of the network to clients."""
+    """The highest rate at which the node sends buckets to other nodes."""
     on_stop: Annotated[str, Limit(pattern=r"^(drain|keep)\Z")] = "drain"
     """Chooses what the node does at SIGTERM. With ``drain`` it moves its values to other nodes.
-    With ``keep`` it leaves them in shared memory and on its disk for the next process with this
-    ``node_id``, and the cluster waits for that process. ``p2pkv init``, ``p2pkv join``, the systemd
-    unit and the Helm chart set ``keep``."""
+    With ``keep``, which ``p2pkv init``, ``join`` and the chart set, it leaves them for its next
+    process."""
     restart_timeout_s: Annotated[float, Limit(ge=1, le=7 * 86400)] = 600.0
-    """How long the cluster waits for a node that has stopped with ``on_stop = keep``. With one
-    copy, its buckets are not served meanwhile."""
+    """How long the cluster waits for a node that has stopped with ``on_stop = keep``. It takes the
+    place of ``rebuild_delay_s`` and ``reset_after_s``."""
     drain_timeout_s: Positive = 120.0
     """How long the node may spend handing its buckets over after SIGTERM. At the default
     ``move_bytes_per_s``, allow 4 s for each GiB of memory and disk."""
@@ -450,8 +440,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     longer wait for it."""
     rebuild_delay_s: Positive = 10.0
     """How long a cluster with two or more copies waits for a lost node to return before it rebuilds
-    that node's copies elsewhere. A node that has stopped with ``on_stop = keep`` is awaited for
-    ``restart_timeout_s`` instead. Raise this only if nodes with a disk take longer to return from a
+    that node's copies elsewhere. Raise this only if nodes with a disk take longer to return from a
     crash."""
     compare_every_s: Annotated[float, Limit(ge=0, lt=1e6)] = 1.0
     """The time between two rounds of anti-entropy, which finds and repairs differences between a
@@ -464,15 +453,13 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     they have lost etcd too. Otherwise it is fenced, and answers only reads of write-once values. It
     limits ``reset_after_s`` and ``peer_contact_s``."""
     peer_contact_s: Positive = 5.0
-    """When a node decides whether it is fenced, it ignores other nodes' heartbeats, and their
-    reports of contact with etcd, that are older than this. It must be at least 4 times
-    ``heartbeat_s``, and at most ``fence_after_s`` minus 4 times ``heartbeat_s``."""
+    """How long another node's heartbeat, or its contact with etcd, counts when a node decides
+    whether it is fenced. It must be at least 4 times ``heartbeat_s``, and at most ``fence_after_s``
+    minus 4 times ``heartbeat_s``."""
     reset_after_s: Positive = 20.0
     """How long the cluster waits before buckets that have lost all their copies start again empty.
     It must be at least 1.1 times ``fence_after_s``, so that a node that is only cut off has stopped
-    serving by then. A node that has stopped with ``on_stop = keep`` is awaited for
-    ``restart_timeout_s`` instead, so raise this only if nodes with a disk take longer to return
-    from a crash."""
+    serving by then. Raise this only if nodes with a disk take longer to return from a crash."""
     heartbeat_s: Positive = 0.5
     """The time between two heartbeats to every other node. A node sends them only while it needs
     to know which others can reach etcd: when it has lost etcd itself, or another node is lost.
@@ -587,11 +574,10 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     that it finds. Without RDMA, use ``ucx`` only in tests, because a node that dies may crash the
     client."""
     ucx_reads: Annotated[str, Limit(pattern=r"^(auto|read|write)\Z")] = "auto"
-    """Has no effect. It is accepted so that programs which set it keep working."""
+    """Has no effect."""
     rdma_devices: tuple[RdmaDevice, ...] = ()
-    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. Each connection
-    spreads its transfers over up to four of them. By default UCX may use all NICs, and takes the
-    best two for each connection."""
+    """The RDMA NICs to use, such as ``mlx5_0`` or, with a port, ``mlx5_0:1``. A connection uses up
+    to four of them, and by default the host's best two."""
     read: Annotated[str, Limit(pattern=r"^(any|primary)\Z")] = "any"
     """Chooses who may answer a get when a bucket's primary is slow or silent. With ``any``, a
     backup may answer for ``write_once`` values, whose content cannot differ between copies. With
@@ -610,8 +596,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     Raise it if one connection does not fill the network."""
     batch: bool = False
     """Marks the client as an offline job. Its values are limited to a tenth of a node's memory
-    while other clients need the rest. Set it so that a bulk job does not evict the blocks of
-    interactive traffic."""
+    while other clients need the rest."""
     near_cache_s: Positive = 60.0
     """How long the client's near cache may go on serving a value that has expired or that another
     client has deleted."""
@@ -647,8 +632,8 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     transfer_bytes_per_s_min: Annotated[int, Limit(ge=1)] = 64 << 20
     """The slowest rate that a transfer's timeout allows for. Lower it on a slow network."""
     failures_max: Annotated[int, Limit(ge=1, le=1000)] = 2
-    """After this many failures in a row, the engine stops asking a node until it answers a probe.
-    This is known as a circuit breaker."""
+    """After this many failures in a row, the engine stops asking a node until it answers a
+    probe."""
     open_first_s: Positive = 0.5
     """How long an engine that has stopped asking a node (see ``failures_max``) waits before it
     first probes that node. The wait doubles after each failed probe."""

@@ -2,7 +2,7 @@
 
 A segment's slot in the ring depends on the number of segments, but its bytes can lie anywhere. So
 the newest segments keep their *places*, a table says which slot has which place, and only the rows
-of the marks file are reordered. See docs/formats.md.
+of the marks file are reordered. See p2pkv/_native/disk/README.md.
 
 Drives work side by side only if neighbouring segments lie on different ones. So the places of an
 added drive are spread over the whole ring. New segments then overwrite some old ones before all

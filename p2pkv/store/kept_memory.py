@@ -1,6 +1,6 @@
 """Reads and writes the file in which a stopped node keeps its memory for its next process.
 
-It is the node's arena, with an inventory behind it. ``docs/formats.md`` describes it. Only an
+It is the node's arena, with an inventory behind it (``p2pkv/_native/store/README.md``). Only an
 orderly stop gives the arena its name as kept memory, and the next process renames it back before it
 changes anything. So the memory of a process that has crashed is never found.
 """

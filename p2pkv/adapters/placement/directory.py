@@ -42,7 +42,16 @@ _SPAN = struct.Struct("<IH")
 
 
 class DirectoryEntry(NamedTuple):
-    """docs/formats.md has the bytes."""
+    """An entry of the directory, which is stored as little-endian numbers.
+
+    The format takes 1 byte, and the time of writing 8, in nanoseconds since 1970. Then come 1 to 48
+    pairs of a number of blocks (4 bytes) and their home (2), from the entry's block backwards.
+
+    Home 0 is the hashed place, and 65,535 is unknown. A home from 10,000 on marks a block that has
+    overflowed, and one from 40,000 on says that the writer's node was away. If the first number of
+    blocks is 0, the entry announces an answer whose blocks are saved later. If the last is 0, its
+    home is a random number that stands for the writing engine; release 0.6 passes over it.
+    """
 
     written_ns: int
     """The writer's time of day, but later than in all entries that it has read."""
