@@ -6,10 +6,9 @@ Modules that take long to import (sockets, gRPC, tables) are imported where they
 
 from __future__ import annotations
 
-import inspect
 import sys
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -35,19 +34,21 @@ from p2pkv.commands import (
     trace,
     up,
 )
+from p2pkv.commands.help_pages import SETTINGS, PlainCommand, PlainGroup
 from p2pkv.commands.hosts import commands as hosts
 from p2pkv.commands.output import EXIT_CODES, INTERRUPTED, command
 from p2pkv.host import descriptors
 
 _EPILOG = "Exit codes: " + "; ".join(f"{code} {text}" for code, text in EXIT_CODES.items()) + "."
-_SETTINGS = {"help_option_names": ["-h", "--help"]}
 
 app = typer.Typer(
     name="p2pkv",
+    cls=PlainGroup,
+    rich_markup_mode=None,
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    context_settings=_SETTINGS,
+    context_settings=SETTINGS,
     epilog=_EPILOG,
 )
 
@@ -65,56 +66,80 @@ def options(
         typer.Option("--version", callback=_show_version, is_eager=True, help="Print the version."),
     ] = False,
 ) -> None:
-    """A peer-to-peer store for the KV cache of LLM inference."""
+    """A peer-to-peer store for the KV cache of LLM inference.
+
+    To try it, run `p2pkv up --detach`, `p2pkv status` and `p2pkv down`. `p2pkv COMMAND --help`
+    explains a command.
+
+    A node is a process that holds values. Keys are hashed into buckets, and etcd records which
+    nodes hold each bucket.
+    """
 
 
-def _help(function: Callable[..., Any]) -> str:
-    """Returns the function's docstring with each paragraph on one line, for the terminal to
-    wrap."""
-    paragraphs = (inspect.getdoc(function) or "").split("\n\n")
-    return "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+def _add(
+    group: typer.Typer, name: str, function: Callable[..., None], heading: str | None = None
+) -> None:
+    kind = node.NodeCommand if function is node.node else PlainCommand
+    group.command(name, cls=kind, rich_help_panel=heading)(command(function))
 
 
-def _add(group: typer.Typer, name: str, function: Callable[..., None]) -> None:
-    group.command(name, help=_help(function), context_settings=_SETTINGS)(command(function))
-
-
-_COMMANDS: dict[str, Callable[..., None]] = {
-    "up": up.up,
-    "down": up.down,
-    "init": hosts.init,
-    "join": hosts.join,
-    "leave": hosts.leave,
-    "node": node.node,
-    "status": status.status,
-    "top": top.top,
-    "trace": trace.trace,
-    "advise": advise.advise,
-    "get": data.get,
-    "put": data.put,
-    "exists": data.exists,
-    "delete": data.delete,
-    "scan": data.scan,
-    "bench": bench.bench,
-    "doctor": doctor.doctor,
-    "drain": drain.drain,
-    "replicas": replicas.replicas,
-    "forget": forget.forget,
-    "memory": memory.memory,
-    "scrub": scrub.scrub,
-    "mooncake-shim": mooncake.mooncake_shim,
+_MANAGE, _TEST = "Manage a cluster", "Test a cluster"
+_COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
+    "Try it on one machine": {"up": up.up, "down": up.down},
+    "Run it on your hosts": {
+        "init": hosts.init,
+        "join": hosts.join,
+        "leave": hosts.leave,
+        "node": node.node,
+        "mooncake-shim": mooncake.mooncake_shim,
+    },
+    "Inspect a cluster": {
+        "status": status.status,
+        "top": top.top,
+        "doctor": doctor.doctor,
+        "trace": trace.trace,
+        "advise": advise.advise,
+    },
+    "Read and write values": {
+        "get": data.get,
+        "put": data.put,
+        "exists": data.exists,
+        "delete": data.delete,
+        "scan": data.scan,
+    },
+    _MANAGE: {
+        "drain": drain.drain,
+        "replicas": replicas.replicas,
+        "forget": forget.forget,
+        "memory": memory.memory,
+        "scrub": scrub.scrub,
+    },
+    _TEST: {"bench": bench.bench},
 }
-for _name, _function in _COMMANDS.items():
-    _add(app, _name, _function)
+for _heading, _functions in _COMMANDS.items():
+    for _name, _function in _functions.items():
+        _add(app, _name, _function, _heading)
 _add(ring.group, "show", ring.show)
-app.add_typer(ring.group, name="ring")
-for _name, _module in {"keys": keys, "disk": disk}.items():
+for _module in (keys, disk):
     for _function in _module.COMMANDS:
         _add(_module.group, _function.__name__, _function)
-    app.add_typer(_module.group, name=_name)
 for _name, _function in tenants.COMMANDS.items():
     _add(tenants.group, _name, _function)
-app.add_typer(tenants.group, name="tenants")
+for _name, _module in {"ring": ring, "keys": keys, "disk": disk, "tenants": tenants}.items():
+    app.add_typer(_module.group, name=_name, cls=PlainGroup, rich_help_panel=_MANAGE)
+
+
+@app.command(
+    rich_help_panel=_TEST,
+    add_help_option=False,
+    context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
+)
+def failover(context: typer.Context) -> None:
+    """Kill and pause the nodes of a test cluster under load, and check every answer."""
+    # The harness parses its own options, so that no other command has to import it.
+    from p2pkv.testing import failover_command
+
+    failover_command.main(context.args)
 
 
 def main() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import inspect
 import sys
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -13,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pkv import config
-from p2pkv.commands.parameters import shown
+from p2pkv.commands.parameters import descriptions, shown
 from p2pkv.config.config_sources import struct_in
 
 PAGE = Path(__file__).parent.parent / "docs" / "configuration.md"
@@ -183,20 +181,6 @@ class Row(NamedTuple):
     name: str
     default: str
     meaning: str
-
-
-def descriptions(kind: type[msgspec.Struct]) -> dict[str, str]:
-    """Returns the docstring of each field."""
-    source = inspect.getsource(kind)
-    (body,) = ast.parse(source).body
-    assert isinstance(body, ast.ClassDef)
-    found: dict[str, str] = {}
-    for field, remark in zip(body.body, body.body[1:], strict=False):
-        is_text = isinstance(remark, ast.Expr) and isinstance(remark.value, ast.Constant)
-        if is_text and isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name):
-            text = " ".join(str(remark.value.value).split()).replace("``", "`")
-            found[field.target.id] = text
-    return found
 
 
 def default(kind: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> str:

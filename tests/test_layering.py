@@ -17,7 +17,7 @@ ORDER = """
     < drivers < replicas < server | tensors < chores | client
     < async_client | client_access | embedded_clients < lifecycle
     < monitoring < node < node_thread < hosted | etcd_server < commands
-    < cli | adapters | testing < __main__
+    < adapters | testing < cli < __main__
 """
 """A module imports from its own package and from what stands before a ``<``."""
 ORDER_WITHIN = {

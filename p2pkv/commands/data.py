@@ -58,7 +58,8 @@ def put(
     *,
     key: Key,
     value: Annotated[
-        str | None, typer.Argument(metavar="VALUE", help="The value. Default: read it from stdin.")
+        str | None,
+        typer.Argument(metavar="[VALUE]", help="The value. Default: read it from stdin."),
     ] = None,
     file: Annotated[
         str | None, typer.Option("--file", metavar="PATH", help="Store this file's content.")
@@ -70,9 +71,12 @@ def put(
     write_once: Annotated[
         bool, typer.Option("--write-once", help="Declare that this key's value never changes.")
     ] = False,
-    soft_pin: Annotated[bool, typer.Option("--soft-pin", help="Evict it after others.")] = False,
+    soft_pin: Annotated[bool, typer.Option("--soft-pin", help="Evict this value last.")] = False,
     hard_pin: Annotated[
-        bool, typer.Option("--hard-pin", help="Never evict it, within the node's quota.")
+        bool,
+        typer.Option(
+            "--hard-pin", help="Never evict this value. It counts towards hard_pin_quota."
+        ),
     ] = False,
     ttl: Annotated[
         str | None,
@@ -197,10 +201,14 @@ def exists(config: ClientConfig, *, keys: Keys, is_hex: Hex = False, as_json: Js
 def delete(
     config: ClientConfig,
     *,
-    keys: Annotated[list[str] | None, typer.Argument(metavar="KEY...")] = None,
+    keys: Annotated[
+        list[str] | None, typer.Argument(metavar="[KEY...]", help="The keys to delete.")
+    ] = None,
     prefix: Annotated[
         str | None,
-        typer.Option("--prefix", help="Delete all keys with this prefix, instead of KEY."),
+        typer.Option(
+            "--prefix", metavar="PREFIX", help="Delete all keys with this prefix, instead of KEY."
+        ),
     ] = None,
     is_hex: Hex = False,
     as_json: Json = False,
@@ -240,7 +248,9 @@ def _print_flags(
 def scan(
     config: ClientConfig,
     *,
-    prefix: Annotated[str, typer.Option("--prefix", help="List only keys with this prefix.")] = "",
+    prefix: Annotated[
+        str, typer.Option("--prefix", metavar="PREFIX", help="List only keys with this prefix.")
+    ] = "",
     limit: Annotated[
         str | None, typer.Option("--limit", metavar="N", help="Stop after N keys.")
     ] = None,

@@ -40,9 +40,10 @@ def forget(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Declare that a dead node will never return, so that its buckets start again at once.
+    """Declare that a dead node will never return, so that the cluster stops waiting for it.
 
-    The command asks for confirmation unless --yes is given.
+    Buckets that only this node held start again empty. If the node is alive, it stops. The command
+    asks for confirmation unless --yes is given.
 
     With --json: {"node", "boot", "buckets"}.
     """

@@ -24,16 +24,16 @@ def memory(
     ] = None,
     *,
     cluster: Annotated[
-        str | None, typer.Option(help="A cluster's name. The default is all.")
+        str | None, typer.Option(metavar="NAME", help="A cluster's name. The default is all.")
     ] = None,
     free: Annotated[bool, typer.Option("--free", help="Free the memory.")] = False,
     as_json: Json = False,
 ) -> None:
     """List or free the memory that nodes with on_stop = keep have left on this host.
 
-    A killed node's memory is of no use, and its cluster is unknown. So --free frees it whatever
-    --cluster says, and a list shows it only without --cluster.
-    The memory of a running node is neither listed nor freed.
+    The memory of a running node is neither listed nor freed. The memory of a killed node cannot be
+    used again, and does not name its cluster. --free therefore frees it even if --cluster is given,
+    but the list shows it only without --cluster.
 
     With --json: a list of {"node", "cluster", "path", "taken_bytes", "values", "stopped_at",
     "freed"}.

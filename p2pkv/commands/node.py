@@ -6,8 +6,16 @@ from typing import Annotated, Any
 
 import typer
 
+from p2pkv.commands.help_pages import PlainCommand
 from p2pkv.commands.output import USAGE, Failure
-from p2pkv.commands.parameters import Json, dotted, field_options, option, with_parameters
+from p2pkv.commands.parameters import (
+    Json,
+    dotted,
+    field_explanations,
+    field_options,
+    option,
+    with_parameters,
+)
 from p2pkv.config import NodeConfig, load
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -17,6 +25,13 @@ LogFormat = Annotated[
 ]
 
 _FILE = option("config", str | None, "--config", metavar="FILE", help="A TOML file of settings.")
+
+
+class NodeCommand(PlainCommand):
+    """Explains each setting in the words of docs/configuration.md."""
+
+    def explanations(self) -> dict[str, str]:
+        return field_explanations(NodeConfig)
 
 
 def _collect(given: dict[str, Any]) -> NodeConfig:
@@ -35,8 +50,8 @@ def node(
     """Run one node of a cluster in the foreground. Usually each host runs one.
 
     Each setting comes from the first of these that has it: its option, its environment variable,
-    the --config file, its default. docs/configuration.md explains the settings. Write sizes as
-    4096, 64MiB or 1g.
+    the --config file, its default. Write sizes as 4096, 64MiB or 1g. Most nodes need only
+    --etcd-endpoints, --bind, --key-file and --memory-limit-bytes.
 
     On SIGTERM the node hands all its buckets over to the other nodes and then stops. It exits with
     code 1 if they have not taken them within --drain-timeout-s, or had no room for all values. On

@@ -6,9 +6,11 @@ options to that signature, and hands their values to the function as one object.
 
 from __future__ import annotations
 
+import ast
 import functools
 import inspect
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any
 
@@ -16,7 +18,7 @@ import typer
 
 from p2pkv.config import DEFAULT_CLUSTER, ClientConfig, EtcdConfig, default
 from p2pkv.config.config_sources import fields as types_of
-from p2pkv.config.config_sources import is_size, variable_of
+from p2pkv.config.config_sources import is_size, struct_in, variable_of
 from p2pkv.config.config_syntax import duration
 from p2pkv.errors import ConfigError
 
@@ -30,7 +32,7 @@ LocalName = Annotated[
     typer.Option(
         "--cluster",
         metavar="NAME",
-        help=f"The cluster's name. (P2PKV_CLUSTER; default: {DEFAULT_CLUSTER})",
+        help=f"The cluster's name. Default: {DEFAULT_CLUSTER}. (environment: P2PKV_CLUSTER)",
     ),
 ]
 
@@ -122,8 +124,8 @@ CONNECTION = [
         "seeds",
         str | None,
         "--seeds",
-        "TCP,...",
-        "The control endpoints of some nodes, to use instead of etcd.",
+        "URL,...",
+        "Find the cluster through these nodes instead of etcd, as in tcp://10.0.0.7:7400.",
         "P2PKV_SEEDS",
     ),
     _connection(
@@ -197,6 +199,36 @@ def fields(kind: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
             yield ".".join((*path, field.name)), default
 
 
+def descriptions(kind: Any) -> dict[str, str]:
+    """Returns the docstring of each field."""
+    source = inspect.getsource(kind)
+    (body,) = ast.parse(source).body
+    assert isinstance(body, ast.ClassDef)
+    found: dict[str, str] = {}
+    for field, remark in zip(body.body, body.body[1:], strict=False):
+        if not (isinstance(remark, ast.Expr) and isinstance(remark.value, ast.Constant)):
+            continue
+        if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name):
+            text = " ".join(str(remark.value.value).split()).replace("``", "`")
+            found[field.target.id] = text
+    return found
+
+
+def field_explanations(kind: Any, prefix: str = "") -> dict[str, str]:
+    """Returns the docstring of each of the ``field_options`` as plain text, by its name."""
+    import msgspec
+
+    texts = descriptions(kind)
+    found = {}
+    for field in msgspec.structs.fields(kind):
+        if nested := struct_in(field.type):
+            found |= field_explanations(nested, f"{prefix}{field.name}__")
+        else:
+            without_links = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", texts[field.name])
+            found[prefix + field.name] = without_links.replace("**", "")
+    return found
+
+
 def field_options(kind: Any) -> list[inspect.Parameter]:
     """Returns an option for each field, such as ``--etcd-user`` for ``etcd.user``."""
     return [_field_option(name, default, types_of(kind)[name]) for name, default in fields(kind)]
@@ -212,7 +244,7 @@ def _field_option(name: str, default: Any, annotation: Any) -> inspect.Parameter
     parent, _, _ = name.rpartition(".")
     more = {
         "help": f"({variable_of(name)}; default: {shown(default)})",
-        "rich_help_panel": f"Fields of {parent}" if parent else "Fields of NodeConfig",
+        "rich_help_panel": f"Settings ({parent})" if parent else "Settings",
     }
     if annotation is bool:
         flags = f"{flag(name)}/--no-{flag(name)[2:]}"

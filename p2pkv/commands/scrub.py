@@ -29,7 +29,7 @@ def scrub(
     *,
     nodes: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NODE]...", help="The ids of nodes. Default: all."),
+        typer.Argument(metavar="[NODE...]", help="The ids of nodes. Default: all."),
     ] = None,
     rate: Annotated[
         str,

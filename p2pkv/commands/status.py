@@ -29,11 +29,13 @@ from p2pkv.monitoring.formatting import ROWS_MAX, by_state, listed, local_fracti
 def status(config: ClientConfig, *, as_json: Json = False) -> None:
     """Show the cluster's health, how to fix any problem, and what each node holds.
 
-    Exits with code 4 if no node answers, or if it was given an etcd that does not. For a code that
-    tells of other problems, use `p2pkv doctor`. Without etcd, any one node can report on the whole
-    cluster: a node that the command has seen before, this host's node, or one of --seeds.
-    A terminal shows the columns that fit, and at most 32 nodes: those in trouble, and the busiest.
-    A pipe gets all. A problem of many nodes is shown once, as in "grouped_findings" of --json.
+    Exits with code 4 if no node answers, or if it was given an etcd that does not answer. Other
+    problems do not change the exit code; use `p2pkv doctor` for that. Without etcd, the command
+    asks a node that it has seen before, this host's node, or one of --seeds.
+
+    In a terminal it shows the columns that fit, and at most 32 nodes: those in trouble, and the
+    busiest. Pipe the output to see everything. A problem of many nodes is shown once, as in
+    "grouped_findings" of --json.
 
     With --json: {"cluster", "health", "findings": [{"level", "topic", "message", "remedy"}],
     "advice", "planner", "replication_factor", "nodes", "gone", "restarting": {member: {"left_s"}},

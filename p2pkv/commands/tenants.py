@@ -48,13 +48,13 @@ Out = Annotated[
 ]
 ReadOnlyOut = Annotated[
     str | None,
-    typer.Option("--read-only-out", metavar="FILE", help="Write a key file that only reads here."),
+    typer.Option("--read-only-out", metavar="FILE", help="Write a read-only key file here."),
 ]
 ClientSeeds = Annotated[
     str | None,
     typer.Option(
         "--client-seeds",
-        metavar="TCP,...",
+        metavar="URL,...",
         help="The control endpoints that the key file gives its clients. Default: those of the "
         "file that is replaced while they answer, else those of the present nodes.",
     ),
@@ -208,7 +208,7 @@ def remove(
     config: ClientConfig,
     *,
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask in a terminal.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     as_json: Json = False,
 ) -> None:
     """Remove a tenant. Its keys stop working, and the nodes erase its values."""

@@ -1,11 +1,11 @@
-"""The command line of the fault harness: ``scripts/failover.py``."""
+"""The command line of the fault harness: ``p2pkv failover``."""
 
 from __future__ import annotations
 
 import secrets
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,6 +15,7 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from p2pkv.commands.help_pages import SETTINGS, PlainCommand
 from p2pkv.commands.output import command, print_json
 from p2pkv.config import EtcdConfig, MiB
 from p2pkv.errors import ConfigError
@@ -24,88 +25,105 @@ from p2pkv.testing.faultplan import OF_LINKS, FaultKind, in_turn, parse
 from p2pkv.testing.observer import EtcdObserver
 from p2pkv.testing.targets import Commands, OperatedCluster, OwnCluster
 
-app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-_OWN = "A cluster of its own"
-_YOURS = "A running cluster"
+app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
+_OWN = "For the cluster that it starts"
+_YOURS = "For a running cluster"
+_KINDS = ", ".join(kind.value for kind in FaultKind)
 
 
-@app.command()
+def _option(metavar: str, text: str, heading: str | None = None) -> Any:
+    return typer.Option(metavar=metavar, help=text, rich_help_panel=heading)
+
+
+@app.command(cls=PlainCommand, context_settings=SETTINGS)
 @command
 def failover(
     faults: Annotated[
-        str,
-        typer.Option(
-            metavar="KIND=COUNT,...", help=", ".join(kind.value for kind in FaultKind) + "."
-        ),
+        str, _option("KIND=COUNT,...", f"The faults to inject, out of {_KINDS}.")
     ] = "kill=3,stop=1,etcd_kill=1",
     rounds: Annotated[
-        int, typer.Option(help="In place of --faults: so many of what befalls hosts, in turn.")
+        int, _option("N", "Inject N faults of hosts and links instead of --faults. Needs --hosts.")
     ] = 0,
     within: Annotated[
-        float, typer.Option(help="Seconds until a victim's buckets take writes; 0: not judged.")
+        float, _option("SECONDS", "The time within which writes must work again. 0 sets no limit.")
     ] = 0.0,
-    seconds: Annotated[float, typer.Option(help="Load lasts at least so long.")] = 60.0,
+    seconds: Annotated[float, _option("SECONDS", "The shortest duration of the load.")] = 60.0,
     seed: Annotated[
-        int | None, typer.Option(help="Of the faults' order, victims and lengths; else random.")
+        int | None, _option("N", "Repeat an earlier run's faults. Default: a random seed.")
     ] = None,
-    rate: Annotated[float, typer.Option(help="Operations a second, at most.")] = 1000.0,
-    rate_min: Annotated[float, typer.Option(help="With fewer the run has failed.")] = 100.0,
-    processes: Annotated[int, typer.Option(help="Of clients.")] = 2,
-    threads: Annotated[int, typer.Option(help="In each process.")] = 4,
-    timeout: Annotated[float, typer.Option(help="Of one operation, in seconds.")] = 3.0,
-    repair_timeout: Annotated[float, typer.Option(help="Seconds for a repair, at most.")] = 90.0,
-    longest: Annotated[float, typer.Option(help="Seconds that a fault lasts, at most.")] = 8.0,
+    rate: Annotated[float, _option("N", "The most operations per second.")] = 1000.0,
+    rate_min: Annotated[
+        float, _option("N", "Fail the run if it has fewer operations per second.")
+    ] = 100.0,
+    processes: Annotated[int, _option("N", "The number of client processes.")] = 2,
+    threads: Annotated[int, _option("N", "The number of threads in each client process.")] = 4,
+    timeout: Annotated[float, _option("SECONDS", "The timeout of each operation.")] = 3.0,
+    repair_timeout: Annotated[
+        float, _option("SECONDS", "The longest wait for the cluster to recover from a fault.")
+    ] = 90.0,
+    longest: Annotated[float, _option("SECONDS", "The longest duration of a fault.")] = 8.0,
     lasting: Annotated[
-        float, typer.Option(help="Seconds that each fault lasts; 0: as the seed says.")
+        float, _option("SECONDS", "The duration of every fault. 0 chooses each at random.")
     ] = 0.0,
     history: Annotated[
-        Path | None, typer.Option(metavar="DIRECTORY", help="Keep what clients did and saw.")
+        Path | None, _option("DIRECTORY", "Keep the clients' operations and the logs here.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the report as JSON.")] = False,
     strict: Annotated[
-        bool,
-        typer.Option("--strict", help="With one copy, count what a node's trouble costs, too."),
+        bool, typer.Option("--strict", help="Fail on any lost value, even with only one copy.")
     ] = False,
     nodes: Annotated[
-        str, typer.Option(help="How many; of a running cluster: the ids that may be hurt.")
+        str, _option("N|ID,...", "The number of nodes (default: 3). With --etcd, the nodes to hit.")
     ] = "",
     hosts: Annotated[
         int,
-        typer.Option(
-            help="So many nodes, each with its own network and /dev/shm; needs root.",
-            rich_help_panel=_OWN,
-        ),
+        _option("N", "Start N nodes, each with its own network and /dev/shm. Needs root.", _OWN),
     ] = 0,
     replicas: Annotated[
-        int | None, typer.Option(help="Copies: 1, with --hosts 2.", rich_help_panel=_OWN)
+        int | None, _option("N", "The number of copies. Default: 1, or 2 with --hosts.", _OWN)
     ] = None,
-    buckets: Annotated[int, typer.Option(rich_help_panel=_OWN)] = 64,
-    min_in_sync: Annotated[
-        int, typer.Option(help="Copies that a write must have.", rich_help_panel=_OWN)
-    ] = 1,
-    etcd_members: Annotated[int, typer.Option(rich_help_panel=_OWN)] = 1,
+    buckets: Annotated[int, _option("N", "The number of buckets.", _OWN)] = 64,
+    min_in_sync: Annotated[int, _option("N", "The number of copies that a write needs.", _OWN)] = 1,
+    etcd_members: Annotated[int, _option("N", "The number of etcd's members.", _OWN)] = 1,
     fast: Annotated[
-        bool, typer.Option("--fast", help="Short deadlines, as in tests.", rich_help_panel=_OWN)
+        bool,
+        typer.Option(
+            "--fast", help="Detect failures sooner than by default.", rich_help_panel=_OWN
+        ),
     ] = False,
     full: Annotated[
-        bool, typer.Option(help="Keep the stores full, and evicting.", rich_help_panel=_OWN)
+        bool,
+        typer.Option(
+            "--full/--no-full",
+            help="Keep the nodes full, so that they evict.",
+            rich_help_panel=_OWN,
+        ),
     ] = True,
     etcd: Annotated[
-        str, typer.Option(metavar="URL,...", help="Its etcd.", rich_help_panel=_YOURS)
+        str, _option("URL,...", "Test the running cluster that uses this etcd.", _YOURS)
     ] = "",
-    cluster: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "default",
-    kill_command: Annotated[
-        str, typer.Option(help="With {node}, {host}; no shell.", rich_help_panel=_YOURS)
+    cluster: Annotated[str, _option("NAME", "The cluster's name.", _YOURS)] = "default",
+    kill_command: Annotated[str, _option("COMMAND", "Kills a node.", _YOURS)] = "",
+    start_command: Annotated[str, _option("COMMAND", "Starts a node again.", _YOURS)] = "",
+    stop_command: Annotated[str, _option("COMMAND", "Pauses a node with SIGSTOP.", _YOURS)] = "",
+    resume_command: Annotated[str, _option("COMMAND", "Resumes a node with SIGCONT.", _YOURS)] = "",
+    etcd_kill_command: Annotated[str, _option("COMMAND", "Kills etcd.", _YOURS)] = "",
+    etcd_start_command: Annotated[str, _option("COMMAND", "Starts etcd again.", _YOURS)] = "",
+    etcd_stop_command: Annotated[str, _option("COMMAND", "Pauses etcd with SIGSTOP.", _YOURS)] = "",
+    etcd_resume_command: Annotated[
+        str, _option("COMMAND", "Resumes etcd with SIGCONT.", _YOURS)
     ] = "",
-    start_command: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "",
-    stop_command: Annotated[str, typer.Option(help="SIGSTOP.", rich_help_panel=_YOURS)] = "",
-    resume_command: Annotated[str, typer.Option(help="SIGCONT.", rich_help_panel=_YOURS)] = "",
-    etcd_kill_command: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "",
-    etcd_start_command: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "",
-    etcd_stop_command: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "",
-    etcd_resume_command: Annotated[str, typer.Option(rich_help_panel=_YOURS)] = "",
 ) -> None:
-    """Hurt a cluster under load, and judge what its clients saw."""
+    """Kill and pause the nodes of a test cluster under load, and check every answer.
+
+    The command starts its own etcd, nodes and clients on this machine. With --etcd it tests a
+    running cluster instead, and injects the faults by the commands that you give. Those run without
+    a shell, and the commands for nodes may contain {node} and {host}.
+
+    Exits with code 1 if a value was stale, damaged or lost, or if there was too little load to
+    tell. With one copy, a killed node may lose its values. p2pkv/testing/README.md explains the
+    report.
+    """
     wanted = Plan(
         seconds=seconds,
         faults=in_turn(rounds) or parse(faults),
@@ -275,13 +293,13 @@ def _shown(value: Any) -> str:
     return str(value)
 
 
-def main() -> None:
-    """Run the command line of this process, and exit with its code.
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the harness with these arguments or those of the process, and exit with its code.
 
     SIGTERM ends it like an interrupt does: nothing is left running.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    app(prog_name="failover")
+    app(arguments, prog_name="p2pkv failover")
 
 
 __all__ = ["app", "main"]

@@ -17,11 +17,14 @@ Memory = Annotated[
 ]
 User = Annotated[
     str | None,
-    typer.Option(metavar="NAME", help="The engines' user, as which the node runs. Root needs it."),
+    typer.Option(
+        metavar="NAME",
+        help="Run the node as this user, the same as the engines. Required for root.",
+    ),
 ]
 Address = Annotated[
     str | None,
-    typer.Option(metavar="IP", help="This host's address in the cluster. By default it is chosen."),
+    typer.Option(metavar="IP", help="This host's address in the cluster. Default: detect it."),
 ]
 
 
@@ -35,7 +38,8 @@ def init(
         str | None, typer.Option(metavar="N", help="Copies of each value. The default is 1.")
     ] = None,
     bucket_count: Annotated[
-        str | None, typer.Option(metavar="N", help="A power of two. The default is 4096.")
+        str | None,
+        typer.Option(metavar="N", help="The number of buckets, a power of two. Default: 4096."),
     ] = None,
     etcd: Annotated[
         str | None,
@@ -51,13 +55,17 @@ def init(
         bool, typer.Option("--renew", help="Renew etcd's certificate, and the ticket with it.")
     ] = False,
     revoke: Annotated[
-        bool, typer.Option("--revoke", help="Stop etcd, and shut all earlier tickets out of it.")
+        bool,
+        typer.Option("--revoke", help="Stop etcd, and revoke all earlier tickets' access to it."),
     ] = False,
     take_over: Annotated[
         bool, typer.Option("--take-over", help="Move the cluster's etcd to this host.")
     ] = False,
     yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Declare for --take-over that absent hosts are off.")
+        bool,
+        typer.Option(
+            "--yes", "-y", help="With --take-over, confirm that the absent hosts are switched off."
+        ),
     ] = False,
     as_json: Json = False,
 ) -> None:
@@ -65,8 +73,10 @@ def init(
 
     It writes a ticket, with which `p2pkv join` adds other hosts. Keep the ticket as secret as the
     key. As root under systemd it installs units; elsewhere the processes run in the background.
-    Further settings of the node are taken from P2PKV_ variables. On any host of a cluster, it
-    changes the settings that it is given, starts what is not running, and writes a current ticket.
+    Further settings of the node are taken from P2PKV_ variables.
+
+    You can run it again on any host of the cluster. It then changes the settings that you give,
+    starts what is not running, and writes a current ticket.
 
     --take-over needs a majority of the nodes, or --yes, and declares absent nodes dead. The others
     keep their write-once values, so such a value can return if only a dead node saw it deleted.
@@ -129,14 +139,17 @@ def leave(
     force: Annotated[
         bool,
         typer.Option(
-            "--force", help="Do not drain. Also go without etcd, or take it from other nodes."
+            "--force",
+            help="Leave without moving values, even if etcd is down or other nodes still need "
+            "this host's etcd.",
         ),
     ] = False,
     limit: Annotated[
         str | None,
         typer.Option(
             metavar="SECONDS",
-            help="Give up what has not moved after this time, such as 2h. Memory goes before disk.",
+            help="Drop the values that have not moved after this time, such as 2h. Values in "
+            "memory take priority over those on disk.",
         ),
     ] = None,
     as_json: Json = False,

@@ -1,0 +1,64 @@
+"""Lays out what ``--help`` prints, as plain text.
+
+typer's own tables cut long options short in a terminal of 80 columns. Its newer versions also show
+Python's types, such as ``<bool>`` behind a flag that takes no value.
+
+The context and the formatter are of click, or of the copy of click that newer versions of typer
+contain, so their types cannot be named here.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperCommand, TyperGroup
+
+SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
+
+Sections = dict[str, list[tuple[str, str]]]
+"""The rows under each heading. A row has a name and its explanation."""
+
+
+def _write(sections: Sections, formatter: Any) -> None:
+    for heading, rows in sections.items():
+        if rows:
+            with formatter.section(heading):
+                formatter.write_dl(rows, col_max=24)
+
+
+class PlainCommand(TyperCommand):
+    """Shows arguments as their ``metavar`` spells them, and options under their panel's name."""
+
+    def _arguments(self) -> list[Any]:
+        return [each for each in self.params if each.param_type_name == "argument"]
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return ["[OPTIONS]", *(argument.metavar for argument in self._arguments())]
+
+    def explanations(self) -> dict[str, str]:
+        """Returns more help for some options, by name. It is computed only for ``--help``."""
+        return {}
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        arguments = [(argument.metavar, argument.help) for argument in self._arguments()]
+        sections: Sections = {"Arguments": arguments, "Options": []}
+        explanations = self.explanations()
+        for option in self.get_params(ctx):
+            if option.param_type_name == "option" and (row := option.get_help_record(ctx)):
+                flags, text = row
+                if option.name in explanations:
+                    text = f"{explanations[option.name]} {text}"
+                heading = getattr(option, "rich_help_panel", None) or "Options"
+                sections.setdefault(heading, []).append((flags, text))
+        _write(sections, formatter)
+
+
+class PlainGroup(TyperGroup):
+    """Lists commands under their panel's name, each with the whole of its first sentence."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        sections: Sections = {}
+        for name, command in self.commands.items():
+            heading = getattr(command, "rich_help_panel", None) or "Commands"
+            sections.setdefault(heading, []).append((name, command.get_short_help_str(limit=200)))
+        _write(sections, formatter)
