@@ -12,6 +12,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev l
 # The module for UCX needs only headers, so every image has it, and uses whichever UCX is added.
 RUN cd /tmp && apt-get download libucx-dev && dpkg -x libucx-dev_*.deb /ucx
 COPY LICENSE README.md pyproject.toml setup.cfg setup.py /src/
+COPY scripts/launch_node.sh /src/scripts/
 COPY p2pkv /src/p2pkv/
 RUN python3 -m venv --without-pip /opt/p2pkv \
  && P2PKV_UCX_PREFIX=/ucx/usr pip --python /opt/p2pkv/bin/python install --no-cache-dir /src \

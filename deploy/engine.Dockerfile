@@ -11,6 +11,7 @@ RUN [ "$UCX" = false ] || { apt-get update \
  && apt-get install -y --no-install-recommends libucx0 libucx-dev ibverbs-providers \
  && rm -rf /var/lib/apt/lists/*; }
 COPY LICENSE README.md pyproject.toml setup.cfg setup.py /tmp/p2pkv/
+COPY scripts/launch_node.sh /tmp/p2pkv/scripts/
 COPY p2pkv /tmp/p2pkv/p2pkv/
 # Some images have the engine in the system's Python.
 RUN PIP_BREAK_SYSTEM_PACKAGES=1 python3 -m pip install --no-cache-dir /tmp/p2pkv \

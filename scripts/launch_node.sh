@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Runs one p2pkv node in the foreground, for a service manager: finds p2pkv, names the host, and
-# becomes `p2pkv node "$@"`. Everything else is said by options, by P2PKV_* variables or by a file
-# (see docs/configuration.md). deploy/slurm/p2pkv.sbatch uses it.
+# Runs one p2pkv node in the foreground, for a service manager or a job scheduler. It finds p2pkv,
+# names the node after its host, and runs `p2pkv node "$@"`. See docs/manual-setup.md.
 #
-#   P2PKV_HOME    a virtual environment that has p2pkv; default: the one that is active, else
-#                 .venv beside this checkout, else `p2pkv` on PATH, else `python3 -m p2pkv.cli`
-#   P2PKV_CONFIG  a TOML file, see docs/configuration.md
-#   P2PKV_HOST    the host's label for placement; default: the host's name, so that copies of a
-#                 bucket never share a machine
-#   P2PKV_NODE_ID the node's name, kept across restarts; default: the host's name, under Slurm with
-#                 several tasks on a host with the task's number on it
-#   P2PKV_ADVERTISE "auto" stands for this host's first address
+#   P2PKV_HOME       The virtual environment that has p2pkv. Without it, the script tries the one
+#                    into which it was installed, the active one, the checkout's .venv, `p2pkv` on
+#                    PATH, and `python3 -m p2pkv.cli`.
+#   P2PKV_CONFIG     A TOML file of settings. See docs/configuration.md.
+#   P2PKV_HOST       The host's label, which keeps the copies of a bucket on different machines.
+#                    The default is the host's name.
+#   P2PKV_NODE_ID    The node's name. The default is the host's name. If Slurm runs several tasks
+#                    on a host, the task's number is appended.
+#   P2PKV_ADVERTISE  "auto" stands for this host's first address.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -18,7 +18,7 @@ host=${SLURMD_NODENAME:-$(uname -n)}
 
 find_p2pkv() {
     local home
-    for home in "${P2PKV_HOME:-}" "${VIRTUAL_ENV:-}" "$here/../.venv"; do
+    for home in "${P2PKV_HOME:-}" "$here/.." "${VIRTUAL_ENV:-}" "$here/../.venv"; do
         if [ -n "$home" ] && [ -x "$home/bin/p2pkv" ]; then
             p2pkv=("$home/bin/p2pkv")
             return

@@ -21,8 +21,9 @@ ROOT = Path(__file__).parent.parent
 def backend(tmp_path):
     """Calls a hook of the build, as pip does, in a copy of the sources."""
     pytest.importorskip("setuptools", "77")
-    for name in ("setup.py", "setup.cfg", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / "scripts").mkdir()
+    for name in ("setup.py", "setup.cfg", "README.md", "LICENSE", "scripts/launch_node.sh"):
+        shutil.copy(ROOT / name, tmp_path / name)
     built = shutil.ignore_patterns("*.so", "__pycache__")
     shutil.copytree(ROOT / "p2pkv", tmp_path / "p2pkv", ignore=built)
 
@@ -70,6 +71,7 @@ def test_a_second_wheel_has_nothing_of_the_first(backend, tmp_path):
     (tmp_path / module).touch()
     first = wheel_files(backend, tmp_path)
     assert {module, extension, "p2pkv/_native/libp2pkv.release.so"} < first
+    assert any(name.endswith(".data/scripts/launch_node.sh") for name in first)
     (tmp_path / module).unlink()
     (tmp_path / "p2pkv/_native/rdma/ucx.h").write_text("#error The module cannot be built.\n")
     assert wheel_files(backend, tmp_path) == first - {module, extension}

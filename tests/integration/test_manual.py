@@ -1,27 +1,43 @@
 """The manual's examples run as they stand, and print what it says."""
 
+import importlib.util
+import json
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
+from p2pkv.etcd_server import EtcdCluster
+
 ROOT = Path(__file__).parents[2]
 
 
+def examples(page, language, containing=""):
+    blocks = re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+    return [block for block in blocks if containing in block]
+
+
 @pytest.fixture
-def shell(tmp_path):
+def environ(tmp_path):
+    environ = {k: v for k, v in os.environ.items() if k == "P2PKV_ETCD" or "P2PKV" not in k}
+    environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"
+    return environ
+
+
+@pytest.fixture
+def shell(tmp_path, environ):
     """In a fresh checkout, as after ``pip install .``: what was built lies elsewhere."""
     checkout = tmp_path / "checkout"
     # The imports of other tests write bytecode under a temporary name, which is soon gone.
     left_out = shutil.ignore_patterns("*.so", "*.pyc.*")
     shutil.copytree(ROOT / "p2pkv", checkout / "p2pkv", ignore=left_out)
-    environ = {k: v for k, v in os.environ.items() if k == "P2PKV_ETCD" or "P2PKV" not in k}
-    environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
-    environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"
 
     def run(command, typed=""):
         done = subprocess.run(
@@ -33,7 +49,7 @@ def shell(tmp_path):
             capture_output=True,
             text=True,
         )
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout.strip()
 
     yield run
@@ -46,8 +62,65 @@ def run_program(shell, program):
     assert shell("python -", program).splitlines() == shown
 
 
-def test_the_python_page_runs_block_by_block_against_the_trial(shell):
+@pytest.fixture
+def trial(shell):
     (start,) = re.findall(r"^.*p2pkv up .*$", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert shell(start.replace("4GiB", "256MiB")).startswith("1 node serves cluster 'default'")
-    page = (ROOT / "docs/python.md").read_text()
-    run_program(shell, "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)))
+
+
+def test_the_python_page_runs_block_by_block_against_the_trial(shell, trial):
+    blocks = [
+        block for block in examples("docs/python.md", "python") if "import torch" not in block
+    ]
+    run_program(shell, "\n".join(blocks))
+
+
+ON_THE_MOCK = """
+from p2pkv.testing.fakecuda import FakeCuda
+from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+
+with FakeTorchGpu(FakeCuda()).installed() as mock:
+{example}
+    assert block.is_cuda and loaded.is_cuda
+    assert mock.contents(loaded).tolist() == [[1, 2], [3, 4]]
+    assert not mock.gpu.faults
+"""
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
+def test_the_example_for_gpus_runs_on_the_mock_driver(shell, trial):
+    (example,) = examples("docs/python.md", "python", "import torch")
+    run_program(shell, ON_THE_MOCK.format(example=textwrap.indent(example, "    ")))
+
+
+def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, environ, tmp_path):
+    (example,) = examples("docs/manual-setup.md", "sh", "launch_node.sh")
+    exports, launch = example.replace("64GiB", "16MiB").splitlines()
+    # Even an editable installation has only a copy of the script, which may be out of date.
+    environ["PATH"] = f"{ROOT / 'scripts'}{os.pathsep}{environ['PATH']}"
+    environ |= {
+        "VIRTUAL_ENV": sys.prefix,
+        "HOST_IP": "127.0.0.1",
+        "KEY_FILE": str(tmp_path / "key"),
+    }
+    shell("p2pkv keys new $KEY_FILE")
+    with EtcdCluster() as etcd:
+        environ["ETCD_URLS"] = ",".join(etcd.endpoints)
+        command = f"{exports}; exec {launch} --json"
+        with subprocess.Popen(command, shell=True, env=environ, stdout=subprocess.PIPE) as node:
+            try:
+                assert json.loads(node.stdout.readline())["event"] == "ready"
+                shell(f"{exports}; p2pkv put greeting hello --timeout 60")
+                assert shell(f"{exports}; p2pkv get greeting") == "hello"
+            finally:
+                node.send_signal(signal.SIGINT)
+                node.communicate(timeout=60)
+
+
+@pytest.mark.timed
+@pytest.mark.slow
+def test_the_example_for_failover_kills_a_node_and_passes(shell):
+    (example,) = examples("docs/cli.md", "sh", "p2pkv failover")
+    report = shell(f"{example.strip()} --seed 1 --rate-min 1")
+    assert report.startswith("passed")
+    assert "kill 1" in report
