@@ -13,12 +13,12 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
-from lib.contest.busy import running, turns, workloads
+from lib.contest.busy import rivals, turns, workloads
 from lib.contest.busy.chat import Chat, result_of
 from lib.contest.busy.hosts import new_host
 from lib.contest.busy.node import Nodes
 from lib.contest.busy.turns import Turn
-from lib.contest.busy.workloads import MODEL_TOKENS_MAX, TOKEN_BYTES, WORKLOADS, Run
+from lib.contest.busy.workloads import MODEL_TOKENS_MAX, TOKEN_BYTES, WORKLOADS
 
 TURNS = WORKLOADS["turns"].setup
 REFUSED_ANSWER_TOKENS, BROKEN_ANSWER_TOKENS = 5, 6
@@ -61,7 +61,7 @@ def test_the_seed_decides_all_turns_and_running_requests_hold_under_a_third_of_a
 
 def test_each_store_is_as_large_as_its_engines_cache_and_the_offloading_saves_answers():
     def options(arm, setup=TURNS):
-        return running._connection(Run(arm, setup, 0, []), None, None).options
+        return rivals.start(ExitStack(), arm, setup, Path()).connection().options
 
     cache_bytes = TURNS.cache_tokens * TOKEN_BYTES
     assert options("lazy_offload") == {"cpu_bytes_to_use": cache_bytes, "lazy_offload": True}

@@ -85,6 +85,15 @@ def offloading_connection(memory_bytes: int, spec: str, **more: Any) -> Connecti
     return Connection("OffloadingConnector", options | more)
 
 
+def file_tier_connection(memory_bytes: int, folder: Path, **more: Any) -> Connection:
+    """vLLM's offloading then also writes each block to the folder, and never deletes one."""
+    tiering = {
+        "spec_module_path": f"{__package__}.file_tier",
+        "secondary_tiers": [{"type": "fs", "root_dir": str(folder)}],
+    }
+    return offloading_connection(memory_bytes, "TieringSpec", **tiering, **more)
+
+
 def lazy_offload_connection(memory_bytes: int) -> Connection:
     """vLLM's SimpleCPUOffloadConnector then saves a block only when its eviction is near."""
     options = {"cpu_bytes_to_use": memory_bytes, "lazy_offload": True}
@@ -185,6 +194,7 @@ class Mooncake:
         servers = stack.enter_context(Servers(folder))
         self._environment = mooncake_environment(sys.executable)
         master = start_mooncake_master(servers, sys.executable, self._environment)
+        self.master_pid = servers.pid
         if standalone:
             start_mooncake_storage(servers, sys.executable, self._environment, master, memory_bytes)
         settings = {
@@ -198,16 +208,16 @@ class Mooncake:
         self._settings = folder / "mooncake.json"
         self._settings.write_text(json.dumps(settings))
 
-    def connection(self) -> Connection:
+    def connection(self, **more: Any) -> Connection:
         options = {"lookup_rpc_port": free_port()}  # the name of a socket file, one for each engine
         environment = self._environment | {"MOONCAKE_CONFIG_PATH": str(self._settings)}
         stand_ins = ("stand_in_for_cuda_events",)
-        return Connection("MooncakeStoreConnector", options, environment, stand_ins)
+        return Connection("MooncakeStoreConnector", options | more, environment, stand_ins)
 
 
 def _need(module: str) -> None:
     if importlib.util.find_spec(module) is None:
-        raise StoreFailed(f"{module} is not installed; see benchmarks/README.md")
+        raise StoreFailed(f"{module} is not installed; see benchmarks/engines.md")
 
 
 Arms = dict[str, Callable[[ExitStack, Path, int], Store]]

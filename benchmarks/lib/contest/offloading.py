@@ -5,6 +5,7 @@ What is stored, found and evicted is left to vLLM. Its copies need a GPU, and ar
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -13,6 +14,12 @@ from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 Pages = list[torch.Tensor]
+Allocate = Callable[[int], torch.Tensor]
+"""This takes the bytes of a page, and returns a layer's host memory with a row for each chunk."""
+
+
+def private_memory(chunks: int) -> Allocate:
+    return lambda page_bytes: torch.zeros(chunks, page_bytes, dtype=torch.int8)
 
 
 @torch.inference_mode()
@@ -24,11 +31,11 @@ def copy_pages(targets: Pages, sources: Pages) -> None:
 class PlainCopies(OffloadingWorker):
     """Has a thread for each direction, where vLLM has a stream of the GPU."""
 
-    def __init__(self, caches: Any, chunks: int, in_background: bool) -> None:
+    def __init__(self, caches: Any, allocate: Allocate, in_background: bool) -> None:
         layers = [t.tensor.view(torch.int8).view(-1, t.page_size_bytes) for t in caches.tensors]
         self._pages = [layer.unbind() for layer in layers]
         self._by_address = {page.data_ptr(): page for layer in self._pages for page in layer}
-        self._kept = [layer.new_zeros(chunks, layer.shape[1]).unbind() for layer in layers]
+        self._kept = [allocate(layer.shape[1]).unbind() for layer in layers]
         self._in_background = in_background
         self._stores, self._loads = ThreadPoolExecutor(1), ThreadPoolExecutor(1)
         self._jobs: dict[int, Future[None]] = {}
@@ -70,11 +77,11 @@ class PlainCopiesSpec(CPUOffloadingSpec):
     """Each copy has ended when it is submitted, so that what is found does not depend on time."""
 
     def get_worker(self, kv_caches: Any) -> OffloadingWorker:
-        return PlainCopies(kv_caches, self.num_chunks, in_background=False)
+        return PlainCopies(kv_caches, private_memory(self.num_chunks), in_background=False)
 
 
 class BackgroundCopiesSpec(CPUOffloadingSpec):
     """The engine goes on during a copy, as it does on a GPU."""
 
     def get_worker(self, kv_caches: Any) -> OffloadingWorker:
-        return PlainCopies(kv_caches, self.num_chunks, in_background=True)
+        return PlainCopies(kv_caches, private_memory(self.num_chunks), in_background=True)

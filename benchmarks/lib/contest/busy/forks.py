@@ -53,13 +53,22 @@ def write_model(folder: str, vocabulary: int, tokens_max: int) -> None:
     LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
 
 
-def serve(counters_file: str, arguments: list[str], host: list[str] | None) -> None:
+def serve(
+    counters_file: str,
+    arguments: list[str],
+    host: list[str] | None,
+    variables: dict[str, str],
+    stand_ins: list[str],
+) -> None:
     """Runs the command ``vllm serve``, on the host if one is given."""
     from vllm.entrypoints.cli.main import main
     from vllm.model_executor.models import registry
 
     if host:
         Host(*host).enter()
+    os.environ.update(variables)
+    for name in stand_ins:
+        getattr(importlib.import_module("p2pkv.testing.vllm_cpu"), name)()
     # vLLM would start new Pythons to look at the model's class, and for the engine's core.
     registry._run_in_subprocess = lambda look: look()
     forking = multiprocessing.get_context("fork")

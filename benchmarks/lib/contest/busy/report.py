@@ -13,7 +13,15 @@ from typing import Any, NamedTuple
 from ..report import BASELINE, Row, percentile
 from . import NAME
 from .steps import FORMULA, StepCounters
-from .workloads import LAZY_OFFLOAD, OUR_ARMS, TURNS_VARIANTS, WORKLOADS, Request, Run
+from .workloads import (
+    LAZY_OFFLOAD,
+    OUR_ARMS,
+    SHARING_RIVALS,
+    TURNS_VARIANTS,
+    WORKLOADS,
+    Request,
+    Run,
+)
 
 SHOWN = {
     "found_share": "{:.3f}",
@@ -38,6 +46,7 @@ FIELDS = (
     "steps",
     "prefill_tokens",
     "link_bytes_per_s",
+    "file_bytes",
     "metrics",
     "reason",
 )
@@ -108,6 +117,12 @@ COMPARISONS = {
     },
 }
 COMPARISONS["turns_large_store"].append(Comparison("ttft_median_s", "over", "at most", 1.1))
+for _name, _workload in WORKLOADS.items():
+    # Only p2pkv's node is slowed down or paused, so those workloads say nothing of other stores.
+    if not (_workload.setup.has_slow_link or _workload.setup.has_pauses):
+        COMPARISONS[_name] += [
+            Comparison("tokens_per_s", "over", other_arm=arm) for arm in SHARING_RIVALS
+        ]
 BUSY = Layout(
     NAME,
     {name: workload.rival for name, workload in WORKLOADS.items()},
@@ -253,5 +268,9 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
         _markdown(["workload", "arm", "comparison", "value", "wanted", "met"], compared),
         f"A figure is the median of the pairs, with their range. {layout.formula}",
     ]
+    for (workload, arm), own in _grouped(rows, layout).items():
+        if sizes := [row["file_bytes"] / 2**30 for row in own.values() if row.get("file_bytes")]:
+            files = f"{_spread(sizes, '{:.2f}')} GiB of files"
+            parts.append(f"In {workload}, {arm} took {files} in addition to its memory.")
     failures = [line(row, layout) for row in rows if row["reason"] or row["failed"]]
     return "\n\n".join([*parts, *(failures or ["No request has failed."])])

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import permutations
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,19 +18,18 @@ from lib.compare.processes import StoreFailed, cpu_seconds
 from lib.earlier import package_of
 from p2pkv.errors import P2PKVError
 
-from ..arms import Connection, lazy_offload_connection, offloading_connection
+from ..arms import Connection
 from ..report import EARLIER, Row
 from ..running import Say
-from . import report, router, turns, workloads
+from . import report, rivals, router, turns, workloads
 from .chat import Chat, result_of
 from .hosts import Host, new_host
 from .node import Nodes
 from .servers import Engine, ForkServer
 from .workloads import (
-    LAZY_OFFLOAD,
-    OFFLOADING,
     OUR_ARMS,
     PREFIX_TOKENS,
+    SHARING_RIVALS,
     TOKEN_BYTES,
     Request,
     Run,
@@ -92,54 +92,60 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
             router.check_needs()
             hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
         nodes = Nodes(stack, setup, logs, hosts) if run.arm in OUR_ARMS else None
-        engines = []
+        rival, engines = rivals.start(stack, run.arm, setup, logs), []
         for number in range(setup.engines):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
-            connection, log = _connection(run, nodes, host), logs / f"vllm-{number}.log"
+            connection, log = _connection(rival, nodes, host), logs / f"vllm-{number}.log"
             engines.append(Engine(stack, forks, connection, setup.cache_tokens, log, host, port))
         if nodes:
             nodes.fill()
         if setup.has_slow_link:
             _store_prefixes(nodes, forks, setup, seed, logs)
             figures["link_bytes_per_s"] = nodes.slow_down()
+        for engine in engines:
+            engine.wait_until_up()
+        if run.arm in SHARING_RIVALS:
+            for saver, loader in permutations(engines, 2):
+                _check_sharing(saver, loader)
         with ThreadPoolExecutor(len(engines)) as threads:
-            list(threads.map(partial(_prepare, run), engines))
+            list(threads.map(partial(_prepare, run, rival), engines))
+        other_file_bytes = rival.file_bytes()
         if setup.has_pauses:
             stack.enter_context(nodes.pausing())
         if setup.has_turns:
             load = _begin_conversations(stack, engines, setup, seed, logs)
         else:
             load = partial(_send_at_once, engines, forks, setup, seed, logs)
-        return figures | _measure(engines, nodes, load)
+        pids = [node.pid for node in nodes.processes] if nodes else rival.pids
+        figures |= _measure(engines, pids, load)
+        return figures | {"file_bytes": rival.file_bytes() - other_file_bytes or None}
 
 
-def _connection(run: Run, nodes: Nodes | None, host: Host | None) -> Connection:
-    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
+def _connection(rival: rivals.Rival, nodes: Nodes | None, host: Host | None) -> Connection:
     if nodes:
         return nodes.connection(host=host.name) if host else nodes.connection()
-    if run.arm == OFFLOADING:
-        # Where answers return, an operator would have the offloading save them, as p2pkv does.
-        more = {"offload_prompt_only": False} if run.setup.has_turns else {}
-        return offloading_connection(own_memory_bytes, "BackgroundCopiesSpec", **more)
-    if run.arm == LAZY_OFFLOAD:
-        return lazy_offload_connection(own_memory_bytes)
-    return Connection()
+    return rival.connection()
 
 
-def _prepare(run: Run, engine: Engine) -> None:
-    engine.wait_until_up()
-    own_memory_bytes = run.setup.memory_bytes // run.setup.engines
-    if run.arm == OFFLOADING:
-        _fill_offloading(engine, own_memory_bytes)
-    elif run.arm == LAZY_OFFLOAD:  # It saves nothing until the engine's own cache is full.
-        _fill_offloading(engine, own_memory_bytes + run.setup.cache_tokens * TOKEN_BYTES)
+def _check_sharing(saver: Engine, loader: Engine) -> None:
+    """A store that is set up wrongly would otherwise pass for one that finds little."""
+    deadline = time.monotonic() + PREPARE_TIMEOUT_S
+    while (now := time.monotonic()) < deadline:
+        prompt = random_tokens(f"shared {now}", WARM_UP_TOKENS + 1)
+        saver.ask(prompt, answer_tokens=16)  # The store saves the prompt during the answer.
+        loader.counters.reset()
+        loader.ask(prompt)
+        if not loader.counters.prefill_tokens:
+            return
+    raise StoreFailed("an engine does not find the prompts that another has computed")
+
+
+def _prepare(run: Run, rival: rivals.Rival, engine: Engine) -> None:
+    if rival.filler_bytes:
+        with engine.without_sleep():
+            for number in range(rival.filler_bytes // (PREFIX_TOKENS * TOKEN_BYTES) + 1):
+                engine.ask(random_tokens(f"filler {engine.url} {number}", PREFIX_TOKENS))
     _warm_up(engine, until_it_saves=run.arm in OUR_ARMS)
-
-
-def _fill_offloading(engine: Engine, memory_bytes: int) -> None:
-    with engine.without_sleep():
-        for number in range(memory_bytes // (PREFIX_TOKENS * TOKEN_BYTES) + 1):
-            engine.ask(random_tokens(f"filler {number}", PREFIX_TOKENS))
 
 
 def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:
@@ -198,9 +204,9 @@ def _begin_conversations(
     return play_measured_turns
 
 
-def _measure(engines: Sequence[Engine], nodes: Nodes | None, load: Callable[[], Sent]) -> Row:
+def _measure(engines: Sequence[Engine], store_pids: Sequence[int], load: Callable[[], Sent]) -> Row:
     def totals() -> Counter[str]:
-        counts = Counter(node_cpu_s=cpu_seconds([p.pid for p in nodes.processes] if nodes else []))
+        counts = Counter(node_cpu_s=cpu_seconds(store_pids))
         for engine in engines:
             counts.update(engine.metrics(), engine_cpu_s=cpu_seconds([engine.counters.pid]))
         return counts

@@ -146,7 +146,8 @@ class Engine:
         ]
         if transfer := connection.transfer_config():
             arguments.append(f"--kv-transfer-config={json.dumps(transfer)}")
-        self._fork = forks.fork(stack, "serve", log, str(counters_file), arguments, host)
+        needs = connection.environment or {}, connection.stand_ins
+        self._fork = forks.fork(stack, "serve", log, str(counters_file), arguments, host, *needs)
 
     def wait_until_up(self) -> None:
         failure = "vllm serve did not start"

@@ -1,7 +1,7 @@
 """The conversations of the workload ``turns``, and the order of their turns. Pure.
 
 The sizes are about a twentieth of those of coding agents on a host with eight GPUs. The section
-"Conversations behind a router" of the benchmarks' README compares them.
+"Conversations behind a router" of benchmarks/engines.md compares them.
 """
 
 from __future__ import annotations

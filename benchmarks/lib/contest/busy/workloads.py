@@ -25,8 +25,11 @@ LINK_BYTES_PER_S = TOKEN_BYTES / PREFILL_TOKEN_S / 3
 PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
 
 OFFLOADING, LAZY_OFFLOAD = "offloading", "lazy_offload"
+MOONCAKE, FILE_TIER = "mooncake", "file_tier"
+SHARING_RIVALS = (MOONCAKE, FILE_TIER)
+"""Engines share blocks through these stores. They run only if they are named."""
 OUR_ARMS = ("p2pkv", EARLIER)
-ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, "p2pkv")
+ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv")
 PAIRS = 5
 
 

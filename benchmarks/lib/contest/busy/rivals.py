@@ -1,0 +1,58 @@
+"""The stores of the arms other than p2pkv. Each engine holds an equal part of the memory."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from ..arms import (
+    Connection,
+    Mooncake,
+    file_tier_connection,
+    lazy_offload_connection,
+    offloading_connection,
+)
+from .workloads import FILE_TIER, LAZY_OFFLOAD, MOONCAKE, OFFLOADING, TOKEN_BYTES, Setup
+
+
+class Rival(NamedTuple):
+    """The defaults stand for no store."""
+
+    connection: Callable[[], Connection] = Connection
+    """This is called once for each engine."""
+    filler_bytes: int = 0
+    """The store is full once each engine has computed so much."""
+    pids: Sequence[int] = ()
+    """These are the store's own processes."""
+    folder: Path | None = None
+    """The store keeps its files here."""
+
+    def file_bytes(self) -> int:
+        files = self.folder.rglob("*.bin") if self.folder else ()
+        return sum(file.stat().st_size for file in files)
+
+
+def start(stack: ExitStack, arm: str, setup: Setup, logs: Path) -> Rival:
+    """Where answers return, an operator would have the store save them, as p2pkv does."""
+    own_bytes = setup.memory_bytes // setup.engines
+    answers = {"offload_prompt_only": False} if setup.has_turns else {}
+    if arm == OFFLOADING:
+        connection = partial(offloading_connection, own_bytes, "BackgroundCopiesSpec", **answers)
+        return Rival(connection, own_bytes)
+    if arm == LAZY_OFFLOAD:  # It saves nothing until the engine's own cache is full.
+        filler_bytes = own_bytes + setup.cache_tokens * TOKEN_BYTES
+        return Rival(partial(lazy_offload_connection, own_bytes), filler_bytes)
+    if arm == FILE_TIER:
+        files = tempfile.TemporaryDirectory(prefix="file-tier-", ignore_cleanup_errors=True)
+        folder = Path(stack.enter_context(files))
+        connection = partial(file_tier_connection, own_bytes, folder, **answers)
+        return Rival(connection, own_bytes, folder=folder)
+    if arm == MOONCAKE:
+        store = Mooncake(stack, logs, own_bytes)
+        connection = partial(store.connection, save_decode_cache=setup.has_turns)
+        return Rival(connection, own_bytes, [store.master_pid])
+    return Rival()
