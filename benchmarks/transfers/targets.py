@@ -11,8 +11,8 @@ lies at the bad end of that range, so that a miss points to a change in the code
 
 from __future__ import annotations
 
+import argparse
 import json
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
@@ -230,7 +230,10 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def main() -> None:
-    print(table([r for name in sys.argv[1:] for r in json.loads(Path(name).read_text())["rows"]]))
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("files", nargs="+", type=Path, help="written by peers.py --json")
+    files = parser.parse_args().files
+    print(table([row for file in files for row in json.loads(file.read_text())["rows"]]))
 
 
 if __name__ == "__main__":
