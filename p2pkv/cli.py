@@ -83,42 +83,18 @@ def _add(
     group.command(name, cls=kind, rich_help_panel=heading)(command(function))
 
 
+def _section(heading: str, *functions: Callable[..., None]) -> None:
+    for function in functions:
+        _add(app, function.__name__.replace("_", "-"), function, heading)
+
+
 _MANAGE, _TEST = "Manage a cluster", "Test a cluster"
-_COMMANDS: dict[str, dict[str, Callable[..., None]]] = {
-    "Try it on one machine": {"up": up.up, "down": up.down},
-    "Run it on your hosts": {
-        "init": hosts.init,
-        "join": hosts.join,
-        "leave": hosts.leave,
-        "node": node.node,
-        "mooncake-shim": mooncake.mooncake_shim,
-    },
-    "Inspect a cluster": {
-        "status": status.status,
-        "top": top.top,
-        "doctor": doctor.doctor,
-        "trace": trace.trace,
-        "advise": advise.advise,
-    },
-    "Read and write values": {
-        "get": data.get,
-        "put": data.put,
-        "exists": data.exists,
-        "delete": data.delete,
-        "scan": data.scan,
-    },
-    _MANAGE: {
-        "drain": drain.drain,
-        "replicas": replicas.replicas,
-        "forget": forget.forget,
-        "memory": memory.memory,
-        "scrub": scrub.scrub,
-    },
-    _TEST: {"bench": bench.bench},
-}
-for _heading, _functions in _COMMANDS.items():
-    for _name, _function in _functions.items():
-        _add(app, _name, _function, _heading)
+_section("Try it on one machine", up.up, up.down)
+_section("Run it on hosts", hosts.init, hosts.join, hosts.leave, node.node, mooncake.mooncake_shim)
+_section("Inspect a cluster", status.status, top.top, doctor.doctor, trace.trace, advise.advise)
+_section("Read and write values", data.get, data.put, data.exists, data.delete, data.scan)
+_section(_MANAGE, drain.drain, replicas.replicas, forget.forget, memory.memory, scrub.scrub)
+_section(_TEST, bench.bench)
 _add(ring.group, "show", ring.show)
 for _module in (keys, disk):
     for _function in _module.COMMANDS:
