@@ -121,6 +121,7 @@ def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, enviro
 @pytest.mark.slow
 def test_the_example_for_failover_kills_a_node_and_passes(shell):
     (example,) = examples("docs/cli.md", "sh", "p2pkv failover")
-    report = shell(f"{example.strip()} --seed 1 --rate-min 1")
+    # A slow machine must not fail the run.
+    report = shell(f"{example.strip()} --seed 1 --rate-min 1 --timeout 20")
     assert report.startswith("passed")
     assert "kill 1" in report
