@@ -7,6 +7,8 @@ over a prompt and stores the KV cache of its first 160 tokens, block by block. A
 those blocks by prefix, fetches them in one batch, runs the model over the other 40 tokens only, and
 shows that the logits are those of the whole prompt. Uses the cluster that ``p2pkv up`` runs on this
 machine, or ``--etcd-endpoints``; else starts one for itself.
+
+``PrefixCache`` is the part to copy. ``scripts/demo`` uses it with a real model.
 """
 
 from __future__ import annotations
@@ -19,8 +21,6 @@ import sys
 import time
 from typing import Any
 
-os.environ.setdefault("HF_HUB_OFFLINE", "1")
-
 import torch
 from transformers import DynamicCache, LlamaConfig, LlamaForCausalLM
 
@@ -30,13 +30,59 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint
 
 LAYERS, HEADS, DIMENSION, BLOCK = 2, 2, 32, 16
 PROMPT_TOKENS, PREFIX_TOKENS = 200, 160
-BLOCK_SHAPE = (LAYERS, 2, HEADS, BLOCK, DIMENSION)
+NAME = "example-llama@0"
 CLOSE = 1e-4
 """How far logits may differ that were added up in another order."""
 PATIENT = CacheConfig(lookup_timeout_s=2.0, transfer_timeout_s=5.0)
-KEYS = BlockKeys(
-    Fingerprint(model="example-llama@0", dtype="float32", block_tokens=BLOCK, layout="layers")
-)
+
+
+class PrefixCache:
+    """Saves and loads the KV cache of a Llama-like model. ``tokens`` is always a batch of one.
+
+    ``name`` must change whenever the model's weights or configuration do.
+    """
+
+    def __init__(self, kv: Cache, model: Any, name: str, block_tokens: int = BLOCK) -> None:
+        self._kv, self._model, self._block = kv, model, block_tokens
+        dtype = str(model.dtype).removeprefix("torch.")
+        self._keys = BlockKeys(
+            Fingerprint(model=name, dtype=dtype, block_tokens=block_tokens, layout="layers")
+        )
+
+    def keys(self, tokens: torch.Tensor) -> list[bytes]:
+        """Returns the key of each whole block. Its hash covers its tokens and all before them."""
+        chain, last, ids = [], b"", tokens[0].cpu().numpy()
+        for end in range(self._block, len(ids) + 1, self._block):
+            last = hashlib.sha256(last + ids[end - self._block : end].tobytes()).digest()
+            chain.append(last)
+        return self._keys.of(chain)
+
+    def save(self, tokens: torch.Tensor, cache: Any) -> list[Any]:
+        """Stores the tokens' whole blocks. Returns for each its number of copies, or an error."""
+        keys = self.keys(tokens)
+        whole = torch.stack([torch.cat([layer.keys, layer.values]) for layer in cache.layers])
+        blocks = whole.cpu().split(self._block, dim=3)[: len(keys)]
+        return self._kv.store(keys, [bytes_of(b.contiguous()) for b in blocks], write_once=True)
+
+    def load(self, tokens: torch.Tensor) -> Any:
+        """Returns a cache with the longest stored prefix of the tokens, which may be empty."""
+        model, config = self._model, self._model.config
+        keys = self.keys(tokens[:, :-1])  # The model needs one token to compute logits from.
+        found = self._kv.match(keys)
+        shape = (2, config.num_key_value_heads, self._block, config.head_dim)
+        blocks = torch.empty((found, config.num_hidden_layers, *shape), dtype=model.dtype)
+        sizes = self._kv.load(keys[:found], [bytes_of(block) for block in blocks])
+        usable = next((i for i, size in enumerate(sizes) if size != blocks[i].nbytes), found)
+        cache = DynamicCache(config=config)
+        if usable:
+            for number, layer in enumerate(blocks[:usable].to(model.device).unbind(1)):
+                cache.update(*torch.cat(list(layer), dim=2).split(1), number)
+        return cache
+
+
+def bytes_of(block: torch.Tensor) -> Any:
+    """Returns a view of the block's memory, also for types that numpy lacks."""
+    return block.view(torch.uint8).numpy()
 
 
 def make_model() -> Any:
@@ -60,63 +106,38 @@ def make_prompt() -> torch.Tensor:
     return torch.randint(0, 512, (1, PROMPT_TOKENS), generator=torch.Generator().manual_seed(1))
 
 
-def block_keys(tokens: torch.Tensor) -> list[bytes]:
-    """The key of each whole block: its hash covers its tokens and all before them."""
-    chain, last = [], b""
-    for block in tokens[0].numpy()[: len(tokens[0]) // BLOCK * BLOCK].reshape(-1, BLOCK):
-        last = hashlib.sha256(last + block.tobytes()).digest()
-        chain.append(last)
-    return KEYS.of(chain)
-
-
-def blocks_of(cache: Any, tokens: int) -> list[torch.Tensor]:
-    """The cache's first tokens as blocks of all layers."""
-    whole = torch.stack([torch.stack([layer.keys[0], layer.values[0]]) for layer in cache.layers])
-    return [whole[:, :, :, i : i + BLOCK].contiguous() for i in range(0, tokens, BLOCK)]
-
-
-def cache_of(blocks: list[torch.Tensor], config: Any) -> Any:
-    """A cache that holds these blocks."""
-    cache, whole = DynamicCache(config=config), torch.cat(blocks, dim=3)
-    for number, (keys, values) in enumerate(whole):
-        cache.update(keys[None], values[None], number)
-    return cache
-
-
 @torch.no_grad()
 def store(kv: Cache) -> None:
     model, prompt = make_model(), make_prompt()
     cache = DynamicCache(config=model.config)
     model(prompt[:, :PREFIX_TOKENS], past_key_values=cache)
-    keys, blocks = block_keys(prompt[:, :PREFIX_TOKENS]), blocks_of(cache, PREFIX_TOKENS)
-    outcomes = kv.store(keys, [block.numpy() for block in blocks], write_once=True)
+    outcomes = PrefixCache(kv, model, NAME).save(prompt[:, :PREFIX_TOKENS], cache)
     failed = [outcome for outcome in outcomes if not isinstance(outcome, int)]
     if failed:
-        raise SystemExit(f"{len(failed)} of {len(keys)} blocks are not stored: {failed[0]}")
-    print(f"process {os.getpid()}: {len(keys)} blocks of {blocks[0].nbytes} bytes stored")
+        raise SystemExit(f"{len(failed)} of {len(outcomes)} blocks are not stored: {failed[0]}")
+    print(f"process {os.getpid()}: {len(outcomes)} blocks stored")
 
 
 @torch.no_grad()
 def load(kv: Cache) -> None:
     model, prompt = make_model(), make_prompt()
-    keys = block_keys(prompt[:, :PREFIX_TOKENS])
+    prefixes = PrefixCache(kv, model, NAME)
+    keys = prefixes.keys(prompt[:, :PREFIX_TOKENS])
     begin = time.perf_counter()
-    found = kv.match(keys)
-    blocks = [torch.empty(BLOCK_SHAPE) for _ in range(found)]
-    came = kv.load(keys[:found], [block.numpy() for block in blocks])
+    cache = prefixes.load(prompt)
     took = time.perf_counter() - begin
-    usable = next((i for i, n in enumerate(came) if n != blocks[0].nbytes), found)
+    tokens = cache.get_seq_length()
     print(
-        f"process {os.getpid()}: {usable} of {len(keys)} blocks found and fetched, "
+        f"process {os.getpid()}: {tokens // BLOCK} of {len(keys)} blocks found and fetched, "
         f"{took * 1e3:.1f} ms"
     )
-    if not usable:
+    if not tokens:
         raise SystemExit(f"nothing to reuse: {kv.why_miss(keys[0]).text}")
-    tokens = usable * BLOCK
-    cache = cache_of(blocks[:usable], model.config)
     mine = model(prompt[:, tokens:], past_key_values=cache).logits
     truth = model(prompt).logits[:, tokens:]
-    wrong = cache_of([torch.zeros(BLOCK_SHAPE)] * usable, model.config)
+    wrong = DynamicCache(config=model.config)
+    for layer in range(LAYERS):
+        wrong.update(*torch.zeros(2, 1, HEADS, tokens, DIMENSION), layer)
     zeroed = model(prompt[:, tokens:], past_key_values=wrong).logits
     difference = (mine - truth).abs().max().item()
     print(

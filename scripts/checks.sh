@@ -89,6 +89,12 @@ transformers() {
         -m pytest -q -m transformers tests/engines/test_transformers.py
 }
 
+# The demo with its real model, in vLLM's environment. It takes one core, as other parts run too.
+demo_without_install() {
+    OMP_NUM_THREADS=1 timeout 10m env -u PYTHONDONTWRITEBYTECODE \
+        "$(venv_of engines)/vllm/bin/python" examples/demo.py --require-model
+}
+
 fit() {
     part scripts/test-engines oldest -q
     part scripts/test-engines pinned-newest -q
