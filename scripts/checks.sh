@@ -91,7 +91,7 @@ transformers() {
 
 # The demo with its real model, in vLLM's environment. It takes one core, as other parts run too.
 demo_without_install() {
-    OMP_NUM_THREADS=1 timeout 10m env -u PYTHONDONTWRITEBYTECODE \
+    OMP_NUM_THREADS=1 timeout --foreground 10m env -u PYTHONDONTWRITEBYTECODE \
         "$(venv_of engines)/vllm/bin/python" examples/demo.py --require-model
 }
 
