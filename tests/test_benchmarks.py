@@ -349,11 +349,14 @@ def test_memory_may_vary_by_two_megabytes_and_not_more() -> None:
 
 
 def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
-    rows = readme_picture.comparisons(readme_picture.RESULTS.read_text())
+    page = readme_picture.RESULTS.read_text()
     drawn = readme_picture.PICTURE.read_text()
-    assert drawn == readme_picture.draw(rows), "run benchmarks/pictures/readme_picture.py"
+    assert drawn == readme_picture.draw(page), "run benchmarks/pictures/readme_picture.py"
     quoted = re.findall(r"\*\*(\d\.\d+)\*\*", (BENCHMARKS.parent / "README.md").read_text())
-    assert list(map(float, quoted)) == [row.ratio for row in rows]
+    compared = [readme_picture.rows_of(page, name)[1:] for name in readme_picture.LABELS]
+    further = readme_picture.rows_of(page, "the same, by the second command")
+    compared.insert(2, [row for row in further if "lazy_offload" in row.store])
+    assert quoted == [row.ratio for rows in compared for row in rows]
 
 
 def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:

@@ -14,36 +14,32 @@ RESULTS, PICTURE = ROOT / "benchmarks/results.md", ROOT / "docs/images/busy-engi
 LABELS = {
     "conversations of 1.7 times the caches": "Conversations, sticky routing",
     "the prefixes go to two engines by turns": "Shared prefixes, round robin",
-    "two engines with sticky routing": "Shared prefixes, sticky routing",
-    "25 prefixes of 8,000 tokens": "Shared prefixes, one engine",
+    "stores of four times the cache": "Conversations, ample memory",
     "nothing to reuse, answers of 512 tokens": "One engine, nothing to reuse",
 }
 """The label of each workload that is drawn, by its name in the table."""
-WIDTH, MARGIN, BARS_LEFT, BARS_WIDTH, ROWS_TOP, ROW_HEIGHT = 720, 20, 245, 400, 72, 58
+STORES = {"none": "no store", "vLLM's file tier": "vLLM's file tier, with more room"}
+WIDTH, MARGIN, BARS_LEFT, BARS_WIDTH, ROWS_TOP, BAR_HEIGHT, GAP = 720, 20, 245, 400, 72, 22, 14
 BLUE, GREY, INK = "#0b57d0", "#d0d4d9", "#202124"
 
 
-class Comparison(NamedTuple):
-    """p2pkv's throughput over that of another store: the median and the range of the runs."""
-
-    label: str
-    other: str
-    ratio: float
-    least: float
-    most: float
+class Row(NamedTuple):
+    store: str
+    tokens_per_s: int
+    ratio: str
+    """p2pkv's throughput over this store's. It is empty for p2pkv itself."""
 
 
-def comparisons(page: str) -> list[Comparison]:
-    """Reads each workload's ratio from p2pkv's row, and the other store from the row below."""
-    found = []
-    for workload, label in LABELS.items():
-        ours = rf"\| {re.escape(workload)} \| p2pkv \|.*\*\*([\d.]+)\*\* \(([\d.]+)–([\d.]+)\).*\n"
-        rows = re.search(ours + r"\| \| (.+?) \|", page)
-        if not rows:
-            raise ValueError(f"{RESULTS.name} has no two rows with a ratio for {workload!r}")
-        *figures, other = rows.groups()
-        found.append(Comparison(label, other.replace("none", "no store"), *map(float, figures)))
-    return found
+def rows_of(page: str, workload: str) -> list[Row]:
+    """Reads the row of p2pkv, and those of the other stores below it."""
+    found = re.search(rf"\| {re.escape(workload)} \| p2pkv .*\n(\| \| .*\n)+", page)
+    if not found:
+        raise ValueError(f"{RESULTS.name} compares no stores for {workload!r}")
+    rows = []
+    for line in found[0].splitlines():
+        store, _, rate, ratio = (cell.strip() for cell in line.split("|")[2:6])
+        rows.append(Row(store, int(rate.replace(",", "")), ratio.partition(" ")[0].strip("*")))
+    return rows
 
 
 def text(x: float, y: int, words: str, size: int = 13, fill: str = INK) -> str:
@@ -54,31 +50,32 @@ def bar(y: int, width: float, fill: str) -> str:
     return f'<rect x="{BARS_LEFT}" y="{y}" width="{width:.0f}" height="20" fill="{fill}"/>'
 
 
-def draw(rows: list[Comparison]) -> str:
+def draw(page: str) -> str:
     """Returns SVG with a background of its own, so that it is legible on dark pages too."""
-    height = ROWS_TOP + ROW_HEIGHT * len(rows)
-    unit = BARS_WIDTH / max(1, *(row.most for row in rows))
+    workloads = {label: rows_of(page, name) for name, label in LABELS.items()}
+    height = ROWS_TOP + sum(BAR_HEIGHT * len(rows) + GAP for rows in workloads.values())
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}"',
         f'viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
         f'<rect width="{WIDTH}" height="{height}" rx="8" fill="white"/>',
-        text(MARGIN, 31, "Relative throughput of a busy vLLM", 17),
-        text(MARGIN, 52, "A sleep stands for the GPU. Bars are medians, and lines span all runs."),
+        text(MARGIN, 31, "Prompt and answer tokens a second, of all vLLM engines", 17),
+        text(MARGIN, 52, "The GPU is simulated. Each workload has its own scale."),
     ]
-    for number, row in enumerate(rows):
-        y = ROWS_TOP + ROW_HEIGHT * number
-        left, right = BARS_LEFT + unit * row.least, BARS_LEFT + unit * row.most
-        parts += [
-            text(MARGIN, y + 26, row.label, 14),
-            bar(y, unit * row.ratio, BLUE),
-            text(BARS_LEFT + 8, y + 14, "p2pkv", fill="white"),
-            f'<path d="M{left:.0f} {y + 10}H{right:.0f}" stroke="{INK}" stroke-width="2"/>',
-            text(right + 8, y + 15, f"{row.ratio:.2f}×", 15, BLUE),
-            bar(y + 22, unit, GREY),
-            text(BARS_LEFT + 8, y + 36, row.other),
-        ]
+    y = ROWS_TOP
+    for label, rows in workloads.items():
+        parts.append(text(MARGIN, y + 15, label, 14))
+        for store, rate, _ in rows:
+            width = BARS_WIDTH * rate / max(row.tokens_per_s for row in rows)
+            fill, ink = (BLUE, "white") if store == "p2pkv" else (GREY, INK)
+            parts += [
+                bar(y, width, fill),
+                text(BARS_LEFT + 8, y + 14, STORES.get(store, store), fill=ink),
+                text(BARS_LEFT + width + 8, y + 15, f"{rate:,}"),
+            ]
+            y += BAR_HEIGHT
+        y += GAP
     return "\n".join([*parts, "</svg>\n"])
 
 
 if __name__ == "__main__":
-    PICTURE.write_text(draw(comparisons(RESULTS.read_text("utf-8"))), "utf-8")
+    PICTURE.write_text(draw(RESULTS.read_text("utf-8")), "utf-8")
