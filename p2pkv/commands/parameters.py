@@ -219,7 +219,7 @@ def field_explanations(kind: Any, prefix: str = "") -> dict[str, str]:
     import msgspec
 
     texts = descriptions(kind)
-    found = {}
+    found: dict[str, str] = {}
     for field in msgspec.structs.fields(kind):
         if nested := struct_in(field.type):
             found |= field_explanations(nested, f"{prefix}{field.name}__")
