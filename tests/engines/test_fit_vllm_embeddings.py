@@ -24,7 +24,8 @@ def cluster(etcd):
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    return vllm_models.llava(tmp_path_factory.mktemp("llava"))
+    # CLIP's usual activation needs an operator that a wheel for GPUs lacks on a CPU.
+    return vllm_models.llava(tmp_path_factory.mktemp("llava"), hidden_act="relu")
 
 
 @pytest.fixture(scope="module")

@@ -83,7 +83,7 @@ def lora(folder, seed):
     return folder
 
 
-def llava(folder, seed=0):
+def llava(folder, seed=0, **vision_fields):
     """Writes a model that takes pictures of 64 by 64 pixels, with the processor that it needs."""
     import tokenizers
     import torch
@@ -109,6 +109,7 @@ def llava(folder, seed=0):
             num_attention_heads=2,
             image_size=64,
             patch_size=8,
+            **vision_fields,
         ),
         text_config=transformers.LlamaConfig(**SIZES, architectures=["LlamaForCausalLM"]),
         image_token_index=PICTURE_TOKEN,
