@@ -64,8 +64,13 @@ def run_program(shell, program):
 
 @pytest.fixture
 def trial(shell):
-    (start,) = re.findall(r"^.*p2pkv up .*$", (ROOT / "README.md").read_text(), re.MULTILINE)
+    (start,) = re.findall(r"^.*p2pkv up --.*$", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert shell(start.replace("4GiB", "256MiB")).startswith("1 node serves cluster 'default'")
+
+
+def test_the_readmes_python_example_runs_against_the_trial(shell, trial):
+    (example,) = examples("README.md", "python")
+    run_program(shell, example)
 
 
 def test_the_python_page_runs_block_by_block_against_the_trial(shell, trial):
