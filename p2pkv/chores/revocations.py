@@ -1,4 +1,4 @@
-"""Remembers removed tenants and retired keys outside etcd, so that no backup brings them back.
+"""Keeps removals, retired keys and withdrawn trust outside etcd, so that no restore undoes them.
 
 Running nodes write the tenants' record back by themselves (``placement/write_back.py``). For a
 restore while none runs, each node has a copy of the record in a file on its host.
@@ -27,11 +27,12 @@ log = logging.getLogger("p2pkv.node")
 
 
 def save(config: NodeConfig, cluster_id: str, tenants: Tenants) -> None:
-    """Replaces the node's copy of the record, if that revokes anything. A failure is logged.
+    """Replaces the node's copy of the record, if that may revoke anything. A failure is logged.
 
     The file is not synced, because the event loop must not wait for a drive.
     """
-    if not (tenants.removed or any(tenant.generation for tenant in tenants.present)):
+    has_only_additions = tenants.version <= len(tenants.present) and not tenants.removed
+    if has_only_additions and not any(tenant.generation for tenant in tenants.present):
         return
     failures = []
     for folder in _folders(config.cluster):
@@ -42,7 +43,7 @@ def save(config: NodeConfig, cluster_id: str, tenants: Tenants) -> None:
         else:
             return
     log.warning(
-        "this node cannot note which keys were retired (%s); set XDG_STATE_HOME to a writable "
+        "this node cannot record revoked keys and trust (%s); set XDG_STATE_HOME to a writable "
         "directory",
         "; ".join(failures),
     )
@@ -73,7 +74,9 @@ async def write_back(authority: Authority, copies: list[Tenants], found: Tenants
         return reduce(with_revocations, copies, record)
 
     if revoke(found) != found:
-        log.warning("etcd has lost removals of tenants or rotations of keys, which are repeated")
+        log.warning(
+            "etcd has lost removals of tenants, key rotations or changes of trust; repeating them"
+        )
         await authority.change_tenants(revoke)
 
 

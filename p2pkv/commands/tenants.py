@@ -138,7 +138,8 @@ def change(
     )
     if not fields:
         raise Failure("name a share, --trusted or --no-trusted", USAGE)
-    record = _change(config, lambda old: tenants.with_shares(old, name, **fields))
+    now = time.time()
+    record = _change(config, lambda old: tenants.with_shares(old, name, unix_time=now, **fields))
     _finish(config, record, record.named(name), None, as_json, "is changed")
 
 
@@ -335,7 +336,7 @@ def _pending(config: ClientConfig, record: Tenants, *, erasure: bool) -> list[st
 
 def _described(tenant: Tenant) -> dict[str, Any]:
     fields = msgspec.structs.asdict(tenant)
-    del fields["oldest_generation"], fields["previous_generation"]
+    del fields["oldest_generation"], fields["previous_generation"], fields["trust_changed"]
     return fields | {"prefix": tenant.prefix.hex(), "rotating": len(tenant.generations) > 1}
 
 

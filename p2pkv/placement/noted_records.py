@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from p2pkv.placement.census import copies
 from p2pkv.placement.records import NUMBER_MAX, BucketChange, BucketRecord, EtcdHistory, Meta, View
-from p2pkv.protocol.tenants import Tenants, merged
+from p2pkv.protocol.tenants import Tenants, recovered
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 
@@ -58,6 +58,8 @@ class NotedRecords(msgspec.Struct, frozen=True, kw_only=True):
     disk_id: str
     """This is empty unless the node had a working disk."""
     held: dict[BucketId, HeldBucket]
+    cluster: str = ""
+    """The cluster's name, since clusters that share an etcd share the file. 0.7 leaves it out."""
 
 
 class Claims(msgspec.Struct, frozen=True):
@@ -108,11 +110,13 @@ def claims_of_founder(known: View, founders: Collection[str]) -> dict[BucketId, 
 
 def caught_up(present: View, taken: OperatorRecords, newer: OperatorRecords) -> OperatorRecords:
     """Returns what holds once a newer note appears. An operator's change since then stays."""
-    count, tenants = present.replication_factor, present.tenants
+    count, tenants, noted = present.replication_factor, present.tenants, newer.tenants
+    if taken.tenants not in (tenants, noted) and tenants != noted:
+        # Both have changed, so their versions do not say which is more recent.
+        version = max(tenants.version, noted.version) + 1
+        tenants, noted = replace(tenants, version=version), replace(noted, version=version)
     return OperatorRecords(
-        newer.revision,
-        newer.copies if count == taken.copies else count,
-        merged(newer.tenants, tenants) if tenants == taken.tenants else tenants,
+        newer.revision, newer.copies if count == taken.copies else count, recovered(noted, tenants)
     )
 
 

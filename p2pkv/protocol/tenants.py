@@ -15,11 +15,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import reduce
 from random import Random
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta as Limit
+from msgspec.structs import replace
 
 from p2pkv import types
 from p2pkv.errors import InvalidArgument
@@ -102,6 +104,9 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     previous_generation: Count | None = None
     """The old generation during a rotation, if it is further behind. Version 0.3 ignores and drops
     this field, which can only retire the old key early."""
+    trust_changed: Count | None = None
+    """Orders the changes of ``trusted`` across diverged records: the Unix time of the last one in
+    microseconds, or 0. It is None after a write by 0.7 or earlier, which ignores and drops it."""
 
     def __post_init__(self) -> None:
         if not is_prefix(self.prefix):
@@ -154,6 +159,11 @@ class Tenants(msgspec.Struct, frozen=True, kw_only=True):
                     f"and must not exceed 100%: lower --{kind}-min, of this tenant or another"
                 )
 
+    @property
+    def prefixes(self) -> set[bytes]:
+        """The prefixes of the present and the removed tenants."""
+        return {*self.removed, *(tenant.prefix for tenant in self.present)}
+
     def named(self, name: str) -> Tenant:
         """Returns the tenant of this name. Raises InvalidArgument if there is none."""
         for tenant in self.present:
@@ -187,10 +197,12 @@ def added(tenants: Tenants, name: str, serial: bytes, **fields: Any) -> Tenants:
     return _next(tenants, [*tenants.present, new], tenants.removed)
 
 
-def changed(tenants: Tenants, name: str, **fields: Any) -> Tenants:
+def changed(tenants: Tenants, name: str, *, unix_time: float = 0, **fields: Any) -> Tenants:
     """Returns the record with other fields for one tenant. Raises InvalidArgument."""
     old = tenants.named(name)
     new = msgspec.structs.asdict(old) | fields
+    if "trusted" in fields:
+        new["trust_changed"] = max((old.trust_changed or 0) + 1, int(unix_time * 1e6))
     return _next(tenants, [new if t is old else t for t in tenants.present], tenants.removed)
 
 
@@ -238,7 +250,11 @@ def without(tenants: Tenants, name: str) -> Tenants:
 
 
 def _next(tenants: Tenants, present: Sequence[object], removed: Sequence[bytes]) -> Tenants:
-    fields = {"version": tenants.version + 1, "present": present, "removed": removed}
+    dated = [
+        each | {"trust_changed": each.get("trust_changed") or 0}
+        for each in msgspec.to_builtins(present)
+    ]
+    fields = {"version": tenants.version + 1, "present": dated, "removed": removed}
     try:
         return msgspec.convert(msgspec.to_builtins(fields), Tenants)
     except msgspec.ValidationError as e:
@@ -250,24 +266,70 @@ def merged(known: Tenants, found: Tenants) -> Tenants:
 
     That is the found record, unless etcd has lost data. Then the higher version counts. An
     operator may have changed the older record meanwhile, so no tenant that either record has
-    removed returns, and no key that either has retired.
+    removed returns, no key that either has retired, and no trust that either has withdrawn.
     """
-    newer, older = (known, found) if known.version > found.version else (found, known)
-    return with_revocations(newer, older)
+    return _revoked(known if known.version > found.version else found, known, found)
 
 
-def with_revocations(tenants: Tenants, other: Tenants) -> Tenants:
-    """Returns the record with the removals and the rotations of another one."""
-    removed = tuple(dict.fromkeys((*tenants.removed, *other.removed)))
-    others, gone = {t.prefix: t for t in other.present}, set(removed)
-    staying = (t for t in tenants.present if t.prefix not in gone)
-    present = tuple(_with_newest_keys(t, others.get(t.prefix, t)) for t in staying)
-    if (present, removed) == (tenants.present, tenants.removed):
-        return tenants
-    return Tenants(version=tenants.version + 1, present=present, removed=removed)
+def with_revocations(found: Tenants, known: Tenants) -> Tenants:
+    """Returns etcd's record with the removals, rotations and withdrawals of trust of a copy."""
+    return _revoked(found, known, found)
+
+
+def recovered(known: Tenants, found: Tenants) -> Tenants:
+    """Like ``merged``, but for a starting node, whose copy may arrive long after a restore.
+
+    Tenants that were added to etcd meanwhile are in use, so they stay. Those that only the copy
+    has return, unless their name, slot or guaranteed share has been given away.
+    """
+    added_since = found.prefixes - known.prefixes
+    record = with_revocations(found, known) if added_since else merged(known, found)
+    version = max(known.version, found.version) + 1
+    taken, listed = set(map(slot_of, added_since)), record.prefixes
+    for tenant in known.present:
+        if tenant.prefix not in listed and tenant.slot not in taken:
+            with suppress(ValueError):
+                present = (*record.present, tenant)
+                record = Tenants(version=version, present=present, removed=record.removed)
+    return record
+
+
+def _revoked(base: Tenants, known: Tenants, found: Tenants) -> Tenants:
+    """Returns ``base``, which is one of the two records, without what the other has revoked."""
+    removed = tuple(dict.fromkeys((*base.removed, *known.removed, *found.removed)))
+    in_known, in_found = ({t.prefix: t for t in record.present} for record in (known, found))
+
+    def revised(tenant: Tenant) -> Tenant:
+        pair = in_known.get(tenant.prefix, tenant), in_found.get(tenant.prefix, tenant)
+        last = _last_to_set_trust(*pair, lead=known.version - found.version)
+        if tenant.trusted or not last.trusted:  # The other record never grants trust.
+            tenant = replace(tenant, trusted=last.trusted, trust_changed=last.trust_changed)
+        return reduce(_with_newest_keys, pair, tenant)
+
+    gone = set(removed)
+    present = tuple(revised(tenant) for tenant in base.present if tenant.prefix not in gone)
+    if (present, removed) == (base.present, base.removed):
+        return base
+    # A higher version could outrank the complete record that running nodes are about to write back.
+    return Tenants(version=base.version + 1, present=present, removed=removed)
+
+
+def _last_to_set_trust(known: Tenant, found: Tenant, lead: int) -> Tenant:
+    """Returns the one whose ``trusted`` is more recent, or in doubt the untrusted one.
+
+    The known record is ``lead`` versions ahead, which decides if a timestamp is missing.
+    """
+    ours, theirs = known.trust_changed, found.trust_changed
+    if ours is not None and theirs is not None and (ours or theirs):
+        lead = ours - theirs
+    elif theirs:
+        lead = min(lead, 0)  # The change in etcd may have been made after a restore.
+    if lead == 0:
+        return known if found.trusted and not known.trusted else found
+    return known if lead > 0 else found
 
 
 def _with_newest_keys(tenant: Tenant, other: Tenant) -> Tenant:
     oldest = max(tenant.generations[-1], other.generations[-1])
     valid = {g for g in (*tenant.generations, *other.generations) if g >= oldest}
-    return msgspec.structs.replace(tenant, **accepting(*sorted(valid, reverse=True)[:2]))
+    return replace(tenant, **accepting(*sorted(valid, reverse=True)[:2]))

@@ -288,6 +288,20 @@ def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(keeping, 
         check_keys(first, leaked)
 
 
+def test_a_restore_and_further_changes_bring_back_no_trust(keeping, tmp_path):
+    with Cluster(1, **keeping) as cluster:
+        cluster.add_tenant("team", trusted=True)
+        cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
+        run(cluster, "set", "team", "--no-trusted")
+        cluster["n0"].kill()
+        restore(cluster.etcd, tmp_path / "backup")
+        cluster.change_tenants(lambda t: tenants.changed(t, "team", memory_max=0.6))
+        cluster.change_tenants(lambda t: tenants.changed(t, "team", memory_max=0.5))
+        start(cluster, "n0")
+        team = cluster.view().tenants.named("team")
+        assert (team.trusted, team.memory_max) == (False, 0.5)
+
+
 def test_a_removal_is_complete_when_the_disk_has_no_block_left(keeping, tmp_path):
     def figure(name):
         return sum(stats.figures[name] for stats in admin.stats().values())

@@ -60,7 +60,18 @@ def test_the_primary_wins_a_bucket_and_nobody_takes_one_that_is_reset():
 
 def test_a_newer_note_does_not_undo_what_the_operator_has_set_since():
     none = tenants.Tenants()
-    noted, since = (tenants.added(none, name, b"12345") for name in ("noted", "since"))
+    noted, since = (tenants.added(none, name, name.encode()) for name in ("noted", "since"))
     taken, newer = OperatorRecords(5, 1, none), OperatorRecords(9, 2, noted)
     assert caught_up(View(copies=1), taken, newer) == newer
-    assert caught_up(View(copies=3, tenants=since), taken, newer) == OperatorRecords(9, 3, since)
+    result = caught_up(View(copies=3, tenants=since), taken, newer)
+    assert (result.revision, result.copies, result.tenants.present) == (9, 3, since.present)
+
+
+def test_a_newer_note_withdraws_trust_and_adds_tenants_after_an_operators_change():
+    taken = tenants.added(tenants.Tenants(), "team", b"11111", trusted=True)
+    noted = tenants.added(tenants.changed(taken, "team", trusted=False), "late", b"22222")
+    since = View(copies=1, tenants=tenants.changed(taken, "team", memory_max=0.5))
+    result = caught_up(since, OperatorRecords(5, 1, taken), OperatorRecords(9, 1, noted)).tenants
+    team, late = result.present
+    assert (team.trusted, team.memory_max, late.name) == (False, 0.5, "late")
+    assert tenants.recovered(noted, result) == result

@@ -74,6 +74,79 @@ def test_a_change_to_a_restored_record_undoes_no_removal_and_no_rotation():
     assert tenants.merged(known, merged) == tenants.merged(found, merged) == merged
 
 
+def trust(record, trusted, unix_time=0):
+    return tenants.changed(record, "a", trusted=trusted, unix_time=unix_time)
+
+
+def reshared(record, times):
+    for _ in range(times):
+        record = tenants.changed(record, "b", memory_max=0.5)
+    return record
+
+
+def as_written_by_0_7(record):
+    fields = msgspec.to_builtins(record)
+    for tenant in fields["present"]:
+        del tenant["trust_changed"]
+    return msgspec.convert(fields, Tenants)
+
+
+TRUSTING = trust(TWO, True, 100)
+MERGES = pytest.mark.parametrize(
+    "merge",
+    [
+        tenants.merged,
+        tenants.recovered,
+        lambda known, found: tenants.with_revocations(found, known),
+    ],
+    ids=["running", "starting", "unsigned copy"],
+)
+
+
+@MERGES
+@pytest.mark.parametrize("changes", range(4))
+@pytest.mark.parametrize("unix_time", [50, 200])
+def test_withdrawn_trust_stays_withdrawn_whichever_record_is_ahead(merge, changes, unix_time):
+    pair = trust(TRUSTING, False, unix_time), reshared(TRUSTING, changes)
+    for known, found in pair, pair[::-1]:
+        result = merge(known, found)
+        assert not result.named("a").trusted
+        assert merge(known, result) == tenants.merged(found, result) == result
+
+
+@MERGES
+def test_the_later_change_of_trust_applies(merge):
+    withdrawn = trust(TRUSTING, False, 200)
+    granted = trust(withdrawn, True, 300)
+    assert merge(withdrawn, granted) == granted
+    assert not merge(granted, trust(TRUSTING, False, 400)).named("a").trusted
+
+
+@MERGES
+def test_trust_is_ordered_by_version_where_an_older_release_has_written(merge):
+    old, withdrawn = as_written_by_0_7, trust(TRUSTING, False, 200)
+    granted = old(trust(withdrawn, True))
+    assert merge(withdrawn, granted) == granted
+    assert not merge(old(withdrawn), old(TRUSTING)).named("a").trusted
+    assert not merge(withdrawn, reshared(old(TRUSTING), 3)).named("a").trusted
+    assert not merge(old(reshared(TRUSTING, 3)), withdrawn).named("a").trusted
+
+
+def test_an_unsigned_copy_grants_nothing_and_outranks_no_running_node():
+    assert tenants.with_revocations(TWO, add(TRUSTING, "c")) == TWO
+    known = tenants.without(TWO, "b")
+    assert tenants.merged(known, tenants.with_revocations(Tenants(), known)) == known
+
+
+def test_a_starting_node_restores_lost_tenants_but_displaces_no_new_one():
+    known = add(add(reshared(TWO, 3), "same-slot"), "lost")
+    assert tenants.recovered(known, TWO) == known
+    result = tenants.recovered(known, add(TWO, "new"))
+    assert [tenant.name for tenant in result.present] == ["a", "b", "new", "lost"]
+    later = tenants.without(result, "new")
+    assert tenants.recovered(known, later) == later
+
+
 def rotated(record, unix_time, seed=0):
     tenant = record.named("a")
     new = tenants.next_generation(tenant, unix_time, Random(seed))
