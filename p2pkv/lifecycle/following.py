@@ -18,6 +18,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.etcd.terms import Peers, Term, TermStep, highest, step_for
+from p2pkv.lifecycle.noting import LocalCopy
 from p2pkv.lifecycle.returning import Returning
 from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion, TermReport, digest_of
 from p2pkv.membership.fencing import Fencing
@@ -55,6 +56,7 @@ class Following:
         self._term = self._heard = self._files.term()
         self._peers = self._files.peers()
         self._trouble = ""
+        self._copy = LocalCopy(config.cluster)
         self._begun_ns = 0
         self._news = asyncio.Event()
         self._foundings = asyncio.Queue[tuple[Term, Term, View]]()
@@ -80,7 +82,8 @@ class Following:
                 async with asyncio.timeout(self._config.reset_after_s):
                     await self._await_forgetting(authority)
         self._begun_ns = clock.monotonic()
-        await returning.claim(self._term)
+        self._copy = returning.noted
+        await returning.claim(self._term, await returning.require_own_cluster(self._view.meta))
 
     async def _await_forgetting(self, authority: Authority) -> None:
         """Waits until the former boots are forgotten, which would end a new one too."""
@@ -107,7 +110,7 @@ class Following:
     @property
     def trouble(self) -> str:
         """Says why this node would block a take-over, or is "" if it would not."""
-        return self._trouble
+        return self._trouble or self._copy.trouble
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -129,7 +132,7 @@ class Following:
             return Kind.DOCUMENT, wire.Document(b""), ()
         self._hear(question.term)
         self._update_peers()
-        report = TermReport(self._config.node_id, self._term, self._peers, self._trouble)
+        report = TermReport(self._config.node_id, self._term, self._peers, self.trouble)
         if question.noted == digest_of(self._term, self._peers):
             report = TermReport(report.node, Term(), Peers(), report.trouble, is_as_noted=True)
         return Kind.DOCUMENT, wire.Document(self._files.signed(report)), ()

@@ -6,12 +6,15 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from threading import Lock
 
+from p2pkv.config import NodeConfig
 from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
 from p2pkv.etcd.terms import Term
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.noted_records import NotedRecords, OperatorRecords, held_by
+from p2pkv.placement.records import View
 from p2pkv.store.store import Store
 
 log = logging.getLogger("p2pkv.node")
@@ -20,8 +23,33 @@ NOTE_S = 2.0
 """Changes of buckets are noted this often. Those by an operator are noted at once."""
 
 
+@dataclass
+class LocalCopy:
+    """The state of the file ``records``, shared by the start, the writer and the status."""
+
+    cluster: str
+    records: NotedRecords | None = None
+    is_foreign: bool = False
+    """True if the file belongs to a cluster of another name, and must not be overwritten."""
+    trouble: str = ""
+    """Why the last write failed, or "" if it succeeded."""
+
+    @classmethod
+    def read(cls, config: NodeConfig) -> LocalCopy:
+        records = TermFiles(config.etcd).noted(RECORDS_FILE, NotedRecords)
+        if records and records.cluster not in ("", config.cluster):
+            return cls(config.cluster, is_foreign=True)
+        return cls(config.cluster, records)
+
+    def conflicts_with(self, view: View) -> bool:
+        """Returns True if etcd holds a different cluster under this cluster's name."""
+        return bool(
+            self.records and view.meta and self.records.meta.cluster_id != view.meta.cluster_id
+        )
+
+
 class Noting:
-    """Writes the notes of one boot. ``last`` is what the file had before."""
+    """Writes the notes of one boot."""
 
     def __init__(
         self,
@@ -29,15 +57,14 @@ class Noting:
         term: Callable[[], Term],
         cluster_view: ClusterView,
         store: Store,
-        last: NotedRecords | None,
+        copy: LocalCopy,
     ) -> None:
         self._files = files
         self._term = term
         self._cluster_view = cluster_view
         self._store = store
-        self._last = last
+        self._copy = copy
         self._noted_state: object = None
-        self._has_failed = False
         self._writing = Lock()
         """A write goes on when its task is cancelled, and must not overtake the next one."""
 
@@ -51,17 +78,21 @@ class Noting:
                     await urgent.wait()
 
     async def note(self) -> None:
-        """Writes the file if anything has changed. A failure is logged."""
+        """Writes the file if anything has changed. A failure is logged, and shown by status."""
+        copy = self._copy
+        if copy.is_foreign:
+            return
         known, store, tier = self._cluster_view, self._store, self._store.tier
         view, disk_id = known.view, tier.disk.id if tier and not tier.off else ""
         state = view.revision, known.revision, disk_id, bool(store.backlog)
         if state == self._noted_state or view.meta is None or known.is_refounded:
             return
-        last, earlier = self._last, {}
+        last, earlier = copy.records, {}
         if last and (last.history, last.disk_id) == (view.history, disk_id):
             earlier = last.held
         ready = {bucket for bucket in store.buckets if bucket not in store.backlog}
-        self._last = NotedRecords(
+        copy.records = NotedRecords(
+            cluster=copy.cluster,
             member=known.me,
             term_mark=self._term().mark,
             history=view.history,
@@ -73,14 +104,14 @@ class Noting:
         )
         try:
             threads = tier.threads if tier else None
-            await asyncio.get_running_loop().run_in_executor(threads, self._write, self._last)
+            await asyncio.get_running_loop().run_in_executor(threads, self._write, copy.records)
         except OSError as e:
-            if not self._has_failed:
-                message = "%s cannot be written (%s), so it may be outdated after a power cut"
-                log.warning(message, self._files.folder / RECORDS_FILE, e.strerror or e)
-            self._has_failed = True
+            trouble = f"cannot write {self._files.folder / RECORDS_FILE}: {e.strerror or e}"
+            if trouble != copy.trouble:
+                log.warning("this node %s, so that file may be outdated after a power cut", trouble)
+            copy.trouble = trouble
         else:
-            self._noted_state, self._has_failed = state, False
+            self._noted_state, copy.trouble = state, ""
 
     def _write(self, noted: NotedRecords) -> None:
         with self._writing:

@@ -1,6 +1,7 @@
-"""Brings a node's notes and disk into an etcd that has taken over while the node was stopped.
+"""Reconciles a starting node's local copy of the records, and its disk, with etcd.
 
-``placement/noted_records.py`` has the rules. Each step does nothing at any other start.
+etcd may have been emptied, restored or taken over while the node was stopped.
+``placement/noted_records.py`` has the rules for a take-over. An ordinary start changes nothing.
 """
 
 from __future__ import annotations
@@ -8,19 +9,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from urllib.parse import urlsplit
 
 from p2pkv import clock
-from p2pkv.chores import revocations
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import Testimony
-from p2pkv.errors import AuthorityUnavailable
+from p2pkv.errors import AuthorityUnavailable, ClusterMismatch
 from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
 from p2pkv.etcd.terms import Term
+from p2pkv.lifecycle.noting import LocalCopy
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.noted_records import HeldBucket, NotedRecords, homecomings
+from p2pkv.placement.noted_records import HeldBucket, homecomings
 from p2pkv.placement.provisional import has_provisional_records
-from p2pkv.placement.records import View, is_same_cluster
+from p2pkv.placement.records import Meta, View, is_same_cluster
+from p2pkv.protocol.tenants import Tenants, recovered
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
@@ -36,7 +39,7 @@ class Returning:
     """Has the steps of one start, in their order. They raise AuthorityUnavailable."""
 
     def __init__(self, config: NodeConfig, authority: Authority) -> None:
-        self.noted: NotedRecords | None = None
+        self.noted = LocalCopy(config.cluster)
         self._config = config
         self._authority = authority
         self._marks = "", ""
@@ -45,20 +48,48 @@ class Returning:
     async def found_again(self, term: Term) -> None:
         """Reads the notes, and fills etcd if this host has taken over while no node ran."""
         config, authority = self._config, self._authority
-        noted = self.noted = TermFiles(config.etcd).noted(RECORDS_FILE, NotedRecords)
+        self.noted = LocalCopy.read(config)
+        noted = self.noted.records
         is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
         is_due = is_heir and noted is not None and noted.term_mark != term.mark
         if noted and is_due and await authority.claims.found_again(noted, term):
             log.warning("no node ran during the take-over, so this host's notes fill etcd")
 
-    async def claim(self, term: Term) -> None:
+    async def require_own_cluster(self, last_seen: Meta | None) -> View:
+        """Returns etcd's records. Raises ClusterMismatch if they are not of this host's cluster.
+
+        The node would otherwise create or join another cluster, and overwrite what may be the last
+        copy of the tenants. ``last_seen`` is what etcd held when this process last served.
+        """
+        config, noted, files = self._config, self.noted.records, TermFiles(self._config.etcd)
+        was_member = noted or (not self.noted.is_foreign and config.node_id in files.peers().voters)
+        # Running nodes refill an empty etcd as soon as they have reconnected.
+        deadline = clock.monotonic() + clock.seconds(config.etcd.total_timeout_s)
+        while (view := await self._authority.load()).meta is None and was_member:
+            if clock.monotonic() > deadline:
+                raise ClusterMismatch(
+                    f"etcd has lost the records of cluster {config.cluster!r}, and no running node "
+                    "has written them back. To recover the cluster, run `p2pkv init --take-over "
+                    "--yes` on the host that stopped last. To discard it, run `p2pkv leave "
+                    "--force` on each host"
+                )
+            await asyncio.sleep(POLL_S)
+        if noted and self.noted.conflicts_with(view):
+            # A cluster that was created in an emptied etcd yields to the former one (histories.py).
+            if noted.operators.tenants.present or not is_same_cluster(last_seen, view.meta):
+                raise ClusterMismatch(
+                    f"etcd holds a different cluster named {config.cluster!r} than this host was "
+                    "in. To recover this host's cluster, stop the nodes of the other, and run "
+                    "`p2pkv init --take-over --yes` here. To discard it with its tenants and join "
+                    f"the other, delete {files.folder / RECORDS_FILE}"
+                )
+            self.noted.records = None
+        return view
+
+    async def claim(self, term: Term, view: View) -> None:
         """Tells etcd what the notes know better, and finds out which buckets may stay."""
-        noted, authority = self.noted, self._authority
+        noted, authority = self.noted.records, self._authority
         if noted is None:
-            return
-        view = await authority.load()
-        if not is_same_cluster(view.meta, noted.meta):
-            self.noted = None
             return
         self._marks = view.history.mark, noted.history.mark
         has_missed = noted.term_mark != term.mark and view.history.mark != noted.history.mark
@@ -68,7 +99,19 @@ class Returning:
                 revisions = {bucket: held.revision for bucket, held in noted.held.items()}
                 claims = await authority.claims.claim(self._marks, revisions, noted.operators)
                 self._kept = {b: noted.held[b] for b in claims.unrivalled(noted.held)}
-        await revocations.write_back(authority, [noted.operators.tenants], view.tenants)
+        await self._recover_tenants(noted.operators.tenants, view.tenants)
+
+    async def _recover_tenants(self, known: Tenants, found: Tenants) -> None:
+        if recovered(known, found) != found:
+            log.warning("etcd has lost changes of the tenants; restoring them from this host")
+            found = await self._authority.change_tenants(partial(recovered, known))
+        for tenant in known.present:
+            if tenant.prefix not in found.prefixes:
+                log.warning(
+                    "the tenant %r cannot be restored, because its name, slot or share was given "
+                    "away after etcd lost it; add it again if it is still needed",
+                    tenant.name,
+                )
 
     async def _are_claims_complete(self, term: Term, has_disk: bool, view: View) -> bool:
         board, is_worth_waiting = self._authority.claims, has_disk and has_provisional_records(view)
@@ -81,14 +124,14 @@ class Returning:
 
     def for_disk(self, testimony: Testimony | None) -> Testimony | None:
         """Returns the testimony with which the disk opens despite the former etcd's receipt."""
-        if self.noted and self._kept and testimony and not testimony.receipt:
-            return testimony._replace(carried_over=self.noted.disk_id)
+        if self.noted.records and self._kept and testimony and not testimony.receipt:
+            return testimony._replace(carried_over=self.noted.records.disk_id)
         self._kept = {}
         return testimony
 
     async def carry_over(self, store: Store, view: View) -> None:
         """Leaves only what may stay on the disk, and asks for its buckets to be reset here."""
-        noted, kept, authority = self.noted, self._kept, self._authority
+        noted, kept, authority = self.noted.records, self._kept, self._authority
         self._kept = {}
         if not (noted and kept and store.tier and store.tier.disk.id == noted.disk_id):
             return

@@ -97,6 +97,18 @@ def take(host: Installation, config: NodeConfig, ticket: JoinTicket) -> bool:
     return not is_stopped
 
 
+def take_missing_authority_key(host: Installation, config: NodeConfig, ticket: JoinTicket) -> None:
+    """Completes a host that joined under 0.6 or earlier, whose tickets lacked that key."""
+    key = ticket.files.get(AUTHORITY_KEY)
+    is_missing = can_move(config.etcd) and not host.path(AUTHORITY_KEY).exists()
+    if (
+        key
+        and is_missing
+        and ticket.files.get("etcd.ca_file") == Path(config.etcd.ca_file).read_text()
+    ):
+        host.write(AUTHORITY_KEY, key)
+
+
 def _listens(config: NodeConfig) -> bool:
     try:
         return bool(addresses.reach(config.etcd.endpoints[0], "etcd"))

@@ -124,6 +124,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
         config = own_etcd.catch_up(host, config, ticket.term)
         if renew and not credentials.take(host, config, ticket):
             return host
+        credentials.take_missing_authority_key(host, config, ticket)
         _start(host, config)
     changing.finish(host)
     return host

@@ -20,7 +20,13 @@ from p2pkv.commands.hosts.installation import (
     Installation,
 )
 from p2pkv.commands.hosts.programs import pause
-from p2pkv.commands.hosts.services import ETCD, NODE, require_etcd_access, services_of
+from p2pkv.commands.hosts.services import (
+    ETCD,
+    NODE,
+    did_not_start,
+    require_etcd_access,
+    services_of,
+)
 from p2pkv.commands.output import MISS, UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
@@ -35,6 +41,7 @@ ETCD_START_S = 120.0
 """A new etcd may take this long from opening its port to its first answer."""
 FILL_S = 120.0
 """A command that needs the records waits this long for the nodes to fill an empty etcd."""
+IF_DAMAGED = "If etcd's data are damaged, `p2pkv init --take-over` here rebuilds them."
 
 
 def find_program(alternative: str = "") -> str:
@@ -104,7 +111,10 @@ def certify(host: Installation, config: NodeConfig) -> None:
     """Writes a certificate with etcd's present address. Raises Failure."""
     etcd, authority_key = config.etcd, host.path(AUTHORITY_KEY)
     if not authority_key.exists():
-        raise Failure("this host's ticket was too old to let it certify etcd's new address")
+        raise Failure(
+            f"this host lacks {authority_key}, which certifies etcd's new address. Revoking the "
+            "tickets (`p2pkv init --revoke`, see security.md) creates a new one"
+        )
     certificate = certificates.new_certificate(
         Path(etcd.key_file), _address_in(etcd.endpoints[0]), Path(etcd.ca_file), authority_key
     )
@@ -115,10 +125,13 @@ def _address_in(url: str) -> str:
     return str(urlsplit(url).hostname)
 
 
-def start(host: Installation, config: NodeConfig) -> NodeConfig:
-    """Starts etcd unless it runs, and returns the settings with its address once it answers."""
+def start(host: Installation, config: NodeConfig, *, advises: bool = True) -> NodeConfig:
+    """Starts etcd unless it runs, and returns the settings with its address once it answers.
+
+    With ``advises``, the error for an etcd that exits names the take-over.
+    """
     former, services = host.record.etcd_program, services_of(host)
-    has_former = os.access(former, os.X_OK)
+    has_former, had_data = os.access(former, os.X_OK), has_data(host)
     # PATH differs between shells, and must not swap a working etcd for another version.
     program = former if has_former and not os.environ.get(ENVIRONMENT) else find_program()
     require_etcd_access(host, program)
@@ -130,11 +143,13 @@ def start(host: Installation, config: NodeConfig) -> NodeConfig:
         config = _follow_the_host(host, config)
         try:
             _run(host, config)
-        except (Failure, AuthorityUnavailable, ConfigError):
+        except (Failure, AuthorityUnavailable, ConfigError) as e:
             if program != former and has_former:
                 services.change_etcd(former)
                 _run(host, config)
                 say(f"{former} runs again.")
+            elif advises and had_data and isinstance(e, Failure):
+                raise Failure(f"{e}\n{IF_DAMAGED}", e.code) from None
             raise
     return config
 
@@ -149,7 +164,7 @@ def _run(host: Installation, config: NodeConfig) -> None:
             read_cluster(config)
         except (AuthorityUnavailable, ConfigError):
             if not services.is_running(ETCD):
-                raise Failure(f"{ETCD} has ended after its start; its log says why") from None
+                raise did_not_start(ETCD, services.log_tail(ETCD)) from None
             if time.monotonic() > deadline:
                 raise
             pause(POLL_S)

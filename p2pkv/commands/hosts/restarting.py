@@ -47,14 +47,14 @@ def require_possible(host: Installation, change: HostChange, heard: Term | None 
     except (P2PKVError, Failure) as e:
         why = f"nothing was changed, because the node cannot restart without etcd: {e}"
         if host.record.etcd_program:
-            why += "\nIf etcd's data are damaged, first run `p2pkv init --take-over` here."
+            why += f"\n{own_etcd.IF_DAMAGED}"
         raise Failure(why, UNREACHABLE) from None
 
 
 def _start_own_etcd(host: Installation, config: NodeConfig) -> NodeConfig:
     was_empty = not own_etcd.has_data(host)
     host.grant_access()
-    config = own_etcd.start(host, config)
+    config = own_etcd.start(host, config, advises=False)
     if was_empty:
         taking_over.refill(host, config)
     return config

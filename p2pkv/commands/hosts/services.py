@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.commands.hosts import settings, units
+from p2pkv.commands.hosts import etcd_log, settings, units
 from p2pkv.commands.hosts.addresses import reach
 from p2pkv.commands.hosts.installation import (
     ETCD_ACCOUNT,
@@ -59,6 +59,7 @@ class SystemdServices:
 
     def __init__(self, host: Installation) -> None:
         self._host = host
+        self._began = 0
 
     def start_etcd(self, config: NodeConfig) -> None:
         command = _quoted([self._host.record.etcd_program])
@@ -131,16 +132,21 @@ class SystemdServices:
                 path.parent.mkdir(exist_ok=True)
                 path.write_text(text)
                 path.chmod(0o644)
-        began = f"@{int(time.time())}"
+        self._began = int(time.time())
         try:
             run("systemctl", "enable", "--now", f"{name}.service")
         except Failure as e:
-            log = str(e)
-            with suppress(Failure):
-                run("journalctl", "--sync")
-                options = ["--output=cat", "--lines=12", f"--since={began}"]
-                log = run("journalctl", f"--unit={name}", *options).strip() or log
-            raise Failure(f"{name} did not start. The end of its log:\n{log}") from None
+            raise did_not_start(name, self.log_tail(name) or str(e)) from None
+
+    def log_tail(self, name: str) -> str:
+        """Returns the end of what a unit has logged since the last start, or "" on a failure."""
+        with suppress(Failure):
+            run("journalctl", "--sync")
+            command = ["journalctl", f"--unit={name}", "--output=cat", f"--since=@{self._began}"]
+            if name == ETCD:
+                return etcd_log.summary(run(*command))
+            return run(*command, "--lines=12").strip()
+        return ""
 
     def remove_node(self, config: NodeConfig) -> None:
         self._remove(NODE, "system-p2pkv.slice")
@@ -215,6 +221,8 @@ class BackgroundServices:
             return False
 
         self._make_folder(self._host.folders.etcd_data, ETCD_ACCOUNT)
+        if self._host.folders.is_system:
+            adopt_restored_data(self._host.folders.etcd_data, ETCD_ACCOUNT)
         environ = {n: text for n, text in self._inherited().items() if not n.startswith("ETCD_")}
         environ |= settings.read_variables(self._host.path(ETCD_SETTINGS))
         self._start(ETCD, [self._host.record.etcd_program], environ, ETCD_ACCOUNT, listens)
@@ -294,8 +302,12 @@ class BackgroundServices:
         deadline = time.monotonic() + START_MAX_S
         while not is_ready(log.read_bytes()):
             if process.poll() is not None or time.monotonic() > deadline:
-                raise Failure(f"{name} did not start. The end of its log:\n{tail(log)}")
+                raise did_not_start(name, self.log_tail(name))
             pause(_POLL_S)
+
+    def log_tail(self, name: str) -> str:
+        log = self._folder / f"{name}.log"
+        return etcd_log.summary(log.read_text(errors="replace")) if name == ETCD else tail(log)
 
     def _running(self, name: str) -> ProcessIdentity | None:
         try:
@@ -339,6 +351,18 @@ class BackgroundServices:
             f"It runs in the background, with its logs and process ids in {self._folder}.\n"
             "After a reboot or a crash, run this command again."
         )
+
+
+def did_not_start(name: str, log: str) -> Failure:
+    return Failure(f"{name} did not start. The end of its log:\n{log}")
+
+
+def adopt_restored_data(folder: Path, user: str) -> None:
+    """Gives etcd's user the data that root has restored, as systemd does for a StateDirectory."""
+    member = folder / "member"
+    # Only root can have created such a directory, so etcd's user cannot trigger this.
+    if member.is_dir() and member.lstat().st_uid == 0:
+        run("chown", "--recursive", "--no-dereference", f"{user}:", member)
 
 
 def services_of(host: Installation) -> SystemdServices | BackgroundServices:

@@ -28,12 +28,12 @@ from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import RECORDS_FILE, can_move, term_of
-from p2pkv.etcd.terms import Term, TermStep, highest, is_majority, step_for
+from p2pkv.etcd.terms import Peers, Term, TermStep, highest, is_majority, step_for
 from p2pkv.host import descriptors
+from p2pkv.lifecycle.noting import LocalCopy
 from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.census import Census, voters_of
-from p2pkv.placement.noted_records import NotedRecords
 from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
@@ -82,7 +82,7 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
     is_new = not _has_working_etcd(host, config)
     if is_new:
         _begin_term(host, config, others_are_off)
-    config = own_etcd.start(host, settings.with_present_etcd(config))
+    config = own_etcd.start(host, settings.with_present_etcd(config), advises=False)
     term = host.record.etcd_term
     # This etcd may have the address of an earlier one, to which old tickets lead.
     asyncio.run(TermExchange(config).leave_in_etcd(term, term))
@@ -119,6 +119,12 @@ def refill(host: Installation, config: NodeConfig, *, others_are_off: bool = Fal
         await asyncio.gather(*map(authority.forget, missing(view)))
 
     view = _await(host, config, ROLL_CALL_S, is_complete)
+    if view.meta is None:
+        say(
+            f"p2pkv: warning: {host.folders.etcd_data} has no records of the cluster, and no "
+            "running node has written them back. Nodes that remember the cluster will not start; "
+            "any other creates a new one, without tenants."
+        )
     has_majority = _has_all_records(view) and is_majority(view.nodes.keys(), _absent(view))
     if (others_are_off or has_majority) and not _is_settled(view):
         if missing(view):
@@ -131,10 +137,11 @@ def _has_working_etcd(host: Installation, config: NodeConfig) -> bool:
     if not (host.record.etcd_program and own_etcd.has_data(host)):
         return False
     try:
-        return own_etcd.read_cluster(own_etcd.start(host, config)).meta is not None
+        view = own_etcd.read_cluster(own_etcd.start(host, config, advises=False))
     except (Failure, AuthorityUnavailable) as e:
         say(f"This host's etcd does not work: {e}")
         return False
+    return view.meta is not None and not LocalCopy.read(config).conflicts_with(view)
 
 
 def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) -> None:
@@ -144,7 +151,10 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     descriptors.raise_limit()  # Each node that is asked takes several.
     with progress("asking the nodes"):
         roll = _call_the_roll(host, config, exchange, others_are_off)
-    has_notes = exchange.files.noted(RECORDS_FILE, NotedRecords) is not None
+    has_notes = LocalCopy.read(config).records is not None
+    starts_empty = not (roll.present or has_notes)
+    if starts_empty and (others := roll.voters - {config.node_id}):
+        _require_consent_to_start_empty(exchange, others, others_are_off)
     _require_consent(roll, others_are_off, has_notes)
 
     if host.record.has_node and config.node_id not in roll.present:
@@ -156,6 +166,8 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     with progress("telling the nodes"):
         _tell_founders(exchange, term)
     exchange.files.note_term(term)
+    if starts_empty:  # A node that finds itself among the voters creates no cluster.
+        exchange.files.note_peers(Peers(exchange.files.peers().endpoints))
     own_etcd.write_settings(host, settings.with_present_etcd(config, term))
     host.update(etcd_program=program, etcd_term=term)
     _require_winning(host, config)
@@ -188,6 +200,13 @@ def _call_the_roll(
         for place, report in reports.items()
         if step_for(report.node, report.term, term) is not TermStep.REJOIN
     }
+    if LocalCopy.read(config).conflicts_with(view) and (foreign := present.keys() & view.nodes):
+        raise Failure(
+            "nothing was changed, because these nodes run in a different cluster than this host "
+            f"was in, and would fill the new etcd with it: {', '.join(sorted(foreign))}. Stop them "
+            "first",
+            USAGE,
+        )
     if not others_are_off and (living := _living(config, view) - present.keys()):
         raise Failure(
             f"nothing was changed, because {', '.join(sorted(living))} did not answer, although "
@@ -231,6 +250,26 @@ def _glance(config: NodeConfig) -> View:
 def _living(config: NodeConfig, earlier: View) -> set[str]:
     view = _glance(config) if earlier.meta else earlier
     return {*view.nodes, *view.restarting}
+
+
+def _require_consent_to_start_empty(
+    exchange: TermExchange, others: set[str], has_yes: bool
+) -> None:
+    """Raises Failure unless the operator agrees. --yes only says that the other hosts are off."""
+    why = (
+        f"no node answers, and {exchange.files.folder / RECORDS_FILE} is missing or damaged, so a "
+        "take-over here would lose the tenants and the disk tiers. Run it on the host of another "
+        f"node: {', '.join(sorted(others))}"
+    )
+    if has_yes or not sys.stdin.isatty():
+        raise Failure(
+            f"nothing was changed, because {why}. If none has that file, run this at a terminal "
+            "without --yes to start an empty cluster",
+            USAGE,
+        )
+    say(f"p2pkv: warning: {why}.")
+    if not typer.confirm("Start an empty cluster instead?", err=True):
+        raise Failure("nothing was changed")
 
 
 def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> None:
