@@ -28,6 +28,8 @@ class Savings:
         self._usage = usage
         self.listener: Callable[..., None] = lambda **counts: None
         """Gets each count too, under its name in vLLM's metrics."""
+        self.estimates_time = True
+        """Set this to False if the engine's prefill cannot be timed. Only tokens then count."""
         self._lock = threading.Lock()
         self._totals: Counter[str] = Counter()
         self._unvalued = 0
@@ -44,6 +46,8 @@ class Savings:
         """Counts tokens that were loaded. Computing one takes ``token_s``, if that is known."""
         if not tokens:
             return
+        if not self.estimates_time:
+            token_s = None
         with self._lock:
             self._unvalued += tokens
             avoided_s = self._unvalued * (token_s or 0.0)

@@ -105,6 +105,8 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
+        # The time from a miss to its save includes the decode steps of other requests.
+        self._cache.savings.estimates_time = False
         self._cache.client.offers_prompts = True
         self._retention = Retention(self._cache)
         self._relay_buffers = RelayBuffers(self._cache.client)
