@@ -10,6 +10,11 @@ _POOLS = f"{_SRT}.mem_cache.pool_host"
 _BELIEFS = f"{_SRT}.mem_cache.buffer_mode.storage_existence_cache"
 _CONTROLLER = f"{_SRT}.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
 _SCHEDULER = f"{_SRT}.managers.scheduler"
+_PIPELINE = f"{_SRT}.mem_cache.buffer_mode.pipeline"
+_TREES = (
+    f"{_SRT}.mem_cache.rust_tree_core.adapter:RustUnifiedTreeCore",
+    f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
+)
 
 REQUESTS_THAT_WRITE = """UpdateWeightFromDiskReqInput UpdateWeightsFromDistributedReqInput
     UpdateWeightsFromTensorReqInput UpdateWeightsFromIPCReqInput BeginWeightUpdateReqInput
@@ -174,13 +179,10 @@ _WRAPPED: list[FitRule] = [
         sliding_window_size""",
     ),
     Uses(_CONTROLLER, "write_storage(extra_pools=, ...) mem_pool_host prefetch_capacity_limit"),
-    Uses(f"{_BELIEFS}:StorageExistenceCache", "pool(name)"),
+    Uses(f"{_BELIEFS}:StorageExistenceCache", "pool(name) clear()"),
     Uses(f"{_BELIEFS}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
     Uses(_STORAGE, "PoolName"),
-    Uses(
-        f"{_SRT}.mem_cache.unified_cache.unified_tree_core:UnifiedTreeCore",
-        "get_hash_values(node_id) collect_path_info(end_node_ids)",
-    ),
+    *(Uses(tree, "get_hash_values(node_id) collect_path_info(end_node_ids)") for tree in _TREES),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo",
         "node_id parent_id path_start path_end num_children",
@@ -199,18 +201,46 @@ _QUEUE: list[FitRule] = [
     ),
     Uses(
         f"{_SCHEDULER}:Req",
-        """rid priority output_ids prefix_len host_hit_length
+        """rid priority output_ids prefix_len host_hit_length cache_request_handle
         init_next_round_input(tree_cache, cow_mamba=)""",
     ),
     Uses(
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
-        "check_hicache_events() check_prefetch_progress(request) prefetch_threshold",
+        """check_hicache_events() check_prefetch_progress(request) prefetch_threshold
+        waiting_storage_span(request) has_ongoing_prefetch(handle)
+        prefetch_loaded_tokens_by_reqid bind_prefetch_ticket(req_id, decision)""",
     ),
     Uses(f"{_SRT}.mem_cache.base_prefix_cache:CacheRequestHandle", "rid"),
     Contains(
         f"{_SCHEDULER}:Scheduler",
         ("self.tree_cache.check_hicache_events(", "self.tree_cache.check_prefetch_progress("),
     ),
+]
+
+# The adapter verifies the position of a state or a window that is saved on its own.
+_POSITIONS: list[FitRule] = [
+    Uses(_CONTROLLER, "write_storage(hash_value=, prefix_keys=, ...)"),
+    Uses(f"{_PIPELINE}:BufferModePipeline", "finish_backup_ack(ack_id) ongoing_write_through"),
+    Contains(f"{_PIPELINE}:BufferModePipeline.finish_backup_ack", (".write_storage(",)),
+    Uses(f"{_PIPELINE}:_UnifiedBufferBackupEntry", "intent"),
+    Uses(f"{_PIPELINE}:_UnifiedBackupIntent", "snapshot"),
+    Uses(f"{_PIPELINE}:BufferBackupSnapshot", "prefix_keys hash_values"),
+]
+
+# The adapter completes in-flight transfers before a flush.
+_DRAINING: list[FitRule] = [
+    Uses(f"{_SRT}.managers.io_struct", "FlushCacheReqInput ReleaseMemoryOccupationReqInput"),
+    Contains(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", ("recv_req.flush_cache",)),
+    Uses(f"{_SCHEDULER}:Scheduler", "enable_hierarchical_cache is_fully_idle(ignore_waiting=)"),
+    Contains(f"{_SCHEDULER}:Scheduler.is_fully_idle", ("if self.enable_hierarchical_cache:",)),
+    Contains(f"{_SCHEDULER}:Scheduler.flush_cache", ("self._engine_paused",), before=(1, 0)),
+    Contains(f"{_SCHEDULER}:Scheduler.flush_cache", ("self.pause_state.paused",), since=(1, 0)),
+    Uses(
+        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
+        "ongoing_prefetch finish(handle, outcome) _all_reduce_attn_groups(tensor, op)",
+    ),
+    Uses(f"{_PIPELINE}:BufferModePipeline", "has_staged(request)"),
+    Uses(f"{_SRT}.mem_cache.base_prefix_cache:CacheRequestOutcome", "ABORT"),
 ]
 
 # The adapter foresees the evictions of the GPU's pool.
@@ -291,5 +321,15 @@ _INSPECTED: list[FitRule] = [
 ]
 
 RELIED_ON = {
-    "P2PKVStorage": [*_INTERFACE, *_WRAPPED, *_QUEUE, *_LATE_SAVES, *_RANKS, *_INSPECTED, *REQUESTS]
+    "P2PKVStorage": [
+        *_INTERFACE,
+        *_WRAPPED,
+        *_QUEUE,
+        *_POSITIONS,
+        *_DRAINING,
+        *_LATE_SAVES,
+        *_RANKS,
+        *_INSPECTED,
+        *REQUESTS,
+    ]
 }

@@ -9,7 +9,7 @@ import pytest
 from seeds import new_seed
 
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes, warning
-from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first
+from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first, needed_next
 
 ROOM = 1000
 
@@ -22,6 +22,12 @@ class Request:
     urgency: int = 0
     is_looked_up: bool = False
     matches: int = 0
+    found: int | None = None
+    """The result of its lookup, or None while that is in flight."""
+
+    @property
+    def reserved(self):
+        return self.lacking if self.found is None else self.found
 
     def match_once(self):
         if not self.matches:
@@ -66,6 +72,21 @@ def test_a_request_that_a_policy_puts_first_does_not_wait_for_room_but_the_next_
     assert looked_up([Request(300), Request(300), *queue]) == [True, False, True, True]
 
 
+@pytest.mark.parametrize(("found", "passing"), [(0, 3), (500, 2), (ROOM, 1), (None, 1)])
+def test_a_long_prompt_leaves_overtaking_requests_the_room_beside_its_hit(found, passing):
+    long = Request(5000, is_looked_up=True, found=found)
+    assert looked_up([Request(300), Request(300), Request(300), long])[:3].count(True) == passing
+
+
+def test_requests_behind_a_miss_are_still_looked_up_only_when_their_turn_is_near():
+    assert looked_up([Request(900, is_looked_up=True, found=0), Request(300)]) == [True, False]
+
+
+def test_late_saves_prepare_only_for_the_next_of_many_misses():
+    misses = [Request(400, is_looked_up=True, found=0) for _ in range(50)]
+    assert needed_next([Request(7), *misses], ROOM) == 1200
+
+
 def test_urgent_requests_do_not_wait_for_the_room_of_a_long_one():
     queue = [Request(5000), Request(10)]
     look_up_by_priority(queue, ROOM)
@@ -89,7 +110,7 @@ def test_in_any_order_some_request_can_run_and_the_room_is_overdrawn_by_one_at_m
         looked_up(queue)
         ready = [request for request in queue if request.is_looked_up]
         assert bool(ready) == bool(queue)
-        assert sum(request.lacking for request in ready) <= ROOM + max(sizes)
+        assert sum(min(request.lacking, ROOM) for request in ready) <= 2 * ROOM
         if ready and step % 3 == 0:
             queue.remove(ready[0])
             served += 1

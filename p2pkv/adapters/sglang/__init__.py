@@ -14,6 +14,7 @@ names of a request. ``ageing`` and ``offers`` tell nodes and disks which pages m
 
 ``internals`` holds what the adapter knows of SGLang beyond its storage interface. With it,
 ``waiting_queue`` times the lookups, ``own_pages`` and ``late_saves`` have SGLang save pages again,
+``positions`` verifies the prefixes of saves, ``draining`` completes transfers before a flush,
 and ``launches`` keeps the storage's threads out of the scheduler's way. ``loading`` is the plugin
 that SGLang calls before it loads a model. SGLang itself is not imported with this package.
 """

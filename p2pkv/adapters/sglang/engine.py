@@ -82,6 +82,8 @@ class Engine:
         self._offers: OfferBudget | None = None
         """This is None for a backend that copies its pages, since each offer would copy them."""
         self._is_off = False
+        self._is_suspended = False
+        """True while a flush cannot wait for further transfers."""
         self._update_began_at: int | None = None
         """The scheduler's step at which the present update began, or None if there is none."""
         self._flushed_at = 0
@@ -260,7 +262,8 @@ class Engine:
         return self._scheduler.passes_prefixes
 
     def _publish(self) -> None:
-        loads = self._is_known and not self._is_off and self._update_began_at is None
+        is_on = not (self._is_off or self._is_suspended)
+        loads = is_on and self._is_known and self._update_began_at is None
         saves = loads and not self._holds_old_pages
         for listener, legacy in list(self._listeners.items()):
             by_name = legacy and self._content == self._first_content
@@ -298,6 +301,12 @@ class Engine:
                 self._note_old_pages()
             self._update_began_at = None
             self._publish()
+
+    def suspend(self, is_suspended: bool) -> None:
+        if is_suspended != self._is_suspended:
+            with self._guarded():
+                self._is_suspended = is_suspended
+                self._publish()
 
     def flushed(self) -> None:
         """Follows a flush of the cache, the only sign of a trainer that writes the

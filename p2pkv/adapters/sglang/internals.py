@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
-from p2pkv.adapters.sglang import hits, own_pages
+from p2pkv.adapters.sglang import draining, hits, own_pages, positions
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
 from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.launches import Launches
@@ -110,7 +110,7 @@ def complete_prefixes(tree_cache: Any) -> None:
     """Makes the prefix of a lookup reach up to its first page.
 
     SGLang passes only the ancestors of the last node that a request has matched in its own cache,
-    without that node's pages. The prefix of a save is whole.
+    without that node's pages. For the prefix of a save, see ``positions``.
     """
     if not hasattr(tree_cache, "get_prefix_hash_values"):  # This cache makes no lookups.
         return
@@ -241,6 +241,7 @@ class SchedulerObserver(Protocol):
 
     def update_begins(self, writes: bool) -> None: ...
     def update_ends(self) -> None: ...
+    def suspend(self, is_suspended: bool) -> None: ...
     def flushed(self) -> None: ...
     def receives(self, media: NewMedia) -> None: ...
     def admits(self, request: SGLangRequest) -> None: ...
@@ -322,6 +323,11 @@ class Scheduler:
         if encoded is not None:
             encoded.clear()
 
+    def _forget_stored_pages(self) -> None:
+        """SGLang would not save a page again that it has saved under the old weights."""
+        if self.lacks_host_cache:
+            self._scheduler.tree_cache.storage_existence_cache.clear()
+
     def observe(self, observer: SchedulerObserver, failed: Callable[[Exception], None]) -> None:
         """Tells the observer of all that follows, or calls ``failed``."""
 
@@ -349,11 +355,13 @@ class Scheduler:
         def dispatch_and_tell(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
-            if not TOUCHES_WEIGHTS(kind):
-                return dispatch(message, *arguments, **keywords)
-            observer.update_begins(bool(WRITES_WEIGHTS(kind)))
+            if is_update := TOUCHES_WEIGHTS(kind):
+                observer.update_begins(bool(WRITES_WEIGHTS(kind)))
+            if queue.is_wanted and draining.flushes(message):
+                draining.drain(scheduler, queue.forget_lookup, observer.suspend)
             output = dispatch(message, *arguments, **keywords)
-            observer.update_ends()
+            if is_update:
+                observer.update_ends()
             return output
 
         @guarded
@@ -385,12 +393,14 @@ class Scheduler:
 
         scheduler._request_dispatcher = dispatch_and_tell
         follow(scheduler.tree_cache, "reset", lambda _: observer.flushed())
+        follow(scheduler.tree_cache, "reset", guarded(lambda _: self._forget_stored_pages()))
         complete_prefixes(scheduler.tree_cache)
         precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
         precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
         scheduler._prefetch_kvcache = prefetch_and_tell
         queue.install()
         self.launches.install()
+        positions.correct_save_prefixes(scheduler.tree_cache)
 
 
 def _offload_only_what_may_be_cached(offloads: Any) -> None:

@@ -5,8 +5,8 @@ request's turn, and the pages that were loaded for it crowd out those of the req
 only the first requests are looked up, as many as SGLang's host pool can load for, and no request
 that needs a lookup is admitted before it.
 
-All ranks must look up the same requests in the same step. So a decision follows from the queue and
-the engine's own cache alone, and never from the time or from what a rank has found in the store.
+All ranks must look up the same requests in the same step. So a decision depends only on state
+that SGLang keeps equal on all ranks, never on the time or on what one rank has found in the store.
 """
 
 from __future__ import annotations
@@ -26,6 +26,10 @@ class Waiting(Protocol):
         """Returns how many of its tokens the engine lacked at the last match, or else all."""
 
     @property
+    def reserved(self) -> int:
+        """Returns the tokens that its lookup has found, or ``lacking`` until that is known."""
+
+    @property
     def urgency(self) -> int:
         """Returns its priority, of which the highest is served first."""
 
@@ -40,16 +44,21 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
     """Looks up requests in the order of the queue, while the tokens that they lack fit the room.
 
     A request that has nothing before it may overdraw the room, since it may be long, or a policy
-    may have put it before those that were looked up. All others then wait until the engine has
-    admitted enough of those.
+    may have put it before those that were looked up. Further lookups wait only while hits and
+    pending lookups overdraw the room. A miss reserves nothing, but it still delays the lookups
+    behind it, whose results would be outdated at their turn.
     """
-    taken, before = taken_by(queue), 0
+
+    def charge(request: Waiting) -> int:
+        return min(request.reserved, room)  # A longer hit is truncated.
+
+    taken, before = sum(charge(request) for request in queue if request.is_looked_up), 0
     for request in queue:
         if not request.is_looked_up:
             if taken > room or (before and not _fits(request, room - before)):
                 return
             request.look_up()
-            taken += request.lacking
+            taken += charge(request)
         before += request.lacking
 
 
@@ -64,9 +73,13 @@ def look_up_by_priority(queue: Sequence[Waiting], room: int) -> None:
         look_up_first([request for request in queue if request.urgency >= first.urgency], room)
 
 
-def taken_by(queue: Sequence[Waiting]) -> int:
-    """Returns the room that the requests take which are looked up."""
-    return sum(request.lacking for request in queue if request.is_looked_up)
+def needed_next(queue: Sequence[Waiting], room: int) -> int:
+    """Sums the tokens that looked-up requests lack, up to the first that overdraws the room."""
+    needed = 0
+    for request in queue:
+        if request.is_looked_up and needed <= room:
+            needed += request.lacking
+    return needed
 
 
 def _fits(request: Waiting, room: int) -> bool:

@@ -1,7 +1,7 @@
 """Has SGLang's scheduler look its requests up when ``lookahead`` says so.
 
-This wraps two public methods of the radix cache, which SGLang calls at the same points on all
-ranks: the one that begins each step, and the one that says whether a request's load has ended.
+This wraps three public methods of the radix cache, which SGLang calls at the same points on all
+ranks: at the start of each step, to check whether a request's load has ended, and to flush.
 """
 
 from __future__ import annotations
@@ -36,6 +36,15 @@ class _Request:
     def urgency(self) -> int:
         sign = -1 if self._scheduler.schedule_low_priority_values_first else 1
         return int(sign * self._request.priority)
+
+    @property
+    def reserved(self) -> int:
+        cache, handle = self._scheduler.tree_cache, self._request.cache_request_handle
+        if span := cache.waiting_storage_span(handle):  # only in buffer_only mode
+            return int(span[1] - span[0])
+        if cache.has_ongoing_prefetch(handle):
+            return self.lacking
+        return int(cache.prefetch_loaded_tokens_by_reqid.get(handle, 0))
 
     def match_once(self) -> None:
         if self._matched_in is None:
@@ -75,7 +84,7 @@ class WaitingQueue:
         self.is_wanted = False
         """True while p2pkv is the engine's storage."""
         self.lacking = 0
-        """The waiting requests that are looked up lack so many tokens."""
+        """The number of tokens that the next requests will add to the GPU's pool."""
         self._works = False
         self._withheld: dict[str, _Request] = {}
         """The waiting requests that are not looked up yet, by their ids."""
@@ -99,7 +108,24 @@ class WaitingQueue:
             return not self._withholds(name) and has_loaded(request, *arguments, **keywords)
 
         follow(cache, "check_hicache_events", begin_step)
+        follow(cache, "reset", lambda _: self._guarded(self._forget_lookups))
         cache.check_prefetch_progress = may_admit
+
+    def _forget_lookups(self) -> None:
+        """A paused engine keeps its queue through a flush, which invalidates all matches."""
+        for request in self._scheduler.waiting_queue:
+            self.forget_lookup(request)
+
+    def forget_lookup(self, request: Any) -> None:
+        """Notes that the result of a waiting request's lookup is gone."""
+        self.joins(request)
+        self._guarded(lambda: self._prevent_lookup_in_pipeline(request))
+
+    def _prevent_lookup_in_pipeline(self, request: Any) -> None:
+        """Only the first stage would repeat the lookup, and its hit would crash the next stage."""
+        cache = self._scheduler.tree_cache
+        if self.is_wanted and cache.pp_size > 1 and cache.buffer_pipeline is not None:
+            cache.bind_prefetch_ticket(request.rid, False)
 
     def joins(self, request: Any) -> None:
         """Notes that SGLang is about to queue a request, which it may have run before."""
@@ -146,13 +172,13 @@ class WaitingQueue:
         scheduler = self._scheduler
         queued = (getattr(request, "p2pkv_waiting", None) for request in scheduler.waiting_queue)
         queue = [request for request in queued if request]
+        room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
         if not all(request.is_looked_up for request in queue):
-            room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
             if scheduler.enable_priority_scheduling:
                 lookahead.look_up_by_priority(queue, room)
             else:
                 lookahead.look_up_first(queue, room)
-        self.lacking = lookahead.taken_by(queue)
+        self.lacking = lookahead.needed_next(queue, room)
         self._withheld = {request.name: request for request in queue if not request.is_looked_up}
 
     def _guarded(self, call: Callable[[], T]) -> T | None:

@@ -1,0 +1,98 @@
+"""Completes SGLang's in-flight transfers before a control request that flushes its cache.
+
+SGLang refuses to flush while a transfer is in flight, and a paused scheduler completes none. A
+weight update would then leave the pages of the old weights in the cache.
+
+Polling for transfers is a collective operation, so the ranks vote before each poll. Running loads
+are awaited instead of aborted: the flush joins SGLang's storage threads, and it ends the engine if
+one of them is still blocked.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+from p2pkv.adapters import logs
+
+log = logs.logger("p2pkv.adapters.sglang")
+
+FLUSHING_REQUESTS = "FlushCacheReqInput", "ReleaseMemoryOccupationReqInput"
+DRAIN_GRACE_S = 10.0
+"""After this time, the backend skips the transfers that have not started."""
+DRAIN_TIMEOUT_S = 60.0
+"""After this time, SGLang is left to refuse the flush. Its watchdog fires after 300 s."""
+DRAIN_POLL_S = 0.002
+
+
+def flushes(message: Any) -> bool:
+    return type(message).__name__ in FLUSHING_REQUESTS or bool(getattr(message, "flush_cache", 0))
+
+
+def drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
+    """Does nothing if running requests prevent the flush anyway. Never raises.
+
+    ``requeue`` gets each waiting request whose loaded pages are dropped. ``suspend`` switches the
+    backend's transfers off or on.
+    """
+    try:
+        if scheduler.enable_hierarchical_cache:
+            _drain(scheduler, requeue, suspend)
+    except Exception as error:
+        log.exception("in-flight transfers cannot be drained, so the flush may fail: %r", error)
+    finally:
+        suspend(False)
+
+
+def _drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
+    cache, began = scheduler.tree_cache, time.monotonic()
+    # A pipeline stage relays the request only after handling it, so it must not start a poll that
+    # involves the next stage.
+    polls_alone = cache.pp_size == 1 or (cache.buffer_pipeline and not cache.ongoing_prefetch)
+    if not _on_all_ranks(cache, polls_alone and _is_idle_but_for_transfers(scheduler)):
+        return
+    while not _on_all_ranks(cache, _is_idle(scheduler)):
+        waited_s = time.monotonic() - began
+        if not _on_all_ranks(cache, waited_s < DRAIN_TIMEOUT_S):
+            log.error("transfers are still in flight after %.0f s: retry /flush_cache", waited_s)
+            return
+        suspend(waited_s >= DRAIN_GRACE_S)
+        # The wrappers on the instance would start new lookups and saves.
+        type(cache).check_hicache_events(cache)
+        _drop_loaded_pages(scheduler, requeue)
+        time.sleep(DRAIN_POLL_S)
+
+
+def _drop_loaded_pages(scheduler: Any, requeue: Callable[[Any], None]) -> None:
+    """In ``buffer_only`` mode, a finished load counts as in flight until its request runs."""
+    cache = scheduler.tree_cache
+    outcomes = import_module("sglang.srt.mem_cache.base_prefix_cache").CacheRequestOutcome
+    for request in scheduler.waiting_queue if cache.buffer_pipeline else ():
+        if cache.buffer_pipeline.has_staged(request.cache_request_handle):
+            cache.finish(request.cache_request_handle, outcomes.ABORT)
+            requeue(request)
+
+
+def _is_idle(scheduler: Any) -> bool:
+    """Evaluates the condition of ``Scheduler.flush_cache``."""
+    pause = getattr(scheduler, "pause_state", None)  # since 1.0
+    is_paused = scheduler._engine_paused if pause is None else pause.paused
+    return bool(scheduler.is_fully_idle(ignore_waiting=is_paused))
+
+
+def _is_idle_but_for_transfers(scheduler: Any) -> bool:
+    """Reuses SGLang's own check, because its list of queues changes with each release."""
+    scheduler.enable_hierarchical_cache = False
+    try:
+        return _is_idle(scheduler)
+    finally:
+        scheduler.enable_hierarchical_cache = True
+
+
+def _on_all_ranks(cache: Any, condition: object) -> bool:
+    torch = import_module("torch")
+    vote = torch.tensor([int(bool(condition))], device="cpu")
+    cache._all_reduce_attn_groups(vote, torch.distributed.ReduceOp.MIN)
+    return bool(vote.item())
