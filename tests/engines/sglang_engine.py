@@ -25,7 +25,9 @@ from unittest import mock
 
 from clusters import Cluster
 from sglang_pages import PAGE, backend, with_stand_ins
+from vllm_models import tiny
 
+from p2pkv.adapters.sglang.wrapping import precede
 from p2pkv.testing.waiting import wait_for
 
 ON_A_CPU = {
@@ -33,7 +35,6 @@ ON_A_CPU = {
     "dtype": "float32",
     "attention_backend": "torch_native",
     "sampling_backend": "pytorch",
-    "disable_overlap_schedule": True,
     "mem_fraction_static": 0.7,
     "max_total_tokens": 4096,
     "context_length": 1024,
@@ -54,6 +55,7 @@ HICACHE = {
 ENVIRONMENT = {
     "SGLANG_USE_CPU_ENGINE": "1",
     "HF_HUB_OFFLINE": "1",
+    "TORCH_COMPILE_DISABLE": "1",
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
     "SGLANG_HOST_IP": "127.0.0.1",
@@ -81,6 +83,23 @@ def as_in_the_manual(cluster: Cluster, **options: Any) -> dict[str, Any]:
     return taught | on_a_cpu | {BACKEND_CONFIG: json.dumps(extra)}
 
 
+def forked(target: Any, *arguments: Any, **keywords: Any) -> Any:
+    """Starts a process that has SGLang imported already."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+    process = context.Process(target=target, args=arguments, kwargs=keywords)
+    with mock.patch.dict(os.environ, with_stand_ins() | ENVIRONMENT):
+        process.start()
+    return process
+
+
+def tiny_model_of(folder: Path, family: str = "Llama", **config: Any) -> Path:
+    process = forked(tiny, folder, family, **config)
+    process.join()
+    assert process.exitcode == 0
+    return folder
+
+
 class Answer(NamedTuple):
     tokens: list[int]
     loaded: int
@@ -98,13 +117,10 @@ class Engine:
     def __init__(self, model: Path, log: Path, **arguments: Any) -> None:
         self._log = log
         log.touch()
-        context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(PRELOADED)
-        self._calls, theirs = context.Pipe()
+        self._calls, theirs = multiprocessing.Pipe()
         given = ON_A_CPU | {"model_path": str(model)} | arguments
-        self._process = context.Process(target=main, args=(given, theirs, log))
-        with theirs, mock.patch.dict(os.environ, with_stand_ins() | ENVIRONMENT):
-            self._process.start()
+        with theirs:
+            self._process = forked(main, given, theirs, log)
 
     @property
     def log(self) -> str:
@@ -116,6 +132,10 @@ class Engine:
         found = set(re.findall(r"keys begin with kv:\{(\w+)", self.log))
         assert found, self.log
         return found
+
+    def wait_for_fingerprint(self) -> None:
+        """An engine uses the store only after it has hashed its weights and got a request."""
+        wait_for(lambda: self.serve([2]) and "is on record" in self.log, "no fingerprint", 120.0)
 
     def call(self, name: str, **arguments: Any) -> Any:
         """Calls a method of ``Served``."""
@@ -135,7 +155,7 @@ class Engine:
         return self.call("generate_all", input_ids=prompts, **request)
 
     def flush(self) -> None:
-        """SGLang refuses a flush while it has pages to save, so this waits for them too."""
+        """Waits until the engine is idle and has saved its pages, and empties its own cache."""
         wait_for(lambda: self.call("flush"), "the engine does not become idle", 120.0)
 
     def serve(self, prompt: list[int], **request: Any) -> Answer:
@@ -161,18 +181,79 @@ class Engine:
         self._process.kill()
 
 
+def greedy(new_tokens: int) -> dict[str, Any]:
+    return {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
+
+
+def report_event_loops() -> Connection:
+    """Returns a pipe that gets the name of the event loop that each new scheduler enters."""
+    from sglang.srt.managers.scheduler import Scheduler
+
+    names, sender = multiprocessing.Pipe(duplex=False)
+    for name in dir(Scheduler):
+        if name.startswith("event_loop_"):
+            precede(Scheduler, name, lambda _, name=name: sender.send(name))
+    return names
+
+
 class Served:
     """The engine's side."""
 
     def __init__(self, arguments: dict[str, Any]) -> None:
         import sglang
 
+        self._streams: list[asyncio.Task[Answer]] = []
+        loops = report_event_loops()
         self.engine = sglang.Engine(**arguments)
+        assert loops.poll(120), "the scheduler has not entered an event loop"
+        # SGLang silently disables overlap scheduling for some options. Pipelines never have it.
+        is_synchronous = arguments.get("disable_overlap_schedule") or "pp_size" in arguments
+        assert ("overlap" in (loop := loops.recv())) != is_synchronous, f"SGLang runs {loop}"
 
-    def generate(self, new_tokens: int = 8, **request: Any) -> Answer:
-        greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
-        result = self.engine.generate(sampling_params=greedy, **request)
-        return answer_of(result)
+    def generate(self, **request: Any) -> Answer:
+        return self.generate_with_steps(**request)[0]
+
+    def generate_with_steps(self, new_tokens: int = 8, **request: Any) -> tuple[Answer, int | None]:
+        """Also returns the number of steps that verified draft tokens."""
+        result = self.engine.generate(sampling_params=greedy(new_tokens), **request)
+        return answer_of(result), result["meta_info"].get("spec_verify_ct")
+
+    def begin(self, prompts: list[list[int]], new_tokens: int, until_tokens: int) -> None:
+        """Sends the prompts, and returns once they have generated that many tokens in total."""
+        self._tokens = asyncio.Semaphore(0)
+
+        async def stream(prompt: list[int]) -> Answer:
+            request = {"input_ids": prompt, "sampling_params": greedy(new_tokens), "stream": True}
+            seen = 0
+            async for chunk in await self.engine.async_generate(**request):
+                answer = answer_of(chunk)
+                for _ in answer.tokens[seen:]:
+                    seen += 1
+                    self._tokens.release()
+            return answer
+
+        self._streams = [self.engine.loop.create_task(stream(prompt)) for prompt in prompts]
+        self.wait_for_tokens(until_tokens)
+
+    def wait_for_tokens(self, count: int) -> None:
+        for _ in range(count):
+            self.engine.loop.run_until_complete(self._tokens.acquire())
+
+    def pause(self, mode: str = "retract") -> None:
+        from sglang.srt.managers.io_struct import PauseGenerationReqInput
+
+        self._manager("pause_generation", PauseGenerationReqInput(mode=mode))
+
+    def resume(self) -> list[Answer]:
+        """Returns the outputs for the prompts of ``begin``."""
+        from sglang.srt.managers.io_struct import ContinueGenerationReqInput
+
+        self._manager("continue_generation", ContinueGenerationReqInput(torch_empty_cache=False))
+        return [self.engine.loop.run_until_complete(stream) for stream in self._streams]
+
+    def round_trip(self) -> None:
+        """Lets the scheduler retire the batch whose output it has just sent."""
+        self._manager("get_internal_state")
 
     def generate_all(
         self,
@@ -181,11 +262,10 @@ class Served:
         priority: Any = None,
         salt: Any = None,
     ) -> list[tuple[list[int], int]]:
-        greedy = {"temperature": 0, "max_new_tokens": new_tokens, "ignore_eos": True}
         results = (
             self.engine.async_generate(
                 input_ids=prompt,
-                sampling_params=greedy,
+                sampling_params=greedy(new_tokens),
                 priority=priority and priority[at],
                 cache_salt=salt and f"{salt} {at}",
             )
@@ -302,6 +382,8 @@ def rename(old: str, new: str) -> None:
 
 
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
+    import sglang_kernels
+
     with log.open("a") as lines:
         os.dup2(lines.fileno(), 1)
         os.dup2(lines.fileno(), 2)
@@ -309,6 +391,10 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         rename(renamed, f"{renamed}_anew")
     if arguments.pop("retracts", False):
         sys.modules["sglang.srt.managers.scheduler"].TEST_RETRACT = True
+    if "max_mamba_cache_size" in arguments:
+        sglang_kernels.for_recurrent_layers()
+    if "speculative_algorithm" in arguments:
+        sglang_kernels.for_draft_models()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)
     if ranks > 1:  # Otherwise each needs a NUMA node of its own.
         cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), ranks)

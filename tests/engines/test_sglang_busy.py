@@ -9,8 +9,6 @@ import json
 import random
 import re
 import shutil
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -19,10 +17,11 @@ from pathlib import Path
 import pytest
 import tiny_model
 from clusters import Cluster
-from sglang_engine import Engine, as_in_the_manual
-from sglang_pages import with_stand_ins
+from sglang_engine import Engine, as_in_the_manual, tiny_model_of
+from sglang_pages import PATIENCE
 
 from p2pkv.adapters.sglang.offers import QUIET_S
+from p2pkv.engine_versions import version_of
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]
@@ -44,9 +43,7 @@ FIRST, LATER = questions(range(DOCUMENTS)), questions(range(100, 100 + DOCUMENTS
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("model")
-    subprocess.run([sys.executable, tiny_model.__file__, folder], check=True, env=with_stand_ins())
-    return folder
+    return tiny_model_of(tmp_path_factory.mktemp("model"))
 
 
 @pytest.fixture
@@ -95,6 +92,8 @@ def test_a_long_queue_loads_what_the_store_has_at_each_turn(start, cluster):
     assert sum(found) >= 0.9 * 2 * DOCUMENTS * TOKENS
     assert engine.log.count("host pool takes hits of up to") == 1
     assert "Start SGLang with" not in engine.log
+    assert "were loaded instead of computed" in engine.log
+    assert "which saved about" not in engine.log, "SGLang's prefill cannot be timed"
 
 
 @pytest.mark.parametrize(
@@ -115,6 +114,14 @@ def test_every_policy_answers_all_requests_and_loads_their_hits(start, cluster, 
     order = order if "enable_priority_scheduling" in arguments else {}
     found_rightly(engine, FIRST, right, **order)
     assert sum(found_rightly(engine, FIRST, right, **order)) >= 0.9 * DOCUMENTS * TOKENS
+
+
+def test_the_synchronous_scheduler_loads_a_long_queue(start, cluster):
+    engine = start(disable_overlap_schedule=True)
+    until_it_saves(engine, cluster)
+    right = engine.compute_all(FIRST)
+    assert found_rightly(engine, FIRST, right) == [0] * DOCUMENTS
+    assert found_rightly(engine, FIRST, right) == [TOKENS] * DOCUMENTS
 
 
 def test_an_earlier_command_loads_a_long_queue_too_and_hears_once_what_it_wastes(start, cluster):
@@ -230,6 +237,100 @@ def test_two_ranks_store_each_head_once(start, cluster, model, tmp_path, heads):
     found_rightly(engine, FIRST[:4], right)
     assert len(stored(cluster)) - before == heads * 4 * TOKENS // PAGE
     assert found_rightly(engine, FIRST[:4], right) == [TOKENS] * 4
+
+
+# -- weight updates and flushes
+
+QUEUE = FIRST[:6]
+
+
+@pytest.fixture(scope="module")
+def new_weights(tmp_path_factory):
+    return str(tiny_model_of(tmp_path_factory.mktemp("new"), seed=1))
+
+
+def pause_amid_a_queue(engine, mode="retract"):
+    engine.call("begin", prompts=QUEUE, new_tokens=40, until_tokens=16)
+    engine.call("pause", mode=mode)
+
+
+def assert_no_stale_pages(engine, of_old_weights):
+    outputs = [tokens for tokens, _ in engine.ask_all(QUEUE)]
+    assert outputs == engine.compute_all(QUEUE) != of_old_weights
+    assert "Traceback" not in engine.log
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param({}, id="one_rank"),
+        pytest.param({"tp_size": 2}, id="two_ranks"),
+        pytest.param({"pp_size": 2}, id="two_stages"),
+        pytest.param({"hicache_host_memory_mode": "cache", "hicache_ratio": 2.0}, id="host_cache"),
+    ],
+)
+def test_a_paused_engine_flushes_and_updates_its_weights(start, cluster, new_weights, arguments):
+    if "pp_size" in arguments and version_of("sglang") < (1, 0):
+        pytest.skip("this SGLang cannot pause a pipeline")
+    engine = start(max_running_requests=2, max_total_tokens=8192, **arguments)
+    until_it_saves(engine, cluster)
+    right = [tokens for tokens, _ in engine.ask_all(QUEUE)]
+    engine.flush()
+
+    pause_amid_a_queue(engine, "in_place")
+    assert not engine.call("flush"), "running requests still need their pages"
+    engine.call("pause")
+    assert engine.call("flush")
+    answers = engine.call("resume")
+    assert [answer.tokens[:8] for answer in answers] == right
+    if "pp_size" not in arguments:  # A pipeline looks a request up only when it arrives.
+        assert [answer.loaded for answer in answers] == [TOKENS] * len(QUEUE)
+    engine.flush()
+
+    pause_amid_a_queue(engine)
+    assert engine.call("update_from_disk", path=new_weights, flush=True)
+    engine.call("resume")
+    assert_no_stale_pages(engine, right)
+    assert engine.serve(QUEUE[0]).loaded == TOKENS
+
+
+@pytest.mark.parametrize("state", ["paused", "just_finished"])
+def test_two_ranks_update_their_weights_beside_a_stopped_node(start, cluster, new_weights, state):
+    engine, (node,) = start(tp_size=2, max_running_requests=2), cluster
+    until_it_saves(engine, cluster)
+    right = [tokens for tokens, _ in engine.ask_all(QUEUE)]
+    engine.flush()
+    with ExitStack() as stack:
+        stack.callback(node.resume)
+        if state == "paused":
+            engine.call("begin", prompts=QUEUE, new_tokens=80, until_tokens=16)
+            node.pause()
+            engine.call("wait_for_tokens", count=112)  # The outputs fill a page, whose save hangs.
+            engine.call("pause")
+        else:
+            engine.ask_all(QUEUE)
+            node.pause()
+            engine.ask(text("too short for a lookup", 3 * PAGE))
+            engine.call("round_trip")
+        assert engine.call("update_from_disk", path=new_weights, flush=True)
+        assert engine.call("flush")
+    engine.call("resume")
+    assert_no_stale_pages(engine, right)
+
+
+def test_a_flush_skips_the_saves_that_it_cannot_wait_for(start, cluster):
+    """Each save runs into its timeout, so all of them would take longer than a drain may."""
+    stubborn = {"lookup_timeout_s": 5.0, "transfer_timeout_s": 5.0, "failures_max": 1000}
+    engine, (node,) = start(tp_size=2, options={"cache": PATIENCE | stubborn}), cluster
+    until_it_saves(engine, cluster)
+    node.pause()
+    try:
+        engine.ask_all([text(seed, PAGE) for seed in range(30)])
+        engine.call("round_trip")
+        assert engine.call("flush")
+    finally:
+        node.resume()
+    wait_for(lambda: engine.serve(FIRST[0]).loaded == TOKENS, "the store stays unused", 120.0)
 
 
 # -- a store as large as the GPU's pool

@@ -43,7 +43,7 @@ def layers_to_pages(
     src_ptrs: Any, dst_ptrs: Any, src_indices: Any, dst_indices: Any, page_size: int
 ) -> None:
     """From layers [tokens, ...], keys before values, to pages [pages, layers, page_size, ...]."""
-    layers, pages = len(src_ptrs) // 2, dst_indices[::page_size] // page_size
+    layers, pages = len(src_ptrs) // len(dst_ptrs), dst_indices[::page_size] // page_size
     for half, target in enumerate(dst_ptrs):
         for layer in range(layers):
             tokens = src_ptrs[half * layers + layer][src_indices]
@@ -100,7 +100,7 @@ def never_pin_loras(module: Any) -> None:
 
 
 def skip_moves_within_the_cache(module: Any) -> None:
-    """With this and the next, an engine with a draft model starts. It cannot generate."""
+    """With this and the next, an engine with a draft model starts. See also sglang_kernels.py."""
     module.copy_all_layer_kv_cache_cpu = lambda *_, **__: None
 
 
@@ -125,6 +125,12 @@ def read_windows_from_their_pool(module: Any) -> None:
 
     for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
         setattr(backend, name, translating(getattr(backend, name)))
+
+
+def always_attend_to_latents(module: Any) -> None:
+    """The torch backend reads keys only from the pool, so it cannot prefill MLA as MHA."""
+    method = module.AttnForwardMethod.MLA
+    module.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_, **__: method
 
 
 def never_pad_heads(module: Any) -> None:
@@ -170,7 +176,10 @@ AFTER: dict[str, Callable[[ModuleType], None]] = {
     "sglang.srt.lora.layers": never_pin_loras,
     "sglang.srt.mem_cache.pool_host.base": never_pin,
     "sglang.srt.mem_cache.pool_host.common": stand_in_for_pinned_memory,
+    "sglang.srt.mem_cache.pool_host.mamba": stand_in_for_copies,
     "sglang.srt.mem_cache.pool_host.mha": stand_in_for_copies,
+    "sglang.srt.mem_cache.pool_host.mla": stand_in_for_copies,
+    "sglang.srt.models.deepseek_v2": always_attend_to_latents,
 }
 BEFORE: dict[str, Callable[[], None]] = {
     "sglang.srt.mem_cache.cpp_utils.native_hash": find_ninja,
