@@ -29,7 +29,7 @@ from p2pkv.config import (
     replace,
 )
 from p2pkv.errors import ConfigError, InvalidArgument
-from p2pkv.etcd.channels import Channels
+from p2pkv.etcd.channels import Channels, _read_files
 from p2pkv.host import local_state
 
 SEEDS = {"seeds": ["tcp://a:1"]}
@@ -588,3 +588,13 @@ def test_the_bound_of_metadata(memory: int, given: int, metadata: int) -> None:
 @pytest.mark.parametrize("kind", [NodeConfig, EtcdConfig, Limits])
 def test_the_defaults_are_allowed(kind: Any) -> None:
     assert msgspec.convert(msgspec.to_builtins(kind()), kind, strict=False) == kind()
+
+
+def test_a_huge_file_is_rejected_without_reading_all_of_it(tmp_path: Path) -> None:
+    huge = tmp_path / "model.bin"
+    with huge.open("wb") as sparse:
+        sparse.truncate(64 << 20)
+    with pytest.raises(ConfigError, match=r"model\.bin.*larger than 16 MiB"):
+        load(NodeConfig, {}, huge, {})
+    with pytest.raises(ConfigError, match=r"etcd\.ca_file.*larger than 16 MiB"):
+        _read_files(EtcdConfig(endpoints=("https://127.0.0.1:1",), ca_file=str(huge)))

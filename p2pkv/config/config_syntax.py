@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import errno
 import ipaddress
 import os
 import re
@@ -14,6 +15,8 @@ from urllib.parse import urlsplit
 
 from p2pkv.errors import ConfigError
 
+_FILE_MIB_MAX = 16
+"""The size limit for settings and certificates. A system's whole CA bundle is below 1 MiB."""
 # Helm writes large numbers as 6.8719476736e+10.
 _NUMBER = r"((?:\d{1,18}(?:_\d{3}){0,5}(?:\.\d{1,18})?|\.\d{1,18})(?:e\+?\d\d?)?)"
 _SIZE = re.compile(_NUMBER + r"\s*(?:([kmgtp])i?)?b?", re.IGNORECASE)
@@ -91,6 +94,19 @@ def is_host_name(host: str) -> bool:
     return False
 
 
+def read_small_file(path: str | Path) -> bytes:
+    """Reads a file that a user has named. Raises OSError, also if it is implausibly large.
+
+    The read itself is bounded, because pipes and devices report no size.
+    """
+    limit = _FILE_MIB_MAX << 20
+    with open(os.path.expanduser(path), "rb") as file:
+        content = file.read(limit + 1)
+    if len(content) > limit:
+        raise OSError(errno.EFBIG, f"larger than {_FILE_MIB_MAX} MiB; check the path", str(path))
+    return content
+
+
 def read_toml(path: str | Path) -> dict[str, Any]:
     """Returns the tables of a TOML file, whatever encoding and line ends it was saved with.
 
@@ -100,7 +116,7 @@ def read_toml(path: str | Path) -> dict[str, Any]:
         raise ConfigError("configuration file: must be its path, not its content")
     place = f"configuration file {str(path)!r}"
     try:
-        content = Path(os.path.expanduser(path)).read_bytes()
+        content = read_small_file(path)
     except (OSError, ValueError) as e:  # ValueError: a NUL in the path
         raise ConfigError(f"{place}: {getattr(e, 'strerror', None) or e}") from None
     try:

@@ -7,7 +7,6 @@ import ssl
 from collections.abc import Callable
 from functools import cache
 from os.path import expanduser
-from pathlib import Path
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlsplit
 
@@ -17,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from p2pkv.config import ETCD_SCHEMES, EtcdConfig, check_addresses
 from p2pkv.config.config_sources import refusal
-from p2pkv.config.config_syntax import is_host_name
+from p2pkv.config.config_syntax import is_host_name, read_small_file
 from p2pkv.errors import ConfigError
 from p2pkv.etcd.term_files import CERTIFIED_ADDRESS, can_move
 
@@ -215,6 +214,6 @@ def _read(field: str, path: str) -> bytes | None:
     if not path:
         return None
     try:
-        return Path(expanduser(path)).read_bytes()
+        return read_small_file(path)
     except OSError as e:
         raise refusal(f"etcd.{field}", path, f"must be a readable file ({e.strerror})") from None
