@@ -88,6 +88,8 @@ def _by_node(
     for prompt in prompts:
         begun: set[Member] = set()
         for span in prompt:
+            if not span.tails:
+                continue
             heads = [tenant + head for head in span.heads]
             owners = map(table.owner, ring.buckets_of(heads, table.bucket_count))
             for node, alike in groupby(zip(owners, heads, strict=True), itemgetter(0)):

@@ -59,7 +59,8 @@ class Touches:
         self._caches[session] = body.engine, body.cache_bytes
         slot, tier = _slot_of(session), self._store.tier
         used, memory = self._store.memory_for(slot)
-        size = max(memory, self._disk_bytes) / max(1, self._copies())
+        disk = tier.bytes_for(slot, self._disk_bytes) if tier else 0
+        size = max(memory, disk) / max(1, self._copies())
         # A disk that is behind takes only prompts that lie whole in memory.
         is_small = size < AMPLE * self.cache_bytes(slot) and not (
             tier and slot in tier.prompts.behind()
@@ -69,7 +70,9 @@ class Touches:
     def _check(self, body: wire.Touch) -> None:
         if any(len(span.tails) % span.tail_bytes for span in body.spans):
             raise ProtocolError("the tails of a span are no multiple of its tail_bytes")
-        if (keys := sum(span.key_count for span in body.spans)) > self._limits.batch_keys_max:
+        # The heads of a span without blocks would be processed too, so they count as keys.
+        keys = sum(span.key_count or len(span.heads) for span in body.spans)
+        if keys > self._limits.batch_keys_max:
             raise ProtocolError(f"{keys} keys, limit batch_keys_max")
 
 

@@ -78,7 +78,8 @@ class Tier:
             DormantBlocks(call, disk), "blocks on disk", options.lineage, disk.shape.buckets
         )
         self._call = call
-        self._slots: list[int] = []
+        self._shares: dict[int, tuple[float, float]] = {}
+        """The guaranteed and the maximum fraction of the disk, by tenant slot."""
         self._erased: set[bytes] = set()
         blocks = min(disk.shape.segments * disk.shape.segment_blocks, GHOSTS_MAX)
         ghosts = blocks if options.admission == "second_use" else 0
@@ -116,25 +117,40 @@ class Tier:
     def set_tenants(self, tenants: Tenants) -> None:
         """Gives the tenants their shares of the disk, and erases the blocks of removed ones."""
         disk, present = self.disk, {tenant.slot: tenant for tenant in tenants.present}
-        for slot, guarantee in guarantees_of(tenants).items():
-            disk.set_share(slot, guarantee, present[slot].disk_max)
+        guarantees = guarantees_of(tenants)
+        self._shares = {slot: (guarantees[slot], each.disk_max) for slot, each in present.items()}
+        for slot, share in self._shares.items():
+            disk.set_share(slot, *share)
         for prefix in set(tenants.removed) - self._erased:
             if (slot := slot_of(prefix)) not in present:
                 disk.set_share(slot, 0, 0)
             elif disk.tenant_bytes(slot):  # The slot may have changed hands while we were away.
                 for bucket in range(disk.shape.buckets):
                     disk.invalidate_range(bucket, prefix)
-        self._erased, self._slots = set(tenants.removed), list(present)
+        self._erased = set(tenants.removed)
+
+    def bytes_for(self, slot: int, disk_bytes: int) -> float:
+        """Returns how much of a disk of this size a tenant can fill.
+
+        The bounds are its maximum share, and the blocks that other tenants' guarantees protect.
+        """
+        _, most = self._shares.get(slot, (0.0, 1.0))
+        protected = sum(
+            min(least * disk_bytes, self.disk.tenant_bytes(other))
+            for other, (least, _) in self._shares.items()
+            if least and other != slot
+        )
+        return min(most * disk_bytes, disk_bytes - protected)
 
     @property
     def erasing(self) -> bool:
         """True while the disk has valid blocks of removed tenants."""
-        slots = set(map(slot_of, self._erased)).difference(self._slots)
+        slots = set(map(slot_of, self._erased)).difference(self._shares)
         return any(map(self.disk.tenant_bytes, slots))
 
     def tenant_bytes(self) -> dict[int, int]:
         """Returns by slot what each tenant's blocks count against its shares."""
-        return {slot: self.disk.tenant_bytes(slot) for slot in self._slots}
+        return {slot: self.disk.tenant_bytes(slot) for slot in self._shares}
 
     def confirm(self, bucket: int, key: bytes, stamp: int) -> None:
         """Serves the key's dormant block again if it has this stamp. The caller knows that the

@@ -10,6 +10,7 @@ from p2pkv import ring
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
+from p2pkv.protocol.tenants import SERIAL_BYTES, Tenants, added
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.server.touches import Touches
 from p2pkv.store.arena import Arena
@@ -203,3 +204,21 @@ def test_a_touch_with_a_cut_tail_or_too_many_keys_is_refused(spent, tails, tail_
     touch(spent, b"prompt", 1, wire.Touching.USED)
     body = wire.Touch([wire.TouchSpan([b"k"], tails, tail_bytes, wire.Touching.USED)], 1)
     assert answered(spent.ask(Kind.TOUCH, body), Kind.ERROR).fault == wire.Fault.BAD_REQUEST
+
+
+def test_the_heads_of_empty_spans_count_against_the_limit(spent):
+    touch(spent, b"prompt", 1, wire.Touching.USED)
+    body = wire.Touch([wire.TouchSpan([b"k"] * 13, b"", 1, wire.Touching.USED)] * 5, 1)
+    assert answered(spent.ask(Kind.TOUCH, body), Kind.ERROR).fault == wire.Fault.BAD_REQUEST
+
+
+@pytest.mark.parametrize(("disk_max", "is_small"), [(0.1, True), (0.5, False)])
+def test_a_touch_counts_only_the_tenants_share_of_the_disk(disk_max, is_small):
+    with node_with(budget=False) as node:
+        tenants = added(Tenants(), "team", bytes(SERIAL_BYTES), disk_max=disk_max)
+        node.store.set_tenants(tenants)
+        touches = Touches(node.store, node.sessions, node.limits, 16384 * KIB, lambda: 1)
+        node.session.tenant = tenants.named("team")
+        body = wire.Touch([], 1, 1024 * KIB)
+        _, touched, _ = touches.handlers[Kind.TOUCH](node.session, body, (), node.now)
+        assert touched.is_small == is_small
