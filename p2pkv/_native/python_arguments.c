@@ -162,6 +162,9 @@ static int add_piece(struct p2pkv_memory *memory, struct value *value, struct io
         return 0;
     if (piece.iov_len == 0)
         return 1;
+    /* Python raises the error for this. No native copy ever sees a null address. */
+    if (piece.iov_base == NULL)
+        return 0;
     struct iovec *last =
         memory->count > value->first_piece ? memory->iov + memory->count - 1 : NULL;
     if (last == NULL || (char *)last->iov_base + last->iov_len != piece.iov_base)

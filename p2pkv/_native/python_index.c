@@ -224,6 +224,8 @@ struct reading {
     size_t count;
     uint64_t bytes, bytes_max, streaming_min;
     int threads;
+    /* Set if a copy failed. Two threads may copy parts of one get. */
+    atomic_bool failed;
 };
 
 /* Narrows each value that was found to the byte range that the caller wants. A key whose range is
@@ -325,7 +327,7 @@ static _Atomic int64_t ns_per_mib = 100000;
 
 /* A part is `count` consecutive values of a get from shared memory, from the one at `first` on. */
 struct part {
-    const struct reading *r;
+    struct reading *r;
     size_t first, count;
 };
 
@@ -345,7 +347,7 @@ static uint64_t pieces_of(struct part part, struct p2pkv_pieces *to, struct p2pk
 
 static void copy_part(void *argument) {
     const struct part *part = argument;
-    const struct reading *r = part->r;
+    struct reading *r = part->r;
     struct p2pkv_pieces to, from;
     int64_t start = p2pkv_now_ns();
     for (size_t i = part->first; r->sums && i < part->first + part->count; i++) {
@@ -353,8 +355,8 @@ static void copy_part(void *argument) {
         r->sums[i] = p2pkv_copy_summed(&to, &from, size, 0);
     }
     uint64_t bytes = pieces_of(*part, &to, &from);
-    if (!r->sums)
-        p2pkv_copy((uintptr_t)&to, (uintptr_t)&from, r->threads, r->streaming_min);
+    if (!r->sums && p2pkv_copy((uintptr_t)&to, (uintptr_t)&from, r->threads, r->streaming_min))
+        r->failed = true;
     atomic_store(&ns_per_mib, p2pkv_ns_per_mib(atomic_load(&ns_per_mib), bytes, start));
 }
 
@@ -380,8 +382,8 @@ static bool is_corrupt(const struct found *found, uint64_t sum) {
     return checksum && checksum != sum;
 }
 
-/* Copies a get's values from shared memory. For those that changed meanwhile or are corrupt, their
- * primaries have to be asked. */
+/* Copies a get's values from shared memory. For those that changed meanwhile, are corrupt or were
+ * not copied, their primaries have to be asked. */
 static void reading_run(struct reading *r) {
     reading_copy(r);
     size_t copied = 0;
@@ -392,7 +394,7 @@ static void reading_run(struct reading *r) {
         bool corrupt = r->sums && is_corrupt(found, r->sums[copied++]);
         bool torn = !p2pkv_lookup_still_valid(&found->lookup, map->arena);
         count(&p2pkv_counts(map->index)->torn, torn);
-        if (torn || corrupt)
+        if (torn || corrupt || r->failed)
             found->map = NULL;
         else
             p2pkv_note_read(map->index, found->lookup.entry, found->now);

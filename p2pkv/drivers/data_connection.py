@@ -7,6 +7,7 @@ holds for it is given back.
 
 from __future__ import annotations
 
+import errno
 import select
 from asyncio import AbstractEventLoop, Future, Handle
 from contextlib import suppress
@@ -19,9 +20,10 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.transfers import Transfers
-from p2pkv.errors import DeviceError, P2PKVError, ProtocolError
+from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError, ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.hedging import ResponseProgress
+from p2pkv.operations.registered_memory import are_mapped
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Answer, Lost, Reply, Request
@@ -260,8 +262,10 @@ class DataConnection(Stream):
             self._finish(call, stop.value)
         except (P2PKVError, OSError) as e:
             raise_if_interrupt(e)
+            if isinstance(e, (InvalidArgument, DeviceError)):
+                call.error = e  # The copy failed on the caller's side, so a retry cannot help.
             self._finish(call, Lost(str(e)))
-            self.lose(str(e))
+            self.lose(str(e))  # This releases what the node has reserved for the call.
         else:
             if isinstance(step, Request):
                 self._ask(call, step)
@@ -309,11 +313,13 @@ class DataConnection(Stream):
             return
         try:
             message.prepare()
-        except DeviceError as e:
+        except (InvalidArgument, DeviceError) as e:
+            call.error = e
             self._finish(call, Lost(str(e)))
             return
-        self._transmit(message, at_once=self._blocking or not call.deadline_ns)
+        message.id = message.id or self.session.next_number()
         self._calls[message.id], call.message = call, message
+        self._transmit(message, at_once=self._blocking or not call.deadline_ns)
         call.queued_until = self.queued_total
         if message.id == call.request.id and not message.payload:
             call.request.sent = True
@@ -345,6 +351,25 @@ class DataConnection(Stream):
             except OSError as e:
                 raise_if_interrupt(e)
                 self._loop.call_soon(self._broken, e)
+
+    def _write(self) -> None:
+        try:
+            super()._write()
+        except OSError as e:
+            if e.errno == errno.EFAULT:
+                # One system call sends several messages, and only the guilty call may fail.
+                for outgoing in self._outgoing:
+                    if isinstance(outgoing, _Message) and not are_mapped(outgoing.views):
+                        self._reject(outgoing.request.id, "value", "read")
+            raise
+
+    def _reject(self, id: int, name: str, access: str) -> None:
+        """Makes a call raise instead of retrying, as the kernel could not access its memory."""
+        if (call := self._calls.get(id)) is not None:
+            call.error = InvalidArgument(
+                f"{name}: its memory cannot be {access}, as it was freed or is protected; "
+                "give memory that stays allocated and accessible during the call"
+            )
 
     def _writable(self) -> None:
         if self._blocking and self.proven and self._outgoing:
@@ -390,6 +415,10 @@ class DataConnection(Stream):
                 count = count or receive_some(self._sock, buffers)
         except BlockingIOError:
             return None
+        except OSError as e:
+            if e.errno == errno.EFAULT and protocol.arriving:
+                self._reject(protocol.arriving[0], "out", "written")
+            raise
         self._note(count)
         self._received += count
         self.heard_ns = self.progress_ns

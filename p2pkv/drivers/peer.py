@@ -176,7 +176,7 @@ class NodePeer:
                 return False
             return self._send_control(call)
         except (ConfigError, DeviceError, TooManyOpenFiles) as e:
-            call.error = e if type(e) is ConfigError else None
+            call.error = e if type(e) is ConfigError or isinstance(e, DeviceError) else None
             call.answer(Lost(str(e)))
             return True
 

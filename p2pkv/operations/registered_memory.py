@@ -12,7 +12,7 @@ from __future__ import annotations
 import ctypes
 import threading
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from numbers import Integral
 from pathlib import Path
 from struct import Struct
@@ -238,6 +238,17 @@ def check_mapped(address: int, size: int, maps: str | None = None) -> bool:
         f"{size} bytes at {address:#x}: not all of it is memory of this process that can be read "
         "(memory of a GPU cannot be registered as host memory)"
     )
+
+
+def are_mapped(views: Iterable[memoryview]) -> bool:
+    """Returns True if this process can read all these buffers. It is slow."""
+    maps = MAPS.read_text()
+    try:
+        for view in filter(len, views):
+            check_mapped(address_of(view), len(view), maps)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def _view(buffer: Any, length: int | None) -> memoryview:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final
 
+from p2pkv._native.library import ffi
 from p2pkv.errors import InvalidArgument
 
 OFF_GIL_MIN = 256 << 10
@@ -35,6 +36,10 @@ def bytes_of(value: Any, name: str) -> memoryview:
         view = _without_format(value, name, e)
     if not view.c_contiguous:
         raise InvalidArgument(f"{name}: must be contiguous (C order)")
+    if view.nbytes and not ffi.from_buffer(view):
+        raise InvalidArgument(
+            f"{name}: has {view.nbytes} bytes at address 0; give memory that is allocated"
+        )
     if view.format == "B" and view.itemsize == 1:
         return view if view.ndim == 1 else _flat(view)
     if _refers(view):

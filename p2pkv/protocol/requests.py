@@ -32,7 +32,7 @@ class Source(Protocol):
     """The values of a request that are not in host memory."""
 
     def part(self, items: Sequence[int]) -> Source:
-        """Returns the values at these indexes. Raises DeviceError if reading them failed before."""
+        """Returns the values at these indexes."""
 
     def staged(self) -> Sequence[memoryview]:
         """Copies the values to host memory, and returns them. Raises DeviceError."""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, dlpack
 from p2pkv.tensors.header import ALIGNMENT, FLOAT4_PAIR, ITEMSIZES, TensorHeader, known_dtype
@@ -27,6 +28,16 @@ HOST = -1
 """The device number that stands for host memory."""
 
 FRAMEWORKS = ("numpy", "torch", "cupy")
+
+_CONVERSIONS = {
+    "DTensor": "tensor.to_local() for this rank's shard, or tensor.full_tensor() for a whole copy",
+    "ShardedTensor": "tensor.local_tensor()",
+    "AsyncCollectiveTensor": "tensor.wait()",
+    "MaskedTensor": "tensor.to_tensor(fill_value), or tensor.get_data() and tensor.get_mask()",
+    "FakeTensor": "a tensor that was created outside of FakeTensorMode and torch.compile",
+    "UninitializedTensorMixin": "it after tensor.materialize(shape) or the first forward pass",
+}
+"""How to get a plain tensor from torch's subclasses. Names avoid importing their modules."""
 
 T = TypeVar("T")
 
@@ -83,13 +94,15 @@ def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
     elif hasattr(tensor, "__dlpack__") and hasattr(tensor, "__dlpack_device__"):
         memory = _of_dlpack(tensor)
     elif hasattr(tensor, "__array_interface__"):
-        _check_unmasked(tensor.__array_interface__)
+        _check_interface(tensor, tensor.__array_interface__)
         memory = _of_numpy(numpy().asarray(tensor))
     else:
         raise InvalidArgument(
             f"tensor: must be of numpy, torch or cupy, or have __dlpack__, "
             f"__cuda_array_interface__ or __array_interface__, not {type(tensor).__name__}"
         )
+    if not memory.address and memory.layout.nbytes:
+        raise _without_storage(tensor)
     if writing and memory.readonly:
         raise InvalidArgument("out: is read-only")
     if writing and memory.layout.overlaps and memory.layout.nbytes:
@@ -104,25 +117,81 @@ def is_on_gpu(tensor: Any) -> bool:
 
 
 def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
-    if tensor.requires_grad:
-        raise InvalidArgument("tensor: requires grad; give tensor.detach()")
-    if tensor.layout != torch.strided or tensor.is_quantized:
-        raise InvalidArgument("tensor: is sparse or quantized; give tensor.to_dense(), .int_repr()")
-    if tensor.is_conj() or tensor.is_neg():
-        if writing:
-            raise InvalidArgument("out: is a lazily conjugated or negated view")
-        tensor = tensor.resolve_conj().resolve_neg()
-    dtype = known_dtype(str(tensor.dtype).removeprefix("torch."))
-    kind = tensor.device.type
-    if kind not in ("cpu", "cuda"):
-        raise InvalidArgument(f"tensor: is on the device {kind}; give tensor.cpu()")
-    size = ITEMSIZES[dtype]
-    layout = Layout(tuple(tensor.shape), tuple(s * size for s in tensor.stride()), size)
-    if kind == "cpu":
-        return TensorMemory(dtype, layout, tensor.data_ptr(), tensor)
+    try:
+        if tensor.is_nested:
+            raise InvalidArgument(
+                "tensor: is nested or jagged; give the parts from tensor.unbind(), or "
+                "tensor.to_padded_tensor(0)"
+            )
+        if tensor.requires_grad:
+            raise InvalidArgument("tensor: requires grad; give tensor.detach()")
+        if tensor.layout != torch.strided or tensor.is_quantized:
+            raise InvalidArgument(
+                "tensor: is sparse or quantized; give tensor.to_dense(), .int_repr()"
+            )
+        if tensor.is_conj() or tensor.is_neg():
+            if writing:
+                raise InvalidArgument("out: is a lazily conjugated or negated view")
+            _elements_of(tensor)  # torch would crash while it resolves a view of freed storage.
+            tensor = tensor.resolve_conj().resolve_neg()
+        device = _torch_device(tensor)
+        dtype, layout, address = _elements_of(tensor)
+    except InvalidArgument:
+        raise
+    except (RuntimeError, TypeError, ValueError) as e:
+        # Subclasses and the tensors inside torch.func raise when asked for what they do not have.
+        raise_if_interrupt(e)
+        raise _without_storage(tensor) from e
+    if device == HOST:
+        return TensorMemory(dtype, layout, address, tensor)
     stream = torch.cuda.current_stream(tensor.device).cuda_stream
-    return TensorMemory(
-        dtype, layout, tensor.data_ptr(), tensor, False, tensor.device.index, stream
+    return TensorMemory(dtype, layout, address, tensor, False, device, stream)
+
+
+def _torch_device(tensor: Any) -> int:
+    device = tensor.device
+    kind = device.type
+    if kind not in ("cpu", "cuda"):
+        fix = "torch.empty_like(tensor, device='cpu')" if kind == "meta" else "tensor.cpu()"
+        raise InvalidArgument(f"tensor: is on the device {kind}; give {fix}")
+    return HOST if kind == "cpu" else int(device.index)
+
+
+def _elements_of(tensor: Any) -> tuple[str, Layout, int]:
+    """Returns a torch tensor's dtype, layout and address, if its storage holds all its elements.
+
+    ``data_ptr()`` alone proves nothing. A wrapper subclass such as DTensor has a storage of full
+    size at address 0, to which a view's offset is added, and FSDP shrinks storages in place.
+    """
+    dtype = known_dtype(str(tensor.dtype).removeprefix("torch."))
+    size = ITEMSIZES[dtype]
+    layout = Layout(tuple(tensor.shape), tuple([s * size for s in tensor.stride()]), size)
+    address, offset = tensor.data_ptr(), tensor.storage_offset() * size
+    if span := tensor.numel() * size if tensor.is_contiguous() else layout.span:
+        held = tensor.untyped_storage().nbytes()
+        if held < offset + span and not _conversion_of(tensor):
+            raise InvalidArgument(
+                f"tensor: needs {offset + span} bytes, but its storage was freed or shrunk to "
+                f"{held}; gather the parameter first (FSDP's unshard() or summon_full_params()), "
+                "or get into torch.empty_like(tensor)"
+            )
+        if held < offset + span or address <= offset:
+            raise _without_storage(tensor)
+    return dtype, layout, address
+
+
+def _conversion_of(tensor: Any) -> str:
+    names = (kind.__name__ for kind in type(tensor).__mro__)
+    return next(filter(None, map(_CONVERSIONS.get, names)), "")
+
+
+def _without_storage(tensor: Any) -> InvalidArgument:
+    fix = _conversion_of(tensor) or (
+        "a plain tensor, such as the one that it wraps, or the result of its to_local(), "
+        "full_tensor() or dequantize()"
+    )
+    return InvalidArgument(
+        f"tensor: this {type(tensor).__name__} has no storage that holds its elements; give {fix}"
     )
 
 
@@ -146,15 +215,18 @@ def _of_numpy(tensor: Any) -> TensorMemory:
     )
 
 
-def _check_unmasked(interface: dict[str, Any]) -> None:
+def _check_interface(tensor: Any, interface: dict[str, Any]) -> None:
     if interface.get("mask") is not None:
         raise InvalidArgument("tensor: has a mask, which is not stored")
+    data = interface.get("data")
+    if isinstance(data, tuple) and not data[0] and 0 not in interface["shape"]:
+        raise _without_storage(tensor)
 
 
 def _of_cuda_interface(tensor: Any) -> TensorMemory:
     """Reads a tensor by numba's CUDA array interface, version 3."""
     interface = tensor.__cuda_array_interface__
-    _check_unmasked(interface)
+    _check_interface(tensor, interface)
     dtype = _dtype_of_typestr(interface["typestr"])
     shape, strides = tuple(interface["shape"]), interface.get("strides")
     size = ITEMSIZES[dtype]
@@ -403,6 +475,8 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
 
 def _device_like(like: Any) -> int | None:
     """Returns the device of a tensor, or None for an empty array on a GPU that it does not name."""
+    if (torch := sys.modules.get("torch")) and isinstance(like, torch.Tensor):
+        return _torch_device(like)  # Its elements are not used, so it needs no storage.
     number = memory_of(like).device
     if number != HOST or framework_of(like) != "cupy":
         return number

@@ -158,8 +158,6 @@ def put(
         source, names = DeviceValues(buffers, direct, by_rdma), [keys[i] for i in direct]
         operation = ops.batch_put_source(names, source.sizes, source, options, timeout())
         copies = yield from outcomes(client._driver.run, operation)
-        if source.failures:  # The deadline came before the next attempt, which would have raised.
-            raise source.failures[0]
         results.update(zip(direct, copies, strict=True))
     if len(direct) < len(keys):
         uploads = Uploads(

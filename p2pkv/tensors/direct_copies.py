@@ -20,7 +20,6 @@ from operator import add
 from typing import Any
 
 from p2pkv._native.library import lib
-from p2pkv.errors import DeviceError
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol.arena_layout import HEADER_BYTES
 from p2pkv.protocol.buffers import address_of
@@ -57,20 +56,15 @@ class DeviceValues:
         buffers: DeviceBuffers,
         items: Sequence[int],
         by_rdma: Sequence[bool],
-        failures: list[DeviceError] | None = None,
     ) -> None:
         self._buffers = buffers
         self._items = items
         self._by_rdma = by_rdma
         self.sizes = [buffers.sizes[i] for i in items]
-        self.failures: list[DeviceError] = [] if failures is None else failures
-        """The errors of the GPU's driver. After the first, nothing is tried again."""
 
     def part(self, items: Sequence[int]) -> DeviceValues:
-        if self.failures:
-            raise self.failures[0]
         some = [self._items[i] for i in items]
-        return DeviceValues(self._buffers, some, self._by_rdma, self.failures)
+        return DeviceValues(self._buffers, some, self._by_rdma)
 
     def staged(self) -> list[memoryview]:
         """Returns copies of the values in pinned memory."""
@@ -112,20 +106,12 @@ class DeviceValues:
 
     @contextmanager
     def _copying(self) -> Iterator[cuda.DeviceCopies]:
-        """Waits for all copies that were started, whatever happens.
-
-        It records a DeviceError, which the client's driver would take for a lost message and
-        repeat.
-        """
+        """Waits for all copies that were started, whatever happens."""
         copies = cuda.DeviceCopies()
         try:
-            try:
-                yield copies
-            finally:
-                copies.wait()
-        except DeviceError as e:
-            self.failures.append(e)
-            raise
+            yield copies
+        finally:
+            copies.wait()
 
 
 def is_usable(memory: SharedArena | Route) -> bool:

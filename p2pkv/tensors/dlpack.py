@@ -108,7 +108,7 @@ def _described(capsule: Any, on_gpu: bool) -> DlTensor:
         dtype=_dtype(found.dtype),
         shape=shape,
         strides=strides,
-        address=(found.data or 0) + found.byte_offset,
+        address=found.data + found.byte_offset if found.data else 0,
         device=found.device_id if on_gpu else None,
         stream=LEGACY_STREAM,
         readonly=readonly,

@@ -560,7 +560,7 @@ def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
         one.get_tensor("torch", out=grad)
     with pytest.raises(InvalidArgument, match=r"give tensor.to_dense\(\)"):
         one.put_tensor("torch", torch.ones(3).to_sparse())
-    with pytest.raises(InvalidArgument, match=r"on the device meta; give tensor.cpu\(\)"):
+    with pytest.raises(InvalidArgument, match=r"on the device meta; give torch.empty_like"):
         one.put_tensor("torch", torch.ones(3, device="meta"))
     with pytest.raises(InvalidArgument, match="share memory"):
         one.get_tensor("torch", out=torch.ones(1).expand(3))

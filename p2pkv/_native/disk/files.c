@@ -274,7 +274,9 @@ bool disk_sleep(Disk *disk, pthread_cond_t *signal, uint64_t ns) {
 uint64_t disk_copy(void *target, const void *source, uint64_t size) {
     struct p2pkv_pieces to = {1, size, NULL, &(struct iovec){target, size}};
     struct p2pkv_pieces from = {1, size, NULL, &(struct iovec){(void *)source, size}};
-    uint64_t checksum = 0;
-    p2pkv_copy_checksums((uintptr_t)&to, (uintptr_t)&from, &size, 1, &checksum, 64 << 10);
+    int streaming = size >= 64 << 10;
+    uint64_t checksum = p2pkv_copy_summed(&to, &from, size, streaming);
+    if (streaming)
+        p2pkv_copy_fence();
     return checksum;
 }
