@@ -14,7 +14,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -505,10 +507,7 @@ def test_soft_pin_config_forwarding(store: MooncakeDistributedStore) -> None:
 def test_a_soft_pin_ends_after_its_time(own: Cluster) -> None:
     store, brief = MooncakeDistributedStore(), ReplicateConfig()
     assert store.setup(config("16MB")) == 0
-    with pytest.raises(TypeError, match="soft_pin_ttl_ms = -1"):
-        brief.soft_pin_ttl_ms = -1
-    brief.soft_pin_ttl_ms = 1
-    assert store.put("brief", b"v", brief) == INVALID
+    brief.soft_pin_ttl_ms = 0.5
     brief.with_soft_pin = True
     assert store.put("brief", b"v", brief) == 0
 
@@ -1113,3 +1112,36 @@ def test_a_program_that_is_not_there_is_a_usage_error() -> None:
 
 def test_logging_is_left_to_the_program() -> None:
     assert logging.getLogger("p2pkv.adapters.mooncake").handlers == []
+
+
+def test_configs_that_mooncake_rejects_are_accepted_with_a_warning(
+    own: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    odd = [1500.0, -1, "1000", float("nan"), float("inf")]
+    with closing(MooncakeDistributedStore()) as host:
+        assert host.setup(config("16MB")) == 0
+        older = SimpleNamespace(replica_num=1, with_soft_pin=True, with_hard_pin=False)
+        assert host.put("older", b"v", older) == 0
+        for is_pinned, ttl_ms in [(False, 1000), *((True, each) for each in odd)]:
+            with closing(MooncakeDistributedStore()) as store:
+                assert store.setup(config("0")) == 0
+                pin = ReplicateConfig()
+                pin.with_soft_pin, pin.soft_pin_ttl_ms = is_pinned, ttl_ms
+                assert store.put(repr(ttl_ms), b"v", pin) == 0
+                assert store.get(repr(ttl_ms)) == b"v"
+                assert f"soft_pin_ttl_ms = {ttl_ms!r}: " in caplog.text
+
+
+def test_a_tensor_without_storage_is_invalid(own: Cluster) -> None:
+    torch = pytest.importorskip("torch")
+    freed = torch.ones(4)
+    with closing(MooncakeDistributedStore()) as store:
+        assert store.setup(config("16MB")) == 0
+        assert store.put_tensor("stored", freed) == 0
+        freed.untyped_storage().resize_(0)
+        codes = [
+            store.put_tensor("new", freed),
+            store.put_tensor_with_tp("new", freed, tp_size=2),
+            store.get_tensor_into_cuda("stored", freed),
+        ]
+        assert codes == [INVALID] * 3

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from numbers import Integral, Real
+from typing import Any, cast
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
@@ -175,13 +177,13 @@ class Base:
             raise InvalidArgument(f"value: {size} bytes, must be 1 to {limit}")
 
     def _storing(self, config: ReplicateConfig | None, if_absent: bool) -> Call:
-        """Returns the call that stores values. A bad ``config`` fails all of its keys."""
+        """Returns the call that stores values."""
         return lambda cache, names, values: cache.store(
             names, values, if_absent=if_absent, **self._options(config)
         )
 
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:
-        """Translates a ReplicateConfig into the options of a put. Raises InvalidArgument."""
+        """Translates a ReplicateConfig into the options of a put."""
         if config is None:
             return {"soft_pin": KEEP_PINS}
         if config.replica_num > 1:
@@ -193,20 +195,31 @@ class Base:
         if unused := [name for name in self._untold if getattr(config, name, None)]:
             self._untold = [name for name in self._untold if name not in unused]
             log.warning("ReplicateConfig: no effect here: %s", ", ".join(unused))
-        return {"soft_pin": _pin_rules(config), "hard_pin": bool(config.with_hard_pin)}
+        return {"soft_pin": self._pin_rules(config), "hard_pin": bool(config.with_hard_pin)}
 
+    def _pin_rules(self, config: ReplicateConfig) -> PinRules:
+        """Returns what a write does to a key's pins. No write ends a hard pin."""
+        # A config class of an older Mooncake has only ``with_soft_pin``.
+        action = getattr(config, "soft_pin_action", None)
+        ttl_ms = getattr(config, "soft_pin_ttl_ms", None)
+        if action is SoftPinAction.ENABLE or getattr(config, "with_soft_pin", False):
+            return PinRules(self._soft_pin_s(ttl_ms), HARD_PIN)
+        if ttl_ms is not None:
+            self._warn_of_ttl(ttl_ms, "has no effect unless soft_pin_action is ENABLE")
+        return PinRules(0, HARD_PIN) if action is SoftPinAction.DISABLE else KEEP_PINS
 
-def _pin_rules(config: ReplicateConfig) -> PinRules:
-    """Returns what a write does to a key's pins. None ends a hard pin. Raises InvalidArgument."""
-    action, ttl_ms = config.soft_pin_action, config.soft_pin_ttl_ms
-    if action is SoftPinAction.ENABLE:
-        seconds = -(-(SOFT_PIN_TTL_MS if ttl_ms is None else ttl_ms) // 1000)
-        return PinRules(min(seconds, SOFT_PIN_S_MAX), HARD_PIN)
-    if ttl_ms is not None:
-        raise InvalidArgument(
-            f"soft_pin_ttl_ms = {ttl_ms}: must be None unless soft_pin_action is ENABLE"
-        )
-    return PinRules(0, HARD_PIN) if action is SoftPinAction.DISABLE else KEEP_PINS
+    def _soft_pin_s(self, ttl_ms: Any) -> int:
+        """Returns a soft pin's duration. Values that Mooncake rejects only cause a warning."""
+        is_duration = isinstance(ttl_ms, Real) and cast(float, ttl_ms) >= 0
+        used_ms = min(ttl_ms, 1000 * SOFT_PIN_S_MAX) if is_duration else SOFT_PIN_TTL_MS
+        seconds: int = math.ceil(used_ms / 1000)
+        if ttl_ms is not None and not (is_duration and isinstance(ttl_ms, Integral)):
+            self._warn_of_ttl(ttl_ms, f"should be an int of 0 or more; the pin lasts {seconds} s")
+        return seconds
+
+    def _warn_of_ttl(self, ttl_ms: Any, problem: str) -> None:
+        field = "soft_pin_ttl_ms"
+        self._notices.tell("ReplicateConfig", field, f"{field} = {ttl_ms!r}: {problem}")
 
 
 def _attempt(cache: Cache, names: list[bytes], values: list[Any], call: Call) -> Sequence[Any]:

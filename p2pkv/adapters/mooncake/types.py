@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from numbers import Integral
 from typing import Any, NamedTuple
 
 
@@ -89,14 +88,6 @@ class ReplicateConfig:
         self.residency_affinity_ids: list[str] | None = None
         self.preferred_hca_names: list[str] | None = None
         self.per_key_preferred_hca_names: list[list[str]] | None = None
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Raises TypeError, as Mooncake does, for a ``soft_pin_ttl_ms`` that is no uint64."""
-        if name == "soft_pin_ttl_ms" and value is not None:
-            if not isinstance(value, Integral) or not 0 <= int(value) < 1 << 64:
-                raise TypeError(f"{name} = {value!r}: must be None, or 0 to 2**64 - 1")
-            value = int(value)
-        super().__setattr__(name, value)
 
     @property
     def preferred_segment(self) -> str:
