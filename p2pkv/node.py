@@ -133,7 +133,7 @@ class Node:
     async def start(self, *, leave_at_exit: bool = True) -> None:
         """Join the cluster, and return once this node answers requests.
 
-        With ``leave_at_exit``, the node calls ``leave`` when the program exits or dies of SIGTERM.
+        With ``leave_at_exit``, the program's exit or SIGTERM has the effect of the end of ``with``.
         The soft limit of open files of the whole process is raised to the hard one.
         """
         descriptors.raise_limit()
@@ -141,7 +141,10 @@ class Node:
         await self.lifecycle.start(on_end)
 
     async def leave(self) -> None:
-        """Hand the buckets over as ``on_stop`` says, and stop. The end of ``with`` does this too.
+        """Hand the buckets over as ``on_stop`` says, and stop.
+
+        This waits up to ``drain_timeout_s`` for etcd and for absent nodes, whereas the end of
+        ``with`` hands over only while that makes progress.
 
         The node stops at once if ``drain`` has had its time before, or if the call is cancelled.
         """
@@ -204,7 +207,10 @@ class Node:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        await self.leave()
+        hurry = asyncio.Event()
+        if self._has_drained:
+            hurry.set()
+        await self.lifecycle.exit(hurry)
 
     # -- the parts. A lambda refers to a part that is created after the part that calls it.
 
@@ -279,6 +285,8 @@ class Node:
             self._fencing,
             self._rhythm,
             self._left_behind,
+            self._copier,
+            self._planner,
             self.stats,
             self._start_parts,
             partial(self._close_parts, self._clients),
@@ -584,13 +592,15 @@ class Node:
         return jobs
 
     async def _close_parts(self, clients: EmbeddedClients) -> None:
-        clients.close()
-        self._site.close()
-        self._stop_serving_all()
-        self._last_stats = self.stats()
-        await self._pulls.close()
-        await self._driver.aclose()
-        await self._hot_primary.close()
+        try:
+            clients.close()
+            self._site.close()
+            self._stop_serving_all()
+            self._last_stats = self.stats()
+        finally:  # ZeroMQ's context would wait forever for the driver's sockets.
+            await self._pulls.close()
+            await self._driver.aclose()
+            await self._hot_primary.close()
 
     async def _follow(self) -> None:
         """Apply the changes that etcd reports."""

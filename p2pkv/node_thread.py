@@ -89,10 +89,13 @@ class NodeThread:
 
     def leave(self) -> None:
         """See ``Node.leave``. In a forked process this does nothing."""
+        self._leave_by(Node.leave)
+
+    def _leave_by(self, leave: Callable[[Node], Coroutine[Any, Any, None]]) -> None:
         try:
             if (node := self._node) is not None and os.getpid() == self._pid:
                 with suppress(CancelledError):  # Another thread or a signal handler has stopped it.
-                    self._call(node.leave)
+                    self._call(lambda: leave(node))
         finally:
             self.stop()
 
@@ -136,4 +139,4 @@ class NodeThread:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.leave()
+        self._leave_by(lambda node: node.__aexit__(kind, error, trace))

@@ -206,11 +206,14 @@ class Draining:
         finally:
             self._running = False
 
-    async def drain(self, limit_s: float) -> bool:
-        """Returns True if all buckets were given away in time, and with all their values."""
-        return await self._give_away(limit_s) and not self._left_behind.values
+    async def drain(self, limit_s: float, *, at_exit: bool = False) -> bool:
+        """Returns True if all buckets were given away in time, and with all their values.
 
-    async def _give_away(self, limit_s: float) -> bool:
+        With ``at_exit`` it does not wait for nodes that gossip reports as dead.
+        """
+        return await self._give_away(limit_s, at_exit) and not self._left_behind.values
+
+    async def _give_away(self, limit_s: float, at_exit: bool) -> bool:
         """Returns True once all buckets are handed over.
 
         Returns False if that takes longer than ``limit_s``, or if no node can take them.
@@ -221,9 +224,10 @@ class Draining:
             async with asyncio.timeout(limit_s):
                 while self._cluster_view.held or self._is_awaited() or not self._published:
                     absent = self._absent()
-                    if not self._running or not (absent or self._others()):
+                    takers = self.live_takers() if at_exit else absent or self._others()
+                    if not (self._running and takers):
                         return not self._cluster_view.held
-                    if absent and not waits:
+                    if absent and not (waits or at_exit):
                         waits = True
                         names = ", ".join(sorted(map(str, absent)))
                         log.warning("the drain waits for %s to be back and take the buckets", names)
@@ -242,10 +246,23 @@ class Draining:
         records = (versioned.record for versioned in self._cluster_view.view.buckets.values())
         return any(me in r.assigned and member_of(r.primary.node) == r.primary for r in records)
 
-    def _others(self) -> bool:
-        """Returns True if another registered node takes buckets."""
-        me = self._cluster_view.me.node
-        return any(n != me and _takes(r) for n, r in self._cluster_view.view.nodes.items())
+    def dead(self) -> set[Member]:
+        """Returns the members that gossip reports as dead or as having left."""
+        return {e.member for e in self._detector.entries() if e.status not in PRESENT}
+
+    def live_takers(self) -> set[Member]:
+        """Returns the members that may take buckets now or in a moment, and are not dead."""
+        restarting = self._cluster_view.view.restarting.values()
+        return (self._others() or self._absent()) - self.dead().difference(restarting)
+
+    def is_last(self) -> bool:
+        """Returns True if every other node has left in order, is leaving, or takes no buckets."""
+        return not (self._others().difference(self._left.values()) or self._absent())
+
+    def _others(self) -> set[Member]:
+        """Returns the other registered members that take buckets."""
+        me, nodes = self._cluster_view.me.node, self._cluster_view.view.nodes
+        return {Member(n, r.boot) for n, r in nodes.items() if n != me and _takes(r)}
 
     def _absent(self) -> set[Member]:
         """Returns the members that may be back in a moment, if no other node takes buckets.

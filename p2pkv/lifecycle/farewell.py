@@ -8,6 +8,7 @@ from collections.abc import Awaitable
 
 from p2pkv import clock
 from p2pkv.errors import P2PKVError
+from p2pkv.lifecycle.exit_limits import EtcdBudget
 from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.parts import NodeParts
 from p2pkv.lifecycle.receipts import Receipts
@@ -17,15 +18,17 @@ from p2pkv.types import Member
 
 log = logging.getLogger("p2pkv.node")
 
-ETCD_WAIT_S = 2.0
-"""A node that is stopping waits this long for each answer from etcd."""
-
 
 class Farewell:
     """Has the steps in their order. Its public attributes say how far the node has come."""
 
     def __init__(
-        self, authority: Authority, store: Store, keeping: Keeping, receipts: Receipts
+        self,
+        authority: Authority,
+        store: Store,
+        keeping: Keeping,
+        receipts: Receipts,
+        budget: EtcdBudget,
     ) -> None:
         self.member: Member | None = None
         self.parts: NodeParts | None = None
@@ -36,6 +39,7 @@ class Farewell:
         self._store = store
         self._keeping = keeping
         self._receipts = receipts
+        self._budget = budget
 
     async def close_parts(self) -> None:
         """Closes the node's parts and freezes its memory, while its clients are still connected."""
@@ -53,13 +57,13 @@ class Farewell:
         if not self._receipts.are_allowed:
             return
         if self.keeps_memory or self._store.tier:
-            await _quietly(self._receipts.take(parts.cluster_view.view))
+            await self._quietly(self._receipts.take(parts.cluster_view.view))
         elif self._receipts.last and not self._authority.superseded:
-            await _quietly(self._authority.disks.tell_nothing_left(parts.cluster_view.me.node))
+            await self._quietly(self._authority.disks.tell_nothing_left(parts.cluster_view.me.node))
 
     async def deregister(self) -> None:
-        await _quietly(self._authority.resign())
-        await _quietly(self._authority.deregister())
+        await self._quietly(self._authority.resign())
+        await self._quietly(self._authority.deregister())
 
     async def leave_values(self) -> None:
         """Notes what the next process may serve again, once no message can change the store."""
@@ -76,10 +80,9 @@ class Farewell:
         if self.keeps_memory:
             await asyncio.to_thread(keeping.list_values, store, self._receipts.last)
 
-
-async def _quietly(call: Awaitable[None]) -> None:
-    try:
-        async with asyncio.timeout(ETCD_WAIT_S):
-            await call
-    except (P2PKVError, TimeoutError) as e:
-        log.info("could not tell etcd: %s", str(e) or "it does not answer")
+    async def _quietly(self, call: Awaitable[None]) -> None:
+        try:
+            async with self._budget.timeout():
+                await call
+        except (P2PKVError, TimeoutError) as e:
+            log.info("could not tell etcd: %s", str(e) or "it does not answer")

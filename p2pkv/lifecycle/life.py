@@ -1,8 +1,8 @@
 """Decides what a node does at its start, at a signal and at its stop.
 
 ``Lifecycle._live`` lists the steps of a start, each with the step that undoes it, so a stop is that
-list read upwards. ``Lifecycle.leave`` is the answer to SIGTERM. The other modules of this folder
-carry out one step each:
+list read upwards. ``Lifecycle.leave`` handles SIGTERM in ``p2pkv node``, and ``Lifecycle.exit`` the
+end of a program that embeds a node. The other modules of this folder carry out one step each:
 
     starting      asks etcd about the cluster, opens the store and registers the node
     following     keeps the node with the right etcd after a take-over
@@ -11,6 +11,7 @@ carry out one step each:
     returning     brings that, and the disk, into the etcd of such a take-over
     signals       turns SIGTERM and SIGINT into the request to leave
     program_end   lets a node inside another program leave at that program's exit or SIGTERM
+    exit_limits   bounds how long that node waits for etcd and for peers
     draining      moves all buckets and their values to other nodes
     restarting    tells the cluster that the node will be back, and hands over to the backups
     farewell      makes the last calls to etcd, and leaves the values to the next process
@@ -41,6 +42,7 @@ from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
 from p2pkv.lifecycle.disk_witness import DiskWitness
 from p2pkv.lifecycle.draining import Draining
+from p2pkv.lifecycle.exit_limits import EtcdBudget, until_stalled
 from p2pkv.lifecycle.farewell import Farewell
 from p2pkv.lifecycle.following import Following
 from p2pkv.lifecycle.keeping import Keeping
@@ -64,6 +66,9 @@ T = TypeVar("T")
 
 TIMER_SLACK_S = 0.01
 """The event loop's timers may fire this much too early."""
+NEARLY_EMPTY_S, NEARLY_EMPTY_MOVES = 0.05, 16
+"""An exiting node that can send all its values in this time moves this many buckets concurrently.
+Its cost is round trips, not the bandwidth that ``moves_max`` protects."""
 FILES_EVERY_S = 5.0
 """A node looks this often at the files in /dev/shm, which others may remove or leave behind."""
 
@@ -102,6 +107,7 @@ class Lifecycle:
         self._stopping = asyncio.Event()
         self._told_to_stop = False
         self._restart_prepared = False
+        self._budget = EtcdBudget()
         self._main: asyncio.Task[None] | None = None
 
     # -- what the node is told
@@ -129,6 +135,15 @@ class Lifecycle:
         handed_over()
         await self.stop()
         return End.RESTARTING if self.comes_back else end or End.STOPPED
+
+    async def exit(self, hurry: asyncio.Event) -> None:
+        """Works like ``leave``, but hands over only while that makes progress."""
+        self._budget.limit()
+        try:
+            if self._is_serving and not hurry.is_set():
+                await unless(hurry, self._hand_over_at_exit())
+        finally:
+            await self.stop()
 
     @property
     def comes_back(self) -> bool:
@@ -175,6 +190,34 @@ class Lifecycle:
         with suppress(ClosedClient):  # The node has just stopped by itself.
             await self.prepare_restart()
 
+    async def _hand_over_at_exit(self) -> None:
+        parts, draining = self._parts, self._draining
+        assert parts is not None
+        assert self._authority is not None
+        view, copier = parts.cluster_view, parts.copier
+        stalled = until_stalled(
+            lambda: (view.held, view.owned, copier.progress_ns), self._authority, self._budget
+        )
+        if self.comes_back:
+            if why := await _first(stalled, self._hand_over()):
+                log.warning("this node stops before backups have taken its buckets: %s", why)
+            return
+
+        async def drain() -> str:
+            await draining.drain(self._config.drain_timeout_s, at_exit=True)
+            return "drain_timeout_s has passed" if draining.live_takers() else "its peers are down"
+
+        figures = parts.stats().figures
+        stored = figures["value_bytes"] + figures.get("disk_value_bytes", 0)
+        if stored <= NEARLY_EMPTY_S * self._config.move_bytes_per_s:
+            parts.replicas.allow_copies(NEARLY_EMPTY_MOVES)
+        planning = parts.planner.plan_exit(lambda: draining.dead() | parts.replicas.dead)
+        why = await _first(stalled, drain(), planning)
+        if draining.is_last():
+            log.info("no other node is left to take the buckets")
+        elif view.owned or parts.left_behind.values:
+            self._warn_of_loss(parts, f" ({why})")
+
     async def _move_away(self) -> End:
         config, parts = self._config, self._parts
         assert parts is not None
@@ -187,15 +230,21 @@ class Lifecycle:
         deadline = time.monotonic() + config.drain_timeout_s
         if await self.drain(config.drain_timeout_s):
             return End.DRAINED
+        self._warn_of_loss(parts)
+        if parts.left_behind.values and not parts.cluster_view.owned:
+            return End.LEFT_VALUES
+        return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
+
+    def _warn_of_loss(self, parts: NodeParts, why: str = "") -> None:
         held, left = parts.cluster_view.owned, parts.left_behind.values
         if left and not held:
             log.warning(
                 "%d values were not handed over: there was no space, disk or time for them", left
             )
-            return End.LEFT_VALUES
-        but = ", but for what is on disk if this node is back in time" if config.disk_path else ""
-        log.warning("%d buckets were not handed over; what they held is lost%s", held, but)
-        return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
+            return
+        has_disk = self._config.disk_path
+        but = ", but for what is on disk if this node is back in time" if has_disk else ""
+        log.warning("%d buckets were not handed over%s; what they held is lost%s", held, why, but)
 
     # -- the order of starting and stopping
 
@@ -274,7 +323,7 @@ class Lifecycle:
         store.backlog.call_soon = asyncio.get_running_loop().call_soon
         starting.confirm_successions(store, config.node_id, found.view.buckets)
         receipts = Receipts(config, authority.disks, store, found.view, testimony, keeping.adopted)
-        farewell = Farewell(authority, store, keeping, receipts)
+        farewell = Farewell(authority, store, keeping, receipts, self._budget)
         at_stop.push_async_callback(farewell.leave_values)
         if isinstance(disk, BaseException):
             raise disk  # Only now does a failed start keep the adopted memory.
@@ -333,7 +382,14 @@ class Lifecycle:
             authority, view, sessions, parts.liveness, parts.left_behind, Random()
         )
         self._restarting = Restarting(
-            config, authority, view, parts.replicas, store, sessions, resources.listeners
+            config,
+            authority,
+            view,
+            parts.replicas,
+            store,
+            sessions,
+            resources.listeners,
+            self._budget,
         )
         late_return = LateReturn(authority, view, store, parts.driver)
         parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
@@ -368,6 +424,7 @@ class Lifecycle:
                     task.cancel()
         except asyncio.CancelledError:
             # ``asyncio.run`` cancels every task at its end, and then waits for this stop.
+            self._budget.limit()
             self._told_to_stop = True
             await self._stop_serving(parts)
         except ExceptionGroup as failed:
@@ -419,6 +476,18 @@ async def _watch_files(keeping: Keeping, lock: HostLock, pause: Pause) -> None:
         lock.restore()
         keeping.look_at_files()
         await pause(FILES_EVERY_S)
+
+
+async def _first(*jobs: Coroutine[Any, Any, str | None]) -> str | None:
+    """Returns the result of the job that ends first, and cancels the others."""
+    tasks = [asyncio.create_task(job) for job in jobs]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    return done.pop().result()
 
 
 async def unless(event: asyncio.Event, job: Coroutine[Any, Any, T]) -> T | None:

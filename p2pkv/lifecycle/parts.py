@@ -17,8 +17,10 @@ from p2pkv.membership.fencing import Fencing
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.records import Meta, View
 from p2pkv.protocol import wire
+from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.listeners import Listeners
@@ -59,6 +61,8 @@ class NodeParts(NamedTuple):
     fencing: Fencing
     rhythm: Rhythm
     left_behind: LeftBehind
+    copier: Copier
+    planner: ElectedPlanner
     stats: Callable[[], wire.NodeStats]
     start: Callable[[], list[Coroutine[Any, Any, None]]]
     """This call begins to accept requests, and returns the jobs that must run from then on."""

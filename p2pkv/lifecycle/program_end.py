@@ -70,7 +70,7 @@ class Departure:
 
     async def _leave(self) -> None:
         try:
-            await self._lifecycle.leave(self._hurry)
+            await self._lifecycle.exit(self._hurry)
         except Exception as e:
             log.warning("node %s did not leave in order: %s", self._name, e)
 

@@ -18,6 +18,7 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.lifecycle.draining import until_forgotten
+from p2pkv.lifecycle.exit_limits import EtcdBudget
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.replicas.local_replicas import Replicas
@@ -28,8 +29,6 @@ from p2pkv.store.store import Store
 log = logging.getLogger("p2pkv.node")
 
 POLL_S = 0.005
-ANNOUNCE_S = 2.0
-"""The longest wait for etcd to take the announcement."""
 HAND_OVER_NS = 2 * SECOND_NS
 """The longest wait for one more bucket to go on without this node."""
 FORGOTTEN_MAX_NS = 400 * MILLISECOND_NS
@@ -50,6 +49,7 @@ class Restarting:
         store: Store,
         sessions: Sessions,
         listeners: Listeners,
+        budget: EtcdBudget,
     ) -> None:
         self._config = config
         self._authority = authority
@@ -58,6 +58,7 @@ class Restarting:
         self._store = store
         self._sessions = sessions
         self._listeners = listeners
+        self._budget = budget
 
     async def prepare(self) -> bool:
         """Announces the restart and hands over. Returns True if no other member needs this node."""
@@ -73,7 +74,7 @@ class Restarting:
         """Asks the cluster to wait for this node from now on. Returns True if etcd took it."""
         self._store.keeps_dropped = True
         try:
-            async with asyncio.timeout(ANNOUNCE_S):
+            async with self._budget.timeout():
                 await self._authority.announce_restart(self._config.restart_timeout_s)
         except (AuthorityUnavailable, Conflict, TimeoutError) as e:
             why = str(e) or "etcd does not answer"

@@ -1,9 +1,13 @@
-"""Runs the planner and the balancer, on the one node that is elected to."""
+"""Runs the planner and the balancer, on the one node that is elected to.
+
+A node whose program exits also runs a planner, for its own buckets only.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -14,11 +18,11 @@ from p2pkv.placement.authority import Authority
 from p2pkv.placement.balancer import Balancer, Factor
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor
-from p2pkv.placement.planner import Planner, PlannerLimits, registered
+from p2pkv.placement.planner import Planner, PlannerLimits, moves_away, needs_moves, registered
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, View, is_same_cluster
 from p2pkv.placement.voting import Voting, is_deputy
-from p2pkv.types import NodeId
+from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.node")
 
@@ -90,6 +94,39 @@ class ElectedPlanner:
             except TimeoutError:
                 continue
             await asyncio.sleep(PAUSE_S)
+
+    async def plan_exit(self, dead: Callable[[], set[Member]]) -> None:
+        """Reassigns all buckets of this draining node in one round, until cancelled.
+
+        The elected planner waits for the membership to settle and then assigns a few buckets per
+        round, which takes seconds even if they are empty. It may also be among the ``dead``.
+        A second planner is safe, because these changes are guarded and alter only ``assigned``.
+        The elected one starts its next plan from them.
+        """
+        view, me = self._cluster_view.view, self._cluster_view.me
+        everything = max(1, self._cluster_view.bucket_count)
+        limits = msgspec.structs.replace(
+            self._planner.limits,
+            moves_in_flight=everything,
+            moves_per_node=everything,
+            settle_s=0,
+            rebuild_delay_s=0,
+        )
+        planner = Planner(limits, clock.monotonic, self._provisional)
+        while True:
+            record, untried = view.nodes.get(me.node), self._link_monitor.untried
+            if not (record and record.draining and self._is_as_created(view)):
+                await asyncio.sleep(BUSY_S)
+                continue
+            live = registered(view) - dead()
+            while needs_moves(me, view, live):
+                changes = planner.step(view, live, (), clock.monotonic(), untried)
+                with suppress(AuthorityUnavailable, Conflict):
+                    await self._propose(moves_away(me, view, changes))
+                if not planner.busy:
+                    break
+                await asyncio.sleep(0)
+            await asyncio.sleep(PAUSE_S if untried else INTERVAL_S / 2)
 
     async def balance(self) -> None:
         """Adjusts the plan to the load while this node is elected, until cancelled."""

@@ -56,6 +56,28 @@ def registered(view: View) -> set[Member]:
     return {Member(node, record.boot) for node, record in view.nodes.items()}
 
 
+def _involves(record: BucketRecord, member: Member) -> bool:
+    return member in record.in_sync or member.node in record.assigned
+
+
+def needs_moves(member: Member, view: View, live: Set[Member]) -> bool:
+    """Returns True if a bucket of ``member`` is assigned to a node that drains or is not live."""
+    staying = {m.node for m in registered(view) & live if not view.nodes[m.node].draining}
+    records = (found.record for found in view.buckets.values())
+    return any(not staying.issuperset(r.assigned) and _involves(r, member) for r in records)
+
+
+def moves_away(member: Member, view: View, changes: Iterable[BucketChange]) -> list[BucketChange]:
+    """Returns the changes that only reassign a bucket which ``member`` holds or is to receive."""
+    return [
+        change
+        for change in changes
+        if (found := view.buckets.get(change.bucket))
+        and _involves(found.record, member)
+        and change.record == msgspec.structs.replace(found.record, assigned=change.record.assigned)
+    ]
+
+
 # -- planning --------------------------------------------------------------------------------------
 
 
@@ -416,11 +438,13 @@ class _Round:
 
     def changes(self) -> list[BucketChange]:
         planner, census = self.planner, self.planner.census
-        for _, versioned in self._owned(census.in_flight - of_any(census.assigned, self.awaited)):
-            self._count(versioned.record, versioned.record.assigned, 1)
         doubtful = (census.assigned.keys() - self.takers - self.expected) | self.detours.ends
         hindered = census.in_flight & of_any(census.assigned, doubtful)
         due = (planner.astray | self.detours.concerned(planner.placement.held)) - census.in_flight
+        if hindered or due:
+            moving = census.in_flight - of_any(census.assigned, self.awaited)
+            for _, versioned in self._owned(moving):
+                self._count(versioned.record, versioned.record.assigned, 1)
         changes = [self._move(*found) for found in self._owned(hindered | due)]
         changes += map(self._start, self._this_round(planner.missing | self.orphans))
         return [change for change in changes if change is not None]

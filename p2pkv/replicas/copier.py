@@ -28,7 +28,7 @@ from p2pkv.replicas.snapshots import (
 )
 from p2pkv.replication import Copy
 from p2pkv.store.store import Store
-from p2pkv.types import Member
+from p2pkv.types import Member, NodeId
 
 log = logging.getLogger("p2pkv.mover")
 
@@ -73,6 +73,9 @@ class Copier:
         self._driver = driver
         self._random = random
         self._running: set[asyncio.Task[None]] = set()
+        self._progress_ns = 0
+        self._failing: set[NodeId] = set()
+        """The learners whose last copy failed. A retry is no progress until they accept a piece."""
         self.copied_total = 0
         self.copied_bytes_total = 0
         self.failed_total = 0
@@ -82,6 +85,15 @@ class Copier:
     @property
     def under_way(self) -> int:
         return len(self._running)
+
+    @property
+    def progress_ns(self) -> int:
+        """When a copy last advanced. A pause for the rate limit counts as advancing."""
+        return min(self._progress_ns, clock.monotonic())
+
+    def _note_progress(self, copy: Copy, lasts_ns: int = 0) -> None:
+        if copy.to.node not in self._failing:
+            self._progress_ns = max(self._progress_ns, clock.monotonic() + lasts_ns)
 
     def start(self, copies: list[Copy], group: asyncio.TaskGroup) -> None:
         """Starts a task in ``group`` for each of the copies."""
@@ -112,6 +124,7 @@ class Copier:
                 self._copied(bucket)
             else:
                 self.failed_total += 1
+                self._failing.add(copy.to.node)
                 self._replicas.copy_failed(bucket, session, now)
 
     def _outgoing(self, copy: Copy) -> OutgoingSnapshot:
@@ -146,21 +159,29 @@ class Copier:
         outgoing = self._outgoing(copy)
         copying = outgoing.run(clock.monotonic)
         result: Any = None
+        effect: object = None
         try:
             while True:
-                effect = copying.send(result)
+                last, effect = effect, copying.send(result)
+                if isinstance(last, Exchange):  # ``send`` raises unless the learner accepted it.
+                    self._failing.discard(copy.to.node)
+                    self._note_progress(copy)
                 result = None
                 if isinstance(effect, Exchange):
                     result = await self._driver.carry_out(effect)
                 elif isinstance(effect, Pause):
+                    self._note_progress(copy, effect.duration_ns)
                     await asyncio.sleep(effect.duration_ns / 1e9)
                 elif isinstance(effect, Wait):
                     result = await self._wait(effect.call)
+                    self._note_progress(copy)
                 else:
                     assert isinstance(effect, CutOver)
                     now = clock.monotonic()
                     result = self._replicas.copy_cut(copy.bucket, copy.session, now)
         except StopIteration:
+            self._failing.discard(copy.to.node)
+            self._note_progress(copy)
             self.copied_total += 1
             self.copied_bytes_total += outgoing.sent_bytes
             self.left_behind_total += outgoing.dropped

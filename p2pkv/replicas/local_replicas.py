@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from array import array
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Protocol
 
 import msgspec
@@ -48,6 +49,10 @@ from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member, NodeId
 
 log = logging.getLogger("p2pkv.replicas")
+
+QUEUED_TICKS_MAX = 32
+"""If more replicated buckets than this wait for a copy, they take turns in getting a tick.
+Ticking hundreds every time would saturate the event loop that has to make the copies."""
 
 
 class Objects(Protocol):
@@ -139,6 +144,8 @@ class Replicas:
         """The buckets whose replicas wait for something other than their logs."""
         self._ticking: set[int] = set()
         """The restless buckets that need ticks, as opposed to only waiting to be copied."""
+        self._queued: dict[int, None] = {}
+        """The ticking buckets that wait for a copy to start, least recently ticked first."""
         self._copying: set[int] = set()
         """Buckets that are being copied from here."""
         self._unheard: set[int] = set()
@@ -305,6 +312,10 @@ class Replicas:
         rivals_restart = self._settings.restarting and replica.grantors
         ticks = restless and (replica.followers or not replica.serving or rivals_restart)
         (self._ticking.add if ticks else self._ticking.discard)(replica.bucket)
+        self._queued.pop(replica.bucket, None)
+        is_busy = replica.copying or replica.proposing or rivals_restart
+        if ticks and not is_busy and replica.serving and replica.missing(self._verdicts):
+            self._queued[replica.bucket] = None
 
     # -- operations
 
@@ -422,7 +433,10 @@ class Replicas:
         sent_until = now - self._settings.timing.resend_ns
         written = self.logs.resend(sent_until) if self.shared else []
         self._writing_ticks = self._writing_ticks + 1 if written else 0
-        for bucket in self._ticking.union(self._copying, written, self._unheard):
+        ticking = self._ticking
+        if len(self._queued) > QUEUED_TICKS_MAX:
+            ticking = ticking.difference(islice(self._queued, QUEUED_TICKS_MAX // 4, None))
+        for bucket in ticking.union(self._copying, written, self._unheard):
             replica = self.by_bucket[bucket]
             replica.tick(now, self.dead, etcd_answers, verdicts)
             self._follow_up(replica)
@@ -529,11 +543,18 @@ class Replicas:
             else:
                 self._covering[primary] = leased
 
+    def allow_copies(self, count: int) -> None:
+        """Raises the limit on concurrent copies to ``count``."""
+        self._pace = msgspec.structs.replace(
+            self._pace, copies_max=max(count, self._pace.copies_max)
+        )
+
     def _start_copies(self, now: int) -> None:
         for bucket in self._restless:
             if len(self._copying) >= self._pace.copies_max:
                 return
-            if self.by_bucket[bucket].start_copy(now, self._verdicts):
+            replica = self.by_bucket[bucket]
+            if replica.copying is None and replica.start_copy(now, self._verdicts):
                 self._copying.add(bucket)
 
     # -- learning, on both sides; see Replica

@@ -293,7 +293,8 @@ class Replicator:
                 async with asyncio.timeout(TCP_PROBE_TIMEOUT_S):
                     _, writer = await asyncio.open_connection(*address)
             except (ConnectionRefusedError, ConnectionResetError):
-                log.warning("%s is gone: it refuses connections", member)
+                level = logging.INFO if record.draining else logging.WARNING
+                log.log(level, "%s is gone: it refuses connections", member)
                 self._replicas.suspect(member)
                 self._rhythm.wake()
             except (OSError, TimeoutError, ValueError):

@@ -47,8 +47,7 @@ def with_etcd(cluster, call):
 
 @pytest.mark.parametrize("is_covered", [True, False])
 async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatch, is_covered):
-    monkeypatch.setattr("p2pkv.lifecycle.farewell.ETCD_WAIT_S", 0.1)
-    monkeypatch.setattr("p2pkv.lifecycle.restarting.ANNOUNCE_S", 0.1)
+    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", 0.1)
     take, covered = Receipts.take, asyncio.Event()
 
     async def watched(receipts, view):
@@ -170,7 +169,8 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
 
 
 async def test_a_drained_node_tells_etcd_that_it_has_left_no_values(etcd, monkeypatch):
-    monkeypatch.setattr("p2pkv.lifecycle.farewell.ETCD_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", TIMEOUT_S)
+    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_TOTAL_S", TIMEOUT_S)
     async with Cluster(1, etcd=etcd, **KEEPING) as cluster:
 
         def keepers():

@@ -39,9 +39,9 @@ class Contribution:
         finally:
             self._node.stop()
 
-    def keep(self) -> None:
-        """Stops a node with ``on_stop = keep``, whose memory then waits for the next program."""
-        self._node.leave()
+    def close(self) -> None:
+        """Stops the node as the end of its program would. The node itself logs any loss."""
+        self._node.__exit__(None, None, None)
 
 
 def contribute(size: int, client: ClientConfig) -> Contribution:

@@ -256,7 +256,7 @@ class MooncakeDistributedStore(ReplicaCalls):
 def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: RegisteredMemory) -> None:
     memory.close_registrations()
     for name in list(nodes):
-        _remove(nodes, name, None, may_keep=True)
+        _remove(nodes, name, None, closing=True)
     if cache is not None:
         try:
             cache.close()
@@ -265,12 +265,12 @@ def _leave(nodes: dict[str, Contribution], cache: Cache | None, memory: Register
 
 
 def _remove(
-    nodes: dict[str, Contribution], name: str, timeout_s: float | None, may_keep: bool = False
+    nodes: dict[str, Contribution], name: str, timeout_s: float | None, closing: bool = False
 ) -> None:
     contribution = nodes.pop(name)
     try:
-        if may_keep and contribution.config.on_stop == "keep":
-            contribution.keep()
+        if closing:
+            contribution.close()
         elif not contribution.end(timeout_s):
             log.warning("node %s left without handing over all that it held", name)
     except P2PKVError as e:

@@ -1,0 +1,84 @@
+"""Limits how long a node waits for etcd and for peers when the program that embeds it exits.
+
+The handover continues for as long as it makes progress. Local work, such as keeping the memory and
+flushing the disk, has no limit here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from p2pkv.errors import P2PKVError
+from p2pkv.placement.authority import Authority
+
+STALL_S = 3.0
+"""The handover ends after this long without progress, which outlasts an election in etcd."""
+ETCD_CALL_S = 2.0
+"""The timeout of each etcd call of a stopping node."""
+ETCD_TOTAL_S = 3.8
+"""At exit, all failed waits for etcd share this budget."""
+ETCD_CALL_MIN_S = 0.1
+"""A call still gets this long once the budget is spent, in case etcd is back."""
+POLL_S = 0.1
+PING_S = 0.25
+
+
+class EtcdBudget:
+    """Sets the timeouts for the etcd calls of a stop. Their sum is unlimited until ``limit``."""
+
+    def __init__(self) -> None:
+        self._left_s = math.inf
+
+    def limit(self) -> None:
+        self._left_s = min(self._left_s, ETCD_TOTAL_S)
+
+    def spend(self, seconds: float) -> None:
+        self._left_s -= seconds
+
+    @asynccontextmanager
+    async def timeout(self) -> AsyncIterator[None]:
+        """Works like ``asyncio.timeout``. Only a call that fails is charged to the budget."""
+        began = time.monotonic()
+        try:
+            async with asyncio.timeout(min(ETCD_CALL_S, max(ETCD_CALL_MIN_S, self._left_s))):
+                yield
+        except (P2PKVError, TimeoutError):
+            self.spend(time.monotonic() - began)
+            raise
+
+
+async def until_stalled(
+    progress: Callable[[], object], authority: Authority, budget: EtcdBudget
+) -> str:
+    """Returns the reason once ``progress()`` has not changed, or etcd was silent, for ``STALL_S``.
+
+    Copies can continue without etcd, but no bucket changes its owner then.
+    """
+    idle_s = silent_s = 0.0
+
+    async def ping() -> None:
+        nonlocal silent_s
+        while True:
+            with suppress(P2PKVError):
+                await authority.make_contact()
+                silent_s = 0.0
+            await asyncio.sleep(PING_S)
+
+    pinging = asyncio.create_task(ping())
+    try:
+        while max(idle_s, silent_s) < STALL_S:
+            before, began = progress(), time.monotonic()
+            await asyncio.sleep(POLL_S)
+            # Time in which the program blocked this event loop is not the peers' fault.
+            waited_s = min(time.monotonic() - began, 3 * POLL_S)
+            idle_s = idle_s + waited_s if progress() == before else 0.0
+            silent_s += waited_s
+    finally:
+        pinging.cancel()
+        await asyncio.wait({pinging})
+    budget.spend(silent_s)
+    return "etcd does not respond" if silent_s > STALL_S / 2 else "no other node takes them"
