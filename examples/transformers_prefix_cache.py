@@ -22,7 +22,7 @@ import time
 from typing import Any
 
 import torch
-from transformers import DynamicCache, LlamaConfig, LlamaForCausalLM
+from transformers import DynamicCache, DynamicLayer, LlamaConfig, LlamaForCausalLM
 
 import p2pkv
 from p2pkv.adapters.cache import Cache, CacheConfig
@@ -37,13 +37,15 @@ PATIENT = CacheConfig(lookup_timeout_s=2.0, transfer_timeout_s=5.0)
 
 
 class PrefixCache:
-    """Saves and loads the KV cache of a Llama-like model. ``tokens`` is always a batch of one.
+    """Saves and loads the KV cache of a causal model. ``tokens`` is always a batch of one.
 
-    ``name`` must change whenever the model's weights or configuration do.
+    ``name`` must change whenever the model's weights or configuration do. Raises ValueError for a
+    model whose cache cannot be split into blocks, such as one with sliding windows.
     """
 
     def __init__(self, kv: Cache, model: Any, name: str, block_tokens: int = BLOCK) -> None:
         self._kv, self._model, self._block = kv, model, block_tokens
+        self._shapes = block_shapes(model, block_tokens)
         dtype = str(model.dtype).removeprefix("torch.")
         self._keys = BlockKeys(
             Fingerprint(model=name, dtype=dtype, block_tokens=block_tokens, layout="layers")
@@ -60,24 +62,60 @@ class PrefixCache:
     def save(self, tokens: torch.Tensor, cache: Any) -> list[Any]:
         """Stores the tokens' whole blocks. Returns for each its number of copies, or an error."""
         keys = self.keys(tokens)
-        whole = torch.stack([torch.cat([layer.keys, layer.values]) for layer in cache.layers])
-        blocks = whole.cpu().split(self._block, dim=3)[: len(keys)]
-        return self._kv.store(keys, [bytes_of(b.contiguous()) for b in blocks], write_once=True)
+        if cache.get_seq_length() < len(keys) * self._block:
+            raise ValueError(
+                f"the cache has {cache.get_seq_length()} of {tokens.shape[1]} tokens: "
+                "pass only the tokens that the model has processed"
+            )
+        parts = [states.cpu().split(self._block, dim=2) for states in states_of(cache)]
+        blocks = [torch.cat([part[i].flatten() for part in parts]) for i in range(len(keys))]
+        return self._kv.store(keys, [bytes_of(block) for block in blocks], write_once=True)
 
     def load(self, tokens: torch.Tensor) -> Any:
         """Returns a cache with the longest stored prefix of the tokens, which may be empty."""
-        model, config = self._model, self._model.config
+        model, lengths = self._model, [shape.numel() for shape in self._shapes]
         keys = self.keys(tokens[:, :-1])  # The model needs one token to compute logits from.
         found = self._kv.match(keys)
-        shape = (2, config.num_key_value_heads, self._block, config.head_dim)
-        blocks = torch.empty((found, config.num_hidden_layers, *shape), dtype=model.dtype)
+        blocks = torch.empty((found, sum(lengths)), dtype=model.dtype)
         sizes = self._kv.load(keys[:found], [bytes_of(block) for block in blocks])
         usable = next((i for i, size in enumerate(sizes) if size != blocks[i].nbytes), found)
-        cache = DynamicCache(config=config)
+        cache = DynamicCache(config=model.config)
         if usable:
-            for number, layer in enumerate(blocks[:usable].to(model.device).unbind(1)):
-                cache.update(*torch.cat(list(layer), dim=2).split(1), number)
+            parts = blocks[:usable].to(model.device).split(lengths, dim=1)
+            states = [
+                torch.cat(part.unflatten(1, shape).unbind(), dim=2)
+                for part, shape in zip(parts, self._shapes, strict=True)
+            ]
+            for layer in range(len(states) // 2):
+                cache.update(states[2 * layer], states[2 * layer + 1], layer)
         return cache
+
+
+@torch.no_grad()
+def block_shapes(model: Any, block_tokens: int) -> list[torch.Size]:
+    """Returns the shape of one block of each tensor in the model's cache.
+
+    Model configs have no common fields for these shapes, so this runs the model on one token.
+    """
+    name = type(model).__name__
+    if any(getattr(m, "rope_type", None) in ("dynamic", "longrope") for m in model.modules()):
+        raise ValueError(
+            f"{name} is not supported: its RoPE scaling depends on the prompt's length, so prompts "
+            "with the same prefix can have different keys"
+        )
+    output = model(torch.zeros((1, 1), dtype=torch.long, device=model.device), use_cache=True)
+    cache = getattr(output, "past_key_values", None)
+    if type(cache) is not DynamicCache or {type(layer) for layer in cache.layers} != {DynamicLayer}:
+        raise ValueError(
+            f"{name} is not supported: all layers must use full attention. For sliding windows or "
+            "recurrent state, use the adapter for vLLM or SGLang"
+        )
+    return [torch.Size((1, s.shape[1], block_tokens, s.shape[3])) for s in states_of(cache)]
+
+
+def states_of(cache: Any) -> list[torch.Tensor]:
+    """Returns the keys and the values of each layer, shaped (batch, heads, tokens, head size)."""
+    return [states for layer in cache.layers for states in (layer.keys, layer.values)]
 
 
 def bytes_of(block: torch.Tensor) -> Any:

@@ -36,6 +36,16 @@ QWEN = {
     "linear_num_key_heads": 2,
     "linear_num_value_heads": 4,
 }
+LATENT = {
+    "num_key_value_heads": 4,
+    "first_k_dense_replace": 2,
+    "q_lora_rank": 64,
+    "kv_lora_rank": 512,
+    "qk_rope_head_dim": 64,
+    "qk_nope_head_dim": 128,
+    "v_head_dim": 128,
+    "initializer_range": 0.06,  # MLA runs only in bfloat16, whose rounding large weights blow up
+}
 PICTURE_TOKEN = 511
 
 
