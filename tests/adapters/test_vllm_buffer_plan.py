@@ -6,7 +6,6 @@ import pytest
 
 from p2pkv.adapters.vllm.worker.buffer_plan import plan_buffers
 from p2pkv.config import CacheConfig
-from p2pkv.errors import ConfigError
 
 MIB = 1 << 20
 
@@ -32,7 +31,6 @@ def test_only_long_blocks_get_fewer_buffers(mib, planned):
     assert plan(mib * MIB) == planned
 
 
-def test_a_block_that_does_not_fit_is_refused_only_on_a_gpu():
+def test_a_block_that_does_not_fit_gets_one_buffer_on_a_gpu():
     assert plan(600 * MIB, on_gpu=False) == (5, 3, 1)
-    with pytest.raises(ConfigError, match=f"staging_bytes = {512 * MIB}.* {600 * MIB} .*at least"):
-        plan(600 * MIB)
+    assert plan(600 * MIB) == (1, 0, 1)

@@ -30,7 +30,7 @@ from vllmside import FINGERPRINT
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.metadata import StepPlan
-from p2pkv.adapters.vllm.worker import buffer_plan, loads
+from p2pkv.adapters.vllm.worker import buffer_plan, loads, worker
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
@@ -177,17 +177,21 @@ def test_a_further_rank_of_the_first_host_registers_without_a_request(cache: Cac
         wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
 
 
-@pytest.mark.parametrize("buffers", [1, 2, 3])
+@pytest.mark.parametrize("buffers", [0, 1, 2, 3])
 @pytest.mark.parametrize("way", [*WAYS, "remote"])
 def test_loads_and_saves_run_together_with_fewer_buffers_than_threads(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, way: str, buffers: int
 ) -> None:
+    """``buffers`` fit into the reserve. If none does, the worker still allocates one."""
+    warnings = []
+    monkeypatch.setattr(worker.log, "warning", lambda text, *values: warnings.append(text % values))
     monkeypatch.setattr(buffer_plan, "INDEXES_BYTES", buffers * buffer_plan.ALLOCATION_BYTES)
     if way == "remote":
         monkeypatch.setattr(cache.host, "has_in_memory", lambda keys: [False] * len(keys))
     gpu, options = FakeCuda(seed=seeds.RUN_SEED), WAYS.get(way, WAYS["staged"])
     with a_rank(cache, gpu, staging_bytes=1, **options) as rank:
-        assert len(rank.worker._registered._buffers) == buffers
+        assert len(rank.worker._registered._buffers) == max(1, buffers)
+        assert f"staging_bytes = 1 is less than one block of {BLOCK_BYTES} bytes" in warnings[0]
         rank.save()
         first, second = rank._chain, [name[::-1] for name in rank._chain]
         rank._chain = second

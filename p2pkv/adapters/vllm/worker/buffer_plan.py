@@ -7,7 +7,6 @@ from typing import NamedTuple
 from p2pkv.adapters.vllm.worker.pages import INDEX_BYTES
 from p2pkv.adapters.vllm.worker.reserve import INDEXES_BYTES
 from p2pkv.config import CacheConfig
-from p2pkv.errors import ConfigError
 
 ALLOCATION_BYTES = 2 << 20
 """torch rounds a large allocation on a GPU up to a multiple of this."""
@@ -27,7 +26,7 @@ def plan_buffers(
 ) -> BufferPlan:
     """Returns buffers that on a GPU fit into what ``reserve`` has set aside.
 
-    Raises ConfigError if that is less than one block.
+    If that is less than one block, the plan exceeds it with a single buffer of one block.
     """
     # Each thread has a buffer. One more is kept for loads from this host's memory, and with
     # another a save gathers its next batch.
@@ -41,9 +40,4 @@ def plan_buffers(
         if (fitting := (each - INDEX_BYTES) // block_bytes) > 0:
             saves = min(for_saves, max(1, count * for_saves // (for_loads + for_saves)), count - 1)
             return BufferPlan(count - saves, saves, min(rows, fitting))
-    raise ConfigError(
-        f"staging_bytes = {staging_bytes}, but one block takes {block_bytes} bytes of this GPU: "
-        "set it to at least that in kv_connector_extra_config, or to "
-        f"{(for_loads + for_saves) * block_bytes} for full speed",
-        "staging_bytes",
-    )
+    return BufferPlan(1, 0, 1)

@@ -16,8 +16,9 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.vllm.metadata import SavesDone, StepPlan
+from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import (
@@ -33,6 +34,8 @@ from p2pkv.adapters.vllm.worker.loads import Loader
 from p2pkv.adapters.vllm.worker.pages import Pages
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.saves import Saver
+
+log = logs.logger(LOG)
 
 
 class ConnectorWorker:
@@ -73,6 +76,14 @@ class ConnectorWorker:
             writes=any(group.writer for group in self._groups),
             on_gpu=self._largest.on_gpu,
         )
+        if self._largest.on_gpu and options.staging_bytes < self._largest.block_bytes:
+            log.warning(
+                "staging_bytes = %d is less than one block of %d bytes, so transfers are slow and "
+                "the connector may use more GPU memory than it reserved. Set it to at least one "
+                "block in kv_connector_extra_config",
+                options.staging_bytes,
+                self._largest.block_bytes,
+            )
         self._load_buffers = Buffers(cache, self._largest, for_loads, rows)
         self._save_buffers = Buffers(cache, self._largest, for_saves, rows)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
