@@ -218,6 +218,14 @@ _WORKER: list[FitRule] = [
         max_tp_shards dcp_sharded""",
     ),
     Uses("vllm.v1.kv_cache_interface:MambaSpec", "tp_replicated"),
+    Uses("vllm.v1.worker.worker_base", "WorkerBase"),
+    Uses("vllm.v1.worker.gpu_worker:Worker", "get_draft_model()"),
+    Uses("vllm.model_executor.layers.attention.attention:Attention", "num_kv_heads head_size"),
+    Uses(
+        "vllm.model_executor.layers.linear:QKVParallelLinear",
+        "num_kv_head_replicas num_kv_heads head_size tp_size",
+    ),
+    Uses("vllm.lora.layers.base_linear:BaseLinearLayerWithLoRA", "base_layer"),
     Uses(
         "vllm.model_executor.layers.attention_layer_base:AttentionLayerBase",
         "is_draft_layer",

@@ -76,7 +76,7 @@ def test_only_an_engine_that_stores_less_has_new_keys(models, name, ranks, namin
 
 
 def test_each_rank_stores_heads_that_may_be_its_own_and_the_log_says_so(models):
-    unknown = models.qwen35_397b(8)._replace(kind="new")
+    unknown = models.qwen35_397b(8)._replace(has_qkv_projections=False)
     with mock.patch("p2pkv.adapters.vllm.worker.memory.log") as log:
         assert stored(*models.planned(unknown, 8)).token == 8 * 15 * 1024
     assert [call.args[1:] for call in log.warning.call_args_list] == [(15, 2)]
@@ -84,7 +84,13 @@ def test_each_rank_stores_heads_that_may_be_its_own_and_the_log_says_so(models):
 
 def test_a_drafts_heads_are_not_taken_for_those_of_its_target(models):
     model = models.qwen35_397b_with_mtp(8)
-    assert stored(*models.planned(model, 8, marks_drafts=False)).token == 2 * 16 * 1024
-    model = model._replace(draft=model.draft._replace(kind="llama", kv_heads=8))
+    model = model._replace(draft=model.draft._replace(kv_heads=8))
     assert stored(*models.planned(model, 8)).token == (2 * 15 + 8) * 1024
-    assert stored(*models.planned(model, 8, marks_drafts=False)).token == 8 * 16 * 1024
+
+
+def test_a_worker_reports_the_layout_of_a_release_that_did_not_know_its_draft(models):
+    model = models.qwen35_397b_with_mtp(8)
+    unknown = model._replace(draft=model.draft._replace(has_qkv_projections=False))
+    now, before = (models.planned(each, 8)[1][0].facts for each in (model, unknown))
+    assert before.parts != now.parts
+    assert before.parts in now.former_parts

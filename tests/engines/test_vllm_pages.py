@@ -73,9 +73,7 @@ def memory_of(layers: dict[str, tuple[int, int, dict[str, Any]]], **engine: Any)
             decode_context_parallel_size=1,
             pipeline_parallel_size=engine.get("world_size", 2) // 2,
         ),
-        model_config=Fields(
-            get_total_num_kv_heads=lambda: 4, hf_text_config=Fields(model_type="llama")
-        ),
+        model_config=Fields(get_total_num_kv_heads=lambda: 4),
         speculative_config=None,
         compilation_config=Fields(
             static_forward_context=dict.fromkeys(layers, Fields(get_attn_backend=lambda: backend))

@@ -1,6 +1,7 @@
 """Real engines with tensor parallelism, which cuts blocks by KV head, or with pipeline stages."""
 
 import re
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from vllm_forks import (
     shard_of,
     stored,
 )
+from vllm_models import LATENT
 from vllm_traffic import differences, serve
 
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
@@ -27,18 +29,11 @@ pytestmark = pytest.mark.timeout(900)
 
 TWO_RANKS = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
 HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 32}
-LATENT = {
-    "num_key_value_heads": 4,
-    "first_k_dense_replace": 2,
-    "q_lora_rank": 64,
-    "kv_lora_rank": 512,
-    "qk_rope_head_dim": 64,
-    "qk_nope_head_dim": 128,
-    "v_head_dim": 128,
-    "initializer_range": 0.06,  # MLA runs only in bfloat16, whose rounding large weights blow up
-}
+ONE_HEAD = {"num_key_value_heads": 1}
 MODELS = {
     "windows and full attention": ("Ministral", HEADS | vllm_models.SLIDING, {}, 2 * 4),
+    "one head on both ranks": ("Phi3", ONE_HEAD, {}, 1),
+    "one head behind LoRA layers": ("Llama", ONE_HEAD, {"enable_lora": True}, 1),
     "MLA": ("DeepseekV3", LATENT, {"dtype": "bfloat16", "block_size": 16}, 1),
 }
 
@@ -80,7 +75,6 @@ def test_one_rank_loads_what_two_have_saved_and_the_other_way_round(
         assert differences(answer(two, seed), computed, tolerance)
 
 
-ONE_HEAD = {"num_key_value_heads": 1}
 BFLOAT = {"dtype": "bfloat16", "max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20}
 WITH_STAND_INS = {"worker_cls": "vllm_stand_ins.CPUWorker"}
 """Each rank then imports that module, which lets Qwen3.5 do without torchvision."""
@@ -102,6 +96,8 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
     model = vllm_models.tiny(tmp_path / "target", kind, **fields)
     arguments, asked = arguments | TWO_RANKS, [prompt(0, tokens)["prompt_token_ids"]]
     if "draft" in name:
+        if "amx_tile" not in Path("/proc/cpuinfo").read_text():
+            pytest.skip("without AMX, vLLM's kernels for MLA and attention share no block size")
         draft = {"model": str(vllm_models.tiny(tmp_path / "draft")), "num_speculative_tokens": 2}
         arguments["speculative_config"] = {"method": "draft_model"} | draft
 
@@ -138,6 +134,20 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
         assert former.digest() != made.digest()
         if kind == "NemotronH":  # An engine that requires its fingerprint of 0.6 still starts.
             Engine(model, connector(cluster, fingerprint=former.digest()), **arguments).close()
+
+
+@pytest.mark.parametrize(("heads", "shards"), [(1, 1), (2, 3)])
+def test_a_draft_is_stored_by_its_own_number_of_heads(etcd, tmp_path, heads, shards):
+    target = vllm_models.tiny(tmp_path / "target", **ONE_HEAD)
+    draft = {"model": str(vllm_models.tiny(tmp_path / "draft", num_key_value_heads=heads))}
+    draft |= {"method": "draft_model", "num_speculative_tokens": 2}
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        Engine(target, connector(cluster), speculative_config=draft, **TWO_RANKS) as engine,
+    ):
+        computed, loaded = answer(engine, 0), answer(engine, 0)
+        assert (loaded[0].cached, differences(loaded, computed, 0.01)) == (WHOLE, [])
+        assert len(set(map(shard_of, stored(cluster)))) == shards
 
 
 @pytest.mark.parametrize(

@@ -23,19 +23,18 @@ from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 
 
 class Model(NamedTuple):
-    kind: str
     kv_heads: int
     layers: dict[str, Any]
     """The KVCacheLayerConfig of each layer on one rank."""
     layout: str = "LBNHC"
     draft: "Model | None" = None
+    has_qkv_projections: bool = True
 
     @property
     def config(self):
         return Fields(
             get_total_num_kv_heads=lambda: self.kv_heads,
             get_total_num_hidden_layers=lambda: len(self.layers),
-            hf_text_config=Fields(model_type=self.kind),
         )
 
     @property
@@ -80,40 +79,40 @@ def _hybrid(full, linear, shapes, attention):
 
 
 def llama_3_70b(ranks):
-    return Model("llama", 8, _named(_heads(16, 8, 128, ranks), range(80)))
+    return Model(8, _named(_heads(16, 8, 128, ranks), range(80)))
 
 
 def deepseek_v3(ranks):
-    return Model("deepseek_v3", 128, _named(_latent(64), range(61)))
+    return Model(128, _named(_latent(64), range(61)))
 
 
 def deepseek_v3_with_a_draft(ranks):
-    draft = Model("llama", 8, _named(_heads(64, 8, 128, ranks), [61]))
+    draft = Model(8, _named(_heads(64, 8, 128, ranks), [61]))
     return deepseek_v3(ranks)._replace(draft=draft)
 
 
 def qwen35_397b(ranks):
     shapes = StateShapes.gated_delta_net_state_shape(ranks, 16, 64, 128, 128, 4)
     layers = _hybrid(15, 45, shapes, lambda tokens: _heads(tokens, 2, 256, ranks))
-    return Model("qwen3_5_moe_text", 2, layers)
+    return Model(2, layers)
 
 
 def qwen35_397b_with_mtp(ranks):
     target = qwen35_397b(ranks)
     layers = _named(target.layers["model.layers.0.attn"], [60])
-    return target._replace(draft=Model("qwen3_5_mtp", 2, layers))
+    return target._replace(draft=Model(2, layers))
 
 
 def kimi_linear(ranks):
     shapes = StateShapes.kda_state_shape(ranks, 32, 128)
-    return Model("kimi_linear", 32, _hybrid(7, 20, shapes, _latent))
+    return Model(32, _hybrid(7, 20, shapes, _latent))
 
 
 def qwen3_14b_with_dflash(ranks):
     page = _heads(16, 8, 128, ranks)
     window = managers.DFlashSlidingWindowManager.layer_config(page.spec, sliding_window=2048)
-    draft = Model("qwen3", 8, _named(window, range(40, 45)))
-    return Model("qwen3", 8, _named(page, range(40)), draft=draft)
+    draft = Model(8, _named(window, range(40, 45)))
+    return Model(8, _named(page, range(40)), draft=draft)
 
 
 def deepseek_v4_flash(ranks):
@@ -144,15 +143,15 @@ def deepseek_v4_flash(ranks):
             index = f"{name}.index"
             add(attention.DeepseekV4IndexerCache, index, head_dim=132, compress_ratio=4, **packed)
             add_state(index, 128, ratio)
-    return Model("deepseek_v4", 1, layers, "BLHNC")
+    return Model(1, layers, "BLHNC")
 
 
-def engine_of(model, ranks, rank=0, marks_drafts=True):
+def engine_of(model, ranks, rank=0):
     """Returns as much of a VllmConfig as the planning and the connector's worker read."""
     backend = Fields(get_name=lambda: "FLASH_ATTN")
     layers = {name: Fields(get_attn_backend=lambda: backend) for name in model.all_layers}
     for name, layer in layers.items():
-        layer.is_draft_layer = marks_drafts and name not in model.layers
+        layer.is_draft_layer = name not in model.layers
     drafts = model.draft and Fields(draft_model_config=model.draft.config, target_model_config=None)
     return Fields(
         scheduler_config=Fields(disable_hybrid_kv_cache_manager=False),
@@ -175,9 +174,9 @@ def engine_of(model, ranks, rank=0, marks_drafts=True):
     )
 
 
-def planned(model, ranks, naming="content", **more):
+def planned(model, ranks, naming="content"):
     """Returns the connector's LayerGroups, and the WorkerMemory of each rank."""
-    engines = [engine_of(model, ranks, rank, **more) for rank in range(ranks)]
+    engines = [engine_of(model, ranks, rank) for rank in range(ranks)]
     groups = planning.get_kv_cache_groups(engines[0], model.all_layers)
     config = planning.get_kv_cache_config_from_groups(engines[0], groups, 3)
     config.kv_tp_replicas = planning.kv_cache_groups_tp_replicas(groups, ranks)
@@ -187,5 +186,7 @@ def planned(model, ranks, naming="content", **more):
         config, 1 << 17, scheduler_block_size=max(sizes), hash_block_size=min(sizes)
     )
     caches = allocate_kv_cache(config, torch.device("cpu"), KVCacheLayout[model.layout])
-    workers = [WorkerMemory(caches, config, each, Options(naming=naming)) for each in engines]
+    loaded = [each for each in (model, model.draft) if each and each.has_qkv_projections]
+    heads = [dict.fromkeys(each.layers, each.kv_heads) for each in loaded]
+    workers = [WorkerMemory(caches, config, e, Options(naming=naming), heads) for e in engines]
     return layer_groups(config, manager, min(sizes), 0), workers

@@ -56,7 +56,7 @@ from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
 from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker import reserve
+from p2pkv.adapters.vllm.worker import equal_ranks, reserve
 from p2pkv.adapters.vllm.worker.memory import WorkerMemory
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.client_access import ClientAccess
@@ -173,6 +173,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             hash_tokens,
             offloads=any(self._offloading),
             shape=shape,
+            former_shapes=fingerprints.former_shapes(by_name, facts),
             blocks_per_group=options.blocks_per_group,
         )
         self._identity = identity
@@ -465,7 +466,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         reserve.release()
-        memory = WorkerMemory(kv_caches, self._kv_cache_config, self._vllm_config, self._options)
+        config, models = self._vllm_config, internals.models_of_calling_worker()
+        heads = [equal_ranks.projected_heads(config, model) for model in models]
+        memory = WorkerMemory(kv_caches, self._kv_cache_config, config, self._options, heads)
         self._facts = memory.facts
         first, *more = memory.groups + memory.further_parts
         options = self._options

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any, Self, TypeVar
 
@@ -22,6 +22,17 @@ T = TypeVar("T")
 FULL_ATTENTION = ("FullAttentionSpec", "FullAttentionManager")
 """The base class that stands for full attention: up to 0.34 a layer's spec tells its kind, and
 since 0.35 the manager of its group does."""
+
+
+def _caller(class_name: str) -> Any:
+    """Returns the innermost object on the call stack that has this class, or None."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        caller = frame.f_locals.get("self")
+        if any(base.__name__ == class_name for base in type(caller).__mro__):
+            return caller
+        frame = frame.f_back
+    return None
 
 
 class EngineCoreAccess:
@@ -34,13 +45,8 @@ class EngineCoreAccess:
     @classmethod
     def of_caller(cls) -> Self | None:
         """Returns the core that is constructing the caller, or None if there is none."""
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            caller = frame.f_locals.get("self")
-            if any(base.__name__ == "EngineCore" for base in type(caller).__mro__):
-                return cls(caller)
-            frame = frame.f_back
-        return None
+        core = _caller("EngineCore")
+        return None if core is None else cls(core)
 
     def ask_workers(self, function: Callable[..., T], *arguments: Any) -> list[T]:
         """Returns ``function(worker, *arguments)`` of each worker, which runs it between steps."""
@@ -107,6 +113,26 @@ def model_layers(config: Any) -> Mapping[str, Any]:
     """Returns by name the layers that a worker's model has registered, such as all of attention."""
     layers: Mapping[str, Any] = config.compilation_config.static_forward_context
     return layers
+
+
+def models_of_calling_worker() -> list[Any]:
+    """Returns the worker's target model and draft model, with None for one that it lacks."""
+    worker = _caller("WorkerBase")
+    return [getattr(worker, name, lambda: None)() for name in ("get_model", "get_draft_model")]
+
+
+def attention_projections(model: Any) -> Iterator[tuple[Any, Any]]:
+    """Yields the attention layer and the QKV projection of each module that has one of each."""
+    from vllm.model_executor.layers.attention.attention import Attention
+    from vllm.model_executor.layers.linear import QKVParallelLinear
+
+    for parent in model.modules():
+        # With LoRA enabled, vLLM wraps each linear layer.
+        children = [getattr(child, "base_layer", child) for child in parent.children()]
+        layers = [child for child in children if isinstance(child, Attention)]
+        projections = [child for child in children if isinstance(child, QKVParallelLinear)]
+        if len(layers) == len(projections) == 1:
+            yield layers[0], projections[0]
 
 
 def is_recurrent(layer: Any) -> bool:

@@ -96,6 +96,8 @@ class WorkerFacts(NamedTuple):
     """The worker saves so many bytes of a block, by the number of the group of layers."""
     parts: str = ""
     """Says which layers have how many replicas, unless all have those of the whole model."""
+    former_parts: Sequence[str] = ()
+    """The ``parts`` that p2pkv 0.7 may have had, which knew the KV heads of only some models."""
 
 
 class SavesDone:

@@ -65,6 +65,7 @@ class EngineIdentity:
     ``hash_tokens``: see ``BlockNames``. It is None for an encoder, which has no blocks.
     ``offloads``: the engine keeps blocks in a connector, which a plain reset does not clear.
     ``shape``: see ``BlockNaming.unchecked_fingerprint``.
+    ``former_shapes``: its values in earlier releases, which a required fingerprint may still have.
     ``blocks_per_group``: see ``Cache.announce``.
     """
 
@@ -78,6 +79,7 @@ class EngineIdentity:
         *,
         offloads: bool = False,
         shape: Fingerprint | None = None,
+        former_shapes: Sequence[Fingerprint] = (),
         blocks_per_group: int | None = None,
     ) -> None:
         self._blocks_per_group = blocks_per_group
@@ -86,6 +88,7 @@ class EngineIdentity:
         reports = core.ask_workers(inspection.report, started_ns(config), naming.samples)
         self._weights, self._settings = _joined(reports)
         self._identifiers = by_name, str(config.model_config.architecture), shape
+        self._former_shapes = [by_name, *former_shapes]
         self._first_weights: str | None = None
         """The first digest that was known."""
         self._first = self.fingerprint = self._fingerprint_of(naming, self._weights, self._settings)
@@ -127,21 +130,20 @@ class EngineIdentity:
         naming: BlockNaming,
         weights: WeightsReport,
         settings: dict[str, str],
-        *,
-        is_whole: bool = False,
+        former_shape: Fingerprint | None = None,
     ) -> Fingerprint:
         by_name, architecture, shape = self._identifiers
         digest = weights.digest or unique()
         return naming.unchecked_fingerprint(
-            by_name, architecture, digest, settings | weights.settings, None if is_whole else shape
+            by_name, architecture, digest, settings | weights.settings, former_shape or shape
         )
 
     def _accepts(
         self, naming: BlockNaming, weights: WeightsReport, settings: dict[str, str]
     ) -> bool:
-        """Also tries the fingerprint of a release in which each rank stored its blocks whole."""
+        """Also tries the fingerprints of releases that divided blocks among ranks differently."""
         made = partial(self._fingerprint_of, naming, weights, settings)
-        return naming.accepts(made()) or naming.accepts(made(is_whole=True))
+        return any(naming.accepts(made(shape)) for shape in (None, *self._former_shapes))
 
     def _is_accepted_already(self) -> bool:
         """Returns True if the options require no fingerprint, or one that the engine is known to

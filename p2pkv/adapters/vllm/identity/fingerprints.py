@@ -78,11 +78,21 @@ def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerpr
             "same devices and attention backend"
         )
     if layouts == {""}:
-        parts = "|".join(sorted({fact.parts for fact in facts}))
-        return replace(by_name, extra=(*by_name.extra, ("parts", parts))) if parts else by_name
+        return _with_parts(by_name, [fact.parts for fact in facts])
     others = (pair for pair in by_name.extra if pair[0] != "memory")
     memory = "memory", f"by head,{layouts.pop()}"
     return replace(by_name, tensor_parallel=1, extra=(*others, memory))
+
+
+def former_shapes(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> list[Fingerprint]:
+    """Returns what ``across_ranks`` may have returned for this engine in p2pkv 0.7."""
+    layouts = zip(*(fact.former_parts for fact in facts), strict=True)
+    return [_with_parts(by_name, of_workers) for of_workers in layouts]
+
+
+def _with_parts(by_name: Fingerprint, of_workers: Sequence[str]) -> Fingerprint:
+    parts = "|".join(sorted(set(of_workers)))
+    return replace(by_name, extra=(*by_name.extra, ("parts", parts))) if parts else by_name
 
 
 def of_tier(config: Any, chunk_bytes: int, device: str, options: Options) -> Fingerprint:

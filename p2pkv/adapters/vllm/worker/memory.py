@@ -27,17 +27,34 @@ log = logs.logger(LOG)
 QUANTIZATIONS_BY_HEAD = ("NONE", "FP8_PER_TENSOR")
 """These keep no scales in the cache."""
 
+Parts = dict[int, list[tuple[int, list[str]]]]
+"""By the number of the group: the replica count and the layer names of each part."""
+
+
+def _describe(parts: Parts) -> str:
+    return " ".join(
+        f"{at}:{replicas}x{digest_of({'layers': ' '.join(names)})}"
+        for at, own in parts.items()
+        for replicas, names in own
+    )
+
 
 class WorkerMemory:
     """Describes one worker's cache memory. Raises ConfigError if blocks do not lie whole in it.
 
     ``caches`` has the tensor of each layer, ``config`` is the KVCacheConfig, and ``engine`` the
-    VllmConfig.
+    VllmConfig. ``heads`` has ``equal_ranks.projected_heads`` of the target and the draft model.
     """
 
     def __init__(
-        self, caches: Mapping[str, Any], config: Any, engine: Any, options: Options
+        self,
+        caches: Mapping[str, Any],
+        config: Any,
+        engine: Any,
+        options: Options,
+        heads: Sequence[Mapping[str, int]] = (),
     ) -> None:
+        self._heads = {name: count for model in heads for name, count in model.items()}
         self._caches, self._config, self._engine = caches, config, engine
         parallel = engine.parallel_config
         self._rank = parallel.rank % parallel.world_size
@@ -67,7 +84,8 @@ class WorkerMemory:
             held[number] += range(part.first_shard, part.first_shard + part.pages.shards)
             saved[number] += part.pages.block_bytes * part.writer
         host = str(host_id() or platform.node())
-        self.facts = WorkerFacts(held, layout, by_head, self._rank, host, saved, parts)
+        former = [_describe(self._divide(groups, known)) for known in ({}, *heads) if divides]
+        self.facts = WorkerFacts(held, layout, by_head, self._rank, host, saved, parts, former)
 
     def _pages(self, group: Any, names: Sequence[str]) -> TorchPages:
         sizes = {name: spec.page_size_bytes for name, spec in internals.layer_specs(group).items()}
@@ -100,40 +118,44 @@ class WorkerMemory:
         is_staged = self._engine.parallel_config.pipeline_parallel_size > 1 and len(groups) > 1
         return 1 if is_staged else int(getattr(self._config, "kv_tp_replicas", 1))
 
-    def _hold_parts(self, groups: Mapping[int, Any]) -> str:
-        """Divides each group into parts, whose layers have equally many replicas, and describes
-        them. Returns "" and changes nothing unless that stores less than whole blocks do."""
-        parts = {at: self._layers_by_replicas(group) for at, group in groups.items()}
+    def _divide(self, groups: Mapping[int, Any], heads: Mapping[str, int]) -> Parts:
+        """Divides each group into parts, whose layers have equally many replicas.
+
+        Returns no parts unless they take less memory than whole blocks.
+        """
+        parts = {at: self._layers_by_replicas(group, heads) for at, group in groups.items()}
         most = max(max(own, default=1) for own in parts.values())
-        ranks = self._engine.parallel_config.world_size
-        numbers = (1 + max(map(len, parts.values()))) * ranks
+        numbers = (1 + max(map(len, parts.values()))) * self._engine.parallel_config.world_size
         if most <= self._common_replicas(groups) or numbers > SHARDS_MAX:
-            return ""
-        described = []
+            return {}
+        return {at: sorted(own.items(), reverse=True) for at, own in parts.items()}
+
+    def _hold_parts(self, groups: Mapping[int, Any]) -> str:
+        """Stores the groups in parts if that saves memory, and returns their description."""
+        parts, ranks = self._divide(groups, self._heads), self._engine.parallel_config.world_size
         for at, own in parts.items():
-            for part, (replicas, names) in enumerate(sorted(own.items(), reverse=True)):
+            for part, (replicas, names) in enumerate(own):
                 held = shards.of_part(part, self._rank, replicas, ranks)
                 memory = self._memory(self._pages(groups[at], names), held, names)
                 if part:
                     self.further_parts.append(memory._replace(part_of=at))
                 else:
                     self.groups[at] = memory
-                described.append(f"{at}:{replicas}x{digest_of({'layers': ' '.join(names)})}")
-        return " ".join(described)
+        return _describe(parts)
 
-    def _layers_by_replicas(self, group: Any) -> dict[int, list[str]]:
+    def _layers_by_replicas(self, group: Any, heads: Mapping[str, int]) -> dict[int, list[str]]:
         specs = internals.layer_specs(group)
         layers: dict[int, list[str]] = {}
         for name in distinct_layers(self._caches, group.layer_names):
-            replicas = equal_ranks.replicas(self._engine, name, specs[name])
+            replicas = equal_ranks.replicas(self._engine, name, specs[name], heads)
             layers.setdefault(replicas, []).append(name)
         return layers
 
     def _warn_of_copies(self, groups: Mapping[int, Any]) -> None:
         doubtful = 0
         for group in groups.values():
-            layers = internals.layer_specs(group).items()
-            doubtful += sum(equal_ranks.may_be_copied(self._engine, *layer) for layer in layers)
+            for name, spec in internals.layer_specs(group).items():
+                doubtful += equal_ranks.may_be_copied(self._engine, name, spec, self._heads)
         if doubtful and self._rank == 0:
             log.warning(
                 "each rank stores its own copy of %d layers, since their KV heads are not known to "
@@ -182,7 +204,7 @@ class WorkerMemory:
             return None
         of_model = self._engine.model_config.get_total_num_kv_heads()
         ranks = self._engine.parallel_config.tensor_parallel_size
-        is_certain = equal_ranks.certain_heads(self._engine, name) == of_model
+        is_certain = self._heads.get(name) == of_model
         return shards.total_heads(spec.num_kv_heads, of_model, ranks, all_alike=is_certain)
 
     def _pages_by_head(self, group: Any, held: HeldShards, whole: TorchPages) -> TorchPages:

@@ -30,8 +30,8 @@ def total_heads(own: int, of_model: int, ranks: int, *, all_alike: bool) -> int 
     """Returns the KV heads of a layer of which each rank has ``own``, or None if they are not known
     to be the model's heads, divided in the usual way.
 
-    ``all_alike``: every layer has as many heads as the model says. Otherwise one head on each rank
-    may as well be a head of its own as a copy of the next rank's.
+    ``all_alike``: the layer is known to have as many heads as the model. Otherwise one head on each
+    rank may as well be a head of its own as a copy of the next rank's.
     """
     copied = all_alike and own == 1 and ranks % of_model == 0
     return of_model if own * ranks == of_model or copied else None
