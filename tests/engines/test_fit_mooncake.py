@@ -148,7 +148,6 @@ def vllm(kv: Client, tmp_path: Path) -> Iterator[Any]:
             {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"},
             variables=variables,
             worker_cls="vllm_stand_ins.WorkerWithoutKernels",
-            async_scheduling=False,
         ) as engine:
             yield engine
 

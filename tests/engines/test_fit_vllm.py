@@ -53,7 +53,6 @@ PLUGINS_MODULES = {
 def start(model, transfer, **arguments):
     usual = {
         "worker_cls": "vllm_stand_ins.WorkerWithoutKernels",
-        "async_scheduling": False,
         "num_gpu_blocks_override": BLOCKS,
         "max_model_len": 512,
     }

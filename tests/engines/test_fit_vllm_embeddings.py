@@ -10,7 +10,6 @@ pytestmark = pytest.mark.timeout(900)
 WARNING = "clients may send raw embeddings"
 ARGUMENTS = {
     "worker_cls": "vllm_stand_ins.WorkerWithoutKernels",
-    "async_scheduling": False,
     "skip_tokenizer_init": False,
     "skip_mm_profiling": True,
 }

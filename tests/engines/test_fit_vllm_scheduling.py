@@ -21,7 +21,6 @@ BLOCKS = 64
 def start(model, transfer, **arguments):
     usual = {
         "worker_cls": "vllm_stand_ins.WorkerWithoutKernels",
-        "async_scheduling": False,
         "num_gpu_blocks_override": BLOCKS,
         "max_num_seqs": 8,
     }
@@ -174,7 +173,6 @@ def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
     if lookahead and version_of("vllm") < (0, 33):
         pytest.skip("vLLM's hashes look ahead since 0.33")
     arguments = {
-        "scheduler_cls": "vllm.v1.core.sched.async_scheduler.AsyncScheduler",
         "num_gpu_blocks_override": 28,
         "max_model_len": 512,
         "max_num_batched_tokens": 96,

@@ -23,6 +23,7 @@ def test_an_engine_with_drafts_loads_prompts_and_answers(etcd, tmp_path, method)
     if method == "draft_model":
         of_method = {"model": str(model)}
     drafts = {"speculative_config": {"method": method, "num_speculative_tokens": 3} | of_method}
+    drafts["async_scheduling"] = method != "ngram"  # vLLM does not support that combination.
     with Engine(model) as plain:
         right = plain.ask(prompt(), tokens=TOKENS).tokens
         next_turn = {"prompt_token_ids": [*prompt()["prompt_token_ids"], *right, 2, 3]}

@@ -39,7 +39,6 @@ ENGINE = {"num_gpu_blocks_override": BLOCKS + 1, "max_model_len": 512}
 TWO_RANKS = {
     "tensor_parallel_size": 2,
     "distributed_executor_backend": "mp",
-    "async_scheduling": True,
 }
 
 

@@ -48,6 +48,7 @@ def test_the_trial_ends_with_the_hit_that_the_page_shows(tmp_path):
 
     def ask(server):
         server.wait_started()
+        server.wait_for_fingerprints()
         wait_for_lines(server, ready)
         assert "TTFT" in run(f"{complete} --url {server.url}/v1")
 

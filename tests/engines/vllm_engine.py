@@ -14,6 +14,7 @@ import sys
 from typing import Any
 
 import msgspec
+from vllm_async import require_async_scheduling
 
 from p2pkv.testing.vllm_cpu import make_llvmlite_plain, stand_in_for_cuda_events
 
@@ -128,6 +129,7 @@ def main() -> None:
     stand_in_for_cuda_events()
     if "LMCache" in options.get("transfer", {}).get("kv_connector", ""):
         make_llvmlite_plain()
+    require_async_scheduling()
     llm = engine(options)
     say({})
     for line in sys.stdin:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import vllm_mixture
+from vllm_async import require_async_scheduling
 from vllm_process import ANSWER_TIMEOUT_S, ENVIRONMENT, START_TIMEOUT_S
 
 BLOCK = 32
@@ -38,6 +39,7 @@ TWO_STAGES = {
     "pipeline_parallel_size": 2,
     "distributed_executor_backend": "mp",
     "worker_cls": "vllm_stand_ins.PipelineStage",
+    "async_scheduling": False,  # vLLM's model runner for CPUs does not support it with stages.
 }
 
 
@@ -229,6 +231,8 @@ def _serve(pipe, log, variables, arguments):
     with open(log, "ab") as file:
         os.dup2(file.fileno(), 1), os.dup2(file.fileno(), 2)
     os.environ.update(variables)
+    if arguments.get("async_scheduling", True):
+        require_async_scheduling()
     if events := arguments.get("kv_events_config"):
         arguments["kv_events_config"] = vllm.config.KVEventsConfig(**events)
     if encoders := arguments.get("ec_transfer_config"):
@@ -271,7 +275,7 @@ def generate(llm, prompts, tokens=8, **more):
 def end_saves(llm):
     """Steps while the connector has work, as a server does by itself."""
     core = core_of(llm)
-    while core.scheduler.has_requests():
+    while core.scheduler.has_requests() or core.batch_queue:
         core.step_fn()
         time.sleep(0.002)
 

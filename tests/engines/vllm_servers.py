@@ -6,7 +6,9 @@ import signal
 import subprocess
 import urllib.request
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
+from vllm_async import CONFIRMATION
 from vllm_process import ENVIRONMENT, START_TIMEOUT_S
 
 from p2pkv.testing.vllm_cpu import named_vllm
@@ -35,6 +37,7 @@ class Server:
             return self.log.read_text().count("is on record") >= engines
 
         wait_for(are_logged, "an engine logs no fingerprint", 300)
+        assert CONFIRMATION in self.log.read_text()
 
     def _is_up(self):
         assert self.process.poll() is None, self.log.read_text()[-8000:]
@@ -62,7 +65,8 @@ def cached_tokens(response):
 def environment_for_vllm(folder):
     """Returns the environment in which the command ``vllm`` runs on a CPU. It uses ``folder``."""
     variables = os.environ | ENVIRONMENT | {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
-    variables["PYTHONPATH"] = os.pathsep.join([named_vllm(folder), os.getenv("PYTHONPATH", "")])
+    paths = [named_vllm(folder, "vllm_async:require_async_scheduling"), str(Path(__file__).parent)]
+    variables["PYTHONPATH"] = os.pathsep.join([*paths, os.getenv("PYTHONPATH", "")])
     return variables
 
 

@@ -5,6 +5,7 @@ Importing this module also imports all that an engine needs, so that its forks d
 
 import ctypes
 import gc
+import multiprocessing
 import sys
 import zlib
 from importlib.util import find_spec
@@ -18,6 +19,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
+from vllm.v1.executor import multiproc_executor
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.tiering import spec as tiering
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
@@ -30,6 +32,8 @@ from p2pkv.adapters.vllm.internals import EngineCoreAccess
 gc.collect = lambda generation=2: 0
 # vLLM would start another Python to look at a model's class.
 registry._run_in_subprocess = lambda look: look()
+# On a CPU, vLLM would spawn its ranks, and each would import it again.
+multiproc_executor.get_mp_context = lambda: multiprocessing.get_context("fork")
 if find_spec("torchvision") is None:  # LLaVA imports these, and uses them for Pixtral only
     for name in ("image_processing_pixtral", "processing_pixtral"):
         sys.modules[f"transformers.models.pixtral.{name}"] = mock.MagicMock()
@@ -75,10 +79,18 @@ class WorkerWithoutKernels(CPUWorker):
     """
 
     def compile_or_warm_up_model(self):
+        self._sampled = {}
         with mock.patch.object(self.model_runner, "warming_up_model"):
             return super().compile_or_warm_up_model()
 
     def execute_model(self, step):
+        self._output = self._step(step)
+        return None if step.total_num_scheduled_tokens else self._output
+
+    def sample_tokens(self, grammar_output):
+        return self._output
+
+    def _step(self, step):
         if not has_kv_transfer_group():
             return self._compute(step)
         connector = get_kv_transfer_group()
@@ -118,7 +130,10 @@ class WorkerWithoutKernels(CPUWorker):
         request = scheduler.requests[name]
         manager, end = scheduler.kv_cache_manager, request.num_computed_tokens
         embedding = next(p for n, p in self.get_model().named_parameters() if "embed" in n)
-        numbers = embedding[list(request.all_token_ids[end - new_tokens : end]), 0]
+        tokens = list(request.all_token_ids[end - new_tokens : end])
+        if end > request.num_tokens:  # An asynchronous scheduler has not seen the last token yet.
+            tokens.append(self._sampled[name])
+        numbers = embedding[tokens, 0]
         layers, checksum = self.vllm_config.compilation_config.static_forward_context, 0
         for group, own, table in zip(
             scheduler.kv_cache_config.kv_cache_groups,
@@ -130,7 +145,10 @@ class WorkerWithoutKernels(CPUWorker):
             for layer in group.layer_names:
                 seen = compute(layers[layer].kv_cache, own, table, numbers, end)
                 checksum = zlib.crc32(seen.numpy().tobytes(), checksum)
-        return [2 + checksum % 500] if end == request.num_tokens else []
+        if end < request.num_tokens:
+            return []
+        self._sampled[name] = 2 + checksum % 500
+        return [self._sampled[name]]
 
 
 def _attend(cache, manager, table, numbers, end):
