@@ -232,7 +232,7 @@ def next_generation(tenant: Tenant, unix_time: float, chance: Random) -> int:
     return least + chance.randrange(GENERATIONS_PER_S)
 
 
-def accepting(newest: int, previous: int | None = None) -> dict[str, int | None]:
+def accepting(newest: int, previous: int | None = None) -> dict[str, Any]:
     """Returns the fields of a tenant of whose key these generations are accepted."""
     is_adjacent = previous == newest - 1
     return {
