@@ -98,10 +98,11 @@ def test_an_answer_that_ends_unforeseen_is_loaded_by_another_engine(tmp_path, cl
 
     model = vllm_models.tiny(tmp_path, "Ministral", head_dim=32, **vllm_models.SLIDING)
     with Engine(model, connector(cluster)) as first, Engine(model, connector(cluster)) as other:
-        lengths = 5 * BLOCK + 1, 6 * BLOCK
+        # At the abort, a step that computes the last token is already in flight.
+        lengths = 5 * BLOCK + 1, 6 * BLOCK - 1, 6 * BLOCK
         turns = [first.do(answer_until_stopped, tokens(n, 40), n) for n in lengths]
         got = list(map(other.ask, turns))
-    assert [each.cached for each in got] == [5 * BLOCK] * 2
+    assert [each.cached for each in got] == [5 * BLOCK, 5 * BLOCK, 6 * BLOCK]
     with Engine(model) as plain:
         assert [plain.ask(turn).tokens for turn in turns] == [each.tokens for each in got]
 

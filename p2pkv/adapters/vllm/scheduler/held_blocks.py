@@ -107,9 +107,13 @@ class HeldBlocks:
         self.done(job, self._workers)
 
     def used_by_others(self, table: Sequence[int]) -> int:
-        """Returns how many blocks from the start of a request's table somebody else holds too."""
-        pool = self._pool.blocks
-        return next((at for at, block in enumerate(table) if pool[block].ref_cnt < 2), len(table))
+        """Returns how many blocks from the start of a request's table other requests hold too.
+
+        A save in flight does not count, since it may be the request's own.
+        """
+        pool, saving = self._pool.blocks, self._whole
+        users = (pool[block].ref_cnt - (block in saving) for block in table)
+        return next((at for at, count in enumerate(users) if count < 2), len(table))
 
     def take(
         self, job: int, blocks: list[int], *, whole: bool = True, free: Free | None = None
