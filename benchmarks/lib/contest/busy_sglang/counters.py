@@ -8,4 +8,8 @@ from ..busy.steps import StepCounters
 
 
 class Counters(StepCounters):
-    _fields_ = (("wrong_pages", ctypes.c_int64), ("preemptions", ctypes.c_int64))
+    _fields_ = (
+        ("wrong_pages", ctypes.c_int64),
+        ("preemptions", ctypes.c_int64),
+        ("overlaps", ctypes.c_bool),
+    )

@@ -1,8 +1,11 @@
 """Stands in for the GPU of an SGLang server, and counts its steps.
 
-A sleep replaces the model's layers. A GPU copies pages to and from host memory at no cost to the
-CPU, so here only one number of each token is copied, its *mark*, which is the token's id. The store
-moves whole pages. Each prefill compares the marks of its cached prefix with its tokens.
+The model's layers are skipped. As on a GPU, a launch returns immediately, steps run one after
+another, and the scheduler waits when it reads a step's result.
+
+A GPU copies pages to and from host memory at no cost to the CPU, so here only one number of each
+token is copied, its *mark*, which is the token's id. The store moves whole pages. Each prefill
+compares the marks of its cached prefix with its tokens.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -31,14 +35,26 @@ class StandIn:
         """The mark of each token in the GPU's pool."""
         self._scheduler: Any = None
         self._batch: Any = None
+        self._in_flight: deque[tuple[float, list[int]]] = deque()
+        """The end time of each launched step, and the token count of each of its requests."""
         self._reported_steps = -1
 
     def install(self) -> None:
         _follow(HostPool, "__init__", self._new_pool)
-        _follow(Scheduler, "process_batch_result", self._step_ended)
         _follow(Scheduler, "on_idle", self._report)
         _follow(Scheduler, "_add_request_to_queue", self._queued)
-        run_batch = Scheduler.run_batch
+        run_batch, process_result = Scheduler.run_batch, Scheduler.process_batch_result
+        overlap_loop = Scheduler.event_loop_overlap
+
+        def run_overlap_loop(scheduler: Any) -> None:
+            self._counters.overlaps = True
+            overlap_loop(scheduler)
+
+        def end_step(scheduler: Any, batch: Any, *arguments: Any, **keywords: Any) -> None:
+            ends_at, scheduled = self._in_flight.popleft()
+            time.sleep(max(0.0, ends_at - time.monotonic()))
+            process_result(scheduler, batch, *arguments, **keywords)
+            self._step_ended(scheduler, batch, scheduled)
 
         def begin_step(scheduler: Any, batch: Any, *arguments: Any, **keywords: Any) -> Any:
             self._scheduler, self._batch = scheduler, batch
@@ -56,6 +72,7 @@ class StandIn:
             return model.embed_tokens(input_ids)
 
         Scheduler.run_batch, LlamaModel.forward = begin_step, forward
+        Scheduler.event_loop_overlap, Scheduler.process_batch_result = run_overlap_loop, end_step
         HostPool.backup_from_device_all_layer, HostPool.load_to_device_per_layer = to_host, to_gpu
 
     def _new_pool(self, pool: Any, *_: Any, **__: Any) -> None:
@@ -73,7 +90,10 @@ class StandIn:
             rows = zip(step.req_pool_indices, step.extend_prefix_lens_cpu, strict=True)
             for request, (row, cached) in zip(self._batch.reqs, rows, strict=True):
                 self._check(self._scheduler.req_to_token_pool.req_to_token[row, :cached], request)
-        time.sleep(steps.sleep_s(steps.prefill_tokens(self._scheduled())))
+        scheduled = self._scheduled()
+        starts_at = max(time.monotonic(), self._in_flight[-1][0] if self._in_flight else 0.0)
+        ends_at = starts_at + steps.sleep_s(steps.prefill_tokens(scheduled))
+        self._in_flight.append((ends_at, scheduled))
 
     def _check(self, slots: Any, request: Any) -> None:
         if len(slots):
@@ -81,10 +101,10 @@ class StandIn:
             differs = (self._marks[slots.long()].long() != tokens).nonzero()
             self._counters.wrong_pages += len((differs // self._scheduler.page_size).unique())
 
-    def _step_ended(self, scheduler: Any, batch: Any, *_: Any, **__: Any) -> None:
+    def _step_ended(self, scheduler: Any, batch: Any, scheduled: list[int]) -> None:
         running = (*batch.reqs, *scheduler.running_batch.reqs)
         has_running = not all(request.finished() for request in running)
-        self._counters.step_ended(self._scheduled(), has_running, time.perf_counter())
+        self._counters.step_ended(scheduled, has_running, time.perf_counter())
 
     def _queued(self, _: Any, *__: Any, is_retracted: bool = False, **___: Any) -> None:
         self._counters.preemptions += is_retracted

@@ -37,7 +37,6 @@ ON_A_CPU = {
     "dtype": "bfloat16",
     "attention_backend": "torch_native",
     "sampling_backend": "pytorch",
-    "disable_overlap_schedule": True,
     "sleep_on_idle": True,
     "mem_fraction_static": 0.9,
     "max_total_tokens": GPU_TOKENS,
@@ -98,6 +97,8 @@ def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Pat
             engine.wait_for_log("ready to roll")
             if run.arm in OUR_ARMS:  # It saves only once it has read the model's weights.
                 engine.wait_for_log("is on record")
+            if engine.counters.overlaps == bool(more.get("disable_overlap_schedule")):
+                raise RuntimeError("SGLang's overlap scheduling is not in the requested state")
             engine.counters.reset()
         before = _totals(engines, store.pids)
         result, urls = logs / "bench.json", [engine.url for engine in engines]
@@ -128,6 +129,7 @@ def _figures(result: Row, engines: Sequence[Engine], counts: Counter[str]) -> Ro
     return figures | {
         "requests_per_s": (figures["requests"] - figures["failed"]) / figures["seconds"],
         "requests_by_engine": [result["engines"].count(n) for n in range(len(engines))],
+        "overlap_scheduling": all(own.overlaps for own in counters),
         "wrong_pages": sum(own.wrong_pages for own in counters),
         "metrics": figures["metrics"] | prefetches,
     }
