@@ -33,7 +33,7 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
     tokens = f"{counts['loaded_tokens']:,} prompt tokens were loaded instead of computed"
     avoided = counts["avoided_microseconds"] / 1e6
     if not avoided:
-        return f"{tokens}; the time that this saved is not known yet"
+        return f"{tokens}; the time that this saved is not known"
     time = duration(avoided) if avoided >= 1 else f"{avoided:.2g} s"
     return f"{tokens}, which saved about {time} of prefill"
 
