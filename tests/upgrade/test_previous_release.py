@@ -116,7 +116,8 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
         assert not [node.name for node in cluster if node.said("Traceback")]
 
 
-def test_a_node_of_the_previous_release_is_not_touched_and_its_memory_is_not_tight():
+def test_a_node_of_the_previous_release_is_touched_only_if_it_supports_that():
+    supported = Path(PREVIOUS, "p2pkv/server/touches.py").exists()  # since 0.7
     with Cluster(0, memory_limit_bytes=4 * MIB) as cluster:
         node = cluster.add_node("old", prefix=IN_PREVIOUS)
         with Cache(cluster.client(), owned=True) as cache:
@@ -125,8 +126,8 @@ def test_a_node_of_the_previous_release_is_not_touched_and_its_memory_is_not_tig
                 cache.client.put(f"k{number:02}", bytes(MIB // 16))
             toucher = Toucher(cache)
             toucher.cache_bytes = 4 * MIB
-            assert toucher.send([[TouchSpan([b"k"], b"99", 2, Touching.USED)]], 1) == [False]
-            assert toucher.is_ample
+            assert toucher.send([[TouchSpan([b"k"], b"99", 2, Touching.USED)]], 1) == [supported]
+            assert (toucher.is_tight, toucher.is_ample) == (supported, not supported)
             (stats,) = cache.client.stats().values()
             assert stats.figures["garbage_total"] == stats.figures["requests_refused_total"] == 0
         assert not node.said("Traceback")
