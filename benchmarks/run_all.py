@@ -27,7 +27,10 @@ TRACES = CONVERSATION, SYNTHETIC, AGENTIC = [
 STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp,memcpy,socket"
 RESTART = f"restarts/restart.py {CONVERSATION} --folder {{out}}"
 SECTIONS = {
-    "two_caches": [f"two_caches.py {trace} --json" for trace in TRACES],
+    "two_caches": [
+        *(f"two_caches.py {trace} --short-outputs --json" for trace in TRACES),
+        f"two_caches.py {AGENTIC} --quick --arms p2pkv,inclusive,lazy_offload --json",
+    ],
     "busy": ["engines.py --json --rounds busy --pairs 3"],
     "sglang": ["engines.py --json --rounds sglang"],
     "large_hit": [

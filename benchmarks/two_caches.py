@@ -1,7 +1,7 @@
 """What a store adds to its engines' own caches: a trace through vLLM's scheduler and real nodes.
 
     python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] [--json]
-    python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] --row 1,450,256,0 --commit 025fb6c
+    python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] --quick --arms p2pkv,lazy_offload
 
 It needs a Python with vLLM, and neither a model nor a GPU. Each host has a node, and an engine with
 vLLM's own scheduler and block pool and with our connector. Sizes are those of Llama 3 70B, whose
@@ -33,8 +33,8 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from importlib.util import find_spec
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +42,7 @@ from lib.earlier import package_of, variables_with
 from lib.playback import report
 from lib.playback.hosts import EngineFailed, Hosts, write_model
 from lib.playback.player import Player
-from lib.playback.scale import Case, Conditions
+from lib.playback.scale import ARMS, MODELS, P2PKV, SHORT_IN_FLIGHT, Case, Conditions
 from lib.playback.turns import Turn, for_fleet, read_turns
 from lib.traces import read_or_exit
 
@@ -53,36 +53,53 @@ from p2pkv.etcd_server import find_etcd
 
 STORE_GIB_MIN = 20
 """A smaller store would shrink to less than the least memory of a node."""
+QUICK_REQUESTS = 2000
+"""On the agentic trace, their distinct blocks fill 450 GB and 512 GiB together three times."""
 NO_VLLM = (
     "This benchmark needs vLLM, which {} does not have. Run `scripts/test-engines --install "
     "vllm-on-cpu`, and start it with .venv-engines/layers/vllm-on-cpu/bin/python."
 )
 
 
+def longest_request(trace: Sequence[Turn], conditions: Conditions) -> int:
+    return max(len(t.blocks) + (0 if conditions.short_outputs else t.output_blocks) for t in trace)
+
+
 def measure(
-    trace: Sequence[Turn], conditions: Conditions, model: Path, logs: Path, case: Case
+    trace: Sequence[Turn], conditions: Conditions, model: Path, logs: Path, case: Case, arm: str
 ) -> report.Row:
-    began, longest = time.monotonic(), max(len(turn.blocks) for turn in trace)
+    began, turns = time.monotonic(), for_fleet(trace, case.hosts, case.moves)
     with ExitStack() as stack:
-        hosts = Hosts(stack, case, conditions, longest, model, logs)
-        counts = Player(for_fleet(trace, case.hosts, case.moves), hosts.engines, conditions).play()
-        return report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
+        hosts = Hosts(stack, case, arm, conditions, longest_request(trace, conditions), model, logs)
+        counts = Player(turns, hosts.engines, conditions, case.engine_blocks).play()
+        row = report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
+    return {"arm": arm, "model": conditions.model} | row
 
 
 def rows_of(
     trace: Sequence[Turn], conditions: Conditions, args: argparse.Namespace
 ) -> Iterator[report.Row]:
-    is_usual = conditions == Conditions() and not args.requests
-    targets = report.TARGETS.get(args.trace.name.partition("_")[0], {}) if is_usual else {}
+    # p2pkv comes last, since its targets refer to the other arms.
+    runs = list(product(args.row, sorted(args.arms, key=lambda arm: arm == P2PKV)))
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(args.jobs) as pool:
         model, logs = Path(folder, "model"), args.logs or Path(folder)
         logs.mkdir(parents=True, exist_ok=True)
-        write_model(model)
+        write_model(model, conditions.model)
         # A single job stays on this thread, where an interrupt reaches it.
         each = pool.map if args.jobs > 1 else map
-        rows = each(partial(measure, trace, conditions, model, logs), args.row)
-        for case, row in zip(args.row, rows, strict=True):
-            yield row | report.verdict(row, targets.get(case))
+        latest: dict[str, report.Row] = {}
+        for row in each(lambda run: measure(trace, conditions, model, logs, *run), runs):
+            latest[row["arm"]] = row
+            if row["arm"] == P2PKV and not args.requests:
+                row |= report.verdict(row, args.trace.name.partition("_")[0], conditions, latest)
+            yield row
+
+
+def arms_of(text: str) -> list[str]:
+    arms = list(dict.fromkeys(arm.strip() for arm in text.split(",")))
+    if not set(arms) <= set(ARMS):
+        raise argparse.ArgumentTypeError(f"{text!r}: must be some of {','.join(ARMS)}")
+    return arms
 
 
 def case_of(text: str) -> Case:
@@ -129,11 +146,15 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="HOSTS,ENGINE_GB,STORE_GIB,MOVES",
         help="may be repeated; MOVES is the chance that a turn goes to any host",
     )
-    add("--requests", type=positive, help="only so many from the trace's start")
+    add("--arms", type=arms_of, default=[P2PKV], help=f"some of {','.join(ARMS)}")
+    add("--model", choices=MODELS, default=usual.model, help="the kinds of layers")
+    add("--short-outputs", action="store_true", help="outputs of 4 tokens, 4 requests at a time")
+    add("--quick", action="store_true", help=f"one row, and {QUICK_REQUESTS} requests")
+    add("--requests", type=positive, help="use only this many from the trace's start")
     add("--crowded", action="store_true", help="running requests hold 0.9 of an engine's cache")
     add("--deaths", type=positive, default=0, help="of the first engine; with 1 it dies half way")
     add("--options", type=options_of, help="of the connector, as JSON")
-    add("--in-flight", type=positive, default=usual.in_flight, help="requests of an engine")
+    add("--in-flight", type=positive, help="limit an engine's requests by number, not by memory")
     add("--step-blocks", type=positive, default=usual.step_blocks, help="that a step computes")
     add("--link-gb-per-s", type=positive, default=usual.link_gb_per_s, help="of saves and loads")
     add("--commit", help="a commit or a checkout's folder, whose p2pkv is measured")
@@ -156,29 +177,33 @@ def run_with(commit: str, arguments: Sequence[str]) -> int:
 def main(arguments: Sequence[str] = sys.argv[1:]) -> None:
     parser = make_parser()
     args = parser.parse_args(arguments)
-    args.row = args.row or report.CASES
+    if args.quick:
+        args.row, args.requests = args.row or [report.CASES[1]], args.requests or QUICK_REQUESTS
+    args.row = args.row or report.CASES + (() if args.short_outputs else report.MOVING_CASES)
+    conditions = Conditions(
+        args.in_flight or (SHORT_IN_FLIGHT if args.short_outputs else None),
+        args.step_blocks,
+        args.link_gb_per_s,
+        args.crowded,
+        args.deaths,
+        args.options,
+        args.short_outputs,
+        args.model,
+    )
     trace = read_or_exit(parser, args.trace, read_turns)[: args.requests]
-    longest = max(len(turn.blocks) for turn in trace)
+    longest = longest_request(trace, conditions)
     if small := [case.engine_gb for case in args.row if case.engine_blocks <= longest]:
         parser.error(f"an engine of {small[0]} GB cannot hold the trace's {longest} blocks")
     if find_spec("vllm") is None:
         sys.exit(NO_VLLM.format(sys.executable))
     if args.commit:
         sys.exit(run_with(args.commit, arguments))
-    conditions = Conditions(
-        args.in_flight,
-        args.step_blocks,
-        args.link_gb_per_s,
-        args.crowded,
-        args.deaths,
-        args.options,
-    )
     columns, rows = report.COLUMNS + (report.AFTER_DEATH,) * bool(args.deaths), []
     table = sys.stderr if args.json else sys.stdout
     try:
         Options.read(args.options or {}).cache_config()
         find_etcd()
-        print(*columns, sep="  ", file=table, flush=True)
+        print(report.line_of({name: name for name in columns}, columns), file=table, flush=True)
         for row in rows_of(trace, conditions, args):
             print(report.line_of(row, columns), file=table, flush=True)
             rows.append(row)

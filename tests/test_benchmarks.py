@@ -25,6 +25,9 @@ from lib import traces
 from lib.compare.processes import Spec, StoreFailed, WorkerProcess
 from lib.compare.report import table
 from lib.compare.work import RUN, Work
+from lib.playback import report as playback_report
+from lib.playback.decoding import Decoding
+from lib.playback.scale import Conditions
 from memory import advice, tenants
 from pictures import readme_picture
 from restarts import lost_node, restart
@@ -206,6 +209,31 @@ def test_a_bad_trace_is_a_usage_error(script, tmp_path: Path, capsys) -> None:
         with pytest.raises(SystemExit, match="2"):
             script.main([f"--trace={tmp_path / name}"])
         assert re.search(f"{name}: .*{reason}", capsys.readouterr().err)
+
+
+def test_an_output_takes_25_ms_a_token_and_pauses_while_it_is_preempted() -> None:
+    decoding = Decoding()
+    decoding.add("r", 512 + 80)
+    decoding.resume("r", 0)
+    assert list(decoding.take_due(12.7)) == []
+    assert list(decoding.take_due(12.9)) == [("r", False)]
+    decoding.resume("r", 13)
+    decoding.preempt("r", 14)
+    assert list(decoding.take_due(50)) == []
+    decoding.resume("r", 50)
+    assert list(decoding.take_due(50.9)) == []
+    assert list(decoding.take_due(51)) == [("r", True)]
+
+
+@pytest.mark.parametrize(
+    ("lazy_offload", "inclusive", "met"),
+    [(0.7, 0.805, True), (0.72, 0.5, False), (0.5, 0.82, False)],
+)
+def test_two_caches_judges_p2pkv_by_the_other_arms(lazy_offload, inclusive, met) -> None:
+    row = playback_report.CASES[1]._asdict() | {"found_share": 0.8, "wrong": 0}
+    found = {"lazy_offload": lazy_offload, "inclusive": inclusive}
+    others = {arm: {"found_share": share} for arm, share in found.items()}
+    assert playback_report.verdict(row, "agentic", Conditions(), others)["met"] is met
 
 
 def test_two_caches_says_how_to_get_vllm(tmp_path: Path, monkeypatch) -> None:

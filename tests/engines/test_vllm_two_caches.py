@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 
 import p2pkv
+from p2pkv.engine_versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 
 SCRIPT = Path(__file__).parents[2] / "benchmarks/two_caches.py"
 SESSIONS, TURNS, FIRST_BLOCKS = 12, 8, 20
 """Each turn adds a block. All prompts of a round take about 300 blocks, or 47 GiB."""
+OUTPUT_TOKENS = 600
 SMALL_ENGINE_GB, AMPLE = 20, 200
 CARELESS_SAVES = """
 
@@ -35,6 +37,7 @@ def trace(tmp_path_factory):
                 {
                     "timestamp": 100 * len(rows),
                     "input_length": 512 * len(blocks),
+                    "output_length": OUTPUT_TOKENS,
                     "hash_ids": blocks,
                 }
             )
@@ -58,7 +61,10 @@ def reusable_share():
 
 def test_an_ample_store_finds_all_that_comes_back_on_any_host(trace):
     code, (one, two) = play(
-        trace, f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0", f"--row=2,{SMALL_ENGINE_GB},{AMPLE},1"
+        trace,
+        "--short-outputs",
+        f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0",
+        f"--row=2,{SMALL_ENGINE_GB},{AMPLE},1",
     )
     assert (code, one["wrong"], two["wrong"], two["hosts"]) == (0, 0, 0, 2)
     assert one["found_share"] == pytest.approx(reusable_share(), abs=0.001)
@@ -67,8 +73,26 @@ def test_an_ample_store_finds_all_that_comes_back_on_any_host(trace):
     assert two["found_share"] > 0.8
 
 
+@pytest.mark.parametrize("model", ["full", "window", "recurrent"])
+def test_long_outputs_saturate_the_engine_and_every_arm_loads_right_blocks(trace, model):
+    if version_of("vllm") < (0, 36):
+        pytest.skip("the copies of lazy_offload are written for vLLM 0.36")
+    arms = ["inclusive", "lazy_offload", "p2pkv"]
+    options = f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0", f"--model={model}", f"--arms={','.join(arms)}"
+    code, rows = play(trace, *options)
+    assert code == 0
+    assert [(r["arm"], r["model"], r["wrong"]) for r in rows] == [(arm, model, 0) for arm in arms]
+    for row in rows:
+        assert row["running_share"] > 0.7
+        assert row["connector"]["loaded_blocks"] > 0
+        # The cache has room for five prompts, and a token takes 25 ms.
+        assert row["virtual_s"] > SESSIONS * TURNS / 5 * OUTPUT_TOKENS * 0.025
+
+
 def test_a_crowded_engine_dies_and_its_successor_loads_from_the_store(trace):
-    code, (row,) = play(trace, f"--row=1,40,{AMPLE},0", "--crowded", "--deaths=1")
+    code, (row,) = play(
+        trace, f"--row=1,40,{AMPLE},0", "--short-outputs", "--crowded", "--deaths=1"
+    )
     assert (code, row["wrong"]) == (0, 0)
     assert row["running_share"] > 0.7
     assert row["found_after_death_share"] > 0.9
@@ -80,6 +104,6 @@ def test_a_save_from_reused_memory_is_noticed(trace, tmp_path):
         module.write(CARELESS_SAVES)
     slow_link = "--link-gb-per-s=1"  # Saves then outlast their requests.
     row = f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0"
-    code, (row,) = play(trace, row, slow_link, "--commit", os.fspath(tmp_path))
+    code, (row,) = play(trace, row, slow_link, "--short-outputs", "--commit", os.fspath(tmp_path))
     assert code == 1
     assert row["wrong"] > 0

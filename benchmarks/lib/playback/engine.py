@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 import tqdm
-import transformers
 import vllm.entrypoints.llm
 import vllm.model_executor.models.llama
 from vllm.model_executor.models import registry
@@ -50,20 +49,6 @@ SAMPLE_STEPS = 7
 """The blocks of running requests are counted in one of so many steps, since that takes long."""
 
 
-def write_model(folder: Path) -> None:
-    """Writes a model whose only purpose is to give a block ``BLOCK_BYTES``."""
-    width = BLOCK_BYTES // (2 * BLOCK_TOKENS * torch.float32.itemsize)
-    config = transformers.LlamaConfig(
-        vocab_size=64,
-        hidden_size=width,
-        intermediate_size=width,
-        num_hidden_layers=1,
-        num_attention_heads=1,
-        max_position_embeddings=1 << 17,
-    )
-    transformers.LlamaForCausalLM(config).save_pretrained(folder)
-
-
 @cache
 def hash_of(block: int) -> bytes:
     """A block's number stands for its whole prefix, so no tokens need to be hashed."""
@@ -71,10 +56,10 @@ def hash_of(block: int) -> bytes:
 
 
 class Engine:
-    """An engine with a cache of ``blocks``, whose prompts have up to ``longest`` blocks."""
+    """An engine with a cache of ``blocks``, whose requests have up to ``longest`` blocks."""
 
     def __init__(
-        self, model: Path, blocks: int, longest: int, options: Any, conditions: Conditions
+        self, model: Path, blocks: int, longest: int, transfer: Any, conditions: Conditions
     ) -> None:
         gc.disable()  # The start makes many objects and no garbage.
         self._llm = vllm.LLM(
@@ -91,34 +76,24 @@ class Engine:
             max_num_batched_tokens=conditions.step_blocks * BLOCK_TOKENS,
             num_gpu_blocks_override=blocks + 1,  # vLLM keeps one block empty.
             kv_cache_memory_bytes=(blocks + 1) * BLOCK_BYTES,
-            kv_transfer_config={
-                "kv_connector": "P2PKVConnector",
-                "kv_role": "kv_both",
-                "kv_load_failure_policy": "recompute",
-                "kv_connector_extra_config": options,
-            },
+            kv_transfer_config=transfer,
         )
         gc.enable()
         self._core = core = self._llm.llm_engine.engine_core.engine_core
         self._scheduler, self._blocks, self._time = core.scheduler, blocks, VirtualTime()
+        assert core.scheduler.block_size == BLOCK_TOKENS
         self._time.replace_clocks()
         self._worker = core.model_executor.driver_worker.worker
         self._worker.attach(core.scheduler, self._time, conditions)
         self._counts = self._worker.counts
         self._is_crowded = conditions.is_crowded
-        self._sampling = vllm.SamplingParams(
-            max_tokens=ANSWER_TOKENS, ignore_eos=True, detokenize=False
-        )
+        self._short_outputs = conditions.short_outputs
         self._turns: dict[str, tuple[Turn, Request]] = {}
         """The requests that have not ended."""
         self._users: Counter[int] = Counter()
         """In a crowded engine, this tells how many of those requests have each block."""
         self._lingering: dict[int, str] = {}
         """The requests of a crowded engine that only hold their blocks, by session and age."""
-        # vLLM would take the counters in every step, and discard them.
-        ours = core.scheduler.connector
-        self._stats = ours.get_kv_connector_stats, self._worker.connector.get_kv_connector_stats
-        ours.get_kv_connector_stats = lambda: None
 
     def run(
         self, now_s: float, arrivals: list[tuple[int, Turn]], until_s: float
@@ -142,7 +117,14 @@ class Engine:
     def _step(self) -> None:
         began_s = self._time.now_s
         self._core.step()
-        self._worker.settle()
+        for name, has_ended in self._worker.decoding.take_due(self._time.now_s):
+            if has_ended:
+                self._worker.answered.append(name)
+                if not self._is_crowded:
+                    self._scheduler.finish_requests([name], RequestStatus.FINISHED_STOPPED)
+            else:
+                self._turns[name][1].append_output_token_ids([TOKEN] * BLOCK_TOKENS)
+        self._worker.transfers.settle()
         self._counts["steps"] += 1
         if self._time.steps % SAMPLE_STEPS == 0:
             seconds = self._time.now_s - began_s
@@ -151,19 +133,28 @@ class Engine:
 
     def _running_blocks(self) -> int:
         """Counts the blocks of the requests that run or load. Those of saves alone do not count."""
-        (manager,) = self._scheduler.kv_cache_manager.coordinator.single_type_managers
-        return len(set().union(*(map(id, table) for table in manager.req_to_blocks.values())))
+        managers = self._scheduler.kv_cache_manager.coordinator.single_type_managers
+        tables = (table for manager in managers for table in manager.req_to_blocks.values())
+        return len(set().union(*(map(id, table) for table in tables)))
 
     def _add(self, name: str, turn: Turn) -> None:
-        hashes = list(map(hash_of, turn.blocks))
+        hashes, max_tokens = list(map(hash_of, turn.blocks)), ANSWER_TOKENS
+        if not self._short_outputs:
+            self._worker.decoding.add(name, turn.output_tokens)
+            # The trace names only the blocks of prompts, so no later prompt has these.
+            for _ in range(turn.output_blocks):
+                hashes.append(hashlib.sha256(hashes[-1] + name.encode()).digest())
+            max_tokens += turn.output_blocks * BLOCK_TOKENS
         request = Request(
             request_id=name,
             # vLLM always computes the last token, so that one lies behind the whole blocks.
-            prompt_token_ids=[TOKEN] * (len(hashes) * BLOCK_TOKENS + 1),
-            sampling_params=self._sampling,
+            prompt_token_ids=[TOKEN] * (len(turn.blocks) * BLOCK_TOKENS + 1),
+            sampling_params=vllm.SamplingParams(
+                max_tokens=max_tokens, ignore_eos=True, detokenize=False
+            ),
             pooling_params=None,
             arrival_time=self._time.now_s,
-            block_hasher=lambda request: [] if request.block_hashes else hashes,
+            block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // BLOCK_TOKENS],
         )
         self._turns[name] = turn, request
         if self._is_crowded:
@@ -171,7 +162,7 @@ class Engine:
             self._make_room(turn.session)
         self._core.add_request(request)
 
-    def _make_room(self, session: int) -> None:
+    def _make_room(self, session: int | None) -> None:
         """Ends the session's last answer, and the oldest others beyond ``CROWDED_SHARE``."""
         lingering, blocks_max = self._lingering, CROWDED_SHARE * self._blocks
         if session in lingering:
@@ -194,6 +185,8 @@ class Engine:
             return {}  # The request was preempted after its answer, and has come back.
         else:
             self._lingering[session] = name
+            if not self._short_outputs:  # A waiting request may need these blocks.
+                self._make_room(None)
         return {int(name): computed}
 
     def _forget(self, name: str) -> Turn:
@@ -205,8 +198,8 @@ class Engine:
         """Returns the engine's and the connector's counts since the last call."""
         counts = Counter(self._counts)
         self._counts.clear()
-        for stats in filter(None, (take() for take in self._stats)):
-            counts.update({f"connector_{name}": count for name, count in stats.data.items()})
+        for name, count in self._worker.transfers.take_counts().items():
+            counts[f"connector_{name}"] = count
         return counts
 
 

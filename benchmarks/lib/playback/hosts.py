@@ -15,7 +15,7 @@ from modelless import PATIENT
 
 import p2pkv
 from lib.earlier import variables_with
-from lib.playback.scale import BLOCK_BYTES, Case, Conditions
+from lib.playback.scale import BLOCK_BYTES, INCLUSIVE, LAZY_OFFLOAD, Case, Conditions
 from lib.playback.timing import TIMEOUT_S
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes
@@ -59,13 +59,13 @@ def _forks() -> Any:
     return context
 
 
-def _call(function: str, *arguments: Any) -> None:
+def _call(module: str, function: str, *arguments: Any) -> None:
     """Runs in a fork, so that the benchmark's own process need not import vLLM."""
-    getattr(import_module("lib.playback.engine"), function)(*arguments)
+    getattr(import_module(f"lib.playback.{module}"), function)(*arguments)
 
 
-def write_model(folder: Path) -> None:
-    process = _forks().Process(target=_call, args=("write_model", folder))
+def write_model(folder: Path, kind: str) -> None:
+    process = _forks().Process(target=_call, args=("models", "write_model", folder, kind))
     process.start()
     process.join()
     if process.exitcode:
@@ -81,7 +81,7 @@ class EngineProcess:
 
     def _start(self) -> None:
         self._pipe, theirs = multiprocessing.Pipe()
-        arguments = "serve", theirs, self._log, *self._arguments
+        arguments = "engine", "serve", theirs, self._log, *self._arguments
         self._process = _forks().Process(target=_call, args=arguments)
         self._process.start()
         theirs.close()
@@ -106,38 +106,58 @@ class EngineProcess:
         self._pipe.close()
 
 
+def start_nodes(stack: ExitStack, case: Case) -> Cluster:
+    """Starts a node for each host. Its engine finds it by the label ``host``."""
+    etcd = stack.enter_context(EtcdCluster(1))
+    memory = case.store_blocks * extent_bytes(BLOCK_BYTES)
+    cluster = stack.enter_context(
+        Cluster(0, etcd=etcd, **NODES | {"memory_limit_bytes": memory, "balance_every_s": 0})
+    )
+    session = {"endpoints": etcd.endpoints, "session_ttl_s": 60}
+    for number in range(case.hosts):
+        cluster.add_node(f"n{number}", wait=False, host=f"n{number}", etcd=session)
+    cluster.wait_settled()
+    return cluster
+
+
 class Hosts:
-    """Each host has a node and an engine, which find each other by the label ``host``."""
+    """Each host has an engine, and a store of the arm's kind."""
 
     def __init__(
         self,
         stack: ExitStack,
         case: Case,
+        arm: str,
         conditions: Conditions,
         longest: int,
         model: Path,
         logs: Path,
     ) -> None:
-        names = [f"n{number}" for number in range(case.hosts)]
-        etcd = stack.enter_context(EtcdCluster(1))
-        memory = case.store_blocks * extent_bytes(BLOCK_BYTES)
-        self.cluster = stack.enter_context(
-            Cluster(0, etcd=etcd, **NODES | {"memory_limit_bytes": memory, "balance_every_s": 0})
-        )
-        session = {"endpoints": etcd.endpoints, "session_ttl_s": 60}
-        for name in names:
-            self.cluster.add_node(name, wait=False, host=name, etcd=session)
-        self.cluster.wait_settled()
-        given = conditions.options or {}
-        options = OPTIONS | given | {"cache": CACHE | THREADS | given.get("cache", {})}
-        options |= {"cluster": self.cluster.name, "etcd_endpoints": list(etcd.endpoints)}
+        self._cluster = None if arm == LAZY_OFFLOAD else start_nodes(stack, case)
+        options = (conditions.options or {}) | ({"late_saves": False} if arm == INCLUSIVE else {})
         self.engines = []
-        for name in names:
-            log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{name}.log"
-            own = options | {"host": name}
-            engine = EngineProcess(log, model, case.engine_blocks, longest, own, conditions)
+        for name in (f"n{number}" for number in range(case.hosts)):
+            log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{arm}_{name}.log"
+            transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+            transfer |= self._connector(case, options | {"host": name})
+            engine = EngineProcess(log, model, case.engine_blocks, longest, transfer, conditions)
             self.engines.append(stack.enter_context(closing(engine)))
 
+    def _connector(self, case: Case, given: dict[str, Any]) -> dict[str, Any]:
+        if (cluster := self._cluster) is None:
+            size = (case.store_blocks + 1) * BLOCK_BYTES  # vLLM keeps one block empty.
+            return {
+                "kv_connector": "PlainCopiesConnector",
+                "kv_connector_module_path": "lib.contest.lazy_offload",
+                "kv_connector_extra_config": {"cpu_bytes_to_use": size, "lazy_offload": True},
+            }
+        options = OPTIONS | given | {"cache": CACHE | THREADS | given.get("cache", {})}
+        options |= {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
+        return {"kv_connector": "P2PKVConnector", "kv_connector_extra_config": options}
+
     def stored_blocks(self) -> int:
-        with self.cluster.client(timeout=TIMEOUT_S) as kv:
+        """Returns the number of blocks in the nodes, or 0 for an arm without nodes."""
+        if self._cluster is None:
+            return 0
+        with self._cluster.client(timeout=TIMEOUT_S) as kv:
             return sum(1 for _ in kv.scan_keys("kv:"))

@@ -30,6 +30,8 @@ class Host:
     progress_s: float = 0.0
     """The engine last got or answered a request at this time."""
     in_flight: set[int] = field(default_factory=set)
+    users: Counter[int] = field(default_factory=Counter)
+    """The number of turns in flight that contain each block."""
     arrivals: list[int] = field(default_factory=list)
     """These turns are in flight, and go to the engine when it runs next."""
 
@@ -38,8 +40,13 @@ class Player:
     """Plays the turns once. A turn is named by its index."""
 
     def __init__(
-        self, turns: Sequence[Turn], engines: Sequence[EngineProcess], conditions: Conditions
+        self,
+        turns: Sequence[Turn],
+        engines: Sequence[EngineProcess],
+        conditions: Conditions,
+        engine_blocks: int,
     ) -> None:
+        self._engine_blocks = engine_blocks
         self._turns, self._in_flight_max = turns, conditions.in_flight
         self._hosts = [Host(engine) for engine in engines]
         parts = conditions.deaths + 1
@@ -83,12 +90,19 @@ class Player:
                 self._take_next()
                 continue
             host = self._hosts[self._turns[self._due[0]].host]
-            if len(host.in_flight) >= self._in_flight_max:
+            if not self._has_room(host):
                 return
+            host.users.update(self._turns[self._due[0]].blocks)
             host.in_flight.add(self._due[0])
             host.arrivals.append(self._due.popleft())
             host.now_s = host.progress_s = max(host.now_s, self._now_s)
             host.has_work = True
+
+    def _has_room(self, host: Host) -> bool:
+        if self._in_flight_max:
+            return len(host.in_flight) < self._in_flight_max
+        # The last request that is sent does not fit, so vLLM itself decides when to admit it.
+        return len(host.users) < self._engine_blocks
 
     def _take_next(self) -> None:
         number, self._next = self._next, self._next + 1
@@ -123,13 +137,14 @@ class Player:
         self._now_s = max(self._now_s, earliest_s)
         for number, computed in answers.items():
             host.in_flight.remove(number)
+            host.users -= Counter(self._turns[number].blocks)
             host.progress_s = host.now_s
             self._answered(number, computed)
         if host.in_flight and host.now_s - host.progress_s >= STUCK_S:
             raise EngineFailed(f"an engine does not answer the requests {sorted(host.in_flight)}")
 
     def _answered(self, number: int, computed: int) -> None:
-        _, session, blocks, host = self._turns[number]
+        _, session, blocks, _, host = self._turns[number]
         asked, found = len(blocks), max(0, len(blocks) - computed)
         if number >= self._first_counted:
             self._counts.update(asked=asked, found=found)

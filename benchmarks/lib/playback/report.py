@@ -3,27 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import Any
 
-from lib.playback.scale import BLOCK_BYTES, Case
+from lib.playback.scale import (
+    BLOCK_BYTES,
+    INCLUSIVE,
+    LAZY_OFFLOAD,
+    SHORT_IN_FLIGHT,
+    Case,
+    Conditions,
+)
 
 Row = dict[str, Any]
-
-
-class Target(NamedTuple):
-    found_share_min: float
-    saved_share_max: float = float("inf")
-
-    def met(self, row: Row) -> bool:
-        return (
-            row["found_share"] >= self.found_share_min
-            and row["saved_share"] <= self.saved_share_max
-            and not row["wrong"]
-        )
-
-    def __str__(self) -> str:
-        saved = f", saved ≤ {self.saved_share_max}" if self.saved_share_max < float("inf") else ""
-        return f"found ≥ {self.found_share_min}{saved}"
 
 
 CASES = (
@@ -33,22 +25,28 @@ CASES = (
     Case(1, 450, 2048, 0),
     Case(2, 950, 1024, 1),
 )
-TARGETS = {
-    "agentic": {
-        CASES[0]: Target(0.52),
-        CASES[1]: Target(0.72),
-        CASES[2]: Target(0.92),
-        CASES[3]: Target(0.94, saved_share_max=1.2),
-        CASES[4]: Target(0.865),
-    },
-    "conversation": {CASES[0]: Target(0.071), CASES[1]: Target(0.117), CASES[2]: Target(0.216)},
-    "synthetic": {CASES[0]: Target(0.272), CASES[1]: Target(0.345), CASES[2]: Target(0.523)},
+MOVING_CASES = Case(2, 450, 1024, 0.07), Case(2, 450, 1024, 0.15)
+SHORT_OUTPUTS = Conditions(in_flight=SHORT_IN_FLIGHT, short_outputs=True)
+FOUND_MIN = {
+    "agentic": (0.57, 0.74, 0.92, 0.94, 0.881),
+    "conversation": (0.071, 0.12, 0.22),
+    "synthetic": (0.28, 0.37, 0.55),
 }
-"""The targets hold for whole traces under the default conditions, by the first word of a trace's
-name. Where sessions move, the target is what release 0.6 finds, less 0.015. Those of the last
-two traces lie 0.02 below a simulated store that saves a block just before its engine evicts it."""
+"""The targets for CASES with short outputs, by the first word of a trace's name. None is more
+than 0.02 below the result of release 0.7."""
+MISSES_MAX = (
+    (CASES[0], Conditions(), 0.7),
+    (CASES[1], Conditions(), 0.7),
+    (CASES[1], Conditions(is_crowded=True), 0.7),
+    (CASES[1], Conditions(model="window"), 0.85),
+)
+"""The targets on the agentic trace, as fractions of the misses of lazy offloading."""
+AMPLE_SAVED_MAX = 1.2
+BELOW_INCLUSIVE_MAX = 0.01
 COLUMNS = (
     *Case._fields,
+    "model",
+    "arm",
     "found_share",
     "saved_share",
     "running_share",
@@ -56,6 +54,7 @@ COLUMNS = (
     "wrong",
     "seconds",
 )
+WIDTHS = {"model": 9, "arm": 12}
 AFTER_DEATH = "found_after_death_share"
 
 
@@ -85,12 +84,32 @@ def row_of(case: Case, counts: Counter[str], stored_blocks: int, seconds: float)
     return row
 
 
-def verdict(row: Row, target: Target | None) -> Row:
-    return {"wanted": str(target), "met": target.met(row)} if target else {}
+def _found_minimums(
+    trace: str, case: Case, conditions: Conditions, others: Mapping[str, Row]
+) -> Iterator[float]:
+    if conditions == SHORT_OUTPUTS:
+        targets = zip(CASES, FOUND_MIN.get(trace, ()), strict=False)
+        yield from (found for each, found in targets if each == case)
+    if INCLUSIVE in others:
+        yield others[INCLUSIVE]["found_share"] - BELOW_INCLUSIVE_MAX
+    if LAZY_OFFLOAD in others and trace == "agentic":
+        misses = 1 - others[LAZY_OFFLOAD]["found_share"]
+        yield from (1 - part * misses for *key, part in MISSES_MAX if key == [case, conditions])
+
+
+def verdict(row: Row, trace: str, conditions: Conditions, others: Mapping[str, Row]) -> Row:
+    """Judges p2pkv's row for a whole trace. ``others`` has the same case's rows by arm."""
+    case, checks = Case(*(row[field] for field in Case._fields)), {}
+    if found := round(max(_found_minimums(trace, case, conditions, others), default=0), 4):
+        checks[f"found ≥ {found}"] = row["found_share"] >= found
+    if (trace, case, conditions.model) == ("agentic", CASES[3], "full"):
+        checks[f"saved ≤ {AMPLE_SAVED_MAX}"] = row["saved_share"] <= AMPLE_SAVED_MAX
+    met = all(checks.values()) and not row["wrong"]
+    return {"wanted": ", ".join(checks), "met": met} if checks else {}
 
 
 def line_of(row: Row, columns: tuple[str, ...]) -> str:
-    cells = [f"{row.get(name, '-'):>{len(name)}}" for name in columns]
+    cells = [f"{row.get(name, '-'):>{WIDTHS.get(name, len(name))}}" for name in columns]
     if "met" in row:
         cells.append(f"{row['wanted']}: {'met' if row['met'] else 'NOT met'}")
     return "  ".join(cells)

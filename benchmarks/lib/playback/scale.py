@@ -11,9 +11,15 @@ BLOCK_TOKENS = 32
 BLOCK_BYTES = 8192
 """A block is one value of this size here."""
 ANSWER_TOKENS = 4
-"""Every answer has this many tokens. It fills no block, since the trace names only prompts'."""
+"""With short outputs, every output has this many tokens."""
+SHORT_IN_FLIGHT = 4
+"""With short outputs, an engine gets this many requests at a time."""
+TOKEN_S = 0.025
+"""Otherwise outputs have the trace's lengths, and each token takes this long."""
 CROWDED_SHARE = 0.9
 """The running requests of a crowded engine hold this fraction of its cache."""
+P2PKV, INCLUSIVE, LAZY_OFFLOAD = ARMS = "p2pkv", "inclusive", "lazy_offload"
+MODELS = "full", "window", "recurrent"
 
 
 class Case(NamedTuple):
@@ -37,8 +43,8 @@ class Case(NamedTuple):
 class Conditions(NamedTuple):
     """The settings that all rows share."""
 
-    in_flight: int = 4
-    """An engine is given at most this many requests at once."""
+    in_flight: int | None = None
+    """An engine gets at most this many requests at a time. None: as many as fill its cache."""
     step_blocks: int = 32
     """A step computes at most this many blocks."""
     link_gb_per_s: float = 100.0
@@ -49,3 +55,5 @@ class Conditions(NamedTuple):
     """The first host's engine is killed and replaced this often, at equal intervals."""
     options: dict[str, Any] | None = None
     """These options of the connector replace the benchmark's."""
+    short_outputs: bool = False
+    model: str = MODELS[0]

@@ -50,18 +50,17 @@ class Batch(NamedTuple):
 
 
 class Link:
-    """Keeps the jobs of a pool back until their blocks would have crossed the GPUs' bus.
+    """Delays jobs until their blocks would have crossed the GPUs' bus.
 
     A save thus reads the engine's memory at its very end, and a load writes it at its very end.
     """
 
-    def __init__(self, pool: JobPool, time: VirtualTime, gb_per_s: float) -> None:
+    def __init__(self, time: VirtualTime, gb_per_s: float) -> None:
         self._time, self._block_s = time, REAL_BLOCK_BYTES / (gb_per_s * 1e9)
         self._new: list[Job] = []
         self._batches: deque[Batch] = deque()
-        pool.submit = self._keep_back
 
-    def _keep_back(self, job: Job, size: int = 0) -> bool:
+    def submit(self, job: Job, size: int = 0) -> bool:
         self._new.append(job)
         return True
 
@@ -89,7 +88,7 @@ class Background:
     """Runs the jobs of a cache's pools on the engine's thread, when that settles them.
 
     Waking a thread for each job would take a fifth of a run. Only the pools whose jobs somebody
-    waits for keep their threads. A ``Link`` that is made later takes its pool over.
+    waits for keep their threads.
     """
 
     def __init__(self, cache: Any) -> None:

@@ -15,7 +15,12 @@ class Turn(NamedTuple):
     session: int
     blocks: list[int]
     """The numbers of the prompt's whole blocks."""
+    output_tokens: int
     host: int = 0
+
+    @property
+    def output_blocks(self) -> int:
+        return (self.output_tokens - 1) // TRACE_BLOCK_TOKENS
 
 
 def read_turns(path: Path) -> Iterator[Turn]:
@@ -35,7 +40,8 @@ def read_turns(path: Path) -> Iterator[Turn]:
             session = number
         last_prompts.update(dict.fromkeys(blocks, (session, len(blocks))))
         if blocks:
-            yield Turn((row.timestamp - rows[0].timestamp) / 1000, session, blocks)
+            at_s = (row.timestamp - rows[0].timestamp) / 1000
+            yield Turn(at_s, session, blocks, max(1, row.output_length))
 
 
 def for_fleet(trace: Sequence[Turn], hosts: int, moves: float) -> list[Turn]:
@@ -47,8 +53,8 @@ def for_fleet(trace: Sequence[Turn], hosts: int, moves: float) -> list[Turn]:
     for copy in range(hosts):
         base, shift = copy << 32, span * copy / hosts
         turns += [
-            Turn((at_s + shift) % span, base + session, [base + block for block in blocks])
-            for at_s, session, blocks, _ in trace
+            Turn((at_s + shift) % span, base + session, [base + block for block in blocks], output)
+            for at_s, session, blocks, output, _ in trace
         ]
     turns.sort(key=lambda turn: turn.at_s)
     homes: dict[int, int] = {}

@@ -6,6 +6,7 @@ compares them before a request first uses a block that it has not written itself
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
@@ -17,12 +18,16 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from lib.playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, Conditions
-from lib.playback.timing import Background, Link, VirtualTime
+from lib.playback.connectors import LazyOffloadTransfers, P2PKVTransfers
+from lib.playback.decoding import Decoding
+from lib.playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, TOKEN_S, Conditions
+from lib.playback.timing import Link, VirtualTime
 from lib.traces import TRACE_BLOCK_TOKENS
 
 STEP_S = 0.1
-"""A step takes this long beside its prompts. It stands for several steps of a real answer."""
+"""With short outputs, a step takes this long beside its prompts, and stands for several."""
+SKIP_MAX_S = 1.0
+"""Steps that would only decode are skipped for at most this long, so that timers still fire."""
 PREFILL_TOKENS_PER_S = 30_000
 """Eight H100s compute the prompts of Llama 3 70B at about this rate."""
 EMPTY_STEP_S = 0.005
@@ -33,9 +38,10 @@ TOKEN = 2
 
 
 class Memory:
-    """The engine's blocks. Each one repeats a word that is taken from its hash."""
+    """The engine's blocks. Each one repeats a word that is derived from its hash and group."""
 
     def __init__(self, cache: Any) -> None:
+        """``cache`` is the tensor of any attention layer, since all groups share their memory."""
         in_order = torch.as_strided(cache, (cache.numel(),), (1,))
         self._rows = in_order.numpy().view(np.uint64).reshape(len(cache), BLOCK_BYTES // 8)
         self._is_known = np.zeros(len(cache), bool)
@@ -46,22 +52,23 @@ class Memory:
         self._rows[blocks, 0] = 0
         self._is_known[blocks] = False
 
-    def compute(self, blocks: Sequence[int], hashes: Sequence[bytes]) -> None:
-        self._rows[blocks] = _words(hashes)
+    def compute(self, blocks: Sequence[int], hashes: Sequence[bytes], group: int) -> None:
+        self._rows[blocks] = _words(hashes, group)
         self._is_known[blocks] = True
 
-    def count_wrong(self, blocks: Sequence[int], hashes: Sequence[bytes]) -> int:
+    def count_wrong(self, blocks: Sequence[int], hashes: Sequence[bytes], group: int) -> int:
         """Compares the blocks that were loaded."""
         table = np.array(blocks, np.intp)
         places = np.flatnonzero(~self._is_known[table])
         if not len(places):
             return 0
         self._is_known[table] = True
-        return int((self._rows[table[places]] != _words(hashes)[places]).any(axis=1).sum())
+        return int((self._rows[table[places]] != _words(hashes, group)[places]).any(axis=1).sum())
 
 
-def _words(hashes: Sequence[bytes]) -> Any:
-    return np.frombuffer(b"".join(hashes), np.uint64).reshape(len(hashes), -1)[:, :1] & FINITE
+def _words(hashes: Sequence[bytes], group: int) -> Any:
+    first = np.frombuffer(b"".join(hashes), np.uint64).reshape(len(hashes), -1)[:, :1]
+    return (first ^ np.uint64(group)) & FINITE
 
 
 class PlaybackWorker(CPUWorker):
@@ -75,19 +82,20 @@ class PlaybackWorker(CPUWorker):
         """Prepares the steps, once the scheduler exists in this process."""
         self._scheduler, self._time, self._is_crowded = scheduler, time, conditions.is_crowded
         self.connector = get_kv_transfer_group()
-        (layer,) = self.vllm_config.compilation_config.static_forward_context.values()
-        self._memory = Memory(layer.kv_cache)
-        cache, rate = self.connector._cache, conditions.link_gb_per_s
-        self._of_scheduler = Background(scheduler.connector._cache)
-        self._of_worker = Background(cache)
-        self._saves = Link(cache.store_pool, time, rate)
-        self._loads = Link(cache.load_pool.dispatcher, time, rate)
+        layers = self.vllm_config.compilation_config.static_forward_context.values()
+        self._memory = Memory(next(x.kv_cache for x in layers if torch.is_tensor(x.kv_cache)))
+        self._saves, self._loads = (Link(time, conditions.link_gb_per_s) for _ in range(2))
+        is_ours = type(self.connector).__name__ == "P2PKVConnector"
+        kind = P2PKVTransfers if is_ours else LazyOffloadTransfers
+        self.transfers = kind(scheduler.connector, self.connector, self._saves, self._loads)
+        self._short_outputs = conditions.short_outputs
+        self.decoding = Decoding()
         self._empty_steps = 0
         self.until_s = 0.0
         """A step that computes nothing does not wait beyond this time, when a request may come."""
         self.counts: Counter[str] = Counter()
         self.computed: Counter[str] = Counter()
-        """The blocks that were computed for each request, also again after a preemption."""
+        """The prompt blocks that were computed for each request, also again after a preemption."""
         self.answered: list[str] = []
         """The requests that have reached their answer's last token."""
         pool = scheduler.kv_cache_manager.block_pool
@@ -102,18 +110,20 @@ class PlaybackWorker(CPUWorker):
 
     def execute_model(self, step: Any) -> ModelRunnerOutput:
         connector, metadata = self.connector, step.kv_connector_metadata
-        saved, loaded = _planned_blocks(metadata.step)
-        self._of_scheduler.settle()
+        saved, loaded = self.transfers.planned_blocks(metadata)
+        self.transfers.settle()
+        for name in step.preempted_req_ids or ():
+            self.decoding.preempt(name, self._time.now_s)
         connector.handle_preemptions(metadata)
         connector.bind_connector_metadata(metadata)
         connector.start_load_kv(None)
         self._loads.start(loaded)
-        output = self._compute(step)
+        output = self._compute(step, starts_transfers=bool(saved or loaded))
         connector.wait_for_save()
         self._saves.start(saved)
         self._saves.run_due()
         self._loads.run_due()
-        self._of_worker.settle()
+        self.transfers.settle()
         results = connector.get_transfer_results(step.finished_req_ids)
         output.kv_connector_output = KVConnectorOutput(
             finished_sending=results.finished_sending or None,
@@ -126,24 +136,29 @@ class PlaybackWorker(CPUWorker):
         self._time.steps += 1
         return output
 
-    def settle(self) -> None:
-        """Runs the jobs that the scheduler's connector has started since the step."""
-        self._of_scheduler.settle()
-
-    def _compute(self, step: Any) -> ModelRunnerOutput:
-        scheduled, before = step.num_scheduled_tokens, self.counts["computed_blocks"]
-        names = list(scheduled)
-        tokens = [self._next_tokens(name, scheduled[name]) for name in names]
-        if scheduled:
-            prefill_tokens = (self.counts["computed_blocks"] - before) * TRACE_BLOCK_TOKENS
-            self._time.now_s += STEP_S + prefill_tokens / PREFILL_TOKENS_PER_S
+    def _compute(self, step: Any, *, starts_transfers: bool) -> ModelRunnerOutput:
+        names, requests = list(step.num_scheduled_tokens), self._scheduler.requests
+        blocks = sum(self._write(requests[n], step.num_scheduled_tokens[n]) for n in names)
+        self._write_checkpoints(step)
+        if names:
+            prefill_s = blocks * TRACE_BLOCK_TOKENS / PREFILL_TOKENS_PER_S
+            self._time.now_s += (STEP_S if self._short_outputs else TOKEN_S) + prefill_s
             self._empty_steps = 0
+        elif self.decoding.next_due_s < math.inf:
+            self._decode(0 if starts_transfers else SKIP_MAX_S)
         else:
             self._wait()
+        tokens = [self._next_tokens(requests[name]) for name in names]
         output = {"req_ids": names, "sampled_token_ids": tokens}
         if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
             output["req_id_to_index"] = {name: index for index, name in enumerate(names)}
         return ModelRunnerOutput(**output)
+
+    def _decode(self, limit_s: float) -> None:
+        """Lets at least one step of decoding pass, and more while nothing else is due."""
+        ends = [self._saves.next_due_s, self._loads.next_due_s, self.decoding.next_due_s]
+        end_s = min(self.until_s, self._time.now_s + limit_s, *filter(None, ends))
+        self._time.now_s = max(self._time.now_s + TOKEN_S, end_s)
 
     def _wait(self) -> None:
         """Lets time pass until the next transfer ends or the next request may come."""
@@ -155,29 +170,44 @@ class PlaybackWorker(CPUWorker):
         end_s = min(self.until_s, *(end for end in ends if end is not None))
         self._time.now_s = max(now_s + EMPTY_STEP_S, end_s)
 
-    def _next_tokens(self, name: str, new_tokens: int) -> list[int]:
-        request = self._scheduler.requests[name]
+    def _write(self, request: Any, new_tokens: int) -> int:
+        """Checks the blocks that a step reads, and writes those that it fills.
+
+        Returns how many of the latter belong to the prompt.
+        """
         end, hashes = request.num_computed_tokens, request.block_hashes  # It counts this step.
         start, stop = (end - new_tokens) // BLOCK_TOKENS, end // BLOCK_TOKENS
-        if end - new_tokens < request.num_prompt_tokens or request.num_preemptions:
-            (table,) = self._scheduler.kv_cache_manager.get_block_ids(name)
-            self.counts["wrong"] += self._memory.count_wrong(table[:start], hashes[:start])
-            if start < stop:
-                self._memory.compute(table[start:stop], hashes[start:stop])
-                self.counts["computed_blocks"] += stop - start
-                self.computed[name] += stop - start
-        if end < request.num_tokens:
+        manager = self._scheduler.kv_cache_manager
+        for group, table in enumerate(manager.get_block_ids(request.request_id)):
+            of_group = manager.coordinator.single_type_managers[group]
+            first = max(0, of_group.get_num_skipped_tokens(end - new_tokens)) // BLOCK_TOKENS
+            read = slice(first, start)
+            self.counts["wrong"] += self._memory.count_wrong(table[read], hashes[read], group)
+            # A recurrent group has the null block, 0, wherever it keeps no state.
+            if new := {table[at]: hashes[at] for at in range(start, stop) if table[at]}:
+                self._memory.compute(list(new), list(new.values()), group)
+        of_prompt = max(0, min(stop, request.num_prompt_tokens // BLOCK_TOKENS) - start)
+        self.counts["computed_blocks"] += stop - start
+        self.computed[request.request_id] += of_prompt
+        return of_prompt
+
+    def _write_checkpoints(self, step: Any) -> None:
+        """Writes the recurrent states that vLLM 0.36 keeps outside a request's block table."""
+        for group, wanted in (getattr(step, "mamba_prefill_checkpoints", None) or {}).items():
+            for name, (offset, block) in wanted.items():
+                request = self._scheduler.requests[name]
+                end = request.num_computed_tokens - step.num_scheduled_tokens[name] + offset
+                last = request.block_hashes[end // BLOCK_TOKENS - 1]
+                self._memory.compute([block], [last], group)
+
+    def _next_tokens(self, request: Any) -> list[int]:
+        """A request that gets no token keeps running and holds its blocks, but is not scheduled."""
+        if request.num_computed_tokens < request.num_tokens:
+            return []
+        if not self._short_outputs:
+            self.decoding.resume(request.request_id, self._time.now_s)
             return []
         if request.num_output_tokens < ANSWER_TOKENS - 1:
             return [TOKEN]
-        self.answered.append(name)
-        # Without a token, the request keeps running and holds its blocks, as in a long answer.
+        self.answered.append(request.request_id)
         return [] if self._is_crowded else [TOKEN]
-
-
-def _planned_blocks(plan: Any) -> tuple[int, int]:
-    """Returns how many blocks a step's plan saves, in whichever of its lists, and loads."""
-    lists = (field for field in plan if isinstance(field, list))
-    every = sum(len(getattr(transfer, "blocks", ())) for field in lists for transfer in field)
-    loaded = sum(len(load.blocks) for load in plan.loads)
-    return every - loaded, loaded
