@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pkv.adapters.vllm.tally import BY_REASON, COUNTS, ENCODER_COUNTS, TIER_COUNTS
+from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS, TIER_COUNTS
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
@@ -62,7 +62,9 @@ def page() -> str:
     parts = [section(title, NOTES.get(title, ""), PREFIX, rows) for title, rows in TOPICS.items()]
     reasons = "by [`reason`](engines.md#why-a-block-was-not-loaded-or-saved)"
     by_reason = {name: f"{text}, {reasons}" for name, text in BY_REASON.items()}
-    counts = COUNTS | by_reason | ENCODER_COUNTS | TIER_COUNTS
+    states = "by [`state`](exclusive-caching.md#check-whether-it-is-on)"
+    by_state = {name: f"{text}, {states}" for name, text in BY_STATE.items()}
+    counts = COUNTS | by_reason | by_state | ENCODER_COUNTS | TIER_COUNTS
     vllm = [MetricDescription(f"{name}_total", f"{text}.") for name, text in counts.items()]
     return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, "vllm:p2pkv_", vllm)])
 

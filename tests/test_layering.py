@@ -23,13 +23,15 @@ ORDER = """
 ORDER_WITHIN = {
     "adapters": """
         keys | logs | finite | reasons < notices < fingerprint | nodes | events < cache | watching
-        < options | placement | hints < vllm | sglang | lmcache | mooncake < shim | gpu_checks
+        < exclusive < options | placement | hints < vllm | sglang | lmcache | mooncake
+        < shim | gpu_checks
     """,
     "adapters.cache": """
         backlog | bounds | history | hits | outcomes | pace | sizes | usage
         < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
     """,
     "adapters.events": "ledger < watching",
+    "adapters.exclusive": "history < policy < reporting",
     "adapters.fingerprint": """
         sampling | settings | harmless | digest_cache < announcing | checkpoints | tensor_digests
         < loaded_files < loaders | weights
@@ -37,7 +39,7 @@ ORDER_WITHIN = {
     "adapters.hints": "hints < retention",
     "adapters.nodes": "health | neighbours | node_choice < hosts < survey",
     "adapters.placement": """
-        directory | moves | offers | relay_buffers | touches < chains < entry_writer | homes
+        directory | offers | relay_buffers | touches < chains < entry_writer | homes
         < search_plan | relay
         < finding | recent < placer
     """,
@@ -166,7 +168,7 @@ def test_a_pure_module_of_the_connector_uses_none_that_acts(trees):
         packages = {package_of(name) for name in names if name != "random.Random"}
         return bool(IMPURE & packages) or any(map(acts, used))
 
-    path = re.compile(r"adapters\.(cache|placement|nodes|vllm\.scheduler)\.")
+    path = re.compile(r"adapters\.(cache|exclusive|placement|nodes|vllm\.scheduler)\.")
     pure = [m for m in trees if path.match(m) and "Pure" in (ast.get_docstring(trees[m]) or "")]
     assert "adapters.nodes.health" in pure
     assert [module for module in pure if acts(module)] == []

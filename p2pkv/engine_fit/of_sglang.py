@@ -229,7 +229,10 @@ _POSITIONS: list[FitRule] = [
 
 # The adapter completes in-flight transfers before a flush.
 _DRAINING: list[FitRule] = [
-    Uses(f"{_SRT}.managers.io_struct", "FlushCacheReqInput ReleaseMemoryOccupationReqInput"),
+    Uses(
+        f"{_SRT}.managers.io_struct",
+        "FlushCacheReqInput ReleaseMemoryOccupationReqInput ShutdownReq",
+    ),
     Contains(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", ("recv_req.flush_cache",)),
     Uses(f"{_SCHEDULER}:Scheduler", "enable_hierarchical_cache is_fully_idle(ignore_waiting=)"),
     Contains(f"{_SCHEDULER}:Scheduler.is_fully_idle", ("if self.enable_hierarchical_cache:",)),
@@ -280,7 +283,8 @@ _INSPECTED: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Req",
         f"""extra_key lora_id multimodal_inputs token_type_ids origin_input_ids last_host_node
-        last_node skip_radix_cache_insert {FIELDS_THAT_KEEP_OUT}""",
+        cached_tokens cached_tokens_device last_node skip_radix_cache_insert
+        {FIELDS_THAT_KEEP_OUT}""",
     ),
     Uses(f"{_SCHEDULER}:MultimodalInputs", "mm_items padded_input_ids mrope_positions"),
     Uses(

@@ -18,7 +18,7 @@ _IDENTITY: list[FitRule] = [
         """vllm_config model_executor scheduler request_block_hasher is_sleeping()
         add_request(request=, ...) collective_rpc(method=, ...) _reset_caches
         reset_prefix_cache(reset_running_requests=, reset_connector=, ...)
-        preprocess_add_request
+        preprocess_add_request sleep(level=, ...)
         add_lora(lora_request=, ...) remove_lora(lora_id=, ...)""",
     ),
     Uses("vllm.v1.engine.core:EngineCoreProc", "input_queue"),
@@ -53,7 +53,8 @@ _IDENTITY: list[FitRule] = [
         "vllm.config:VllmConfig",
         """instance_id model_config cache_config parallel_config scheduler_config device_config
         load_config offload_config attention_config lora_config speculative_config
-        compilation_config kv_transfer_config ec_transfer_config kv_events_config""",
+        compilation_config kv_transfer_config ec_transfer_config kv_events_config
+        shutdown_timeout""",
     ),
     Uses(
         "vllm.config:ModelConfig",
@@ -166,6 +167,8 @@ _SCHEDULER: list[FitRule] = [
         free_block_queue get_num_free_blocks()""",
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
+    Uses(f"{_CORE}.kv_cache_utils:FreeKVCacheBlockQueue", "_cached_head", since=(0, 36)),
+    Uses("vllm.v1.engine.core:EngineCoreProc", "_handle_shutdown()"),
     Uses(f"{_CORE}.block_pool:BlockPool", "get_cached_block(block_hash, kv_cache_group_ids)"),
     Uses(f"{_CORE}.block_pool:BlockPool", "num_hash_lookahead_tokens", since=(0, 33)),
     Uses(
@@ -176,7 +179,7 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.single_type_kv_cache_manager:MambaManager", "_mid_block_states", since=(0, 35)),
     Uses(
         f"{_CORE}.kv_cache_utils:KVCacheBlock",
-        "block_id ref_cnt block_hash prev_free_block next_free_block",
+        "block_id ref_cnt block_hash block_hash_num_tokens prev_free_block next_free_block",
     ),
     Uses(
         f"{_CORE}.kv_cache_utils:FreeKVCacheBlockQueue",

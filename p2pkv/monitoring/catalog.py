@@ -92,6 +92,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "`dropped` instead of saving. The hit rate is found / (found + missed), summed over "
            "the nodes. The LMCache and Mooncake adapters report no tokens.",
            labels=("fingerprint", "model", "outcome")),
+        _M("engine_requests_total",
+           "Requests that vLLM and SGLang have started with `exclusive` or `inclusive` caching.",
+           labels=("fingerprint", "model", "outcome")),
         _M("engine_loaded_bytes_total", "Bytes that engines have loaded.",
            labels=("fingerprint", "model")),
         _M("engine_local_bytes_total",

@@ -8,8 +8,7 @@ import msgspec
 
 from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import NodeAnswer
-from p2pkv.server.touches import AMPLE
+from p2pkv.monitoring.reports import EngineUsage, NodeAnswer
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
@@ -56,7 +55,7 @@ def sizing(seen: Observation) -> Sizing:
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     caches = int(sum(node.metric("engine_cache_bytes") for node in nodes))
-    beside_engines = list(_beside_engines(nodes, memory, caches))
+    beside_engines = list(_beside_engines(seen.engines, memory, caches))
     if reason := _why_no_estimate(nodes, curve):
         message = " ".join([reason, *beside_engines])
         return Sizing(message, copies=_copies(seen, []), engine_cache_bytes=caches)
@@ -80,17 +79,25 @@ def sizing(seen: Observation) -> Sizing:
     return Sizing(" ".join(sentences), shown, enough, _copies(seen, points), drives, caches)
 
 
-def _beside_engines(nodes: Collection[NodeAnswer], memory: float, caches: int) -> Iterator[str]:
+def _beside_engines(engines: Collection[EngineUsage], memory: float, caches: int) -> Iterator[str]:
     """Says what the nodes add to their engines' own caches, whose hits no node sees."""
     if not caches:
         return
     yield f"The engines' own caches hold {size(caches)}, and their hits are not counted here."
-    if any(node.metric("redundant_evicted_bytes_total") for node in nodes):
-        yield f"The nodes keep what those lack, so both hold up to {size(caches + int(memory))}."
-    elif memory < AMPLE * caches and any(n.metric("objects_evicted_total") for n in nodes):
+    exclusive, inclusive = (
+        sum(engine.counts[name] for engine in engines)
+        for name in ("exclusive_requests", "inclusive_requests")
+    )
+    if exclusive:
+        share = exclusive / (exclusive + inclusive)
         yield (
-            "The nodes hold the same blocks, so a conversation that stays on its engine gains only "
-            "from the memory beyond that size; docs/sizing.md says when they keep other blocks."
+            f"Exclusive caching was on for {share:.0%} of the requests so far. While it is on, "
+            f"engines and nodes together hold up to {size(caches + int(memory))}."
+        )
+    elif inclusive:
+        yield (
+            "Exclusive caching was off for all requests so far, so the nodes also hold the blocks "
+            "of those caches. Each engine logs the reason."
         )
 
 

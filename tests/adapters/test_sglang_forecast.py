@@ -14,19 +14,14 @@ from p2pkv.adapters.sglang.forecast import EvictionForecast
 POOL = 1000
 
 
-def filled():
-    """Returns the forecast of a pool that nine prompts have just filled for the first time."""
+def exclusive():
     forecast = EvictionForecast(POOL)
-    for name in "abcdefghi":
-        assert not forecast.keeps_up
-        forecast.released([(name, 100)], is_owed=False)
-        assert forecast.take_due(POOL, 0) == []
-    assert forecast.keeps_up
+    forecast.is_exclusive = True
     return forecast
 
 
 def turned_over():
-    forecast = filled()
+    forecast = exclusive()
     for name in range(8):
         forecast.released([(name, 100)], is_owed=False)
         assert forecast.take_due(POOL, 0) == []
@@ -34,7 +29,7 @@ def turned_over():
 
 
 def test_nodes_are_due_in_the_order_of_their_release_and_a_prompt_from_its_end():
-    forecast = filled()
+    forecast = exclusive()
     forecast.released([("start", 100), ("end", 100)], is_owed=False)
     forecast.released([("later", 100)], is_owed=False)
     assert forecast.take_due(POOL, 0) == []
@@ -55,17 +50,24 @@ def test_a_node_that_a_request_uses_again_is_due_last():
     assert forecast.take_due(POOL, POOL) == [2, 3, 4, 5, 6, 7, 0]
 
 
-def test_a_crowded_engine_saves_what_it_owes_and_then_nothing_until_its_pool_has_turned_over():
+def test_a_saturated_engine_writes_a_request_back_at_its_end():
+    forecast = exclusive()
+    forecast.released([("ended", 100)], is_owed=False)
+    assert forecast.take_due(200, 0) == ["ended"]
+
+
+def test_inclusive_caching_writes_back_only_what_is_still_owed():
     forecast = turned_over()
-    assert forecast.take_due(100, 0) == list(range(8))
+    forecast.is_exclusive = False
     forecast.released([("begun before", 100)], is_owed=True)
-    due = []
-    for name in range(100, 117):
-        assert not forecast.keeps_up
-        forecast.released([(name, 100)], is_owed=False)
-        due += forecast.take_due(POOL, 0)
-    assert forecast.keeps_up
-    assert due == ["begun before"]
+    forecast.released([("later", 100)], is_owed=False)
+    assert forecast.take_due(POOL, POOL) == [*range(8), "begun before"]
+    forecast.released([("last", 100)], is_owed=False)
+    assert forecast.take_newest(POOL) == []
+
+
+def test_a_flush_takes_the_newest_nodes_that_fit_and_the_oldest_of_them_first():
+    assert turned_over().take_newest(350) == [5, 6, 7]
 
 
 @pytest.mark.parametrize("release", ["run_batch", "an idle step"])

@@ -515,6 +515,15 @@ def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path)
     run(program("promtool"), "check", "rules", tmp_path / "rules")
 
 
+def test_the_dashboard_uses_metrics_that_the_engines_export():
+    from p2pkv.adapters.sglang import counters
+    from p2pkv.adapters.vllm import tally
+
+    exported = {f"vllm:p2pkv_{name}_total" for name in tally.BY_STATE}
+    exported |= {f"sglang:p2pkv_{name}" for name in counters.BY_STATE}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(DASHBOARD))) == exported
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(("lookups", "shown"), [(60, 0.25), (0, 1)])
 def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path, lookups, shown):

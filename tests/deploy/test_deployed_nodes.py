@@ -93,7 +93,7 @@ def not_exported(metrics):
     asked = set()
     for query in queries:
         groups = re.findall(r"\w+", " ".join(re.findall(r"by \((.*?)\)", query)))
-        for name, matchers in re.findall(r"(p2pkv_\w+)(\{.*?\})?", query):
+        for name, matchers in re.findall(r"(?<!:)(p2pkv_\w+)(\{.*?\})?", query):
             asked |= {(name,), *((name, label) for label in groups)}
             for label, values in re.findall(r'(\w+)=~?"(.*?)"', matchers):
                 asked |= {(name, label, value) for value in values.split("|")}

@@ -352,6 +352,11 @@ def test_a_tight_store_adds_its_size_to_the_gpus(etcd, model, tmp_path, argument
                     assert tokens == right.setdefault(str(prompt), tokens)
                     found += [hit] * (turn >= 3)
                     time.sleep(1.5 * QUIET_S)  # A prompt is touched only after that time.
+            assert ("exclusive caching is on" in engine.log) == late_saves
+            for method in ("release_memory_occupation", "resume_memory_occupation"):
+                engine.call("method", name_of_method=method, tags=["kv_cache"])
+            for prompt in prompts[:-5:-1]:
+                assert engine.ask_all([prompt]) == [(right[str(prompt)], TOKENS)]
             assert "Traceback" not in engine.log
     share = sum(found) / (len(found) * TOKENS)
     assert share >= 0.8 if late_saves else share <= 0.3, found

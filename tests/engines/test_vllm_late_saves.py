@@ -5,7 +5,9 @@ is compared with that of an engine without any cache.
 """
 
 import itertools
+import multiprocessing.connection
 import random
+import re
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -15,6 +17,7 @@ import pytest
 import vllm_models
 from clusters import Cluster
 from keyside import NEW, key_file
+from test_vllm_hybrid import FAMILIES
 from vllm_forks import (
     BLOCK,
     Engine,
@@ -35,6 +38,7 @@ BLOCK_BYTES = 32 << 10
 PROMPTS, PROMPT_BLOCKS = 21, 8
 """Together they take 1.3 times the engine's cache."""
 AT_ONCE = 3
+FLUSHED = "most recent blocks are written back"
 ENGINE = {"num_gpu_blocks_override": BLOCKS + 1, "max_model_len": 512}
 TWO_RANKS = {
     "tensor_parallel_size": 2,
@@ -77,7 +81,13 @@ def tight_store(etcd, times=1, nodes=1, **config):
 
 def counters(llm):
     ours = [metric for metric in llm.get_metrics() if metric.name.startswith("vllm:p2pkv_")]
-    return Counter({metric.name.removeprefix("vllm:p2pkv_"): metric.value for metric in ours})
+    names = (m.labels.get("state") or m.name.removeprefix("vllm:p2pkv_") for m in ours)
+    return Counter(dict(zip(names, (metric.value for metric in ours), strict=True)))
+
+
+def state(engine):
+    """Returns the state of exclusive caching that the engine has logged last."""
+    return re.findall(r"exclusive caching is \w+ \((\w+)\)", engine.log())[-1]
 
 
 def ask_all(engines, right, *, rough=False, prompts=None):
@@ -102,6 +112,18 @@ def settle(engine, right):
         ask_all([engine], right)
 
 
+def sleep(llm):
+    """A sleep keeps the memory of a CPU, so this overwrites the cache as a GPU may."""
+
+    def overwrite(worker):
+        for layer in worker.vllm_config.compilation_config.static_forward_context.values():
+            layer.kv_cache.numpy().fill(1)
+
+    llm.sleep(level=1)
+    llm.wake_up()
+    core_of(llm).model_executor.collective_rpc(overwrite)
+
+
 def test_the_store_adds_its_size_to_the_engines_cache_unless_that_is_turned_off(etcd, old, right):
     for late_saves, wanted in ((True, 1), (False, 0)):
         with (
@@ -113,10 +135,12 @@ def test_the_store_adds_its_size_to_the_engines_cache_unless_that_is_turned_off(
             seen = engine.do(counters)
             assert bool(seen["late_saved_blocks"]) == late_saves
             assert not seen["save_failed_blocks"]
+            assert state(engine) == ("exclusive" if late_saves else "disabled")
+            assert seen[state(engine)] >= 2 * PROMPTS
 
 
 @pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
-def test_answers_stay_right_through_preemptions_aborts_an_update_and_a_reset(
+def test_answers_stay_right_through_preemptions_aborts_a_sleep_an_update_and_a_reset(
     etcd, old, new, right, arguments
 ):
     def goes_on_rightly(right):
@@ -135,7 +159,11 @@ def test_answers_stay_right_through_preemptions_aborts_an_update_and_a_reset(
         Engine(old, connector(cluster), **ENGINE | arguments) as engine,
     ):
         goes_on_rightly(right)
-        assert engine.do(clear_own_caches)
+        engine.do(sleep)
+        assert FLUSHED in engine.log()
+        newest = engine.do(serve, prompts_of(0)[-AT_ONCE:]).answers
+        assert [answer.cached for answer in newest] == [PROMPT_BLOCKS * BLOCK] * AT_ONCE
+        assert differences(newest, right[-AT_ONCE:], 0.01) == []
         goes_on_rightly(right)
         # vLLM keeps the blocks of the old weights, and evicts them while it serves other prompts.
         engine.do(update, new)
@@ -146,6 +174,8 @@ def test_answers_stay_right_through_preemptions_aborts_an_update_and_a_reset(
         assert (engine.do(counters) - before)["loaded_blocks"] == 0
         assert engine.do(clear_own_caches)
         goes_on_rightly(of_new)
+        assert engine.do(clear_own_caches)
+        assert engine.log().count(FLUSHED) == 1
 
 
 def test_a_tenant_gains_as_much(etcd, old, right, tmp_path):
@@ -305,19 +335,15 @@ def redundant_evictions(cluster):
         return sum(node.figures["redundant_evicted_bytes_total"] for node in kv.stats().values())
 
 
-def test_no_block_is_redundant_before_the_engines_cache_has_turned_over(etcd, old):
-    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+def test_a_full_store_stays_inclusive_without_capacity_misses(etcd, old, right):
+    with tight_store(etcd, times=2) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
         with cluster.client() as kv:
-            for number in range(2 * BLOCKS):
+            for number in range(3 * BLOCKS):
                 kv.put(f"other{number}", bytes(BLOCK_BYTES))
-            redundant = []
-            for prompt in prompts_of(0):
-                for _ in range(2):
-                    engine.do(serve, [prompt])
-                (node,) = kv.stats().values()
-                redundant.append(node.figures["memory_redundant_bytes"])
-        assert not any(redundant[: PROMPTS // 2])
-        assert redundant[-1]
+        settle(engine, right)
+        assert state(engine) == "no_misses"
+        assert engine.do(counters)["saved_blocks"] == PROMPTS * PROMPT_BLOCKS
+        assert redundant_evictions(cluster) == 0
 
 
 def test_a_large_store_takes_each_block_once(etcd, old, right):
@@ -362,3 +388,165 @@ def test_an_engine_serves_on_when_its_node_dies_and_saves_late_again_when_it_is_
         deadline = time.monotonic() + 600
         while ask_all([engine], right) < 1:
             assert time.monotonic() < deadline
+
+
+def test_a_prefill_engine_writes_nothing_back(etcd, old):
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        for prompt in prompts_of(0) * 3:
+            engine.do(serve_for_others, prompt, False)
+        assert state(engine) == "no_misses"
+        assert not engine.do(counters)["late_saved_blocks"]
+
+
+# -- a saturated engine
+
+
+def serve_saturated(llm, prompts, seed):
+    """Returns the answers, and the number of write-backs that began at the end of a request."""
+    write_backs = core_of(llm).scheduler.connector._scheduler.ageing.write_backs
+    with mock.patch.object(write_backs, "start_kept", wraps=write_backs.start_kept) as spy:
+        return serve(llm, prompts, seed), spy.call_count
+
+
+@pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
+def test_a_saturated_engine_writes_requests_back_when_they_end(etcd, old, right, arguments):
+    arguments = ENGINE | arguments | {"max_num_seqs": 12}  # These hold 0.84 of the cache.
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **arguments) as engine:
+        settle(engine, right)
+        assert state(engine) == "exclusive"
+        for seed in (None, 1, 2):
+            served, at_the_end = engine.do(serve_saturated, prompts_of(0) * 2, seed)
+            assert differences(served.answers, right * 2, 0.01) == []
+            assert served.held_blocks == 0
+            if seed is None:
+                assert at_the_end > 0
+                cached = sum(answer.cached for answer in served.answers[PROMPTS:])
+                assert cached > 0.6 * PROMPTS * PROMPT_BLOCKS * BLOCK
+
+
+def test_a_stalled_node_makes_caching_inclusive_and_stalls_no_request(etcd, old, right):
+    hasty = {"lookup_timeout_s": 1, "transfer_timeout_s": 2, "compute_bytes_per_s": 0}
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster, cache=hasty, path="tcp"), **ENGINE) as engine,
+    ):
+        settle(engine, right)
+        assert state(engine) == "exclusive"
+        cluster["n0"].pause()
+        try:
+            ask_all([engine], right)
+        finally:
+            cluster["n0"].resume()
+        assert state(engine) in ("backoff", "no_node")
+
+
+# -- a stop and a sleep
+
+
+def blocks_found(engine, prompts):
+    """Saves nothing, so that one prompt does not evict the next."""
+
+    def ask(llm):
+        sampling = greedy(1)
+        sampling.extra_args = {"kv_transfer_params": {"max_offload_tokens": 0}}
+        asked = [{"prompt_token_ids": prompt} for prompt in prompts]
+        return [o.num_cached_tokens // BLOCK for o in llm.generate(asked, sampling, use_tqdm=False)]
+
+    return engine.do(ask)
+
+
+@pytest.mark.parametrize("is_tenant", [False, True], ids=["node", "quota"])
+def test_a_sleep_leaves_the_newest_prompts_in_a_store_of_half_the_cache(
+    etcd, old, right, tmp_path, is_tenant
+):
+    keyed = {"key_file": key_file(tmp_path / "key", NEW)} if is_tenant else {}
+    with tight_store(etcd, times=2 if is_tenant else 1, **keyed) as cluster:
+        quota = {"memory_max": 0.5}
+        options = {"key_file": str(cluster.add_tenant("ours", **quota))} if is_tenant else {}
+        twice = ENGINE | {"num_gpu_blocks_override": 2 * BLOCKS + 1}
+        prompts = (prompts_of(0) + prompts_of(1))[:38]
+        with Engine(old, connector(cluster, **options), **twice) as engine:
+            for prompt in prompts * 2:
+                engine.do(serve, [prompt], None, 1)
+            assert state(engine) == "exclusive"
+            engine.do(sleep)
+            found = blocks_found(engine, prompts[::-1])
+    assert found[:11] == [PROMPT_BLOCKS] * 11
+
+
+def test_a_sleep_does_not_wait_for_a_stalled_node(etcd, old, right):
+    """The transfers' own timeout is longer than this test may take."""
+    patient = {"lookup_timeout_s": 60, "transfer_timeout_s": 3600, "compute_bytes_per_s": 0}
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster, cache=patient), **ENGINE) as engine,
+    ):
+        settle(engine, right)
+        cluster["n0"].pause()
+        try:
+            engine.do(sleep)
+        finally:
+            cluster["n0"].resume()
+        assert "the final write-back failed or timed out" in engine.log()
+        ask_all([engine], right)
+
+
+def serve_and_stop(llm, prompts):
+    for prompt in prompts:
+        llm.generate([{"prompt_token_ids": prompt}], greedy(12), use_tqdm=False)
+    (core,) = [child for child in multiprocessing.active_children() if "EngineCore" in child.name]
+    core.terminate()
+    assert multiprocessing.connection.wait([core.sentinel], 300)
+
+
+def test_a_graceful_stop_leaves_the_newest_prompts_to_the_successor(etcd, old, right):
+    server = ENGINE | {
+        "shutdown_timeout": 300,
+        "variables": {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"},
+    }
+    with tight_store(etcd) as cluster:
+        with Engine(old, connector(cluster), **server) as engine:
+            engine.do(serve_and_stop, prompts_of(0) * 3)
+            assert state(engine) == "exclusive"
+            assert FLUSHED in engine.log()
+        with Engine(old, connector(cluster), **ENGINE) as successor:
+            answers = successor.do(serve, prompts_of(0)[-12:]).answers
+    assert [answer.cached for answer in answers] == [PROMPT_BLOCKS * BLOCK] * 12
+    assert differences(answers, right[-12:], 0.01) == []
+
+
+# -- hybrid models
+
+
+def sizes_of(llm):
+    ours = core_of(llm).scheduler.connector._scheduler
+    return ours._layers.block_tokens, ours.ageing._toucher.cache_bytes, ours.ageing.policy._cache
+
+
+@pytest.mark.parametrize(
+    "name", ["Gemma 3", "Gemma 4, two block sizes", "Nemotron-H", "Qwen3.5, fine hashes"]
+)
+def test_a_hybrid_model_gains_with_right_answers(etcd, tmp_path, name):
+    """The prompts share their start, and take 1.2 times the cache without windows and states."""
+    family, chance = FAMILIES[name], random.Random(0)
+    model = vllm_models.tiny(
+        tmp_path, family.kind, **family.fields, max_position_embeddings=1 << 14
+    )
+    arguments = family.arguments | {"num_gpu_blocks_override": 2 * BLOCKS + 1}
+    arguments["max_model_len"] = 1 << 14 if "Qwen" in name else 2048
+    with tight_store(etcd) as cluster, Engine(model, connector(cluster), **arguments) as engine:
+        block, cache_bytes, cache_tokens = engine.do(sizes_of)
+    start, own = random_tokens(chance, 2 * block), 20 * block + 40
+    prompts = [start + random_tokens(chance, own) for _ in range(int(1.2 * cache_tokens / own))]
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=cache_bytes) as cluster,
+        Engine(model, connector(cluster), **arguments) as engine,
+    ):
+        right, *later = (
+            [engine.do(serve, [prompt], seed).answers[0] for prompt in prompts]
+            for seed in (None, None, None, None, 1)
+        )
+        assert engine.do(counters)["late_saved_blocks"] > 0
+        assert engine.do(held_blocks) == 0
+    assert [differences(answers, right, family.tolerance) for answers in later] == [[]] * 4
+    assert sum(answer.cached for answer in later[2]) > 0.8 * sum(map(len, prompts))

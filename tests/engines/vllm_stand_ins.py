@@ -19,6 +19,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
+from vllm.v1.engine import utils as engine_utils
 from vllm.v1.executor import multiproc_executor
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.tiering import spec as tiering
@@ -33,7 +34,9 @@ gc.collect = lambda generation=2: 0
 # vLLM would start another Python to look at a model's class.
 registry._run_in_subprocess = lambda look: look()
 # On a CPU, vLLM would spawn its ranks, and each would import it again.
-multiproc_executor.get_mp_context = lambda: multiprocessing.get_context("fork")
+engine_utils.get_mp_context = multiproc_executor.get_mp_context = lambda: (
+    multiprocessing.get_context("fork")
+)
 if find_spec("torchvision") is None:  # LLaVA imports these, and uses them for Pixtral only
     for name in ("image_processing_pixtral", "processing_pixtral"):
         sys.modules[f"transformers.models.pixtral.{name}"] = mock.MagicMock()

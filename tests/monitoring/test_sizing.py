@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
 from p2pkv.monitoring.sizing import sizing
 from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
@@ -11,18 +11,24 @@ from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 from p2pkv.types import Member
 
 
-def node(rate, asked=5000, name="a", loaded=0, **figures):
+def node(rate, asked=5000, name="a", loaded=0, engines=(), **figures):
     """``rate`` gives the hit rate for a factor of the memory; with None there is no curve."""
     found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
     curve = rate and MissRatioCurve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
     return NodeAnswer(
-        NodeStats(Member(name, 1), {}, usual | figures), report=NodeReport(curve=curve)
+        NodeStats(Member(name, 1), {}, usual | figures),
+        report=NodeReport(curve=curve, engines=list(engines)),
     )
 
 
 def told(*nodes):
     return sizing(Observation("x", None, dict(zip("abc", nodes, strict=False))))
+
+
+def beside_engine(**counts):
+    figures = {"engine_cache_bytes": 8 << 30, "redundant_evicted_bytes_total": 1}
+    return node(rising, engines=[EngineUsage("f", "m", counts)], **figures)
 
 
 def rising(factor):
@@ -43,11 +49,9 @@ def rising(factor):
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
         (node(rising, engine_cache_bytes=8 << 30), "8.0 GiB, and their hits are not counted"),
-        (node(rising, engine_cache_bytes=8 << 30), "gains only from the memory beyond that size"),
-        (
-            node(rising, asked=0, engine_cache_bytes=8 << 30, redundant_evicted_bytes_total=1),
-            "both hold up to 24.0 GiB",
-        ),
+        (beside_engine(inclusive_requests=9), "Exclusive caching was off for all requests"),
+        (beside_engine(exclusive_requests=1, inclusive_requests=9), "on for 10% of the requests"),
+        (beside_engine(exclusive_requests=1), "together hold up to 24.0 GiB"),
         (node(None), "No node reports"),
     ],
 )

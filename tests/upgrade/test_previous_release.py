@@ -127,7 +127,7 @@ def test_a_node_of_the_previous_release_is_touched_only_if_it_supports_that():
             toucher = Toucher(cache)
             toucher.cache_bytes = 4 * MIB
             assert toucher.send([[TouchSpan([b"k"], b"99", 2, Touching.USED)]], 1) == [supported]
-            assert (toucher.is_tight, toucher.is_ample) == (supported, not supported)
+            assert toucher.store.name == ("FULL" if supported else "UNAVAILABLE")
             (stats,) = cache.client.stats().values()
             assert stats.figures["garbage_total"] == stats.figures["requests_refused_total"] == 0
         assert not node.said("Traceback")

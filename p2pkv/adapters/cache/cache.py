@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -352,7 +353,8 @@ class Cache:
 
         Returns the number of copies of each, or 0 where ``if_absent`` found the key. With
         ``skip_present`` it first asks which keys are there, and sends only the others. ``options``
-        are those of ``Client.put_from``; a missing ``cost`` is estimated from the engine's pace.
+        are those of ``Client.put_from``; a missing ``cost`` is estimated from the engine's pace,
+        and a ``timeout`` can only shorten the cache's own.
         """
         _check_pairs("values", values, keys)
         size = sum(map(size_of, values))
@@ -362,7 +364,7 @@ class Cache:
                 options["cost"] = min(cost, COST_US_MAX / 1e6)
         if skip_present:
             return self._store_missing(keys, values, ttl, options)
-        timeout = self.patience(size)
+        timeout = min(self.patience(size), options.pop("timeout", math.inf))
         self._access.keep_connections(keys)
         outcomes = self.ask(
             keys,

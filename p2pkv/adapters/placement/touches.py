@@ -1,7 +1,8 @@
-"""Tells the nodes how an engine's blocks age, and hears whether its host's memory is tight."""
+"""Tells the nodes how an engine's blocks age, and learns the state of its host's store."""
 
 from __future__ import annotations
 
+import math
 from binascii import hexlify
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
@@ -10,8 +11,9 @@ from random import SystemRandom
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import JoinedJobs
+from p2pkv.adapters.exclusive.policy import Store
 from p2pkv.adapters.keys import BlockKeys, heads_of
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.operations.touches import Prompts
 from p2pkv.protocol.wire import Touched, Touching, TouchSpan
 from p2pkv.types import Member
@@ -20,6 +22,8 @@ log = logs.logger(__name__)
 
 ENGINE_MAX = 0xFFFF
 """An engine's number must fit into an entry of the directory."""
+USABLE = 0.9
+"""Blocks can fill this fraction of a node, beside directory entries and free space for puts."""
 
 
 def spans_of(
@@ -31,6 +35,15 @@ def spans_of(
         yield TouchSpan(heads, hexlify(b"".join(alike)), 2 * length, how)
 
 
+def _state_of(responses: Sequence[Touched | None]) -> Store:
+    nodes = [response for response in responses if response is not None]
+    if not nodes or len(nodes) < len(responses):
+        return Store.UNAVAILABLE
+    if not all(node.is_small for node in nodes):
+        return Store.LARGE
+    return Store.FULL if any(node.is_full for node in nodes) else Store.NOT_FULL
+
+
 class Toucher:
     """Any thread may use it. Only ``send`` waits."""
 
@@ -40,20 +53,16 @@ class Toucher:
         """Nodes and entries tell engines apart by this number. Two that share it only miss more."""
         self.cache_bytes = 0
         """The size of the engine's own cache, or 0 if it is not known."""
-        self._answers: list[Touched] = []
-        """What the nodes of this host have said last."""
-        # A touch that has waited too long could call a block redundant after its late save.
+        self.store = Store.UNAVAILABLE
+        # A touch that has waited too long could call a block redundant after its write-back.
         self._jobs = JoinedJobs(cache.offer_pool, self._send_waiting, lambda waiting, why: None)
 
     @property
-    def is_ample(self) -> bool:
-        """Returns True if this host's nodes have said that they gain nothing by late saves."""
-        return not all(answer.is_small for answer in self._answers)
-
-    @property
-    def is_tight(self) -> bool:
-        """Returns True if they have said that they do, and some of them is full."""
-        return not self.is_ample and any(answer.is_full for answer in self._answers)
+    def capacity(self) -> float:
+        """Returns how much this host's nodes hold, as a multiple of the engine's cache."""
+        table = self._cache.client.router.table
+        copies = 1 + max(map(len, table.backups), default=0) if table else 1
+        return USABLE * sum(self._local_sizes().values()) / copies / max(1, self.cache_bytes)
 
     def submit(self, describe: Callable[[], Prompts]) -> None:
         """Has a thread of the cache describe prompts and touch them."""
@@ -62,28 +71,31 @@ class Toucher:
     def _send_waiting(self, waiting: Sequence[Callable[[], Prompts]]) -> None:
         self.send([prompt for describe in waiting for prompt in describe()], self.engine)
 
-    def send(self, prompts: Prompts, engine: int) -> list[bool]:
+    def send(self, prompts: Prompts, engine: int, timeout: float = math.inf) -> list[bool]:
         """Touches prompts. Returns for each of their blocks whether the store certainly has it."""
         cache, caches = self._cache, self._parts_of_cache()
-        away, timeout = (
-            set(filter(None, cache.calls.health.failing)),
-            cache.config.transfer_timeout_s,
-        )
+        away = set(filter(None, cache.calls.health.failing))
+        timeout = min(timeout, cache.config.transfer_timeout_s)
         try:
+            if timeout <= 0:
+                raise DeadlineExceeded("no time is left")
             found, answers = cache.client.touch_prompts(
                 prompts, engine, away, caches, timeout=timeout
             )
         except P2PKVError as e:  # Saves meet the same trouble, and warn of it.
             log.debug("blocks were not touched: %s", e)
             found, answers = [False] * sum(s.block_count for p in prompts for s in p), {}
-        self._answers = [answers.get(node, Touched(b"")) for node in caches] or [Touched(b"")]
+        self.store = _state_of([answers.get(node) for node in caches])
         return found
+
+    def _local_sizes(self) -> dict[Member, float]:
+        known = self._cache.survey.choice.sizes
+        return {node: known[node] for node in self._cache.host.nodes if node in known}
 
     def _parts_of_cache(self) -> dict[Member, int]:
         """Divides the engine's cache among the nodes of its host, as its blocks are."""
         if not self.cache_bytes:
             return {}
-        known = self._cache.survey.choice.sizes
-        sizes = {node: known[node] for node in self._cache.host.nodes if node in known}
+        sizes = self._local_sizes()
         total = sum(sizes.values())
         return {node: max(1, int(self.cache_bytes * n / total)) for node, n in sizes.items()}

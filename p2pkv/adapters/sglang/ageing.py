@@ -1,12 +1,7 @@
 """Decides how the pages that a rank has saved age in the store.
 
-Usually a prompt is touched as used. But the GPU keeps the same pages, and a store that is not much
-larger would add next to nothing. There the pages are touched as *redundant*, so the store evicts
-them first, and gets them back by a late save. That needs all of these:
-
-* The nodes of this host say that their memory is tight (``server/touches.py``).
-* Conversations stay on this engine, since no other engine can load what only its GPU has.
-* Late saves keep up (``forecast``).
+With inclusive caching, a prompt is touched as used. With exclusive caching, its pages are touched
+as redundant until their write-back (``late_saves``).
 """
 
 from __future__ import annotations
@@ -66,10 +61,7 @@ class PageAgeing:
 
     @property
     def _drops_redundant(self) -> bool:
-        late, locator = self._late, self._locator
-        return bool(
-            late and late.keeps_up and locator.toucher.is_tight and locator.conversations_stay
-        )
+        return self._late is not None and self._late.is_exclusive
 
     def _token_bytes(self, view: PoolView) -> int:
         pools = [view.pools[name].pages for name in self._saved_pools]

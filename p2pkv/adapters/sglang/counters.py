@@ -10,6 +10,8 @@ from functools import cache
 from typing import Any
 
 from p2pkv import clock
+from p2pkv.adapters.exclusive.policy import State
+from p2pkv.adapters.exclusive.reporting import METRIC, METRIC_HELP
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 
 TRANSFERS_MAX = 4096
@@ -28,6 +30,7 @@ BY_REASON = {
     "unsaved_pages_total": "Pages that SGLang has offered, and that were not saved.",
 }
 """Among the figures, these are named ``name:reason``."""
+BY_STATE = {f"{METRIC}_total": f"{METRIC_HELP}."}
 
 
 @cache
@@ -35,8 +38,14 @@ def _metric(name: str) -> Any:
     """SGLang's server publishes the counters of all its processes. Each may be made only once."""
     import prometheus_client
 
-    labels = ["tp_rank", "pp_rank", *["reason"] * (name in BY_REASON)]
-    return prometheus_client.Counter(f"sglang:p2pkv_{name}", (COUNTERS | BY_REASON)[name], labels)
+    labels = [
+        "tp_rank",
+        "pp_rank",
+        *["reason"] * (name in BY_REASON),
+        *["state"] * (name in BY_STATE),
+    ]
+    text = (COUNTERS | BY_REASON | BY_STATE)[name]
+    return prometheus_client.Counter(f"sglang:p2pkv_{name}", text, labels)
 
 
 class SGLangCounters:
@@ -78,6 +87,9 @@ class SGLangCounters:
             self._add(pages, f"{kind}_pages_total", reason)
         if reason is NotSaved.NONFINITE:
             self._add(pages, "nonfinite_pages_total")
+
+    def count_state(self, state: State) -> None:
+        self._add(1, f"{METRIC}_total", state)
 
     def count_lost_entries(self, entries: int) -> None:
         self._add(entries, "entries_failed_total")

@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -25,13 +26,28 @@ DRAIN_GRACE_S = 10.0
 DRAIN_TIMEOUT_S = 60.0
 """After this time, SGLang is left to refuse the flush. Its watchdog fires after 300 s."""
 DRAIN_POLL_S = 0.002
+WRITE_BACK_S = {"ReleaseMemoryOccupationReqInput": SLEEP_FLUSH_S, "ShutdownReq": DRAIN_GRACE_S}
+"""Before these requests, the pages that only the GPU has are written back for at most this long.
+SGLang kills a stopping scheduler after 15 s."""
 
 
 def flushes(message: Any) -> bool:
     return type(message).__name__ in FLUSHING_REQUESTS or bool(getattr(message, "flush_cache", 0))
 
 
-def drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
+def write_back_s(message: Any) -> float | None:
+    """Returns the time for write-backs before a request, or None if it keeps the GPU's cache."""
+    seconds = WRITE_BACK_S.get(type(message).__name__)
+    tags = seconds and getattr(message, "tags", None)
+    return seconds if not tags or "kv_cache" in tags else None
+
+
+def drain(
+    scheduler: Any,
+    requeue: Callable[[Any], None],
+    suspend: Callable[[bool], None],
+    grace_s: float | None = None,
+) -> None:
     """Does nothing if running requests prevent the flush anyway. Never raises.
 
     ``requeue`` gets each waiting request whose loaded pages are dropped. ``suspend`` switches the
@@ -39,14 +55,16 @@ def drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[boo
     """
     try:
         if scheduler.enable_hierarchical_cache:
-            _drain(scheduler, requeue, suspend)
+            _drain(scheduler, requeue, suspend, grace_s or DRAIN_GRACE_S)
     except Exception as error:
         log.exception("in-flight transfers cannot be drained, so the flush may fail: %r", error)
     finally:
         suspend(False)
 
 
-def _drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
+def _drain(
+    scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None], grace_s: float
+) -> None:
     cache, began = scheduler.tree_cache, time.monotonic()
     # A pipeline stage relays the request only after handling it, so it must not start a poll that
     # involves the next stage.
@@ -58,7 +76,7 @@ def _drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bo
         if not _on_all_ranks(cache, waited_s < DRAIN_TIMEOUT_S):
             log.error("transfers are still in flight after %.0f s: retry /flush_cache", waited_s)
             return
-        suspend(waited_s >= DRAIN_GRACE_S)
+        suspend(waited_s >= grace_s)
         # The wrappers on the instance would start new lookups and saves.
         type(cache).check_hicache_events(cache)
         _drop_loaded_pages(scheduler, requeue)
@@ -91,8 +109,13 @@ def _is_idle_but_for_transfers(scheduler: Any) -> bool:
         scheduler.enable_hierarchical_cache = True
 
 
-def _on_all_ranks(cache: Any, condition: object) -> bool:
+def largest_of_ranks(cache: Any, *values: int) -> list[int]:
+    """Returns the maximum of each value over all ranks. This is a collective operation."""
     torch = import_module("torch")
-    vote = torch.tensor([int(bool(condition))], device="cpu")
-    cache._all_reduce_attn_groups(vote, torch.distributed.ReduceOp.MIN)
-    return bool(vote.item())
+    votes = torch.tensor([int(value) for value in values], device="cpu")
+    cache._all_reduce_attn_groups(votes, torch.distributed.ReduceOp.MAX)
+    return list(votes.tolist())
+
+
+def _on_all_ranks(cache: Any, condition: object) -> bool:
+    return not largest_of_ranks(cache, not condition)[0]

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.exclusive.reporting import NOT_BY_HOST, TURNED_OFF
 from p2pkv.adapters.fingerprint import checkpoints, loaders
 from p2pkv.adapters.fingerprint.checkpoints import Checkpoint, UnknownWeights
 from p2pkv.adapters.fingerprint.loaded_files import LoadedFiles
@@ -65,7 +66,7 @@ class Engine:
         self.hit_tokens_max: int | None = None
         """SGLang's host pool takes no longer hit."""
         self._knows_host_pool = False
-        self._saves_late = False
+        self._why_inclusive = ""
         self._tells = True
         """True for the one rank that logs what holds for all."""
         self.float8: Any = None
@@ -221,7 +222,9 @@ class Engine:
         """Tells the listener the state, now and whenever it changes."""
         self._tells = is_first_rank
         by_host = direct and places_by_host(options.placement, options.naming)
-        self._saves_late = by_host and options.late_saves
+        self._why_inclusive = "" if by_host else NOT_BY_HOST
+        if not options.late_saves:
+            self._why_inclusive = TURNED_OFF
         self._offers = OfferBudget() if direct else None
         self._scheduler.queue.is_wanted = True
         legacy = self._listeners[listener] = options.naming == "legacy"
@@ -332,6 +335,8 @@ class Engine:
     def admits(self, request: internals.SGLangRequest) -> None:
         if self._listeners and not self._knows_host_pool:
             self._note_host_pool()
+        if self._listeners and self._tells:
+            self.late_saves.report_request()
         if not self._is_known and not self._is_off and self._update_began_at is None:
             with self._guarded():
                 self._read_weights(Weights.last_digest)
@@ -345,9 +350,9 @@ class Engine:
         if self._offers is not None and self._offers.allows_offer():
             with self._guarded():
                 copied = self._scheduler.lacks_host_cache
-                # A late save brings back all but what stays on the GPU for good.
+                # A write-back restores all but what stays on the GPU for good.
                 pages = request.offer_own_pages(
-                    from_gpu=copied, only_shared=self.late_saves.keeps_up
+                    from_gpu=copied, only_shared=self.late_saves.writes_back
                 )
                 self._offers.offered(pages, are_copied=copied)
 
@@ -362,8 +367,7 @@ class Engine:
         if pool is None:
             return
         self.hit_tokens_max = pool.hit_max
-        if self._saves_late and self.passes_prefixes:
-            self.late_saves.begin()
+        self.late_saves.begin(self._why_inclusive if self.passes_prefixes else NOT_BY_HOST)
         if self._tells and (why := host_pool.warning(pool)):
             log.warning("%s", why)
         if self._tells and pool.hit_max:

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
-AHEAD = 0.15
-"""This fraction of the GPU's pool is saved ahead of its evictions, as under vLLM."""
+from p2pkv.adapters.exclusive.policy import AHEAD
 
 
 class _Node(NamedTuple):
@@ -31,20 +31,14 @@ class EvictionForecast:
         self._nodes: OrderedDict[Hashable, _Node] = OrderedDict()
         """The released nodes that were not due yet, from the one that is evicted first."""
         self._tokens = 0
-        self._probation = 1
-        """So many tokens must still become due while running requests leave room. A new engine
-        thus fills its pool first, and one that was crowded turns it over once."""
-
-    @property
-    def keeps_up(self) -> bool:
-        """Returns True if pages may be redundant, since they stay long enough for a late save."""
-        return self._probation <= 0
+        self.is_exclusive = False
+        """True while any rank uses exclusive caching. The ranks vote on it."""
 
     def held(self, nodes: Iterable[Hashable]) -> bool:
         """Notes that a running request holds these nodes. Returns True if they are owed a save."""
         taken = [self._nodes.pop(node) for node in nodes if node in self._nodes]
         self._tokens -= sum(node.tokens for node in taken)
-        return self.keeps_up or any(node.is_owed for node in taken)
+        return self.is_exclusive or any(node.is_owed for node in taken)
 
     def released(self, path: Sequence[tuple[Hashable, int]], *, is_owed: bool) -> None:
         """Notes the end of a request. ``path`` has its nodes from the root on, and their tokens."""
@@ -57,15 +51,21 @@ class EvictionForecast:
         """Returns the nodes that are to be saved now.
 
         ``unheld`` tokens of the pool are free or can be evicted, and the next requests lack
-        ``wanted`` ones.
+        ``wanted`` ones. In a saturated engine, nodes are thus due as soon as they are released.
         """
         ahead, due = int(AHEAD * self._pool), []
         while self._nodes and unheld - self._tokens < ahead + wanted:
             name, node = self._nodes.popitem(last=False)
             self._tokens -= node.tokens
-            self._probation -= node.tokens
-            if node.is_owed:
+            if node.is_owed or self.is_exclusive:
                 due.append(name)
-        if unheld < ahead:
-            self._probation = self._pool
         return due
+
+    def take_newest(self, tokens: float) -> list[Hashable]:
+        """Returns the newest nodes within so many tokens, oldest first, if any is owed a save."""
+        nodes, self._nodes, self._tokens = self._nodes, OrderedDict(), 0
+        if not any(node.is_owed for node in nodes.values()):
+            return []
+        totals = accumulate(node.tokens for node in reversed(nodes.values()))
+        newest = [name for name, n in zip(reversed(nodes), totals, strict=True) if n <= tokens]
+        return newest[::-1]

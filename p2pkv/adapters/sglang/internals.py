@@ -355,6 +355,9 @@ class Scheduler:
         def dispatch_and_tell(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
+            # A sleep counts as an update, during which nothing is saved.
+            if (seconds := draining.write_back_s(message)) and self.late_saves.flush():
+                draining.drain(scheduler, queue.forget_lookup, observer.suspend, seconds)
             if is_update := TOUCHES_WEIGHTS(kind):
                 observer.update_begins(bool(WRITES_WEIGHTS(kind)))
             if queue.is_wanted and draining.flushes(message):

@@ -1,21 +1,25 @@
-"""Has SGLang save pages again shortly before its GPU evicts them. ``forecast`` says when.
+"""Reports SGLang's requests to the policy of exclusive caching, and starts its write-backs.
 
-A store that is not much larger than the GPUs' pools can then evict first what they have, so that
-the two add up (``ageing``). SGLang itself copies the pages, from nodes of its tree that it locks
-meanwhile, and the backend treats them like any save. So no wrong page can come of this.
+``forecast`` says when they are due. SGLang itself copies the pages, from nodes of its tree that it
+locks meanwhile, and the backend treats them like any save. So no wrong page can result.
 
-This wraps four public methods of the radix cache. The ranks cannot agree on what the store has, so
-each copies the pages to its host pool even if the store needs none of them.
+All ranks must copy the same nodes, but each has its own policy and its own view of the store. So
+they vote, and all write back while any of them uses exclusive caching. This module wraps four
+public methods of the radix cache.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.exclusive.policy import Hit, Policy
+from p2pkv.adapters.exclusive.reporting import StateReporter
+from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.sglang.draining import largest_of_ranks
 from p2pkv.adapters.sglang.forecast import EvictionForecast
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
@@ -24,56 +28,82 @@ from p2pkv.adapters.sglang.wrapping import follow
 log = logs.logger("p2pkv.adapters.sglang")
 
 
+NAME_TOKENS = 64
+"""With smaller pages, the policy gets only one page's name for this many tokens."""
+
+
+class Backend(NamedTuple):
+    """The parts of a rank's storage backend that the policy needs."""
+
+    toucher: Toucher
+    foreign_pages: Container[str]
+    reporter: StateReporter
+
+
 class LateSaver:
-    """The scheduler's thread drives it, and no method raises. Any thread may ask it of pages.
+    """The scheduler's thread drives it, and no method raises. Queries are thread-safe.
 
     ``wanted`` returns how many tokens the next requests will need.
     """
 
     def __init__(self, scheduler: Any, wanted: Callable[[], int]) -> None:
         self._scheduler, self._wanted = scheduler, wanted
-        self._forecast: EvictionForecast | None = None
-        """This is None while nothing is saved late."""
-        self._is_wrapped = False
+        self.backend: Backend | None = None
+        self._is_wrapped = self._has_failed = self._is_vote_due = False
         self._late = RecentPages()
-        """The batches of late saves begin with these pages."""
+        """The batches of write-backs begin with these pages."""
         self._forks = RecentPages()
         """Prompts part behind these pages."""
-        self.pool_tokens = 0
+        self._stride = 1
+        self.end()
 
-    def begin(self) -> None:
-        """Begins to save late, if the engine is of a kind whose evictions can be foreseen."""
-        self._guarded(self._begin)
+    def begin(self, disabled_by: str) -> None:
+        """Starts the policy, unless the options or the kind of engine rule it out."""
+        self._guarded(partial(self._begin, disabled_by))
 
-    def end(self) -> None:
-        self._forecast, self.pool_tokens = None, 0
+    def end(self, why: str = "it needs --hicache-host-memory-mode buffer_only") -> None:
+        self._forecast: EvictionForecast | None = None
+        self._policy, self.pool_tokens = Policy(1, 1, why), 0
 
-    def _begin(self) -> None:
+    def _begin(self, disabled_by: str) -> None:
         cache = self._scheduler.tree_cache
         memory = import_module("sglang.srt.runtime_context").get_memory()
-        if cache.buffer_pipeline is None or cache.pp_size > 1:
+        if cache.buffer_pipeline is None:
             return
-        if cache.supports_swa() or cache.supports_mamba() or memory.radix_eviction_policy != "lru":
+        obstacles = {
+            "the engine has pipeline stages": cache.pp_size > 1,
+            "the model is hybrid": cache.supports_swa() or cache.supports_mamba(),
+            "--radix-eviction-policy is not lru": memory.radix_eviction_policy != "lru",
+        }
+        if why := disabled_by or next(filter(obstacles.get, obstacles), ""):
+            self.end(why)
             return
         if not self._is_wrapped:
             self._is_wrapped = True
-            follow(cache, "checkpoint", partial(self._while_on, self._held))
-            follow(cache, "on_release", partial(self._while_on, self._released))
-            follow(cache, "check_hicache_events", partial(self._while_on, self._save_due))
-            follow(cache, "reset", partial(self._while_on, self._forget))
+            follow(cache, "checkpoint", partial(self._on_event, self._held))
+            follow(cache, "on_release", partial(self._on_event, self._released))
+            follow(cache, "reset", partial(self._on_event, self._forget))
+            follow(cache, "check_hicache_events", lambda _: self._guarded(self._step))
         self.pool_tokens = self._scheduler.max_total_num_tokens
+        self._stride = max(1, NAME_TOKENS // cache.page_size)
+        self._policy = Policy(self.pool_tokens, self._stride * cache.page_size)
         self._forecast = EvictionForecast(self.pool_tokens)
 
     # -- for the backend
 
     @property
-    def keeps_up(self) -> bool:
-        """Returns True if pages that are saved now will be saved again before they are evicted."""
+    def writes_back(self) -> bool:
+        """Returns True if pages will be written back before their eviction. All ranks agree."""
         forecast = self._forecast
-        return forecast is not None and forecast.keeps_up
+        return forecast is not None and forecast.is_exclusive
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Returns True if this rank may mark its pages as redundant."""
+        return self.writes_back and self._policy.is_exclusive
 
     def is_late(self, pages: Sequence[str], *, is_last_pool: bool) -> bool:
-        """Returns True if this batch of pages is one of a late save."""
+        """Returns True if this batch of pages is part of a write-back."""
         is_late = pages[0] in self._late
         if is_last_pool:
             self._late.discard(pages[0])
@@ -84,6 +114,24 @@ class LateSaver:
         return next((at for at in range(len(pages), 0, -1) if pages[at - 1] in self._forks), 0)
 
     # -- for the scheduler
+
+    def report_request(self) -> None:
+        if self.backend is not None:
+            self.backend.reporter.log_change(self._policy)
+            self.backend.reporter.count_request(self._policy)
+
+    def flush(self) -> bool:
+        """Queues write-backs of the newest pages that fit the store. Returns True if it did."""
+        return bool(self._guarded(self._flush))
+
+    def _flush(self) -> bool:
+        if self._forecast is None:
+            return False
+        toucher = self.backend and self.backend.toucher
+        own = toucher.capacity * self.pool_tokens if toucher and toucher.cache_bytes else 0
+        (tokens,) = largest_of_ranks(self._scheduler.tree_cache, int(own))
+        self._write_back(nodes := self._forecast.take_newest(tokens))
+        return bool(nodes)
 
     def _path_of(self, request: Any) -> Sequence[Any]:
         if not isinstance(request.last_node, int):  # A streaming session has no node of the tree.
@@ -97,19 +145,60 @@ class LateSaver:
             request.p2pkv_owes_save = True
         if forks := [node.node_id for node in path if node.num_children > 1]:
             self._forks.add(tree.get_hash_values(forks[-1])[-1:])
+        # The tree has the prompt's pages only after the last chunk of its prefill.
+        tokens = (path[-1].path_end if path else 0) + self._scheduler.tree_cache.page_size
+        if tokens >= len(request.origin_input_ids) and not hasattr(request, "p2pkv_reported"):
+            request.p2pkv_reported = True
+            self._admitted(request, path)
+
+    def _pages_of(self, path: Sequence[Any]) -> list[str]:
+        tree, pages = self._scheduler.tree_cache.tree_core, list[str]()
+        for node in path if self._policy.may_become_exclusive else ():
+            pages += tree.get_hash_values(node.node_id)
+        return pages
+
+    def _names_of(self, pages: Sequence[str]) -> list[bytes]:
+        return [page.encode() for page in pages[self._stride - 1 :: self._stride]]
+
+    def _admitted(self, request: Any, path: Sequence[Any]) -> None:
+        if self.backend is None:
+            return
+        self._policy.store, foreign = self.backend.toucher.store, self.backend.foreign_pages
+        pages, size = self._pages_of(path), self._scheduler.tree_cache.page_size
+        ends = range(len(pages), request.cached_tokens_device // size, -1)
+        last = next((end for end in ends if pages[end - 1] in foreign), 0)
+        hit = Hit(request.cached_tokens_device, request.cached_tokens, last * size)
+        usable = (len(request.origin_input_ids) - 1) // size  # The last token is always computed.
+        self._policy.admitted(self._names_of(pages[:usable]), hit)
 
     def _released(self, forecast: EvictionForecast, request: Any) -> None:
-        path = [(node.node_id, node.path_end - node.path_start) for node in self._path_of(request)]
-        forecast.released(path, is_owed=hasattr(request, "p2pkv_owes_save"))
+        path = self._path_of(request)
+        sizes = [(node.node_id, node.path_end - node.path_start) for node in path]
+        forecast.released(sizes, is_owed=hasattr(request, "p2pkv_owes_save"))
+        self._policy.finished(self._names_of(self._pages_of(path)), self.pool_tokens)
 
     def _forget(self, _: EvictionForecast) -> None:
         self._forecast = EvictionForecast(self.pool_tokens)
+        self._policy.reset()
 
-    def _save_due(self, forecast: EvictionForecast) -> None:
+    def _step(self) -> None:
+        if (forecast := self._forecast) is None:
+            return
         cache = self._scheduler.tree_cache
+        if self._is_vote_due:
+            self._is_vote_due = False
+            is_wanted, failed = largest_of_ranks(cache, self._policy.is_exclusive, self._has_failed)
+            if failed:
+                self.end("an error has occurred on some rank")
+                return
+            forecast.is_exclusive = bool(is_wanted)
         unheld = cache.token_to_kv_pool_allocator.available_size() + cache.evictable_size()
+        self._write_back(forecast.take_due(unheld, self._wanted()))
+
+    def _write_back(self, nodes: Iterable[Hashable]) -> None:
+        cache = self._scheduler.tree_cache
         parents: dict[Any, Any] = {}
-        for node in forecast.take_due(unheld, self._wanted()):
+        for node in nodes:
             try:
                 (path,) = cache.tree_core.collect_path_info([node])
             except KeyError:  # SGLang has evicted it.
@@ -123,13 +212,17 @@ class LateSaver:
             if node not in covered:
                 cache.request_buffer_backup(node)
 
-    def _while_on(self, act: Callable[..., None], arguments: Sequence[Any]) -> None:
+    def _on_event(self, act: Callable[..., None], arguments: Sequence[Any]) -> None:
         if (forecast := self._forecast) is not None:
+            self._is_vote_due = True
             self._guarded(lambda: act(forecast, *arguments[:1]))
 
-    def _guarded(self, call: Callable[[], None]) -> None:
+    def _guarded(self, call: Callable[[], object]) -> object:
+        """A rank that fails keeps voting until all know of it, since the others would hang."""
         try:
-            call()
+            return call()
         except Exception as error:
-            self.end()
-            log.exception("nothing is saved late, so a small node adds few hits: %r", error)
+            if not self._has_failed:
+                log.exception("exclusive caching ends, so a small node adds few hits: %r", error)
+            self._has_failed = True
+            return None

@@ -18,13 +18,13 @@ from typing import Any, NamedTuple
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
-from p2pkv.adapters.placement.moves import Moves
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.offers import RankOffers
+from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
 from p2pkv.operations.prompts import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
@@ -132,19 +132,14 @@ class PageLocator:
         self.offers = RankOffers(self._placer.offers)
         self.toucher = self._placer.toucher
         self.touches = RankTouches(self.toucher)
-        self._moves = Moves()
+        self.foreign_pages = RecentPages()
+        """Lookups have ended at directory entries of these pages, which other engines wrote."""
         self.page_tokens = 1
         """The tokens that the name of a page stands for, in all pools."""
         self._last_hit = ""
         """The last lookup ended in this page and found it. SGLang then asks for the next ones."""
         self._lock = threading.Lock()
         self._seen: OrderedDict[PieceName, _LastSeen] = OrderedDict()
-
-    @property
-    def conversations_stay(self) -> bool:
-        """Returns True if the prompts that return were saved by this engine, as entries say."""
-        with self._lock:
-            return self._moves.are_rare
 
     @property
     def _run(self) -> int:
@@ -184,9 +179,8 @@ class PageLocator:
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)
         position, engine = search.searches[0].into.last_entry
-        if position >= search.positions.start:
-            with self._lock:
-                self._moves.note(has_moved=engine != self.toucher.engine)
+        if position in search.positions and engine != self.toucher.engine:
+            self.foreign_pages.add([span.pages[position - search.positions.start]])
         if known := span.pages[:saved_before] or span.ahead:
             self._note_returned(known[-1])
         pieces, keys, outcomes = span.piece_names(), search.keys(self._placer), search.outcomes()

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 from p2pkv import clock, engine_versions
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache, size_of
+from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
 from p2pkv.adapters.notices import Notices
@@ -34,6 +35,7 @@ from p2pkv.adapters.sglang.identity import (
     same_ranks,
     too_small,
 )
+from p2pkv.adapters.sglang.late_saves import Backend
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.lookups import PageLookups
 from p2pkv.adapters.sglang.options import read
@@ -117,6 +119,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             self._cache, self._locator, self._notices, self._counters, self._by_host
         )
         late = self._engine.late_saves if self._engine else None
+        if late is not None:
+            reporter = StateReporter(log, self._cache.usage, self._counters.count_state)
+            late.backend = Backend(self._locator.toucher, self._locator.foreign_pages, reporter)
         self._ageing = PageAgeing(self._locator, late, self._saved_pools, self._by_host)
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1

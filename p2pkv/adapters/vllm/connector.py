@@ -33,6 +33,8 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.events.watching import Watcher
+from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S, Policy
+from p2pkv.adapters.exclusive.reporting import NOT_BY_HOST, TURNED_OFF, StateReporter
 from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
@@ -48,10 +50,10 @@ from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
+from p2pkv.adapters.vllm.scheduler.ageing import Caching
 from p2pkv.adapters.vllm.scheduler.events import Events
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
-from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
 from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
@@ -114,6 +116,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._draft_managers: dict[int, Any] = {}
         """The manager of each group with a draft's windows, by the group's number."""
         self._pausing = False
+        self._sleep_is_pending = False
         self._arriving: WeakKeyDictionary[Any, RequestLookups] = WeakKeyDictionary()
         """The lookups of the requests that are on their way to the scheduler."""
         self._offloading: list[bool] = []
@@ -203,8 +206,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         caches_prefixes = config.cache_config.enable_prefix_caching
         if caches_prefixes:
             placer.toucher.cache_bytes = len(pool.blocks) * max(block_bytes)
-        # Only entries of the directory tell whether conversations stay on this engine.
-        saves_late = options.late_saves and by_host and caches_prefixes and layers.names_are_blocks
+        cache_tokens = len(pool.blocks) * layers.block_tokens // layers.blocks_per_block
+        policy = Policy(cache_tokens, layers.block_tokens, self._why_inclusive(layers, by_host))
+        reporter = StateReporter(log, self._cache.usage, self._tally.count_state)
         self._scheduler = ConnectorScheduler(
             Lookups(self._cache, options.lookup_wait_s, self._tally, placer, LAUNCH_S),
             options,
@@ -221,15 +225,28 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             refused=_refused,
             recomputes=recomputes,
             caches_prefixes=caches_prefixes,
-            toucher=placer.toucher,
-            late_saves=LateSaves(pool) if saves_late else None,
+            caching=Caching(placer.toucher, policy, reporter) if writes else None,
         )
         core.wrap_preprocess_add_request(partial(self._begin_lookup, layers))
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)
         core.wrap_reset_caches(self._reset_for_pause)
+        core.wrap_sleep(self._sleep)
+        core.wrap_shutdown(self._stopped)
         if medium := options.events_medium:
             watcher = Watcher(self._cache.client, options.events_blocks_max)
             self._events = Events(watcher, pool, layers, medium)
+
+    def _why_inclusive(self, layers: LayerGroups, by_host: bool) -> str:
+        """Returns what rules out exclusive caching for this engine, or an empty string."""
+        config = self._vllm_config
+        needs = {
+            TURNED_OFF: self._options.late_saves,
+            NOT_BY_HOST: by_host,
+            "prefix caching is off": config.cache_config.enable_prefix_caching,
+            "the model has no full attention": layers.full,
+            "a kv_producer saves for other engines": config.kv_transfer_config.is_kv_consumer,
+        }
+        return next((reason for reason, is_met in needs.items() if not is_met), "")
 
     def _loaders_of(self, request: str) -> list[OtherConnector]:
         assert self._core is not None
@@ -370,7 +387,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def take_events(self) -> list[Any]:
         if self._events is None or self._scheduler is None:
             return []
-        return self._events.take(self._scheduler.take_stored(), self._scheduler.ageing.saves_late)
+        ageing = self._scheduler.ageing
+        is_exclusive = ageing is not None and ageing.policy.is_exclusive
+        return self._events.take(self._scheduler.take_stored(), is_exclusive)
 
     def request_finished(
         self, request: Any, block_ids: list[int]
@@ -422,9 +441,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if not (core.idle or reset.running_requests):
             # vLLM refuses this while requests run, but a sleep may discard its memory even so.
             if (is_done := call()) or self._pausing:
-                scheduler.ageing.forget()
+                scheduler.forget_cached()
             return is_done
-        scheduler.ageing.forget()
+        scheduler.forget_cached()
         scheduler.prefills.forget_running()
         if scheduler.holds_blocks and all(core.ask_workers(_end_transfers)):
             scheduler.release_blocks()
@@ -433,7 +452,43 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         with core.freeing_at_once():
             return call()
 
+    def _sleep(self, call: Call, level: int) -> Any:
+        """A server resets its cache only later, once its requests have ended."""
+        self._sleep_is_pending = level > 0
+        try:
+            return call()
+        except BaseException:
+            self._sleep_is_pending = False
+            raise
+
+    def _stopped(self) -> None:
+        # With a timeout of 0, vLLM is killing the workers already.
+        if self._vllm_config.shutdown_timeout:
+            self._flush(self._options.shutdown_timeout_s)
+
+    def _flush(self, timeout_s: float) -> None:
+        """Writes back the blocks that only this engine has, since it is about to lose them."""
+        core, scheduler, identity = self._core, self._scheduler, self._identity
+        if not (core and scheduler and identity) or identity.was_updated:
+            return
+        deadline, blocks = time.monotonic() + timeout_s, 0
+        member = list(_our_connectors(core.connector)).index(self)
+        try:
+            for plan in scheduler.flush():
+                left_s = deadline - time.monotonic()
+                if left_s <= 0 or not all(core.ask_workers(_write_back, member, plan, left_s)):
+                    log.warning("the final write-back failed or timed out after %d blocks", blocks)
+                    return
+                blocks += len(plan.saves[0].blocks)
+        except Exception:  # A worker may have exited, and vLLM must still stop or sleep.
+            log.exception("the final write-back failed")
+        if blocks:
+            log.info("the %d most recent blocks are written back", blocks)
+
     def _reset_for_pause(self, call: Call) -> Any:
+        if self._sleep_is_pending:
+            self._sleep_is_pending = False
+            self._flush(SLEEP_FLUSH_S)
         self._pausing = True
         try:
             return call()
@@ -563,7 +618,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if scheduler := self._scheduler:
             if any(skipped := scheduler.take_skipped()):
                 self._count_skipped(*skipped)
-            if dropped := scheduler.ageing.take_dropped():
+            if scheduler.ageing and (dropped := scheduler.ageing.take_dropped()):
                 self._tally.add(late_dropped_blocks=dropped)
         if self._tally.is_empty:  # Most steps have ended no transfer.
             return None
@@ -645,6 +700,16 @@ def _expect_blocks_on(worker: Any, host: str) -> None:
     for each in _our_connectors(get_kv_transfer_group()):
         if each._worker is not None and each._facts is not None and each._facts.host == host:
             each._worker.expect_local_blocks()
+
+
+def _write_back(worker: Any, member: int, plan: StepPlan, timeout_s: float) -> bool:
+    """Runs in a worker. An exception would leave the other ranks reading the engine's memory."""
+    ours = list(_our_connectors(get_kv_transfer_group()))[member]._worker
+    try:
+        return ours is not None and ours.write_back_now(plan, timeout_s)
+    except Exception:
+        log.exception("a write-back failed")
+        return False
 
 
 def _end_transfers(worker: Any) -> bool:

@@ -106,7 +106,8 @@ class LayerGroups:
         self.block_tokens = math.lcm(hit_tokens or 1, *(group.block_tokens for group in groups))
         """A *block of the sequence* has so many tokens: whole blocks of every group."""
         self.hit_tokens = hit_tokens or self.block_tokens
-        full = [group for group in groups if group.kind is LayerKind.FULL] or groups
+        self.full = [group for group in groups if group.kind is LayerKind.FULL]
+        full = self.full or groups
         self.blocks_per_block = sum(self.block_tokens // group.block_tokens for group in full)
         """A sequence takes about so many more of the engine's blocks with each of its own."""
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)

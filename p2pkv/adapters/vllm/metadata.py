@@ -8,7 +8,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, Fingerprint
-from p2pkv.protocol.wire import Touching
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 LOG = "vllm.p2pkv"
 """Name of the logger: below vLLM's own, so that it goes where that goes."""
@@ -30,15 +30,17 @@ class Run(NamedTuple):
 
 
 class Ageing(NamedTuple):
-    """Says how the blocks of a save age in the store. The model has one group of layers."""
+    """Says how the blocks of a save age in the store."""
 
     how: Touching
-    """SAVED_LATE makes it a late save, which leaves out what the store still has."""
+    """SAVED_LATE makes it a write-back, which leaves out what the store still has."""
     engine: int
-    shards: Sequence[int]
-    """The shards of a block on all ranks."""
+    shards: Mapping[int, Sequence[int]]
+    """The shards of a block on all ranks, by the number of the group. Other groups are ignored."""
     before: Run | None = None
     """The block that comes before the save's first one."""
+    companions: Sequence[TouchSpan] = ()
+    """These stored values are touched together with the blocks of a write-back."""
 
 
 class Transfer(NamedTuple):

@@ -11,7 +11,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
-from p2pkv.adapters.vllm.tally import BY_REASON, COUNTS, ENCODER_COUNTS
+from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS
+
+LABELS = dict.fromkeys(BY_REASON, ("reason",)) | dict.fromkeys(BY_STATE, ("state",))
 
 
 class Stats(KVConnectorStats):
@@ -38,9 +40,9 @@ class Stats(KVConnectorStats):
 
 
 class PromMetrics(KVConnectorPromMetrics):
-    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS and BY_REASON."""
+    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS, BY_REASON and BY_STATE."""
 
-    _counts = COUNTS | BY_REASON
+    _counts = COUNTS | BY_REASON | BY_STATE
 
     def __init__(
         self,
@@ -55,7 +57,7 @@ class PromMetrics(KVConnectorPromMetrics):
             name: counter(
                 name=f"vllm:p2pkv_{name}",
                 documentation=f"p2pkv: {text}.",
-                labelnames=[*labelnames, "reason"] if name in BY_REASON else labelnames,
+                labelnames=[*labelnames, *LABELS.get(name, ())],
             )
             for name, text in self._counts.items()
         }

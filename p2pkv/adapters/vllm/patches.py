@@ -155,6 +155,10 @@ def move_free_block(pool: Any, block: Any, before: Any) -> None:
     block.next_free_block.prev_free_block = block
     before.next_free_block = block
     queue.num_free_blocks += 1
+    # vLLM 0.36 inserts superseded recurrent states before its first cached block.
+    first_cached = getattr(queue, "_cached_head", False)
+    if first_cached is None or first_cached is block.next_free_block:
+        queue._cached_head = block
 
 
 # -- the core of one engine
@@ -203,7 +207,7 @@ class PatchableCore(EngineCoreAccess):
         finally:
             scheduler.defer_block_free = defers
 
-    # -- The seven wrapped methods. A hook that gets a ``call`` makes it and returns the result.
+    # -- The wrapped methods. A hook that gets a ``call`` makes it and returns the result.
     # If a method has several hooks, the one that was added last runs first.
 
     def wrap_preprocess_add_request(self, hook: Callable[[Any], None]) -> None:
@@ -257,6 +261,27 @@ class PatchableCore(EngineCoreAccess):
         To a connector it looks like a user's wish to delete the stored blocks.
         """
         self._wrap("_reset_caches", lambda call, given: hook(call))
+
+    def wrap_sleep(self, hook: Callable[[Call, int], Any]) -> None:
+        """Gives ``hook`` each sleep with its level, since its reset looks like that of a pause."""
+        self._wrap("sleep", lambda call, given: hook(call, given.get("level", 1)))
+
+    def wrap_shutdown(self, hook: Callable[[], None]) -> None:
+        """Calls ``hook`` when a stopping server has ended its requests, and still has its workers.
+
+        An engine in its caller's process has no graceful stop.
+        """
+        if (keeps_running := getattr(self._core, "_handle_shutdown", None)) is None:
+            return
+
+        @wraps(keeps_running)
+        def hooked() -> bool:  # This runs in every step, so it binds no arguments.
+            if keeps_running():
+                return True
+            hook()
+            return False
+
+        self._core._handle_shutdown = hooked
 
     def wrap_add_lora(self, hook: Callable[[Call, Any], Any]) -> None:
         """Gives ``hook`` each LoRARequest whose files the workers are about to read."""

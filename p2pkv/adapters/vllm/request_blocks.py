@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
@@ -156,13 +156,16 @@ class RequestBlocks:
         Both count blocks of the sequence, as ``own`` does. What the engine had itself is touched
         only on its host, so that the node of a system prompt does not hear of every request.
         """
-        prompts = []
-        for group in self._layers.groups:
+        prompts, is_redundant = [], how is Touching.REDUNDANT
+        for group in self._layers.full if is_redundant else self._layers.groups:
             chain, known = self._keys.chain(group, hashes), self._known[group.number]
             each = self._layers.block_tokens // self._layers.name_tokens(group)
             spans: list[TouchSpan] = []
             names: Sequence[int] = range(start * each, len(chain.names))
-            if group.kind is not LayerKind.FULL:  # Few of the windows that were found were used.
+            if is_redundant:  # Partial blocks are not written back.
+                step = group.block_tokens // self._layers.name_tokens(group)
+                names = names[step - 1 :: step]
+            elif group.kind is not LayerKind.FULL:  # Few of the windows that were found were used.
                 names = sorted(at for at in list(known.saved) if at < len(chain.names))
             for part, home in self._placer.spans(chain, known, known.with_home(names)):
                 was_own = part[-1] < own * each and part[0] not in known.saved
@@ -174,11 +177,27 @@ class RequestBlocks:
             prompts.append(spans)
         return prompts
 
-    def known_runs(self, hashes: Sequence[bytes], table: Sequence[int]) -> list[Run]:
-        """Returns the runs of those blocks in the first group's table that were found or saved."""
-        group = self._layers.groups[0]
-        names = self._known[group.number].with_home(range(len(table)))
-        return self.runs(group, hashes, dict(zip(names, picked(table, names), strict=True)))
+    def checkpoint_spans(self, hashes: Sequence[bytes], ends: Iterable[int]) -> list[TouchSpan]:
+        """Returns the known windows, states and partial blocks that hits at these tokens need."""
+        layers, spans = self._layers, list[TouchSpan]()
+        limit, steps = len(hashes) * layers.hash_tokens, (layers.hit_tokens, layers.block_tokens)
+        hits = {end - end % step for end in ends for step in steps}
+        for group in () if layers.names_are_blocks else layers.groups:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            names: set[int] = set()
+            for end in (end for end in hits if 0 < end <= limit):
+                start = end - end % group.block_tokens if group.kind is LayerKind.FULL else 0
+                names.update(layers.needed(group, start, end).names)
+            for part, home in self._placer.spans(chain, known, known.with_home(sorted(names))):
+                some = picked(chain.names, part)
+                spans += spans_of(chain.shards, chain.first(part[0]), some, home, Touching.USED)
+        return spans
+
+    def known_runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
+        """Returns the runs of those blocks that were found or saved."""
+        names = self._known[group.number].with_home(list(blocks))
+        known = blocks if len(names) == len(blocks) else {name: blocks[name] for name in names}
+        return self.runs(group, hashes, known)
 
     def run_before(self, hashes: Sequence[bytes], block: int) -> Run | None:
         """Returns the run with only the first group's block before this one, if that is known."""
@@ -186,16 +205,19 @@ class RequestBlocks:
         is_known = self._known[group.number].with_home([block - 1])
         return self.runs(group, hashes, {block - 1: -1})[0] if is_known else None
 
-    def seen_of_others(self, own: int) -> int:
-        """Returns how many blocks from the start another engine has probably used, or 0 if the
-        last entry that the lookup has read is this engine's, or lies among its ``own`` blocks."""
+    def foreign_tokens(self, own_tokens: int) -> int:
+        """Returns where the last entry that the lookup has read lies, or 0 if this engine has
+        written it or has its block."""
         group = self._layers.groups[0]
         position, engine = self._known[group.number].last_entry
-        each = self._layers.block_tokens // self._layers.name_tokens(group)
-        if position < own * each or engine == self._placer.toucher.engine:
-            return 0
-        run = self._keys.chain(group, ()).run
-        return (position // run + 1) * run // each
+        tokens = (position + 1) * self._layers.name_tokens(group)
+        return tokens if tokens > own_tokens and engine != self._placer.toucher.engine else 0
+
+    def end_of_run(self, tokens: int) -> int:
+        """Rounds tokens up to a whole run, and returns that in blocks of the sequence."""
+        group = self._layers.groups[0]
+        run = self._keys.chain(group, ()).run * self._layers.name_tokens(group)
+        return -(-tokens // run) * run // self._layers.block_tokens
 
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._placer.are_local(keys)

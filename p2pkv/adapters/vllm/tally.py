@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping
 
+from p2pkv.adapters.exclusive.policy import State
+from p2pkv.adapters.exclusive.reporting import METRIC, METRIC_HELP
 from p2pkv.adapters.hints import retention
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 
@@ -31,8 +33,8 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store refused, or that were dropped before saving",
-    "late_saved_blocks": "Those of the saved blocks that were saved again before vLLM evicted them",
-    "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be saved again",
+    "late_saved_blocks": "Those of the saved blocks that were written back for exclusive caching",
+    "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be written back",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "entries_failed": "Entries of the directory that were refused or dropped",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
@@ -46,6 +48,8 @@ BY_REASON = {
     "unsaved_blocks": "Blocks that were computed and not saved",
 }
 """Their counts are named ``name:reason``."""
+BY_STATE = {METRIC: METRIC_HELP}
+"""These are named ``name:state``."""
 ENCODER_COUNTS = {
     "encoder_hits": "Multimodal inputs that were not encoded, because the store had their output",
     "encoder_misses": "Multimodal inputs that the engine has encoded itself",
@@ -87,6 +91,9 @@ class Tally:
     def skip(self, reason: NotLoaded | NotSaved, blocks: int) -> None:
         name = "unloaded_blocks" if type(reason) is NotLoaded else "unsaved_blocks"
         self.add(**{f"{name}:{reason}": blocks})
+
+    def count_state(self, state: State) -> None:
+        self.add(**{f"{METRIC}:{state}": 1})
 
     @property
     def is_empty(self) -> bool:

@@ -50,6 +50,8 @@ USAGE = (
     "overhead_microseconds",
     "loaded_bytes",
     "local_bytes",
+    "exclusive_requests",
+    "inclusive_requests",
 )
 
 

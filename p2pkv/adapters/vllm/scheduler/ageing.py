@@ -1,44 +1,39 @@
-"""Decides how the blocks of requests age in the store, and which of them are redundant there.
+"""Tells the store how the blocks of requests age, as the policy in ``adapters.exclusive`` decides.
 
-Usually a prompt is touched when its request has ended, so that all its blocks age from then on. But
-the engine keeps the same blocks, and a store that is not much larger would add next to nothing.
-There the prompt is touched as *redundant* as soon as it runs, and so is each of its saves. The
-store evicts those blocks first, and gets them back when vLLM is about to (``late_saves``).
+With inclusive caching, a prompt is touched when its request ends, so that all its blocks age from
+then on. With exclusive caching, its blocks of full attention are touched as redundant as soon as it
+runs, and ``write_backs`` returns them to the store.
 
-That needs all of these, and otherwise the usual rule holds:
-
-* The nodes of this host say that their memory is tight (``server/touches.py``).
-* Conversations stay on this engine, since no other engine can load what only this one has.
-* Late saves keep up, and running requests leave enough free blocks for them.
+A hybrid model can use those blocks only together with a *checkpoint*: the windows or recurrent
+states at the prompt's end. vLLM releases it during the output and would evict it first, which would
+leave both caches without a hit. So it is made as young as the other blocks when the request ends.
+For the same reason, a prefix that conversations share stays inclusive: vLLM may have no checkpoint
+at its end, and each of them then needs it from the store.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from p2pkv.adapters.placement.moves import TURNS, Moves
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.exclusive.policy import Hit, Policy
+from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import Saving
-from p2pkv.adapters.vllm.scheduler.tracking import Tables, Tracked
+from p2pkv.adapters.vllm.scheduler.tracking import CachedBlock, State, Tables, Tracked, held
+from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
 from p2pkv.protocol.wire import Touching
-
-DROPS_MAX = 0.1
-"""Late saves count as keeping up while vLLM evicts at most this fraction of its blocks unsaved. A
-burst of loads loses some now and then, which costs less than the usual rule would."""
-ANSWER_BLOCKS = 2
-"""A late save leaves so many free blocks to each running answer, which last for dozens of steps."""
-SWEEPS_AWAITED = 2
-"""A long load waits for at most so many late saves. That is far less than computing what it would
-otherwise evict."""
 
 
 class Parts(NamedTuple):
@@ -48,122 +43,222 @@ class Parts(NamedTuple):
     names: BlockNames
     planner: SavePlanner
     saving: Saving[InStore]
+    pace: Pace
+    requests: Callable[[], Iterable[Tracked]]
     blocks_of: Callable[[Tracked], RequestBlocks]
-    shards: Sequence[int]
-    """The shards of a block in the first group of layers, on all ranks."""
+    shards: dict[int, list[int]]
+    """The shards of a block on all ranks, by the number of the group of layers."""
+
+
+class Caching(NamedTuple):
+    """What the connector adds to them."""
+
+    toucher: Toucher
+    policy: Policy
+    reporter: StateReporter
+
+
+@dataclass
+class _Ended:
+    """A request that has ended, while its last saves are in flight."""
+
+    actions: list[Callable[[], None]] = field(default_factory=list)
+    kept: int | None = None
+    """This job holds its blocks for a write-back."""
 
 
 class BlockAgeing:
-    """Without a ``toucher`` it does nothing, and without ``late`` no block is ever redundant."""
-
-    def __init__(self, parts: Parts, toucher: Toucher | None, late: LateSaves | None) -> None:
+    def __init__(self, parts: Parts, caching: Caching) -> None:
         self._layers, self._names, self._planner = parts.layers, parts.names, parts.planner
         self._saving, self._blocks_of, self._shards = parts.saving, parts.blocks_of, parts.shards
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
-        self._toucher, self._late = toucher, late if toucher else None
-        self._moves = Moves()
-        self._new_in_a_row = 0
-        """After TURNS new prompts in a row nothing is saved late, since nobody would ask for it."""
-        self._stays = False
-        """True if prompts come back, and to this engine."""
-        self._probation = float(self._held_blocks.pool_size)
-        """vLLM must allocate so many blocks before any is redundant. A redundant block relies on
-        the engine until its whole cache has turned over. So an engine that is new, was reset or
-        was crowded must first have gone that far without any of these."""
-        self._excess_drops = 0.0
-        """So many more blocks than DROPS_MAX allows were lately evicted unsaved."""
-        self._reserve = 0
-        """Running requests may need so many blocks before the present late save has ended."""
-        self._ended: dict[str, list[Callable[[], None]]] = {}
-        """What is to be done for each request that has ended, once its saves have."""
-        self._stops_queue = False
-        """True if a request waits in this step for the blocks that the late save holds."""
-        self._wanted = 0
-        """The loads that wait in this step need about so many blocks."""
-        self._late_job = self._sweeps = self._dropped = 0
-
-    @property
-    def saves_late(self) -> bool:
-        return bool(self._late and self._stays and self._toucher and self._toucher.is_tight)
-
-    @property
-    def _drops_redundant(self) -> bool:
-        return self.saves_late and self._probation <= 0
+        self._toucher, self.policy, self._reporter = caching
+        self._pool = self._held_blocks.pool
+        self._late = LateSaves(self._pool)
+        late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
+        self.write_backs = WriteBacks(
+            self._late, self.policy, self._saving, self._layers, parts.pace, parts.requests, late
+        )
+        self._ended: dict[str, _Ended] = {}
 
     def forget(self) -> None:
-        """Forgets all that was to be saved late, since vLLM's cache or its keys have changed."""
-        self._ended.clear()
-        if self._late is not None:
-            self._late.forget()
-            self._probation = self._held_blocks.pool_size
-
-    def _note_trouble(self, late: LateSaves) -> None:
-        self._probation = max(self._probation, late.ahead)
+        """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
+        for name in list(self._ended):
+            self._abandon(name)
+        self._late.forget()
+        self.write_backs.forget()
+        self.policy.reset()
 
     def take_dropped(self) -> int:
-        """Returns how many redundant blocks vLLM has evicted unsaved, since the last call."""
-        dropped, self._dropped = self._dropped, 0
-        return dropped
+        return self._late.take_dropped()
 
     # -- a request
 
-    def admitted(self, tracked: Tracked, own: int, *, is_looked_up: bool) -> None:
-        """Notes a new request, of which the engine has ``own`` blocks."""
-        if is_looked_up:
-            tracked.foreign_prefix = self._blocks_of(tracked).seen_of_others(own)
-        if tracked.has_returned:
-            self._moves.note(has_moved=tracked.foreign_prefix > 0)
-        self._new_in_a_row = 0 if tracked.has_returned else self._new_in_a_row + 1
-        is_reused = self._new_in_a_row < TURNS
-        self._stays = is_reused and self._moves.are_rare
+    def _block_names(self, tracked: Tracked) -> Sequence[bytes]:
+        step = self._block // self._layers.hash_tokens
+        return self._names.of(tracked.request)[step - 1 :: step]
 
-    def _may_be_redundant(self, tracked: Tracked) -> bool:
-        is_private = not (tracked.foreign_prefix or tracked.is_for_others)
-        return is_private and self._drops_redundant and tracked.origin is not None
+    def admitted(
+        self, tracked: Tracked, own: int, found: Found | None, tables: Tables, *, is_new: bool
+    ) -> None:
+        """Notes that a request has got blocks, and that the engine had ``own`` of its tokens."""
+        tracked.checkpoint, tracked.waits_until = {}, 0
+        for table in tables:
+            self._late.note_taken(table)
+        foreign = found.blocks.foreign_tokens(own) if found else 0
+        if is_new and found:
+            tracked.foreign_prefix = found.blocks.end_of_run(foreign)
+        names, hit = self._block_names(tracked), None
+        if found and found.complete:
+            hit = Hit(own, max(own, found.full_prefix), foreign)
+        elif own >= len(names) * self._block:
+            hit = Hit(own, own)
+        self.policy.store = self._toucher.store
+        self.policy.admitted(names, None if tracked.is_for_others else hit)
+        if is_new:
+            self._reporter.count_request(self.policy)
+        if is_new and self._has_checkpoints:
+            tracked.inclusive_blocks = self.policy.shared_tokens(names) // self._block
+        self.write_backs.requests_changed()
+
+    @property
+    def _has_checkpoints(self) -> bool:
+        return not self._layers.plain and self.policy.may_become_exclusive
+
+    def scheduled(
+        self,
+        running: Iterable[Tracked],
+        tokens: Mapping[str, int],
+        states: Mapping[str, Sequence[State]],
+        tables_of: TablesOf,
+    ) -> None:
+        """Takes the requests of a step, with their scheduled tokens and new recurrent states."""
+        has_checkpoints = self._has_checkpoints
+        for tracked in running:
+            if not tracked.has_run:
+                self.begins(tracked, tables_of)
+            if has_checkpoints:
+                request, name = tracked.request, tracked.request.request_id
+                if name in states:
+                    self._note_states(tracked, states[name])
+                if 0 < request.num_prompt_tokens - request.num_computed_tokens <= tokens[name]:
+                    self._note_windows(tracked, tables_of)
 
     def begins(self, tracked: Tracked, tables_of: TablesOf) -> None:
         """Notes that a request runs for the first time since it got its blocks."""
-        tracked.has_run, tracked.is_redundant = True, False
-        if self._late is None or not self._may_be_redundant(tracked):
+        tracked.has_run = True
+        is_private = not (tracked.foreign_prefix or tracked.is_for_others)
+        if not (self.policy.is_exclusive and is_private and tracked.origin is not None):
             return
         if not (tables := tables_of(tracked.request.request_id)):
             return
-        tracked.is_redundant = True
-        own = tables[0][: self._planner.savable_blocks(tracked)]
-        homes = enumerate(map(self._late.home_of, own[tracked.saved :]), tracked.saved)
-        self._planner.leave_unsaved(tracked, {at: home for at, home in homes if home is not None})
-        self._touch(tracked, self._used_by_others(tables, len(own)), len(own), Touching.REDUNDANT)()
+        tracked.is_redundant, stop = True, self._planner.savable_blocks(tracked)
+        self._planner.leave_unsaved(tracked, tables, stop, self._late.home_of)
+        if shared := min(stop, tracked.inclusive_blocks):
+            self._touch(tracked, 0, shared, Touching.USED)()
+        start = max(shared, self._used_by_others(tables, stop))
+        self._touch(tracked, start, stop, Touching.REDUNDANT)()
 
     def of_save(self, tracked: Tracked, start: int) -> Ageing | None:
         """Returns how the blocks of a save age, of which the first is the request's ``start``."""
-        if not self._layers.names_are_blocks:
+        layers, request, engine = self._layers, tracked.request, self._toucher.engine
+        is_redundant = tracked.is_redundant and self.policy.is_exclusive
+        if layers.names_are_blocks:
+            before = self._blocks_of(tracked).run_before(self._names.of(request), start)
+            how = Touching.REDUNDANT if is_redundant else Touching.USED
+            return Ageing(how, engine, self._shards, before)
+        # vLLM keeps no window at the end of an output, so only the store can serve its blocks.
+        is_output = tracked.saved * self._block > request.num_prompt_tokens
+        is_shared = (
+            start * layers.name_tokens(layers.groups[0]) < tracked.inclusive_blocks * self._block
+        )
+        if not is_redundant or is_shared or (is_output and layers.windows):
             return None
-        is_redundant = tracked.is_redundant and self._drops_redundant
-        before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), start)
-        return self._ageing(Touching.REDUNDANT if is_redundant else Touching.USED, before)
+        shards = {group.number: self._shards[group.number] for group in layers.full}
+        return Ageing(Touching.REDUNDANT, engine, shards)
 
-    def _ageing(self, how: Touching, before: Run | None = None) -> Ageing | None:
-        return Ageing(how, self._toucher.engine, self._shards, before) if self._toucher else None
+    def _note_states(self, tracked: Tracked, states: Iterable[State]) -> None:
+        """Records the latest recurrent states of a prompt as its checkpoint."""
+        for number, block, tokens in sorted(states, key=lambda state: state[2]):
+            if tokens <= tracked.request.num_prompt_tokens:
+                tracked.checkpoint[number] = [self._cached(-1, block)]
+
+    def _note_windows(self, tracked: Tracked, tables_of: TablesOf) -> None:
+        """Records the windows at a prompt's end as its checkpoint."""
+        request, layers = tracked.request, self._layers
+        if not (layers.windows and (tables := tables_of(request.request_id))):
+            return
+        prompt, null = request.num_prompt_tokens, self._held_blocks.null_block
+        for group in layers.windows:
+            blocks: dict[int, int] = {}
+            for end in (prompt - 1, prompt):
+                window = layers.needed(group, 0, end - end % self._block)
+                blocks |= held(window, tables[group.number], null)
+            tracked.checkpoint[group.number] = [self._cached(*item) for item in blocks.items()]
+
+    def _cached(self, name: int, block: int) -> CachedBlock:
+        return CachedBlock(name, block, self._pool.blocks[block].block_hash)
+
+    def _is_cached(self, each: CachedBlock) -> bool:
+        return each.cached_as is self._pool.blocks[each.block].block_hash is not None
 
     def ends(self, tracked: Tracked, tables: Tables) -> None:
         """Notes that a request has ended. Its last save is planned, and it still has its blocks."""
-        if self._toucher is None or tracked.has_gap:
-            return
+        tracked.holds_blocks = False
         stop = min(self._planner.savable_blocks(tracked), tracked.saved, tracked.computed)
-        if not stop:
+        if tracked.has_gap or not stop:
             return
-        late, is_redundant = self._late, self._may_be_redundant(tracked)
-        actions = self._ended[tracked.request.request_id] = []
-        if not (is_redundant and tracked.is_redundant):
+        self._abandon(tracked.request.request_id)  # A client may reuse an id.
+        ended = self._ended[tracked.request.request_id] = _Ended()
+        if not (tracked.is_redundant and self.policy.is_exclusive):
             start = self._used_by_others(tables, tracked.shared_blocks)
-            how = Touching.REDUNDANT if is_redundant else Touching.USED
-            actions.append(self._touch(tracked, start, stop, how))
-        is_redundant |= tracked.is_redundant
-        if late is not None and (is_redundant or not self._toucher.is_ample):
-            names = self._names.of(tracked.request)
-            runs = self._blocks_of(tracked).known_runs(names, tables[0][:stop])
-            actions.append(partial(late.add, runs, late.hashes_of(runs), is_redundant=is_redundant))
+            ended.actions.append(self._touch(tracked, start, stop, Touching.USED))
+        if tracked.is_redundant or (self.policy.may_become_exclusive and not tracked.is_for_others):
+            self.policy.finished(self._block_names(tracked), stop * self._block)
+            self._prepare_write_back(tracked, tables, stop, ended)
         self.saves_ended()
+
+    def _prepare_write_back(
+        self, tracked: Tracked, tables: Tables, stop: int, ended: _Ended
+    ) -> None:
+        late, places, tokens = self._late, self._blocks_of(tracked), stop * self._block
+        names, runs = self._names.of(tracked.request), self._candidate_runs(tracked, tables, tokens)
+        ends = [*self._planner.window_ends(tracked), tracked.last_state, tokens]
+        companions = places.checkpoint_spans(names, ends)
+        add = partial(late.add, is_redundant=tracked.is_redundant, companions=companions)
+        ended.actions.append(partial(add, runs, late.hashes_of(runs)))
+        if not tracked.is_redundant:
+            return
+        checkpoint = [b for b in chain(*tracked.checkpoint.values()) if b.cached_as is not None]
+        cached = [each.block for each in checkpoint if self._is_cached(each)]
+        late.note_taken(cached)
+        self._held_blocks.refresh(cached)
+        if companions:
+            self._toucher.submit(lambda: [companions])
+        if self.policy.is_exclusive:
+            blocks = self._held_blocks.unshared(chain.from_iterable(run.blocks for run in runs))
+            is_urgent = len(cached) < len(checkpoint)
+            ended.kept = self.write_backs.keep(blocks, is_urgent=is_urgent)
+
+    def _candidate_runs(self, tracked: Tracked, tables: Tables, tokens: int) -> list[Run]:
+        """Returns the request's full blocks within so many tokens that were found or saved."""
+        layers, names, runs = self._layers, self._names.of(tracked.request), []
+        for group in reversed(layers.groups):  # The windows come first, so they are evicted last.
+            if group.kind is LayerKind.FULL:
+                needed = layers.needed(group, 0, tokens)
+                blocks = held(needed, tables[group.number], self._held_blocks.null_block)
+            elif group.kind is LayerKind.RECURRENT:
+                continue
+            else:
+                window = filter(self._is_cached, tracked.checkpoint.get(group.number, ()))
+                names_max = tokens // layers.name_tokens(group)
+                blocks = {each.name: each.block for each in window if each.name < names_max}
+            if (step := layers.name_tokens(group)) < group.block_tokens:
+                pool = self._pool.blocks  # A block may still have the hash of its first part.
+                ends = {at: pool[block].block_hash_num_tokens for at, block in blocks.items()}
+                blocks = {at: b for at, b in blocks.items() if ends[at] == (at + 1) * step}
+            runs += self._blocks_of(tracked).known_runs(group, names, blocks)
+        return runs
 
     def _used_by_others(self, tables: Tables, stop: int) -> int:
         """Returns how many of a request's blocks before ``stop`` other requests hold too."""
@@ -174,102 +269,46 @@ class BlockAgeing:
     def _touch(self, tracked: Tracked, start: int, stop: int, how: Touching) -> Callable[[], None]:
         """Returns a call that touches the request's blocks. Those before ``start`` are left to the
         other requests that use them, so a popular prefix is not touched with every request."""
-        assert self._toucher is not None
         request, blocks = tracked.request, self._blocks_of(tracked)
         hashes = list(self._names.of(request)[: stop * self._block // self._layers.hash_tokens])
         shared = stop if tracked.is_for_others else tracked.foreign_prefix
         describe = partial(blocks.to_touch, hashes, start, tracked.shared_blocks, shared, how)
         return partial(self._toucher.submit, describe)
 
+    def _abandon(self, request: str) -> None:
+        if (ended := self._ended.pop(request, None)) and ended.kept:
+            self._held_blocks.release(ended.kept)
+
     def saves_failed(self, jobs: Collection[int], requests: Iterable[str]) -> None:
         """Notes that some rank has not stored all blocks of these jobs, and of these requests."""
         for name in requests:
-            self._ended.pop(name, None)
-        if self._late is not None and jobs:
-            self._note_trouble(self._late)
-            if self._late_job in jobs:
-                self._late.has_failed = True
+            self._abandon(name)
+        self.write_backs.failed(jobs)
 
     def saves_ended(self) -> None:
         """Goes on with the requests that have ended, and whose saves now have too."""
+        self.write_backs.collect_ended()
         saving = self._saving.requests if self._ended else ()
         for name in [name for name in self._ended if name not in saving]:
-            for action in self._ended.pop(name):
+            ended = self._ended.pop(name)
+            for action in ended.actions:
                 action()
+            if ended.kept:
+                self.write_backs.start_kept(ended.kept)
 
-    # -- a step
+    # -- the engine
 
-    def must_wait(self, tracked: Tracked, loaded_tokens: int) -> bool:
-        """Returns True if a request that would load so many tokens waits for a late save.
+    def step(self, transfers: Iterable[Transfer], now: int) -> None:
+        """Ends a step, whose loads and saves show which blocks vLLM has evicted for them."""
+        if self._late.has_dirty:
+            self._late.note_reused(chain.from_iterable(each.blocks for each in transfers))
+        self.write_backs.step(now)
+        self._reporter.log_change(self.policy)
 
-        It does if vLLM would otherwise preempt a running request for want of the blocks that the
-        save holds. It also does, briefly, if its load would evict redundant blocks unsaved.
-        """
-        late, free = self._late, self._held_blocks.free
-        if late is None:
-            return False
-        # vLLM would let others overtake the request, where it stops at one that lacks blocks.
-        left = free - self._layers.blocks(tracked.request.num_tokens)
-        self._stops_queue |= late.is_holding and left < self._reserve
-        if self._stops_queue:
-            return True
-        blocks = self._layers.blocks(loaded_tokens)
-        if not (0 < blocks <= free and self.saves_late and self._room() > 0) or late.has_failed:
-            return False
-        if tracked.waits_until and self._sweeps - late.is_holding >= tracked.waits_until:
-            return False
-        # A load that overtook one that waits would use up what is saved for that.
-        if not (self._wanted or late.would_lose(blocks)):
-            return False
-        tracked.waits_until = tracked.waits_until or self._sweeps + SWEEPS_AWAITED
-        self._wanted = max(blocks, min(self._wanted + blocks, late.ahead))
-        return True
-
-    def note_taken(self, new_tokens: int, own_tokens: int = 0) -> None:
-        """Notes that vLLM has given blocks to so many new tokens, and to a hit in its own cache."""
-        self._probation -= new_tokens / self._block
-        self._excess_drops = max(0, self._excess_drops - DROPS_MAX * new_tokens / self._block)
-        if self._late is not None:
-            self._late.note_taken((new_tokens + own_tokens) / self._block)
-
-    def note_transfers(self, transfers: Iterable[Transfer]) -> None:
-        """Takes the loads and saves of a step, which show what vLLM has evicted for them."""
-        if (late := self._late) is None:
-            return
-        dropped = late.note_reused(chain.from_iterable(each.blocks for each in transfers))
-        self._dropped += dropped
-        self._excess_drops = min(self._excess_drops + dropped, 2 * late.ahead)
-        if self._held_blocks.free < late.ahead:
-            self._probation = self._held_blocks.pool_size
-        elif self._excess_drops > late.ahead:
-            self._note_trouble(late)
-
-    def save_late(self, requests: Iterable[Tracked]) -> None:
-        """Plans a late save if one is due, or cancels one that holds what answers need."""
-        late, wanted = self._late, self._wanted
-        self._wanted, self._stops_queue = 0, False
-        if late is None or not (late.has_candidates or late.is_holding):
-            return
-        if not (self.saves_late or late.is_holding or late.is_due):
-            return  # Nothing needs the reserve, which takes a look at every request.
-        running = [tracked.request for tracked in requests if tracked.is_allocated]
-        unfilled = sum(max(0, r.num_tokens - r.num_computed_tokens) for r in running)
-        self._reserve = unfilled // self._block + ANSWER_BLOCKS * len(running)
-        if late.is_holding:
-            if self._held_blocks.free < self._reserve:
-                self._saving.cancel(self._late_job)
-            return
-        if not (wanted or late.is_due) or (room := self._room()) <= 0:
-            return
-        self._sweeps += 1
-        # In a crowded engine, the store keeps the recent blocks, and holds would delay requests.
-        saves_all = self.saves_late and self._held_blocks.free >= late.ahead
-        if runs := late.sweep(wanted, room, only_redundant=not saves_all):
-            self._late_job, ageing = self._saving.job(), self._ageing(Touching.SAVED_LATE)
-            save = Transfer(self._late_job, "", runs, is_computed=True, ageing=ageing)
-            self._saving.add_late(save, late.give_back)
-
-    def _room(self) -> int:
-        """Returns how many blocks a late save may hold. As many again are left to new requests."""
-        free = self._held_blocks.free - self._reserve
-        return min(free, self._held_blocks.alone_max, self._saving.room) // 2
+    def flush(self) -> Iterator[Transfer]:
+        """Yields the write-backs of an engine that is about to give up its cache."""
+        for name, ended in list(self._ended.items()):  # No further step will report their saves.
+            for action in ended.actions:
+                action()
+            self._abandon(name)
+        return self.write_backs.flush(int(self._toucher.capacity * self._held_blocks.pool_size))

@@ -31,7 +31,7 @@ class HeldBlocks:
     """
 
     def __init__(self, pool: BlockPool, workers: int, fraction: float) -> None:
-        self._pool = pool
+        self.pool = pool
         self._workers = workers
         self.alone_max = max(1, int(len(pool.blocks) * fraction))
         self.pool_size = len(pool.blocks)
@@ -57,7 +57,7 @@ class HeldBlocks:
     @property
     def free(self) -> int:
         """Returns how many blocks of the pool nobody holds."""
-        return self._pool.get_num_free_blocks()
+        return self.pool.get_num_free_blocks()
 
     @property
     def have_room(self) -> bool:
@@ -73,7 +73,7 @@ class HeldBlocks:
         blocks take that count beyond ``limit``."""
         if self.count <= limit:
             return
-        pool, total = self._pool.blocks, 0
+        pool, total = self.pool.blocks, 0
         for job, (blocks, _) in self._held.items():
             alone = [pool[block].ref_cnt for block in blocks].count(1)
             total += alone
@@ -82,7 +82,7 @@ class HeldBlocks:
 
     def keep_window(self, request: str, blocks: WindowBlocks) -> None:
         """Holds these blocks for a request, in place of those that were last given for it."""
-        pool, former = self._pool, self._windows.pop(request, {})
+        pool, former = self.pool, self._windows.pop(request, {})
         if blocks:
             pool.touch([pool.blocks[block] for block in blocks.values()])
             self._windows[request] = blocks
@@ -111,9 +111,24 @@ class HeldBlocks:
 
         A save in flight does not count, since it may be the request's own.
         """
-        pool, saving = self._pool.blocks, self._whole
+        pool, saving = self.pool.blocks, self._whole
         users = (pool[block].ref_cnt - (block in saving) for block in table)
         return next((at for at, count in enumerate(users) if count < 2), len(table))
+
+    def unshared(self, blocks: Iterable[int]) -> list[int]:
+        """Returns those of a request's blocks that no other request holds."""
+        pool, saving = self.pool.blocks, self._whole
+        return [block for block in blocks if pool[block].ref_cnt - (block in saving) < 2]
+
+    def refresh(self, blocks: Iterable[int]) -> None:
+        """Makes cached blocks the youngest of vLLM's cache."""
+        states = [self.pool.blocks[block] for block in blocks]
+        self.pool.touch(states)
+        self.pool.free_blocks(states)
+
+    def blocks_of(self, job: int) -> Sequence[int]:
+        """Returns the blocks that a job holds, which are none once it has ended."""
+        return self._held[job][0] if job in self._held else ()
 
     def take(
         self, job: int, blocks: list[int], *, whole: bool = True, free: Free | None = None
@@ -125,7 +140,7 @@ class HeldBlocks:
         """
         if free is not None:
             self._frees[job] = free
-        self._pool.touch([self._pool.blocks[block] for block in blocks])
+        self.pool.touch([self.pool.blocks[block] for block in blocks])
         self._held[job] = (blocks, self._workers)
         if whole:
             self._whole.update(dict.fromkeys(blocks, job))
@@ -148,6 +163,6 @@ class HeldBlocks:
                 del self._whole[block]
         self.count -= len(blocks)
         # The end of a sequence first: what is freed first is evicted first.
-        free = self._frees.pop(job, self._pool.free_blocks)
-        free([self._pool.blocks[block] for block in reversed(blocks)])
+        free = self._frees.pop(job, self.pool.free_blocks)
+        free([self.pool.blocks[block] for block in reversed(blocks)])
         return True

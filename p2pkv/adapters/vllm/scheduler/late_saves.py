@@ -1,179 +1,277 @@
-"""Saves blocks again shortly before vLLM evicts them, unless the store still has them.
+"""Selects the blocks of vLLM's cache that are written back for exclusive caching.
 
-vLLM takes new blocks from the front of its queue of free ones. A *sweep* looks some way into that
-queue, and holds the *candidates* that it finds for one late save. They then return to their places.
+The blocks of a finished request become *candidates*. A candidate is *dirty* if the store was told
+that it is redundant, and it has not been written back since. There are three ways to select them:
 
-Why a late save stores no wrong block
+* A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. Its
+  blocks return to their places afterwards.
+* A request that ends while few blocks are free keeps its blocks until they are written back.
+* A *flush* takes all candidates, newest first, before the engine stops or sleeps.
+
+Why a write-back stores no wrong block
 
 1. A block becomes a candidate only through a request that has ended without a failed save. At its
    end, that request was allowed to save the block (``SavePlanner.savable_blocks``). The candidate
    keeps the key under which the block was saved or found. The worker checks it for NaNs again.
-2. Candidates are full blocks of the model's only group of layers (``names_are_blocks``). vLLM gives
-   such a block a new hash object whenever it caches it, and takes the hash away before it reuses
+   A flush also takes requests whose last saves are unreported. It checks their blocks from the
+   prompt's start, and stops at the first failure.
+2. Candidates are full blocks of full attention or of a sliding window. Recurrent states, which vLLM
+   moves between blocks, and partial blocks, which it fills later, are never candidates.
+3. vLLM gives a block a new hash object whenever it caches it, and removes the hash before it reuses
    the block, and in a reset. The candidate refers to the object that the block had while the
    request held it, so no other object can get its address. A block that still has this object has
-   thus been cached ever since, and vLLM writes to no cached block that is full.
-3. That is checked in the same step that holds the block, on the scheduler's thread. The hold ends
-   only when all ranks have reported (``HeldBlocks``), and no rank reads the block after its report.
-   A worker begins behind all steps that were planned earlier, so the block is computed by then.
-4. A key has the fingerprint of the plan that carries its save. ``forget`` drops all candidates when
+   thus been cached ever since, and vLLM writes to no cached block that is full. This also covers a
+   window that its request released during the output: it was recorded from the request's own block
+   table, and that record is dropped when the request is admitted again.
+4. The hash object is checked on the scheduler's thread, when the block is held or in the same step
+   that holds it. The hold ends only when all ranks have reported (``HeldBlocks``), and no rank
+   reads the block after its report. A worker starts after all steps that were planned earlier, so
+   the block is computed by then. A flush needs no hold: it blocks the scheduler's thread until no
+   rank reads any more, so nothing is allocated meanwhile.
+5. A key has the fingerprint of the plan that carries its save. ``forget`` drops all candidates when
    the fingerprint changes and at every reset, and ``Saving.forget`` drops the saves that no plan
    has carried yet. So the fingerprint is the one under which the block was allowed.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import groupby, islice
-from typing import Any, NamedTuple
+from typing import Any
 
+from p2pkv.adapters.exclusive.policy import AHEAD
 from p2pkv.adapters.vllm import patches
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.protocol.wire import TouchSpan
 
-AHEAD = 0.15
-"""This fraction of the engine's cache is saved ahead of its evictions. A load allocates all its
-blocks in one step, and one block that is lost spoils the rest of its prompt."""
 HEADROOM_PARTS = 3
-"""A sweep is due when one of so many parts of that distance has been used up. Prefills and answers
-may use up another while its late save is under way."""
+"""A sweep is due when one of so many parts of its lead is used up. Running requests may use up
+another while its write-back is in flight."""
+STEP_BLOCKS_MAX = 2048
+"""A scheduler step examines at most this many free blocks, which takes a few milliseconds."""
 
-Candidate = tuple[Any, bytes, "_Place"]
-"""vLLM's hash object of a block, its name, and where it is saved. There is one for each block."""
 
-
-class _Place(NamedTuple):
+@dataclass(eq=False, slots=True)
+class _Place:
     """What the candidates of one run have in common."""
 
     run: Run
     """The run without its blocks."""
-    is_redundant: bool
+    companions: Sequence[TouchSpan]
+    """The stored windows and states of the run's conversation, which must age with it."""
+
+
+Candidate = tuple[Any, bytes, _Place]
+"""vLLM's hash object of a block, its name, and where it is saved."""
+Selection = dict[int, Candidate]
+"""The candidates of one write-back by block id. The store evicts the last one first."""
+
+
+def runs_of(selection: Selection) -> list[Run]:
+    runs = []
+    for place, alike in groupby(selection, lambda block: selection[block][2]):
+        blocks = list(alike)
+        runs.append(place.run._replace(hashes=[selection[b][1] for b in blocks], blocks=blocks))
+    return runs
+
+
+def companions_of(selection: Selection) -> list[TouchSpan]:
+    places = dict.fromkeys(place for _, _, place in selection.values())
+    distinct = {id(place.companions): place.companions for place in places}
+    return [span for spans in distinct.values() for span in spans]
 
 
 class LateSaves:
-    """``pool`` is vLLM's block pool. There is one late save at a time."""
+    """``pool`` is vLLM's block pool. One sweep is in flight at a time."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self.ahead = max(1, int(AHEAD * len(pool.blocks)))
         self._headroom = self.ahead // HEADROOM_PARTS
         self._candidates: dict[int, Candidate] = {}
-        self._covered = 0.0
-        """At least so many blocks at the front of the queue need no further late save."""
-        self._front: list[tuple[Any, Any]] = []
-        """The blocks that the sweep of the present late save has passed, with their hashes."""
-        self._held: dict[int, Candidate] = {}
-        """The candidates of that save."""
-        self.has_failed = False
-        """True if some rank has not stored all of the last late save."""
+        """The oldest comes first. Those that were written back remain, for a flush."""
+        self._unwritten: set[int] = set()
+        self._dirty: set[int] = set()
+        self._passed: OrderedDict[int, Any] = OrderedDict()
+        """The hash objects of the blocks before the cursor, which need no write-back."""
+        self._passing: dict[int, Any] = {}
+        """The same for the blocks that the sweep in flight has passed or holds."""
+        self.swept: Selection = {}
+        """The candidates that this sweep holds."""
+        self._budget = STEP_BLOCKS_MAX
+        self._dropped = 0
+
+    # -- candidates
 
     @property
-    def is_holding(self) -> bool:
-        return bool(self._held)
-
-    @property
-    def has_candidates(self) -> bool:
-        return bool(self._candidates)
+    def has_dirty(self) -> bool:
+        return bool(self._dirty)
 
     def hashes_of(self, runs: Iterable[Run]) -> list[list[Any]]:
         """Returns the hash objects of blocks that a request still holds."""
         pool = self._pool.blocks
         return [[pool[block].block_hash for block in run.blocks] for run in runs]
 
-    def add(self, runs: Sequence[Run], hashes: Sequence[list[Any]], *, is_redundant: bool) -> None:
+    def add(
+        self,
+        runs: Sequence[Run],
+        hashes: Sequence[list[Any]],
+        *,
+        is_redundant: bool,
+        companions: Sequence[TouchSpan] = (),
+    ) -> None:
         """Makes candidates of a request's blocks, which had these ``hashes_of`` at its end."""
-        for run, of_run in zip(runs, hashes, strict=True):
-            places = [_Place(run._replace(hashes=[], blocks=[]), is_redundant)] * len(of_run)
-            candidates = zip(of_run, run.hashes, places, strict=True)
-            self._candidates.update(zip(run.blocks, candidates, strict=True))
-        # In a short queue, the blocks may have been passed before they became candidates.
-        if self._covered + sum(map(len, hashes)) > self._pool.get_num_free_blocks():
-            self._covered = 0
+        candidates, pool, added = self._candidates, self._pool.blocks, []
+        for run, of_run in zip(reversed(runs), reversed(hashes), strict=True):
+            place = _Place(run._replace(hashes=[], blocks=[]), companions)
+            rows = zip(run.blocks[::-1], of_run[::-1], run.hashes[::-1], strict=True)
+            for block, cached_as, name in rows:
+                if cached_as is pool[block].block_hash is not None:
+                    if (former := candidates.pop(block, None)) and former[0] is not cached_as:
+                        self._drop(block)
+                    candidates[block] = cached_as, name, place
+                    added.append(block)
+        self._unwritten.update(added)
+        self._dirty.update(added if is_redundant else ())
+        # In a short queue, the cursor may have passed the blocks before they became candidates.
+        if not (self._passed.keys().isdisjoint(added) and self._passing.keys().isdisjoint(added)):
+            self.rewind()
 
-    def _valid(self, block: Any) -> Candidate | None:
-        candidate = self._candidates.get(block.block_id)
-        return candidate if candidate and candidate[0] is block.block_hash is not None else None
+    def _valid(self, block: int) -> Candidate | None:
+        candidate = self._candidates.get(block)
+        is_valid = candidate and candidate[0] is self._pool.blocks[block].block_hash
+        return candidate if is_valid else None
+
+    def _drop(self, block: int) -> None:
+        self._dropped += block in self._dirty
+        self._unwritten.discard(block)
+        self._dirty.discard(block)
 
     def home_of(self, block: int) -> int | None:
-        """Returns the home under which a block will be saved late, or None if it will not."""
-        candidate = self._valid(self._pool.blocks[block])
+        """Returns the home under which a block is written back, or None if it is no candidate."""
+        candidate = self._valid(block)
         return candidate[2].run.home if candidate else None
 
+    def select(self, blocks: Iterable[int]) -> Selection:
+        """Returns the candidates among these blocks."""
+        # vLLM has a block twice if equal prompts ran together, and a put takes each key once.
+        by_key: dict[tuple[int, bytes], tuple[int, Candidate]] = {}
+        for block in blocks:
+            if candidate := self._valid(block):
+                by_key.setdefault((candidate[2].run.group, candidate[1]), (block, candidate))
+        return dict(by_key.values())
+
+    def newest_first(self) -> Iterator[int]:
+        return filter(self._valid, reversed(self._candidates))
+
+    def mark_written(self, selection: Selection) -> None:
+        """Skips the blocks that a later request has made candidates again."""
+        written = [block for block, c in selection.items() if self._candidates.get(block) is c]
+        self._unwritten.difference_update(written)
+        self._dirty.difference_update(written)
+
+    def note_reused(self, blocks: Iterable[int]) -> None:
+        """Takes blocks of running requests, for which vLLM may have evicted candidates."""
+        for block in self._dirty.intersection(blocks):
+            if not self._valid(block):
+                self._drop(block)
+
+    def take_dropped(self) -> int:
+        """Returns how many dirty blocks vLLM has evicted since the last call."""
+        dropped, self._dropped = self._dropped, 0
+        return dropped
+
     def forget(self) -> None:
-        self._candidates = {}
+        self._candidates, self._unwritten, self._dirty = {}, set(), set()
+        self.rewind()
 
-    def note_taken(self, count: float) -> None:
-        """Notes that vLLM has taken up to so many blocks from its queue."""
-        self._covered = max(0, self._covered - count)
+    # -- the cursor
 
-    def note_reused(self, reused: Iterable[int]) -> int:
-        """Returns how many of these blocks of requests were redundant, and evicted unsaved."""
-        pool = self._pool.blocks
-        lost = [block for block in self._candidates.keys() & reused if not self._valid(pool[block])]
-        return sum(self._candidates.pop(block)[2].is_redundant for block in lost)
+    def rewind(self) -> None:
+        """Moves the cursor to the front of the queue."""
+        self._passed.clear()
+        self._passing.clear()
+
+    def note_taken(self, blocks: Sequence[int]) -> None:
+        """Takes blocks that may have left the middle of the queue, as those of a cache hit do."""
+        for known in (self._passed, self._passing):
+            for block in known.keys() & blocks if known else ():
+                del known[block]
+
+    def _is_queued(self, block: int, cached_as: Any) -> bool:
+        state = self._pool.blocks[block]
+        return not state.ref_cnt and state.block_hash is cached_as
+
+    def _cursor(self) -> Any:
+        """Returns the last block that was passed and is still free, or None."""
+        passed = self._passed
+        while passed and not self._is_queued(*next(iter(passed.items()))):
+            passed.popitem(last=False)
+        while passed and not self._is_queued(*next(reversed(passed.items()))):
+            passed.popitem()
+        return self._pool.blocks[next(reversed(passed))] if passed else None
+
+    def _after_cursor(self, reach: int) -> Iterator[Any]:
+        """Yields the blocks from the cursor up to the queue's first ``reach``."""
+        blocks = self._pool.free_block_queue.iter_blocks_after(self._cursor())
+        for block in islice(blocks, max(0, min(self._budget, reach - len(self._passed)))):
+            self._budget -= 1
+            yield block
+
+    def end_step(self) -> None:
+        self._budget = STEP_BLOCKS_MAX
+        if self._cursor() and not self.swept:
+            first = next(self._pool.free_block_queue.iter_blocks_after(None)).block_id
+            if first in self._dirty and first not in self._passed and self._valid(first):
+                self.rewind()  # Another connector has reordered the queue.
 
     @property
     def is_due(self) -> bool:
-        reach = min(self.ahead, self._pool.get_num_free_blocks())
-        return self._covered < reach - reach // HEADROOM_PARTS
-
-    def _next_free(self, count: int) -> Iterator[Any]:
-        return islice(self._pool.free_block_queue.iter_blocks_after(None), count)
+        self._cursor()
+        lead = self.ahead - self._headroom
+        return len(self._passed) < min(lead, self._pool.get_num_free_blocks())
 
     def would_lose(self, count: int) -> bool:
-        """Returns True if vLLM would evict a redundant block unsaved if a load took so many."""
-        candidates = filter(None, map(self._valid, self._next_free(count + self._headroom)))
-        return any(place.is_redundant for _, _, place in candidates)
+        """Returns True if allocating so many blocks may make vLLM evict a dirty one."""
+        blocks = (block.block_id for block in self._after_cursor(count + self._headroom))
+        if any(block in self._dirty and self._valid(block) for block in blocks):
+            return True
+        return self._budget <= 0 and len(self._passed) < count
 
     def sweep(self, wanted: int, room: int, *, only_redundant: bool) -> list[Run]:
-        """Returns the runs of a late save with at most ``room`` blocks. A load that is about to
-        begin has ``wanted`` so many.
+        """Advances the cursor, and returns the runs of at most ``room`` blocks to write back.
 
-        The caller holds them at once, and ends that with ``give_back``. They are in the reverse of
-        vLLM's order of eviction, so each prompt begins at its start.
+        The caller holds them at once, and ends that with ``give_back``.
         """
-        front = list(self._next_free(max(self.ahead, wanted + 2 * self._headroom)))
-        # vLLM may have a block twice, if equal prompts ran together. The later one is enough.
-        by_name: dict[bytes, int] = {}
-        for at, block in enumerate(front):
-            candidate = block.block_id in self._candidates and self._valid(block)
-            if candidate and (candidate[2].is_redundant or not only_redundant):
-                if candidate[1] in by_name:
-                    del self._candidates[front[by_name.pop(candidate[1])].block_id]
-                by_name[candidate[1]] = at
-        due = list(by_name.values())
-        # Without room for all, those within the headroom are passed over first. vLLM will evict
-        # them or, if they were held, the blocks behind them, which are nearer to a prompt's start.
-        start = min(max(0, len(due) - room), bisect_left(due, self._headroom))
-        passed_over = due[:start] or due[room:]
-        self._covered = passed_over[0] if passed_over else len(front)
-        held = [front[at].block_id for at in reversed(due[start : start + room])]
-        self._held = {block: self._candidates[block] for block in held}
-        self._front = [(block, block.block_hash) for block in front] if held else []
-        self.has_failed = False
-        runs = []
-        for place, alike in groupby(held, lambda block: self._held[block][2]):
-            blocks = list(alike)
-            names = [self._held[block][1] for block in blocks]
-            runs.append(place.run._replace(hashes=names, blocks=blocks))
-        return runs
+        self._budget, due, passing = STEP_BLOCKS_MAX, list[int](), {}
+        eligible = self._dirty if only_redundant else self._unwritten
+        for block in self._after_cursor(max(self.ahead, wanted + 2 * self._headroom)):
+            if (number := block.block_id) in eligible:
+                if len(due) >= room:
+                    break
+                due.append(number)
+            passing[number] = block.block_hash
+        self.note_reused(due)
+        self.swept = self.select(reversed(due))
+        self._dirty.difference_update(due - self.swept.keys())  # These are duplicates.
+        (self._passing if self.swept else self._passed).update(passing)
+        return runs_of(self.swept)
 
     def give_back(self, blocks: list[Any]) -> None:
-        """Frees the held blocks, each behind the last one that is still before it in the queue.
-
-        They are no candidates any more, also if their save has failed.
-        """
-        held, front, before = self._held, self._front, None
-        self._held, self._front = {}, []
-        near_front = {block.block_id for block in self._next_free(len(front))}
+        """Frees the sweep's blocks into their former places, also if the write-back has failed."""
+        swept, passing, before = self.swept, self._passing, self._cursor()
+        self.swept, self._passing = {}, {}
         self._pool.free_blocks(blocks)
-        for block, cached_as in front:
-            if block.ref_cnt or block.block_hash is not cached_as:
+        # After a rewind, the blocks go to the front of the queue.
+        for number, cached_as in passing.items() or ((b, swept[b][0]) for b in reversed(swept)):
+            if not self._is_queued(number, cached_as):
                 continue
-            # A request that has used a block meanwhile has made it young, and a new candidate.
-            if (candidate := held.get(block.block_id)) is None:
-                before = block if block.block_id in near_front else before
-            elif self._candidates.get(block.block_id) is candidate:
-                del self._candidates[block.block_id]
-                patches.move_free_block(self._pool, block, before)
-                before = block
+            if number in swept:
+                if self._candidates.get(number) is not swept[number]:
+                    continue  # A request has used the block meanwhile, which made it young.
+                patches.move_free_block(self._pool, self._pool.blocks[number], before)
+            before = self._pool.blocks[number]
+            self._passed[number] = cached_as
+        self.mark_written(swept)

@@ -125,18 +125,29 @@ class SavePlanner:
         """Returns how many of the request's blocks are computed, and allowed in the store."""
         return min(tracked.request.num_computed_tokens, self._savable(tracked)[1]) // self._block
 
-    def leave_unsaved(self, tracked: Tracked, homes: Mapping[int, int]) -> None:
-        """Leaves blocks of the first group to their late saves, which will use these homes."""
-        if not (homes and tracked.there):
+    def leave_unsaved(
+        self, tracked: Tracked, tables: Tables, stop: int, home_of: Callable[[int], int | None]
+    ) -> None:
+        """Leaves the engine's own blocks before ``stop`` to their write-backs, if they have a home
+        for that."""
+        if not tracked.there:
             return
-        row = list(tracked.there[0])
-        lacking = {at: home for at, home in homes.items() if at < len(row) and not row[at]}
-        self._blocks_of(tracked).note_saved(self._layers.groups[0], lacking)
-        for at in lacking:
-            row[at] = True
-        tracked.there = [row, *tracked.there[1:]]
-        while tracked.saved in homes:
-            tracked.saved += 1
+        rows, first_lacking = [list(row) for row in tracked.there], stop
+        start = max(tracked.saved, tracked.inclusive_blocks)
+        for group, row in zip(self._layers.full, rows, strict=False):
+            own = self._layers.needed(group, start * self._block, stop * self._block)
+            homes: dict[int, int] = {}
+            for at, block in held(own, tables[group.number], self._held_blocks.null_block).items():
+                if at < len(row) and row[at]:
+                    continue
+                if at < len(row) and (home := home_of(block)) is not None:
+                    row[at], homes[at] = True, home
+                else:
+                    first_lacking = min(first_lacking, at)
+            self._blocks_of(tracked).note_saved(group, homes)
+        tracked.there = rows
+        if self._layers.names_are_blocks:
+            tracked.saved = max(tracked.saved, first_lacking)
 
     def window_ends(self, tracked: Tracked) -> list[int]:
         """Returns the tokens at which a later prompt can go on, as far as they are known ahead."""

@@ -32,6 +32,7 @@ class Saving(Generic[Note]):
         self._notes: dict[int, tuple[str, Note]] = {}
         self._now: list[Transfer] = []
         self._later: list[Transfer] = []
+        self._write_backs: list[int] = []
         self._cancelled: set[int] = set()
         self._limit = sys.maxsize
         self._lack_steps = 0
@@ -52,10 +53,18 @@ class Saving(Generic[Note]):
         self._notes[save.job] = save.request, note
         self._now.append(save)
 
-    def add_late(self, save: Transfer, free: Free) -> None:
-        """Plans a save of blocks that no request holds."""
-        self.held_blocks.take(save.job, save.blocks, whole=False, free=free)
+    def hold_for_write_back(self, blocks: list[int], free: Free | None = None) -> int:
+        """Holds blocks that no request needs any more. Returns the job of their write-back."""
+        self.held_blocks.take(job := self.job(), blocks, whole=False, free=free)
+        self._write_backs = [*filter(self.held_blocks.blocks_of, self._write_backs), job]
+        return job
+
+    def start_write_back(self, save: Transfer) -> None:
         self._now.append(save)
+
+    @property
+    def write_back_blocks(self) -> int:
+        return sum(len(self.held_blocks.blocks_of(job)) for job in self._write_backs)
 
     def cancel(self, job: int) -> None:
         self._cancelled.add(job)

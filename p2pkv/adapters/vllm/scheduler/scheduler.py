@@ -12,12 +12,11 @@ Keys consist of the fingerprint, which follows the engine's weights, and of the 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
@@ -26,11 +25,10 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
-from p2pkv.adapters.vllm.scheduler.ageing import BlockAgeing, Parts
+from p2pkv.adapters.vllm.scheduler.ageing import BlockAgeing, Caching, Parts
 from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
-from p2pkv.adapters.vllm.scheduler.late_saves import LateSaves
 from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
@@ -92,8 +90,7 @@ class ConnectorScheduler:
         refused: Callable[[str, str], None] = lambda request, digest: None,
         recomputes: bool = False,
         caches_prefixes: bool = True,
-        toucher: Toucher | None = None,
-        late_saves: LateSaves | None = None,
+        caching: Caching | None = None,
     ) -> None:
         """Sets up the connector's scheduler.
 
@@ -101,7 +98,7 @@ class ConnectorScheduler:
         ``loaders_of`` the engine has no other connector. ``refused`` is told of requests whose
         producer has another fingerprint. ``recomputes`` says that a failed load does not fail its
         request, so that a slow one may be given up. ``caches_prefixes`` says that vLLM's prefix
-        cache is on. Without a ``toucher``, the nodes are not told how blocks age.
+        cache is on. Without ``caching``, the nodes are not told how blocks age.
         """
         self.pace = pace
         self._recomputes = recomputes
@@ -138,9 +135,18 @@ class ConnectorScheduler:
         self._planner = SavePlanner(
             layers, self._blocks_of, names, self._saving, pace, self._ageing_of
         )
-        shards = self._keys.shard_numbers(layers.groups[0])
-        parts = Parts(layers, names, self._planner, self._saving, self._blocks_of, shards)
-        self.ageing = BlockAgeing(parts, toucher if writes else None, late_saves)
+        shards = {group.number: self._keys.shard_numbers(group) for group in layers.groups}
+        parts = Parts(
+            layers,
+            names,
+            self._planner,
+            self._saving,
+            pace,
+            self._tracked.values,
+            self._blocks_of,
+            shards,
+        )
+        self.ageing = BlockAgeing(parts, caching) if caching else None
         self._offers = Offers(layers, names, held_blocks, self._planner.window_ends)
         self._matcher = Matcher(
             lookups,
@@ -176,21 +182,31 @@ class ConnectorScheduler:
         return self._lookups.blocks(tracked.lookups, self._keys)
 
     def _ageing_of(self, tracked: Tracked, start: int) -> Ageing | None:
-        return self.ageing.of_save(tracked, start)
+        return self.ageing.of_save(tracked, start) if self.ageing else None
 
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
         self._lookups.forget_all(tracked.lookups for tracked in self._tracked.values())
         self._saving.forget()
-        self.ageing.forget()
+        self.forget_cached()
         self._in_store.clear()
+
+    def forget_cached(self) -> None:
+        """Forgets what was known of the blocks in vLLM's own cache."""
+        if self.ageing:
+            self.ageing.forget()
+
+    def flush(self) -> Iterator[StepPlan]:
+        """Yields plans that write back what only the engine has; see ``WriteBacks.flush``."""
+        for save in self.ageing.flush() if self.ageing else ():
+            yield StepPlan(self._keys.fingerprint, [], [save])
 
     def release_blocks(self) -> None:
         """Releases all held blocks, since the workers have ended all saves without a step to say
         so.
         """
         self._saving.forget()
-        self.ageing.forget()
+        self.forget_cached()
         self._held_blocks.release_all()
 
     def cancel_loads(self) -> list[VllmRequest]:
@@ -269,7 +285,7 @@ class ConnectorScheduler:
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
-        if tokens is not None and self.ageing.must_wait(tracked, tokens):
+        if tokens is not None and self.ageing and self.ageing.write_backs.must_wait(tracked):
             tokens = None
         self._blocked = None if tokens is None else tracked
         return tokens
@@ -304,14 +320,15 @@ class ConnectorScheduler:
         if own is None:
             return
         start = own * self._block
-        self.ageing.note_taken(external_tokens, start)
+        tracked.holds_blocks = True
         self._admitted.append((tracked, own, start + external_tokens, tables))
         if is_new:
             tracked.reused_tokens = max(start, found.full_prefix if found else 0)
             tracked.shared_blocks = own
             seen = max(tracked.reused_tokens, found.blocks.seen_tokens if found else 0)
             tracked.has_returned = 2 * seen > request.num_prompt_tokens
-            self.ageing.admitted(tracked, own, is_looked_up=found is not None)
+        if self.ageing:
+            self.ageing.admitted(tracked, start, found, tables, is_new=is_new)
         # vLLM does not tell of a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
@@ -381,6 +398,8 @@ class ConnectorScheduler:
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
+            if tracked := self._tracked.get(name):
+                tracked.holds_blocks = name in scheduled
         # A producer's saves are its purpose, so they do not give way to its next requests.
         self._planner.begin_step(lacks_blocks=bool(blocked or preempted) and not self._hands_over)
         if self._writes:
@@ -388,13 +407,11 @@ class ConnectorScheduler:
                 if tracked := self._tracked.get(name):
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
             running = list(filter(None, map(self._tracked.get, scheduled)))
-            for tracked in running:
-                if not tracked.has_run:
-                    self.ageing.begins(tracked, tables_of)
+            if self.ageing:
+                self.ageing.scheduled(running, scheduled, states or {}, tables_of)
             self._planner.save_blocks(running, scheduled, tables_of)
-            self.ageing.note_taken(sum(scheduled.values()))
-            self.ageing.note_transfers([*loads, *self._saving.planned])
-            self.ageing.save_late(self._tracked.values())
+        if self.ageing:
+            self.ageing.step([*loads, *self._saving.planned], self._now)
         self._waiting.end_step(self._now, blocked)
         saves, cancelled = self._saving.of_step()
         for save in saves:
@@ -473,7 +490,8 @@ class ConnectorScheduler:
     ) -> None:
         """Takes the blocks that could not be loaded, and the fields of the workers' SavesDone."""
         gaps = self._saving.failed(unsaved)
-        self.ageing.saves_failed(unsaved, [note.request.request_id for note in gaps])
+        if self.ageing:
+            self.ageing.saves_failed(unsaved, [note.request.request_id for note in gaps])
         for note in gaps:
             tracked = self._tracked.get(note.request.request_id)
             if tracked and tracked.lookups.blocks is note.blocks:
@@ -481,7 +499,7 @@ class ConnectorScheduler:
         for note in self._saving.ended(saves, is_behind=is_behind):
             self._note_stored(note)
         self._offers.send_due()
-        if saves:
+        if saves and self.ageing:
             self.ageing.saves_ended()
         failed = set(failed)
         if failed:
@@ -538,7 +556,8 @@ class ConnectorScheduler:
         """Saves the last run and the last windows of an answer. ``finished`` comes later."""
         if tracked := self._allocated(request.request_id):
             self._planner.save_rest(tracked, tables)
-            self.ageing.ends(tracked, tables)
+            if self.ageing:
+                self.ageing.ends(tracked, tables)
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns what tells a decode engine that it may save this prompt's blocks, if so."""

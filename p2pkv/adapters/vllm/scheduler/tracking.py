@@ -57,6 +57,16 @@ class RequestLoad(NamedTuple):
     """The load serves the requests that have the same hash at this place."""
 
 
+class CachedBlock(NamedTuple):
+    """A block of a request, as it was while the request held it."""
+
+    name: int
+    """Its place among the names of its group of layers."""
+    block: int
+    cached_as: Any
+    """vLLM's hash object of the block, or None if vLLM has not cached it."""
+
+
 @dataclass(slots=True, eq=False)
 class Tracked:
     """What the scheduler knows of a request.
@@ -94,6 +104,8 @@ class Tracked:
     # -- from the time when it first gets blocks
     is_allocated: bool = False
     """True from that time on."""
+    holds_blocks: bool = False
+    """The same, but False while it is preempted."""
     reused_tokens: int = 0
     """The tokens of its prompt that the engine or the store had when it first began."""
     has_returned: bool = False
@@ -148,9 +160,13 @@ class Tracked:
     has_run: bool = False
     """True once a step has computed some of it, since it last got its blocks."""
     waits_until: int = 0
-    """If not 0, its load waits until the late save of the sweep with this number has ended."""
+    """If not 0, its load waits until the write-back of the sweep with this number has ended."""
     is_redundant: bool = False
     """True if the store was told that it need not keep the blocks which the request began with."""
+    inclusive_blocks: int = 0
+    """So many blocks from its start are never redundant, since other conversations need them."""
+    checkpoint: dict[int, list[CachedBlock]] = field(default_factory=dict)
+    """The windows and recurrent states at its prompt's end, by the number of the group."""
 
 
 def held(blocks: Needed, table: Sequence[int], null: int) -> Held:

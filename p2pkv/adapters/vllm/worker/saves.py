@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import Counter, deque
@@ -57,6 +58,11 @@ class QueuedSave:
     is_cancelled: bool = False
     failures: dict[int, NotSaved] = field(default_factory=dict)
     """Why blocks of the engine were not stored. Saves that are joined share it."""
+    deadline: float = math.inf
+
+    @property
+    def left_s(self) -> float:
+        return self.deadline - time.perf_counter()
 
 
 class Saver:
@@ -81,17 +87,29 @@ class Saver:
 
     def start(self, keys: WorkerKeys, saves: Sequence[Transfer]) -> None:
         """Queues the saves of a step, which begin behind the work that the engine has queued."""
-        marker, now, queued = self._batcher.largest.now(), time.perf_counter(), []
-        for planned in saves:
-            runs = [run for run in planned.runs if self._batcher.saved_parts[run.group]]
-            blocks = len(self._batcher.blocks(runs))
-            queued.append(QueuedSave(keys, planned._replace(runs=runs), blocks, marker, now))
+        marker = self._batcher.largest.now()
+        queued = [self._own_part(keys, planned, marker) for planned in saves]
         for save, following in pairwise(s for s in queued if not s.transfer.is_late):
             save.next_of_step = following
         with self._lock:
             self._under_way |= {save.transfer.job: save for save in queued}
         for save in queued:
             self._submit(save)
+
+    def _own_part(self, keys: WorkerKeys, planned: Transfer, marker: Any) -> QueuedSave:
+        runs = [run for run in planned.runs if self._batcher.saved_parts[run.group]]
+        blocks = len(self._batcher.blocks(runs))
+        return QueuedSave(keys, planned._replace(runs=runs), blocks, marker, time.perf_counter())
+
+    def write_back_now(self, keys: WorkerKeys, planned: Transfer, timeout_s: float) -> bool:
+        """Runs a write-back on this thread, and returns True if all its blocks are stored."""
+        save, stored = self._own_part(keys, planned, self._batcher.largest.now()), set[int]()
+        save.deadline = save.ready_at + timeout_s
+        if save.blocks:
+            with self._batcher.beside_engine():
+                self._wait_for_engine(save)
+                self._save_late(save, stored)
+        return stored.issuperset(save.transfer.blocks)
 
     def cancel(self, jobs: Sequence[int]) -> None:
         """Ends these saves at once if they are queued, and otherwise after their present batch."""
@@ -187,7 +205,8 @@ class Saver:
     def _save_late(self, save: QueuedSave, stored: set[int]) -> None:
         """Saves what the store lacks, and then has all blocks age together."""
         whole = save.transfer
-        lacking = whole._replace(runs=self._toucher.lacking(save.keys, whole), ageing=None)
+        runs = self._toucher.lacking(save.keys, whole, save.left_s)
+        lacking = whole._replace(runs=runs, ageing=None)
         stored |= set(whole.blocks).difference(lacking.blocks)
         if lacking.runs:
             present, save.transfer = len(stored), lacking
@@ -196,7 +215,7 @@ class Saver:
             finally:
                 save.transfer = whole
             self._tally.add(late_saved_blocks=len(stored) - present)
-            self._toucher.after_puts(save.keys, [whole], stored)
+            self._toucher.after_puts(save.keys, [whole], stored, save.left_s)
 
     def _save(self, saves: Sequence[QueuedSave], stored: set[int]) -> None:
         """Runs saves together, and adds the engine's blocks that the store took to ``stored``."""
@@ -220,7 +239,7 @@ class Saver:
         parts_left = self._several_parts(runs)
         with closing(self._with_values(batches)) as ready:
             for (pages, blocks, names, *_), values, stream in ready:
-                if all(save.is_cancelled for save in saves):
+                if (left_s := saves[0].left_s) <= 0 or all(save.is_cancelled for save in saves):
                     self._notices.tell_dropped("save", CANCELLED)
                     break
                 outcomes = self._cache.store(
@@ -230,6 +249,7 @@ class Saver:
                     write_once=True,
                     cost=cost_s and cost_s / pages.shards,
                     stream=stream,
+                    timeout=left_s,
                 )
                 self._notices.tell_outcomes("save", outcomes)
                 failures = {

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import compress
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.placement.touches import Toucher, spans_of
-from p2pkv.adapters.vllm.metadata import Run, Transfer
+from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.worker.batches import Batcher, WorkerKeys
 from p2pkv.protocol.wire import Touching, TouchSpan
 
@@ -26,30 +27,35 @@ class SaveToucher:
 
     def long_blocks(self, save: Transfer) -> int:
         """Returns how many blocks make a prompt long."""
-        if save.ageing is None:
+        if save.ageing is None or not save.runs or save.runs[0].group not in save.ageing.shards:
             return sys.maxsize
         parts = [self._groups[at] for at in self._batcher.parts[save.runs[0].group]]
         own_bytes = sum(part.pages.block_bytes / part.replicas for part in parts)
         own_shards = sum(part.pages.shards / part.replicas for part in parts)
-        block_bytes = own_bytes / own_shards * len(save.ageing.shards)
+        block_bytes = own_bytes / own_shards * len(save.ageing.shards[save.runs[0].group])
         node_bytes = min(self._cache.survey.choice.sizes.values(), default=sys.maxsize)
         return max(1, int(node_bytes / LONG_PARTS / max(1, block_bytes)))
 
-    def lacking(self, keys: WorkerKeys, save: Transfer) -> list[Run]:
-        """Touches the blocks of a late save, and returns the runs of those that the store lacks."""
+    def lacking(self, keys: WorkerKeys, save: Transfer, timeout: float) -> list[Run]:
+        """Touches the blocks of a write-back, and returns the runs that the store lacks."""
         assert save.ageing is not None
-        spans: list[TouchSpan] = []
+        spans = [*_anchor(keys, save.ageing, save.ageing.before), *save.ageing.companions]
+        others = sum(span.block_count for span in spans)
         for run in save.runs:
             shards = []
             for at in self._batcher.saved_parts[run.group]:
                 shards += keys.held(run, self._groups[at])
             spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
-        found = iter(self._toucher.send([spans], save.ageing.engine))
+        found = iter(self._toucher.send([spans], save.ageing.engine, timeout)[others:])
         runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
         return [run for run in runs if run.blocks]
 
     def after_puts(
-        self, keys: WorkerKeys, saves: Iterable[Transfer], blocks: Collection[int]
+        self,
+        keys: WorkerKeys,
+        saves: Iterable[Transfer],
+        blocks: Collection[int],
+        timeout: float = math.inf,
     ) -> None:
         """Gives these blocks of saves the places that the scheduler wants for them."""
         engine, prompts = 0, []
@@ -60,7 +66,7 @@ class SaveToucher:
                 engine = ageing.engine
                 prompts.append(list(_spans(keys, save, blocks)))
         if any(prompts):
-            self._toucher.send(prompts, engine)
+            self._toucher.send(prompts, engine, timeout)
 
 
 def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator[TouchSpan]:
@@ -69,19 +75,23 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
     They name the shards of all ranks, so the last rank to finish puts those of a block together.
     """
     assert save.ageing is not None
-    how, _, numbers, before = save.ageing
-    shards, has_begun = keys.of_shards(numbers), False
-    for run in save.runs:
+    ageing, before, has_begun = save.ageing, save.ageing.before, False
+    for run in (run for run in save.runs if run.group in ageing.shards):
         picked = [block in blocks for block in run.blocks]
         if not has_begun:
             if skipped := picked.index(True) if any(picked) else len(picked):
                 before = run._replace(hashes=run.hashes[skipped - 1 : skipped])
-            has_begun = any(picked)
-            if has_begun and before:
-                yield from spans_of(
-                    shards, before.first, before.hashes, before.home, Touching.BEFORE
-                )
-        yield from spans_of(shards, run.first, _some(run, picked).hashes, run.home, how)
+            if has_begun := any(picked):
+                yield from _anchor(keys, ageing, before)
+                yield from ageing.companions
+        shards = keys.of_shards(ageing.shards[run.group])
+        yield from spans_of(shards, run.first, _some(run, picked).hashes, run.home, ageing.how)
+
+
+def _anchor(keys: WorkerKeys, ageing: Ageing, before: Run | None) -> Iterator[TouchSpan]:
+    if before:
+        shards = keys.of_shards(ageing.shards[before.group])
+        yield from spans_of(shards, before.first, before.hashes, before.home, Touching.BEFORE)
 
 
 def _some(run: Run, picked: Sequence[bool]) -> Run:

@@ -129,6 +129,11 @@ class ConnectorWorker:
         self._saver.start(self._keys_for(plan), early)
         return plan._replace(saves=[save for save in plan.saves if not save.is_computed])
 
+    def write_back_now(self, plan: StepPlan, timeout_s: float) -> bool:
+        """Runs a plan's one write-back outside of a step. Returns True if it has succeeded."""
+        (save,) = plan.saves
+        return self._saver.write_back_now(self._keys_for(plan), save, timeout_s)
+
     def _keys_for(self, plan: StepPlan) -> WorkerKeys:
         if self._keys is None or plan.fingerprint != self._keys.fingerprint:
             assert plan.fingerprint is not None

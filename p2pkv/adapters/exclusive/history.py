@@ -1,0 +1,102 @@
+"""Measures the reuse distances of an engine's blocks with a sampled ghost cache. Pure.
+
+A block's *reuse distance* is the number of distinct tokens that the engine has used since it last
+used that block. An LRU cache has the block if its capacity exceeds that distance. Blocks are
+sampled by a hash of their names, as in SHARDS, so memory use is independent of the cache's size.
+"""
+
+from __future__ import annotations
+
+import enum
+import sys
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import count, pairwise
+from typing import NamedTuple
+from zlib import crc32
+
+SAMPLES_PER_CACHE = 1024
+REACH = 4
+"""The history covers this multiple of the engine's cache: the cache and a store of three times its
+size. A larger store gains next to nothing from exclusive caching."""
+
+Samples = Sequence[tuple[int, bytes]]
+"""For each sampled block of a prompt, the token at which it ends, and its name."""
+
+
+class Stored(enum.Enum):
+    """How a block was cached after its last use."""
+
+    NOT = enum.auto()
+    INCLUSIVE = enum.auto()
+    EXCLUSIVE = enum.auto()
+
+
+class Reuse(NamedTuple):
+    end: int
+    """The block ends at this token of its prompt."""
+    distance: int
+    stored: Stored
+
+
+class History:
+    def __init__(self, cache_tokens: int, block_tokens: int) -> None:
+        self._block_tokens = block_tokens
+        self._one_in = max(1, cache_tokens // block_tokens // SAMPLES_PER_CACHE)
+        self.sample_tokens = self._one_in * block_tokens
+        """Each sample represents this many tokens."""
+        self._size_max = max(1, REACH * cache_tokens // self.sample_tokens)
+        self._ticks = count()
+        self._last_use: dict[bytes, tuple[int, Stored]] = {}
+        self._stack: list[tuple[int, bytes]] = []
+        """The LRU stack, with the oldest block first."""
+        self._successors: dict[bytes, tuple[bytes, ...]] = {}
+        """The last two different samples that followed each one in a prompt."""
+
+    def sample(self, names: Sequence[bytes]) -> Samples:
+        size, one_in = self._block_tokens, self._one_in
+        return [(at * size, name) for at, name in enumerate(names, 1) if not crc32(name) % one_in]
+
+    def reuses(self, samples: Samples) -> Iterator[Reuse]:
+        """Yields the blocks that were stored after an earlier use."""
+        for end, name in samples:
+            _, stored = self._last_use.get(name, (0, Stored.NOT))
+            if stored is not Stored.NOT:
+                yield Reuse(end, self._distance(name), stored)
+
+    def use(self, samples: Samples, stored_tokens: int, stored: Stored) -> None:
+        """Records the use of a prompt, whose first ``stored_tokens`` are cached."""
+        stack = self._stack
+        for end, name in reversed(samples):  # The caches also evict a prompt from its end.
+            if last := self._last_use.get(name):
+                del stack[bisect_left(stack, (last[0], name))]
+            stack.append((tick := next(self._ticks), name))
+            self._last_use[name] = tick, stored if end <= stored_tokens else Stored.NOT
+        for _, name in stack[: -self._size_max]:
+            del self._last_use[name]
+            self._successors.pop(name, None)
+        del stack[: -self._size_max]
+
+    def shared_tokens(self, samples: Samples, prompt_tokens: int, distance_max: int) -> int:
+        """Records a prompt that was just used. Returns an upper bound for the prefix that it shares
+        with a different continuation within ``distance_max``."""
+        # A chat template may change a prompt's last block in the next turn.
+        samples = [sample for sample in samples if sample[0] < prompt_tokens]
+        unshared = samples[0][0] if samples else prompt_tokens
+        for (_, name), (end, following) in pairwise(samples):
+            if name in self._last_use:
+                others = [other for other in self._successors.get(name, ()) if other != following]
+                self._successors[name] = following, *others[:1]
+                if others and self._distance(others[0]) < distance_max:
+                    unshared = end
+        return max(0, unshared - self._block_tokens)
+
+    def _distance(self, name: bytes) -> int:
+        if (last := self._last_use.get(name)) is None:
+            return sys.maxsize
+        return (len(self._stack) - bisect_left(self._stack, (last[0], name))) * self.sample_tokens
+
+    def clear(self) -> None:
+        self._successors.clear()
+        self._last_use.clear()
+        self._stack.clear()

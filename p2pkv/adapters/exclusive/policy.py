@@ -1,0 +1,183 @@
+"""Decides whether an engine uses exclusive or inclusive caching. Pure.
+
+While caching is inclusive, the policy learns the *horizon*: the reuse distance at which blocks
+start to miss. Exclusive caching extends it by at most the size of the engine's cache. Reuse within
+that extension is a capacity miss while caching is inclusive, and a hit afterwards. Both count as
+evidence, so removing the misses does not turn the policy off. It keeps two token counts:
+
+* *Demand* grows with that reuse, and leaks with all traffic. It empties when the load drops.
+* The *balance* is the hits gained minus the hits lost. Hits are lost when a block is evicted
+  without a write-back, and when a conversation moves, since no engine can load from another's GPU.
+  An engine cannot see the conversations that leave, so it counts those that arrive.
+
+Exclusive caching starts when both reach a threshold, and stops when either falls to zero.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from p2pkv.adapters.exclusive.history import REACH, History, Reuse, Stored
+
+THRESHOLD = 0.1
+"""Exclusive caching starts on evidence that amounts to this fraction of the engine's cache."""
+GAIN_MIN = 0.01
+"""Demand leaks by this fraction of all prompt tokens. A smaller gain is not worth the copies."""
+DISTANCE_MIN = 0.5
+"""A miss within this fraction of the engine's own cache is not a capacity miss."""
+BACKOFF_MIN, BACKOFF_MAX = 2, 256
+"""A backoff lasts for this multiple of the cache in prompt tokens, and doubles if it recurs."""
+AHEAD = 0.15
+"""This fraction of the engine's cache is written back ahead of its evictions. A load allocates all
+its blocks in one step, and one lost block makes the rest of its prompt useless."""
+SLOW_SHARE, SLOW_MIN_S = 0.25, 1.5
+"""A write-back is slow beyond this fraction of its blocks' prefill time, and this minimum."""
+SLEEP_FLUSH_S = 2.0
+"""An engine that goes to sleep writes back for at most this long."""
+
+
+class State(enum.StrEnum):
+    """All states but the first use inclusive caching. The values are metric labels."""
+
+    EXCLUSIVE = "exclusive"
+    NO_MISSES = "no_misses"
+    NO_GAIN = "no_gain"
+    BACKOFF = "backoff"
+    LARGE_STORE = "large_store"
+    NO_NODE = "no_node"
+    DISABLED = "disabled"
+
+
+class Store(enum.Enum):
+    """What the nodes of the engine's host last reported."""
+
+    UNAVAILABLE = enum.auto()
+    LARGE = enum.auto()
+    NOT_FULL = enum.auto()
+    FULL = enum.auto()
+
+
+class Hit(NamedTuple):
+    """The result of a request's lookup, in tokens from the start of its prompt."""
+
+    own: int
+    """The engine's own cache has this many."""
+    found: int
+    """The engine and the store together have this many."""
+    foreign: int = 0
+    """The last directory entry that was read is at this token, if another engine wrote it."""
+
+
+def is_slow(elapsed_s: float, prefill_s: float) -> bool:
+    """Returns True if a write-back holds its blocks for longer than their hits can repay."""
+    return elapsed_s > max(SLOW_MIN_S, SLOW_SHARE * prefill_s)
+
+
+class Policy:
+    """One engine's policy. ``names`` always has one name for each ``block_tokens`` of a prompt.
+
+    Events must come from one thread. Other threads may read the state.
+    """
+
+    def __init__(self, cache_tokens: int, block_tokens: int, disabled_by: str = "") -> None:
+        self.disabled_by = disabled_by
+        """Why this engine never uses exclusive caching, or an empty string."""
+        self.store = Store.UNAVAILABLE
+        self._cache, self._block_tokens = cache_tokens, block_tokens
+        self._history = History(cache_tokens, block_tokens)
+        self._backoff = self._backoff_left = 0
+        self.reset()
+
+    @property
+    def state(self) -> State:
+        if self.disabled_by:
+            return State.DISABLED
+        if self.store is Store.UNAVAILABLE:
+            return State.NO_NODE
+        if self.store is Store.LARGE:
+            return State.LARGE_STORE
+        if not self._has_demand:
+            return State.NO_MISSES
+        if self._backoff_left > 0:
+            return State.BACKOFF
+        return State.EXCLUSIVE if self._has_gain else State.NO_GAIN
+
+    @property
+    def is_exclusive(self) -> bool:
+        return self.state is State.EXCLUSIVE
+
+    @property
+    def may_become_exclusive(self) -> bool:
+        """Returns False if the adapter need not track blocks for this policy."""
+        return self.state not in (State.DISABLED, State.LARGE_STORE)
+
+    def reset(self) -> None:
+        """Drops all evidence, because the engine's cache was cleared or its keys changed."""
+        self._history.clear()
+        self._horizon = REACH * self._cache
+        self._demand = self._balance = 0.0
+        self._has_demand = self._has_gain = False
+
+    def admitted(self, names: Sequence[bytes], hit: Hit | None) -> None:
+        """Reports that a request starts, or resumes. ``hit`` is None if its lookup failed."""
+        if not self.may_become_exclusive:
+            return
+        tokens, samples = len(names) * self._block_tokens, self._history.sample(names)
+        self._demand -= GAIN_MIN * tokens
+        self._backoff_left -= tokens
+        if hit is not None and self.store is Store.FULL:
+            self._weigh(list(self._history.reuses(samples)), hit, tokens)
+        threshold = THRESHOLD * self._cache
+        self._demand = min(max(0, self._demand), threshold)
+        self._balance = min(max(-self._cache, self._balance), self._cache)
+        self._has_demand = self._demand > 0 if self._has_demand else self._demand >= threshold
+        self._has_gain = self._balance > 0 if self._has_gain else self._balance >= threshold
+        self._history.use(samples, hit.found if hit else 0, self._stored)
+
+    def shared_tokens(self, names: Sequence[bytes]) -> int:
+        """Returns the prefix that an admitted prompt may share with other cached conversations."""
+        samples, tokens = self._history.sample(names), len(names) * self._block_tokens
+        return self._history.shared_tokens(samples, tokens, self._horizon + self._cache)
+
+    def finished(self, names: Sequence[bytes], stored_tokens: int) -> None:
+        """Reports that a request has ended, and that its first ``stored_tokens`` were cached."""
+        if self.may_become_exclusive:
+            self._history.use(self._history.sample(names), stored_tokens, self._stored)
+
+    def write_back_failed(self) -> None:
+        """Reports a write-back that failed or is slow."""
+        if self._backoff_left > 0:
+            return
+        # The count continues below zero, and so measures how long write-backs have worked.
+        recurs = -self._backoff_left < self._backoff
+        caches = min(BACKOFF_MAX, 2 * self._backoff // self._cache) if recurs else BACKOFF_MIN
+        self._backoff = self._backoff_left = caches * self._cache
+
+    @property
+    def _stored(self) -> Stored:
+        return Stored.EXCLUSIVE if self.is_exclusive else Stored.INCLUSIVE
+
+    def _weigh(self, reuses: Sequence[Reuse], hit: Hit, prompt_tokens: int) -> None:
+        known = max(hit.own, reuses[-1].end if reuses else 0)
+        if hit.foreign > known:
+            # A lookup reads few entries past a miss, so assume that the whole prompt has moved.
+            moved = hit.found if hit.foreign <= hit.found else prompt_tokens
+            self._balance -= moved - hit.own
+            return
+        is_exclusive, tokens = self.is_exclusive, self._history.sample_tokens
+        for end, distance, stored in reuses:
+            if end <= hit.own:
+                continue
+            is_hit, was_exclusive = end <= hit.found, stored is Stored.EXCLUSIVE
+            if is_hit and not (was_exclusive or is_exclusive):
+                self._horizon = max(self._horizon, distance + 1)
+            elif not (is_hit or was_exclusive) and distance >= DISTANCE_MIN * self._cache:
+                self._horizon = min(self._horizon, distance)
+            missed_anyway = was_exclusive and not is_hit
+            if distance < self._horizon:
+                self._balance -= tokens if missed_anyway else 0
+            elif distance < self._horizon + self._cache or is_hit:
+                self._demand += tokens
+                self._balance += 0 if missed_anyway else tokens

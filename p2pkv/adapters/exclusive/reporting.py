@@ -1,0 +1,43 @@
+"""Shows the state of exclusive caching to operators."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from p2pkv.adapters.cache.usage import Reporter
+from p2pkv.adapters.exclusive.policy import Policy, State
+
+METRIC = "exclusive_caching_requests"
+METRIC_HELP = "Requests that started with or without exclusive caching"
+TURNED_OFF = "late_saves is false"
+NOT_BY_HOST = "blocks are not placed by host"
+"""Only directory entries tell whether conversations stay on an engine."""
+REASONS = {
+    State.EXCLUSIVE: "prompts return after the store has evicted them",
+    State.NO_MISSES: "there are too few capacity misses that it could avoid",
+    State.NO_GAIN: "moved conversations and dropped blocks would cost more hits than it gains",
+    State.BACKOFF: "write-backs are slow or fail",
+    State.LARGE_STORE: "the node holds three times its engines' caches, or its disk is behind",
+    State.NO_NODE: "no node on this host has reported its size",
+}
+
+
+class StateReporter:
+    """``count`` increments the engine's metric. The nodes get totals for ``p2pkv advise``."""
+
+    def __init__(self, log: Any, usage: Reporter, count: Callable[[State], None]) -> None:
+        self._log, self._usage, self._count = log, usage, count
+        # Every engine starts in this state, so it is no news.
+        self._logged = State.NO_NODE
+
+    def log_change(self, policy: Policy) -> None:
+        if (state := policy.state) is not self._logged:
+            self._logged, reason = state, policy.disabled_by or REASONS[state]
+            mode = "on" if state is State.EXCLUSIVE else "off"
+            self._log.info("exclusive caching is %s (%s): %s", mode, state.value, reason)
+
+    def count_request(self, policy: Policy) -> None:
+        self._count(policy.state)
+        name = "exclusive_requests" if policy.is_exclusive else "inclusive_requests"
+        self._usage.add_counts({name: 1})

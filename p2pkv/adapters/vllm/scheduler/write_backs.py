@@ -1,0 +1,232 @@
+"""Schedules the write-backs of exclusive caching, within the blocks that requests can spare.
+
+``late_saves`` selects their blocks. Only requests that have not started ever wait for one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, NamedTuple
+
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.exclusive.policy import Policy, is_slow
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
+from p2pkv.adapters.vllm.scheduler.late_saves import (
+    STEP_BLOCKS_MAX,
+    LateSaves,
+    Selection,
+    companions_of,
+    runs_of,
+)
+from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+from p2pkv.clock import SECOND_NS
+
+ANSWER_BLOCKS = 2
+"""Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
+SWEEPS_AWAITED = 2
+"""A request waits for at most this many sweeps, plus those that its own size takes. That is far
+less than recomputing what it would otherwise evict."""
+SLOW_STEPS_MIN = 6
+"""A write-back is not slow before this many steps, since it is started and reported by steps."""
+STEP_MAX_S = 1.0
+"""A longer gap between two steps counts as this long, since the engine was probably idle."""
+FLUSH_BATCHES_MIN = 16
+"""A flush has at least this many batches. Only the last one can overflow a tenant's quota."""
+
+
+class _Need(NamedTuple):
+    """The blocks that running requests will allocate soon."""
+
+    prefills: int
+    answers: int
+
+
+@dataclass
+class _InFlight:
+    selection: Selection
+    prefill_s: float
+    """The time to compute its blocks, and those of the saves before it."""
+    elapsed_s: float = 0.0
+    steps: int = 0
+    is_cancelled: bool = False
+
+
+class WriteBacks:
+    """``requests`` returns all requests of the engine. ``ageing`` is that of every write-back."""
+
+    def __init__(
+        self,
+        late: LateSaves,
+        policy: Policy,
+        saving: Saving[Any],
+        layers: LayerGroups,
+        pace: Pace,
+        requests: Callable[[], Iterable[Tracked]],
+        ageing: Ageing,
+    ) -> None:
+        self._late, self._policy, self._saving = late, policy, saving
+        self._held_blocks, self._layers, self._pace = saving.held_blocks, layers, pace
+        self._requests, self._ageing = requests, ageing
+        self._in_flight: dict[int, _InFlight] = {}
+        self._needs: _Need | None = None
+        self._wanted = 0
+        """The requests that wait in this step need about this many blocks."""
+        self._kept = 0
+        """Requests that ended in this step have kept this many blocks."""
+        self._stops_queue = self._was_exclusive = False
+        self._sweeps = self._last_step_ns = 0
+
+    def _blocks(self, tokens: int) -> int:
+        return self._layers.blocks(tokens) * self._layers.blocks_per_block
+
+    def requests_changed(self) -> None:
+        self._needs = None
+
+    @property
+    def _need(self) -> _Need:
+        """Is computed only on demand, since it takes a look at every request."""
+        if self._needs is None:
+            running = [tracked.request for tracked in self._requests() if tracked.holds_blocks]
+            unfilled = sum(max(0, r.num_tokens - r.num_computed_tokens - 1) for r in running)
+            answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(running)
+            self._needs = _Need(self._blocks(unfilled), answers)
+        return self._needs
+
+    @property
+    def _spare(self) -> int:
+        """Returns the free blocks that running requests will not need soon."""
+        return self._held_blocks.free - sum(self._need)
+
+    def _room(self, freed: int = 0) -> int:
+        """Returns how many more blocks write-backs may hold, once so many more are ``freed``."""
+        held = self._held_blocks
+        # At its limit, saving_share_max would stop the ordinary saves too.
+        allowed = held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
+        return min(self._spare + freed, allowed, self._saving.room)
+
+    def _transfer(self, job: int, selection: Selection, before: Run | None = None) -> Transfer:
+        ageing = self._ageing._replace(before=before, companions=companions_of(selection))
+        return Transfer(job, "", runs_of(selection), is_computed=True, ageing=ageing)
+
+    def _start(self, job: int, selection: Selection) -> None:
+        blocks = self._held_blocks.count / self._layers.blocks_per_block
+        self._in_flight[job] = _InFlight(selection, blocks * (self._pace.cost_s(0) or 0))
+        self._saving.start_write_back(self._transfer(job, selection))
+
+    # -- at the end of a request
+
+    def keep(self, blocks: Sequence[int], *, is_urgent: bool) -> int | None:
+        """Holds a finished request's blocks if vLLM could evict them before a sweep.
+
+        Returns the job for ``start_kept``, or None. Without room for all, it holds the first ones.
+        """
+        self.requests_changed()
+        if self._kept >= STEP_BLOCKS_MAX or not (is_urgent or self._spare < self._late.ahead):
+            return None
+        if not (kept := list(blocks[: max(0, self._room(len(blocks)))])):
+            return None
+        self._kept += len(kept)
+        return self._saving.hold_for_write_back(kept)
+
+    def start_kept(self, job: int) -> None:
+        """Starts that write-back. The request's own saves must have ended, since they would mark
+        its blocks as redundant again."""
+        if selection := self._late.select(self._held_blocks.blocks_of(job)):
+            self._start(job, selection)
+        else:
+            self._held_blocks.release(job)
+
+    # -- in each step
+
+    def must_wait(self, tracked: Tracked) -> bool:
+        """Returns True if a request waits for a write-back before it is admitted.
+
+        It does if vLLM would otherwise preempt a running request for want of the blocks that are
+        held. It also does, briefly, if it would make vLLM evict dirty blocks.
+        """
+        late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
+        if not (self._in_flight or late.has_dirty):
+            return False
+        # vLLM would let others overtake the request, where it stops at one that lacks blocks.
+        is_holding = self._saving.write_back_blocks > 0
+        self._stops_queue |= is_holding and self._spare < self._blocks(tokens)
+        if self._stops_queue:
+            return True
+        blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
+        if blocks > free or not self._policy.is_exclusive:
+            return False
+        if not self._in_flight and self._room() <= 0:
+            return False
+        if tracked.waits_until and self._sweeps - bool(late.swept) >= tracked.waits_until:
+            return False
+        # A request that overtook one that waits would use up what is written back for that one.
+        if not (self._wanted or late.would_lose(blocks + self._need.prefills)):
+            return False
+        sweeps = SWEEPS_AWAITED + blocks // min(STEP_BLOCKS_MAX, late.ahead)
+        tracked.waits_until = tracked.waits_until or self._sweeps + sweeps
+        self._wanted = max(blocks, min(self._wanted + blocks, late.ahead))
+        return True
+
+    def step(self, now: int) -> None:
+        """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
+        late, wanted, is_exclusive = self._late, self._wanted, self._policy.is_exclusive
+        self._wanted, self._kept, self._stops_queue = 0, 0, False
+        step_s, self._last_step_ns = min(STEP_MAX_S, (now - self._last_step_ns) / SECOND_NS), now
+        if is_exclusive and not self._was_exclusive:
+            late.rewind()  # It has passed the candidates that were not dirty.
+        self._was_exclusive = is_exclusive
+        is_active = (is_exclusive or late.has_dirty) and not late.swept
+        is_due = is_active and bool(wanted or late.is_due)
+        for job, write_back in self._in_flight.items():
+            self._watch(job, write_back, step_s)
+        if is_due and (room := self._room()) > 0:
+            self._sweeps += 1
+            # While write-backs may be slow, half of the free blocks are left to new requests.
+            room = room if is_exclusive else room // 2
+            if late.sweep(wanted + self._need.prefills, room, only_redundant=not is_exclusive):
+                job = self._saving.hold_for_write_back(list(late.swept), late.give_back)
+                self._start(job, late.swept)
+        late.end_step()
+        self.requests_changed()
+
+    def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
+        write_back.steps += 1
+        write_back.elapsed_s += step_s
+        is_old = write_back.steps > SLOW_STEPS_MIN
+        if is_old and is_slow(write_back.elapsed_s, write_back.prefill_s):
+            self._policy.write_back_failed()
+        # Requests are expected to use some of the blocks that were left to them.
+        if self._held_blocks.free < sum(self._need) // 2 and not write_back.is_cancelled:
+            write_back.is_cancelled = True
+            self._saving.cancel(job)
+
+    def failed(self, jobs: Collection[int]) -> None:
+        """Takes the jobs of which some rank has not stored all blocks."""
+        if any(not self._in_flight[job].is_cancelled for job in self._in_flight.keys() & jobs):
+            self._policy.write_back_failed()
+
+    def collect_ended(self) -> None:
+        for job in self._in_flight.keys() - self._held_blocks.jobs:
+            self._late.mark_written(self._in_flight.pop(job).selection)
+
+    def forget(self) -> None:
+        self._in_flight.clear()
+
+    # -- before a stop or a sleep
+
+    def flush(self, capacity: int) -> Iterator[Transfer]:
+        """Yields write-backs of the newest ``capacity`` blocks, if any block is dirty.
+
+        Each is placed behind the previous one in the store's order of eviction. The caller must
+        run each to its end before the scheduler continues.
+        """
+        late, before = self._late, None
+        blocks = islice(late.newest_first(), capacity if late.has_dirty else 0)
+        size = max(1, min(STEP_BLOCKS_MAX, capacity // FLUSH_BATCHES_MIN))
+        while selection := late.select(islice(blocks, size)):
+            yield (save := self._transfer(self._saving.job(), selection, before))
+            before = save.runs[-1]._replace(hashes=save.runs[-1].hashes[-1:], blocks=[])

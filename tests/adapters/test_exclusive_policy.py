@@ -1,0 +1,226 @@
+"""The states of exclusive caching, driven by a model of an engine's cache and a store."""
+
+from __future__ import annotations
+
+import random
+from itertools import count, cycle, groupby, islice
+from types import SimpleNamespace
+
+import pytest
+
+from p2pkv.adapters.exclusive import history
+from p2pkv.adapters.exclusive.history import History, Stored
+from p2pkv.adapters.exclusive.policy import Hit, Policy, State, Store, is_slow
+from p2pkv.adapters.exclusive.reporting import REASONS, StateReporter
+
+BLOCK, BLOCKS, CACHE = 16, 8, 16
+"""A prompt has 8 blocks, and the engine's cache holds 16 prompts."""
+PROMPT = BLOCK * BLOCKS
+
+
+def names(prompt, blocks=BLOCKS):
+    return [f"{prompt}/{block}".encode() for block in range(blocks)]
+
+
+class Host:
+    """Both caches are LRU. The store keeps a prompt longer if it was used in exclusive mode."""
+
+    def __init__(self, store=CACHE):
+        self.policy, self.store = Policy(CACHE * PROMPT, BLOCK), store
+        self.policy.store = Store.FULL
+        self.capacity_for, self.states, self.new = {}, [], count(10**6)
+
+    def ask(self, prompts):
+        """Returns the fraction of them that hit."""
+        hits = []
+        for prompt in prompts:
+            recent = list(self.capacity_for)[::-1]
+            age = recent.index(prompt) if prompt in recent else float("inf")
+            hits.append(age < self.capacity_for.pop(prompt, 0))
+            self.run(prompt, Hit(PROMPT * (age < CACHE), PROMPT * hits[-1]))
+        return sum(hits) / len(hits)
+
+    def run(self, prompt, hit, blocks=BLOCKS):
+        self.policy.admitted(names(prompt, blocks), hit)
+        self.policy.finished(names(prompt, blocks), PROMPT)
+        both = CACHE + self.store
+        self.capacity_for[prompt] = both if self.policy.is_exclusive else max(CACHE, self.store)
+        self.states.append(self.policy.state)
+
+    def arrive_from_another_engine(self):
+        self.run(next(self.new), Hit(0, 0, foreign=BLOCK))
+
+    @property
+    def changes(self):
+        return [state for state, _ in groupby(self.states)]
+
+
+def rounds(prompts, times):
+    return list(range(prompts)) * times
+
+
+@pytest.fixture
+def host():
+    """A host that has just turned exclusive caching on."""
+    host = Host()
+    assert host.ask(rounds(24, 2)) < 0.1
+    assert host.changes == [State.NO_MISSES, State.EXCLUSIVE]
+    host.states.clear()
+    return host
+
+
+def test_it_stays_on_after_it_has_removed_the_capacity_misses(host):
+    host.ask(rounds(24, 1))
+    assert host.ask(rounds(24, 50)) == 1
+    assert host.changes == [State.EXCLUSIVE]
+
+
+@pytest.mark.parametrize("store", [8, 16, 32])
+@pytest.mark.parametrize("load", [0.9, 1.2, 3])
+def test_random_traffic_does_not_make_it_oscillate(store, load):
+    host = Host(store)
+    host.ask(random.Random(0).choices(range(int(load * (CACHE + store))), k=2000))
+    assert host.changes == [State.NO_MISSES, State.EXCLUSIVE]
+
+
+@pytest.mark.parametrize("prompts", [10, 22], ids=["within_the_gpu", "within_the_store"])
+def test_it_turns_off_when_the_load_drops_and_on_when_it_returns(prompts):
+    host = Host(store=24)
+    host.ask(rounds(32, 4))
+    host.ask(islice(cycle(range(prompts)), 200))
+    assert host.policy.state is State.NO_MISSES
+    host.ask(rounds(32, 2))
+    assert host.changes == [State.NO_MISSES, State.EXCLUSIVE] * 2
+
+
+def test_a_full_store_is_no_evidence_while_all_returning_prompts_hit():
+    host = Host(store=32)
+    host.ask(range(100, 200))
+    host.ask(rounds(30, 10))
+    assert host.changes == [State.NO_MISSES]
+
+
+def test_misses_that_it_could_not_avoid_are_no_evidence():
+    host = Host()
+    assert host.ask(rounds(5 * CACHE, 4)) == 0
+    assert host.changes == [State.NO_MISSES]
+
+
+def test_misses_of_recent_prompts_or_failed_lookups_are_no_evidence():
+    host = Host()
+    for prompt in rounds(4, 10):
+        host.run(prompt, Hit(0, 0))
+    for prompt in rounds(24, 4):
+        host.run(prompt, None)
+    assert host.changes == [State.NO_MISSES]
+
+
+def test_misses_of_a_store_that_is_not_full_are_no_evidence():
+    host = Host()
+    host.policy.store = Store.NOT_FULL
+    host.ask(rounds(24, 4))
+    assert host.changes == [State.NO_MISSES]
+
+
+def test_moved_conversations_turn_it_off_once_they_outweigh_the_gain(host):
+    for _ in range(10):
+        host.ask(range(24))
+        host.arrive_from_another_engine()
+    assert host.changes == [State.EXCLUSIVE]
+    for _ in range(CACHE):
+        host.arrive_from_another_engine()
+        for _ in range(20):  # Many short requests that stay do not outvote the moved tokens.
+            host.run("template", Hit(BLOCK, BLOCK), blocks=1)
+    assert host.policy.state is State.NO_GAIN
+    host.ask(rounds(24, 3))
+    assert host.changes == [State.EXCLUSIVE, State.NO_GAIN, State.EXCLUSIVE]
+
+
+def test_blocks_that_are_lost_without_a_write_back_turn_it_off(host):
+    for _ in range(CACHE + 1):
+        host.run(23, Hit(0, 0))
+    assert host.changes == [State.EXCLUSIVE, State.NO_GAIN]
+
+
+def test_a_backoff_doubles_while_write_backs_fail_and_starts_over_after_a_recovery(host):
+    prompts = cycle(range(24))
+
+    def backoff():
+        host.states.clear()
+        host.policy.write_back_failed()
+        while host.policy.state is State.BACKOFF:
+            host.policy.write_back_failed()
+            host.ask([next(prompts)])
+        assert host.changes == [State.BACKOFF, State.EXCLUSIVE]
+        return len(host.states) / CACHE
+
+    assert [backoff() for _ in range(3)] == [2, 4, 8]
+    host.ask(islice(prompts, 8 * CACHE))
+    assert backoff() == 2
+
+
+def test_a_write_back_is_slow_relative_to_the_prefill_that_it_saves():
+    assert is_slow(4, prefill_s=4)
+    assert not is_slow(4, prefill_s=40)
+    assert not is_slow(0.5, prefill_s=0.01)
+
+
+@pytest.mark.parametrize(
+    ("store", "state"), [(Store.LARGE, State.LARGE_STORE), (Store.UNAVAILABLE, State.NO_NODE)]
+)
+def test_the_store_suspends_it(host, store, state):
+    host.policy.store = store
+    assert host.policy.state is state
+    host.policy.store = Store.FULL
+    assert host.policy.is_exclusive
+
+
+def test_a_reset_drops_the_evidence(host):
+    host.policy.reset()
+    host.capacity_for.clear()
+    assert host.ask(range(24)) == 0
+    assert host.changes == [State.NO_MISSES]
+
+
+def test_a_disabled_policy_ignores_misses():
+    host = Host()
+    host.policy.disabled_by = "an option"
+    host.ask(rounds(24, 4))
+    assert host.changes == [State.DISABLED]
+
+
+def test_a_prefix_is_shared_while_another_conversation_that_continues_it_is_cached(host):
+    def shared_blocks(prompt):
+        host.policy.admitted(prompt, None)
+        return host.policy.shared_tokens(prompt) // BLOCK
+
+    system = names("system", 3)
+    assert shared_blocks(system + names("a", 4)) == 0
+    assert shared_blocks(system + names("a", 8)) == 0
+    assert shared_blocks(system + names("b")) == 3
+    assert shared_blocks(system + names("a", 9)) == 3
+    host.ask(range(100, 100 + 3 * CACHE))
+    assert shared_blocks(system + names("a", 10)) == 0
+
+
+def test_each_change_is_logged_once_with_its_reason(host):
+    lines = []
+    log = SimpleNamespace(info=lambda text, *values: lines.append(text % values))
+    reporter = StateReporter(log, None, None)
+    for _ in range(3):
+        reporter.log_change(host.policy)
+        host.policy.write_back_failed()
+    assert lines == [
+        f"exclusive caching is on (exclusive): {REASONS[State.EXCLUSIVE]}",
+        "exclusive caching is off (backoff): write-backs are slow or fail",
+    ]
+
+
+def test_the_history_of_a_large_cache_is_bounded_and_accurate():
+    seen = History(cache_tokens=20_000, block_tokens=1)
+    for prompt in range(100):
+        seen.use(seen.sample(names(prompt, 1000)), 1000, Stored.INCLUSIVE)
+    assert len(seen._last_use) < 2 * history.REACH * history.SAMPLES_PER_CACHE
+    assert not list(seen.reuses(seen.sample(names(0, 1000))))
+    *_, last = seen.reuses(seen.sample(names(70, 1000)))
+    assert last.distance == pytest.approx(30_000, rel=0.1)

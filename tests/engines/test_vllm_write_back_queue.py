@@ -1,0 +1,83 @@
+"""Sweeps over vLLM's real block pool, without an engine."""
+
+import random
+
+import pytest
+
+from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
+from p2pkv.adapters.vllm.scheduler.late_saves import STEP_BLOCKS_MAX, LateSaves
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # from importing vLLM
+
+
+class Cache:
+    def __init__(self, blocks):
+        from vllm.v1.core.block_pool import BlockPool
+
+        self.pool, self.chance = BlockPool(blocks + 1, True, 16), random.Random(0)
+        self.late, self.held = LateSaves(self.pool), HeldBlocks(self.pool, 1, 0.25)
+        self.contents = {}
+
+    def compute(self, count):
+        blocks = self.pool.get_new_blocks(count)
+        self.late.end_step()
+        for block in blocks:
+            name = self.contents[block.block_id] = self.chance.randbytes(32)
+            self.pool._insert_block_hash(name + bytes(4), block, num_tokens=16)
+        return blocks
+
+    def finish(self, blocks, *, may_be_saved=True):
+        ids = [block.block_id for block in blocks]
+        runs = [Run(b"", [self.contents[block] for block in ids], ids)] * may_be_saved
+        self.late.add(runs, self.late.hashes_of(runs), is_redundant=True)
+        self.pool.free_blocks(reversed(blocks))
+
+    def sweep(self, room):
+        runs = self.late.sweep(0, room, only_redundant=False)
+        if runs:
+            self.held.take(1, list(self.late.swept), whole=False, free=self.late.give_back)
+        return runs
+
+    def queue(self):
+        return [block.block_id for block in self.pool.free_block_queue.get_all_free_blocks()]
+
+
+def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
+    cache, swept = Cache(50_000), []
+    for _ in range(50):
+        cache.finish(cache.compute(1000))
+    order = cache.queue()
+    while cache.late.is_due:
+        cache.sweep(room=50_000)
+        assert 0 < cache.held.count <= STEP_BLOCKS_MAX
+        swept += reversed(cache.late.swept)
+        cache.held.done(1)
+    assert len(swept) > 2 * STEP_BLOCKS_MAX
+    assert swept == order[: len(swept)]
+    assert cache.queue() == order
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_sweeps_amid_hits_and_evictions_name_each_block_rightly_and_lose_none(seed):
+    cache, chance, in_flight, written = Cache(200), random.Random(seed), [], 0
+    for _ in range(3000):
+        event = chance.random()
+        if event < 0.4:
+            cache.finish(cache.compute(chance.randint(1, 40)), may_be_saved=event < 0.3)
+        elif event < 0.6:
+            hit = [b for b in chance.sample(cache.pool.blocks[1:], 10) if b.block_hash]
+            cache.pool.touch(hit)
+            cache.late.note_taken([block.block_id for block in hit])
+            cache.finish(hit)
+        elif event < 0.61:
+            cache.late.forget()
+        elif in_flight:
+            for run in in_flight:
+                assert [cache.contents[block] for block in run.blocks] == run.hashes
+            written, in_flight = written + cache.held.count, []
+            cache.held.done(1)
+            assert sorted(cache.queue()) == list(range(1, 201))
+        else:
+            in_flight = cache.sweep(room=chance.randint(1, 30))
+    assert written > 1000
