@@ -56,7 +56,7 @@ def test_the_seed_decides_all_turns_and_running_requests_hold_under_a_third_of_a
         assert turns.plan_of(WORKLOADS[name].setup, 0) == plan
     lengths = list(lengths_after([*plan.opening, *plan.settling, *plan.measured]))
     mean_tokens = statistics.fmean(n for _, n in lengths[-len(plan.measured) :])
-    assert 1 / 4 < turns.CLIENTS_PER_ENGINE * mean_tokens / TURNS.cache_tokens < 1 / 3
+    assert 1 / 4 < TURNS.clients_per_engine * mean_tokens / TURNS.cache_tokens < 1 / 3
 
 
 def test_each_store_is_as_large_as_its_engines_cache_and_the_offloading_saves_answers():

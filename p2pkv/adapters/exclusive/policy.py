@@ -109,6 +109,11 @@ class Policy:
         return self.state is State.EXCLUSIVE
 
     @property
+    def trusts_write_backs(self) -> bool:
+        """Returns True if new requests may wait for write-backs, also after exclusive caching."""
+        return self._backoff_left <= 0 and self.store is not Store.UNAVAILABLE
+
+    @property
     def may_become_exclusive(self) -> bool:
         """Returns False if the adapter need not track blocks for this policy."""
         return self.state not in (State.DISABLED, State.LARGE_STORE)

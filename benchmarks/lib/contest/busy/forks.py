@@ -96,6 +96,10 @@ def _replace_layers(counters: steps.StepCounters) -> None:
     def begin_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
         step = schedule(scheduler, *arguments, **keywords)
         scheduled[:] = step.num_scheduled_tokens.values()
+        if scheduled and counters.steps % steps.SAMPLE_STEPS == 0:
+            (manager,) = scheduler.kv_cache_manager.coordinator.single_type_managers
+            held = set().union(*(map(id, table) for table in manager.req_to_blocks.values()))
+            counters.sample(scheduled, len(held) / len(manager.block_pool.blocks))
         return step
 
     def forward(model: Any, input_ids: Any, **_: Any) -> Any:

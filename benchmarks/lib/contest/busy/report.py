@@ -44,6 +44,7 @@ FIELDS = (
     "itl_median_s",
     "stall_at_s",
     "steps",
+    "running_share",
     "prefill_tokens",
     "link_bytes_per_s",
     "file_bytes",
@@ -107,6 +108,10 @@ COMPARISONS = {
         Comparison("tokens_per_s", "over", "at least", 1.5),
         Comparison("tokens_per_s", "over", "above", 1.0, other_arm=LAZY_OFFLOAD),
         Comparison("tokens_per_s", "over", other_arm=BASELINE),
+    ],
+    "turns_saturated": [
+        Comparison("tokens_per_s", "over", "at least", 1.3),
+        Comparison("tokens_per_s", "over", "at least", 1.15, other_arm=LAZY_OFFLOAD),
     ],
     **{
         name: [
@@ -182,6 +187,7 @@ def figures_of(
         "seconds": seconds,
         "preemptions": round(counts["num_preemptions"]),
         "steps": sum(own.steps for own in counters),
+        "running_share": statistics.fmean(own.running_share for own in counters),
         "prefill_tokens": prefilled,
         "metrics": {name: count for name, count in counts.items() if name.startswith("p2pkv_")},
     }

@@ -9,6 +9,8 @@ PYTHON_S = 0.005
 """Each step spends this much CPU time in Python, so that a store's threads compete with it."""
 STEP_S = 0.025
 PREFILL_TOKEN_S = 70e-6
+SAMPLE_STEPS = 5
+"""The blocks of running requests are counted in one of so many steps."""
 SLEEP_FORMULA = (
     f"A sleep stands for the GPU in all arms: {STEP_S * 1e3:.0f} ms for each step, and "
     f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token."
@@ -39,11 +41,24 @@ class StepCounters(ctypes.Structure):
         ("stall_s", ctypes.c_double),
         ("stall_ended", ctypes.c_double),
         ("waiting_since", ctypes.c_double),  # This is 0 while no request runs.
+        ("sampled_s", ctypes.c_double),
+        ("held_s", ctypes.c_double),
     )
 
     def reset(self) -> None:
         self.steps = self.prefill_tokens = 0
         self.stall_s = self.stall_ended = self.waiting_since = 0.0
+        self.sampled_s = self.held_s = 0.0
+
+    def sample(self, scheduled: list[int], share: float) -> None:
+        """Notes the fraction of the cache that requests hold in a step."""
+        seconds = sleep_s(prefill_tokens(scheduled))
+        self.sampled_s += seconds
+        self.held_s += seconds * share
+
+    @property
+    def running_share(self) -> float:
+        return self.held_s / self.sampled_s if self.sampled_s else 0.0
 
     def step_ended(self, scheduled: list[int], has_running: bool, now: float) -> None:
         """Counts a step. One that computes nothing does not end the running requests' wait."""

@@ -20,11 +20,8 @@ SYSTEM_TOKENS = 512
 """All conversations begin with one system prompt of this length."""
 FIRST_QUESTION_TOKENS = (1000, 3000)
 QUESTION_TOKENS = (60, 240)
-ANSWER_TOKENS = (8, 32)
 TURNS = (8, 32)
 """A conversation ends after so many turns, or earlier if it would outgrow the model's context."""
-CLIENTS_PER_ENGINE = 5
-"""Each client has one request under way, so these hold about 0.3 of an engine's cache."""
 OPENING_SHARE_MIN = 1.7
 """The opening has this multiple of the caches, so that it also fills the less busy engine's."""
 SETTLING_TURNS = 160
@@ -63,7 +60,7 @@ class _Conversation:
 
 
 def clients_of(setup: Setup) -> int:
-    return CLIENTS_PER_ENGINE * setup.engines
+    return setup.clients_per_engine * setup.engines
 
 
 def system_prompt(seed: int) -> list[int]:
@@ -72,7 +69,7 @@ def system_prompt(seed: int) -> list[int]:
 
 def plan_of(setup: Setup, seed: int) -> Plan:
     chance = random.Random(f"turns {seed}")
-    new = (_conversation(f"session-{seed}-{number}", chance) for number in count())
+    new = (_conversation(f"session-{seed}-{number}", setup, chance) for number in count())
     cache_tokens = setup.engines * setup.cache_tokens
     open_tokens = setup.open_share * cache_tokens
     conversations: list[_Conversation] = []
@@ -97,12 +94,12 @@ def _tokens(chance: random.Random, length: int) -> list[int]:
     return chance.choices(range(VOCABULARY), k=length)
 
 
-def _conversation(session: str, chance: random.Random) -> _Conversation:
+def _conversation(session: str, setup: Setup, chance: random.Random) -> _Conversation:
     turns: deque[Turn] = deque()
     tokens = SYSTEM_TOKENS
     for number in range(chance.randint(*TURNS)):
         question_tokens = chance.randint(*(QUESTION_TOKENS if number else FIRST_QUESTION_TOKENS))
-        turn = Turn(session, _tokens(chance, question_tokens), chance.randint(*ANSWER_TOKENS))
+        turn = Turn(session, _tokens(chance, question_tokens), chance.randint(*setup.answer_tokens))
         tokens += question_tokens + turn.answer_tokens
         if tokens > MODEL_TOKENS_MAX:
             break

@@ -52,6 +52,9 @@ class Setup(NamedTuple):
     has_pauses: bool = False
     open_share: float = 0.0
     """Open conversations take this multiple of the engines' caches. With 0 there are none."""
+    clients_per_engine: int = 5
+    """Each client has one turn in flight, so five hold about 0.3 of an engine's cache."""
+    answer_tokens: tuple[int, int] = (8, 32)
 
     @property
     def has_turns(self) -> bool:
@@ -76,6 +79,7 @@ _TURNS = Setup(
     is_sticky=True,
     open_share=1.7,
 )
+_SATURATED = _TURNS._replace(clients_per_engine=16, answer_tokens=(16, 64))
 TURNS_VARIANTS = {
     "turns_few": _TURNS._replace(open_share=1.2),
     "turns_many": _TURNS._replace(open_share=3.0),
@@ -90,9 +94,10 @@ WORKLOADS = {
     "two_engines": Workload(OFFLOADING, _TWO),
     "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
     "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE)),
+    "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD,)),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
-QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
+QUICK_WORKLOADS = [name for name in WORKLOADS if not name.startswith("turns_")]
 
 
 class Run(NamedTuple):

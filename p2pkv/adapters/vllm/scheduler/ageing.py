@@ -102,7 +102,7 @@ class BlockAgeing:
         self, tracked: Tracked, own: int, found: Found | None, tables: Tables, *, is_new: bool
     ) -> None:
         """Notes that a request has got blocks, and that the engine had ``own`` of its tokens."""
-        tracked.checkpoint, tracked.waits_until = {}, 0
+        tracked.checkpoint = {}
         for table in tables:
             self._late.note_taken(table)
         foreign = found.blocks.foreign_tokens(own) if found else 0
@@ -235,7 +235,7 @@ class BlockAgeing:
         self._held_blocks.refresh(cached)
         if companions:
             self._toucher.submit(lambda: [companions])
-        if self.policy.is_exclusive:
+        if self.policy.trusts_write_backs:
             blocks = self._held_blocks.unshared(chain.from_iterable(run.blocks for run in runs))
             is_urgent = len(cached) < len(checkpoint)
             ended.kept = self.write_backs.keep(blocks, is_urgent=is_urgent)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 WindowBlocks = Mapping[tuple[int, int], int]
@@ -68,14 +68,14 @@ class HeldBlocks:
         """Returns True if the block is being saved as a full block."""
         return block in self._whole
 
-    def jobs_beyond(self, limit: int) -> Iterator[int]:
+    def jobs_beyond(self, limit: int, exempt: Container[int] = ()) -> Iterator[int]:
         """Counts the blocks that only a job holds, from the oldest job on. Yields the jobs whose
         blocks take that count beyond ``limit``."""
         if self.count <= limit:
             return
         pool, total = self.pool.blocks, 0
         for job, (blocks, _) in self._held.items():
-            alone = [pool[block].ref_cnt for block in blocks].count(1)
+            alone = 0 if job in exempt else [pool[block].ref_cnt for block in blocks].count(1)
             total += alone
             if alone and total > limit:
                 yield job

@@ -18,6 +18,9 @@ FRESH_NS = 250 * MILLISECOND_NS
 """A lookup is repeated when it is this old. One that is twice as old is outdated."""
 FRESH_TOKENS = 8192
 """The lookup of a longer prompt lasts longer in proportion, since it costs more."""
+COMPLETE_SHARE, COMPLETE_FACTOR = 0.85, 8
+"""A lookup that found this fraction of its prompt lasts this many times as long. Repeating it could
+add little, and it has marked its blocks as used."""
 
 
 class Question(NamedTuple):
@@ -106,7 +109,9 @@ class Found:
 
     def age(self, now: int) -> float:
         """Returns the lookup's age, as a multiple of that at which it is repeated."""
-        return (now - self.asked_at) / FRESH_NS / max(1, self.question.tokens_max / FRESH_TOKENS)
+        wanted = self.question.tokens_max
+        factor = COMPLETE_FACTOR if self.tokens >= COMPLETE_SHARE * wanted else 1
+        return (now - self.asked_at) / FRESH_NS / max(factor, wanted / FRESH_TOKENS)
 
     def is_stale(self, now: int, within_s: float | None) -> bool:
         """Returns True if another lookup is worth a wait. A load could now take ``within_s``."""

@@ -2,7 +2,8 @@
 
 Pure. The engine's blocks are held for as long, which costs it throughput only if the workers are
 behind with their saves while it lacks blocks. Saves are then cut back to a small share of its
-cache. As with TCP's window, that limit grows again by what is saved.
+cache. As with TCP's window, that limit grows again by what is saved. Write-backs are exempt: a
+whole conversation takes long on any link, so ``write_backs`` judges them by their size.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Saving(Generic[Note]):
     @property
     def room(self) -> int:
         """Returns how many more blocks saves may hold."""
-        return max(0, self._limit - self.held_blocks.count)
+        return max(0, self._limit - self.held_blocks.count + self.write_back_blocks)
 
     def add(self, save: Transfer, note: Note) -> None:
         """Plans a save of whole blocks, which begins when they are computed."""
@@ -96,7 +97,7 @@ class Saving(Generic[Note]):
             self._limit = sys.maxsize
         elif self._lack_steps and self._is_behind:
             self._limit = max(1, int(self.held_blocks.pool_size * SLOW_SHARE))
-            self._cancelled.update(self.held_blocks.jobs_beyond(self._limit))
+            self._cancelled.update(self.held_blocks.jobs_beyond(self._limit, self._write_backs))
         self._is_behind = False
 
     def of_step(self) -> tuple[list[Transfer], list[int]]:

@@ -159,8 +159,6 @@ class Tracked:
     """So many of its blocks were computed by another engine, as far as entries tell."""
     has_run: bool = False
     """True once a step has computed some of it, since it last got its blocks."""
-    waits_until: int = 0
-    """If not 0, its load waits until the write-back of the sweep with this number has ended."""
     is_redundant: bool = False
     """True if the store was told that it need not keep the blocks which the request began with."""
     inclusive_blocks: int = 0

@@ -25,11 +25,10 @@ from p2pkv.adapters.vllm.scheduler.saving import Saving
 from p2pkv.adapters.vllm.scheduler.tracking import Tracked
 from p2pkv.clock import SECOND_NS
 
-ANSWER_BLOCKS = 2
+ANSWER_BLOCKS = 1
 """Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
-SWEEPS_AWAITED = 2
-"""A request waits for at most this many sweeps, plus those that its own size takes. That is far
-less than recomputing what it would otherwise evict."""
+SMALL_PARTS = 16
+"""A request that needs less than one of so many parts of the sweeps' lead may overtake others."""
 SLOW_STEPS_MIN = 6
 """A write-back is not slow before this many steps, since it is started and reported by steps."""
 STEP_MAX_S = 1.0
@@ -78,7 +77,7 @@ class WriteBacks:
         self._kept = 0
         """Requests that ended in this step have kept this many blocks."""
         self._stops_queue = self._was_exclusive = False
-        self._sweeps = self._last_step_ns = 0
+        self._last_step_ns = 0
 
     def _blocks(self, tokens: int) -> int:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
@@ -90,8 +89,11 @@ class WriteBacks:
     def _need(self) -> _Need:
         """Is computed only on demand, since it takes a look at every request."""
         if self._needs is None:
-            running = [tracked.request for tracked in self._requests() if tracked.holds_blocks]
-            unfilled = sum(max(0, r.num_tokens - r.num_computed_tokens - 1) for r in running)
+            running = [tracked for tracked in self._requests() if tracked.holds_blocks]
+            size, unfilled = self._layers.block_tokens, 0
+            for tracked in running:
+                allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
+                unfilled += max(0, tracked.request.num_tokens // size - allocated) * size
             answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(running)
             self._needs = _Need(self._blocks(unfilled), answers)
         return self._needs
@@ -106,7 +108,7 @@ class WriteBacks:
         held = self._held_blocks
         # At its limit, saving_share_max would stop the ordinary saves too.
         allowed = held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
-        return min(self._spare + freed, allowed, self._saving.room)
+        return min(self._spare + freed, allowed)
 
     def _transfer(self, job: int, selection: Selection, before: Run | None = None) -> Transfer:
         ageing = self._ageing._replace(before=before, companions=companions_of(selection))
@@ -146,7 +148,7 @@ class WriteBacks:
         """Returns True if a request waits for a write-back before it is admitted.
 
         It does if vLLM would otherwise preempt a running request for want of the blocks that are
-        held. It also does, briefly, if it would make vLLM evict dirty blocks.
+        held. It also does if it would make vLLM evict dirty blocks, until a write-back is slow.
         """
         late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
         if not (self._in_flight or late.has_dirty):
@@ -157,18 +159,15 @@ class WriteBacks:
         if self._stops_queue:
             return True
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
-        if blocks > free or not self._policy.is_exclusive:
+        if blocks > free or not self._policy.trusts_write_backs:
             return False
         if not self._in_flight and self._room() <= 0:
             return False
-        if tracked.waits_until and self._sweeps - bool(late.swept) >= tracked.waits_until:
-            return False
         # A request that overtook one that waits would use up what is written back for that one.
-        if not (self._wanted or late.would_lose(blocks + self._need.prefills)):
+        is_behind = self._wanted and blocks > late.ahead // SMALL_PARTS
+        if not (is_behind or late.would_lose(blocks + self._need.prefills)):
             return False
-        sweeps = SWEEPS_AWAITED + blocks // min(STEP_BLOCKS_MAX, late.ahead)
-        tracked.waits_until = tracked.waits_until or self._sweeps + sweeps
-        self._wanted = max(blocks, min(self._wanted + blocks, late.ahead))
+        self._wanted = max(blocks, self._wanted, min(self._wanted + blocks, late.ahead))
         return True
 
     def step(self, now: int) -> None:
@@ -179,14 +178,14 @@ class WriteBacks:
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # It has passed the candidates that were not dirty.
         self._was_exclusive = is_exclusive
+        self.requests_changed()
         is_active = (is_exclusive or late.has_dirty) and not late.swept
         is_due = is_active and bool(wanted or late.is_due)
         for job, write_back in self._in_flight.items():
             self._watch(job, write_back, step_s)
         if is_due and (room := self._room()) > 0:
-            self._sweeps += 1
             # While write-backs may be slow, half of the free blocks are left to new requests.
-            room = room if is_exclusive else room // 2
+            room = room if self._policy.trusts_write_backs else room // 2
             if late.sweep(wanted + self._need.prefills, room, only_redundant=not is_exclusive):
                 job = self._saving.hold_for_write_back(list(late.swept), late.give_back)
                 self._start(job, late.swept)

@@ -52,6 +52,7 @@ class QueuedSave:
     marker: Any
     """The blocks are complete behind this marker. It is None once that has been waited for."""
     ready_at: float
+    is_write_back: bool
     next_of_step: QueuedSave | None = None
     is_taken: bool = False
     """True once a thread has begun to run or to drop it."""
@@ -89,7 +90,7 @@ class Saver:
         """Queues the saves of a step, which begin behind the work that the engine has queued."""
         marker = self._batcher.largest.now()
         queued = [self._own_part(keys, planned, marker) for planned in saves]
-        for save, following in pairwise(s for s in queued if not s.transfer.is_late):
+        for save, following in pairwise(s for s in queued if not s.is_write_back):
             save.next_of_step = following
         with self._lock:
             self._under_way |= {save.transfer.job: save for save in queued}
@@ -99,7 +100,8 @@ class Saver:
     def _own_part(self, keys: WorkerKeys, planned: Transfer, marker: Any) -> QueuedSave:
         runs = [run for run in planned.runs if self._batcher.saved_parts[run.group]]
         blocks = len(self._batcher.blocks(runs))
-        return QueuedSave(keys, planned._replace(runs=runs), blocks, marker, time.perf_counter())
+        own = planned._replace(runs=runs)
+        return QueuedSave(keys, own, blocks, marker, time.perf_counter(), planned.is_late)
 
     def write_back_now(self, keys: WorkerKeys, planned: Transfer, timeout_s: float) -> bool:
         """Runs a write-back on this thread, and returns True if all its blocks are stored."""
@@ -128,7 +130,8 @@ class Saver:
         """Returns the saves that have ended since the last call."""
         with self._lock:
             saved, self._saved = self._saved, SavesDone({})
-            if oldest := next(iter(self._under_way.values()), None):
+            ordinary = (save for save in self._under_way.values() if not save.is_write_back)
+            if oldest := next(ordinary, None):
                 saved.is_behind |= self._is_late(oldest)
         return saved
 
@@ -157,7 +160,7 @@ class Saver:
         try:
             with self._batcher.beside_engine():
                 self._wait_for_engine(first)
-                if first.transfer.is_late:
+                if first.is_write_back:
                     self._save_late(first, stored)
                 else:
                     self._save(saves, stored)
@@ -337,7 +340,7 @@ class Saver:
             self._tally.add(save_failed_blocks=failed.count(reason))
         with self._lock:
             self._under_way.pop(job, None)
-            self._saved.is_behind |= self._is_late(save)
+            self._saved.is_behind |= not save.is_write_back and self._is_late(save)
             self._saved.counts[job] += 1
             if failed:
                 self._saved.failed.add(job)
