@@ -222,8 +222,8 @@ class NativeRoutes:
         self._members = table.members
         self._connections = [connections.get(member) for member in table.members]
         natives = [each.native if each else ffi.NULL for each in self._connections]
-        self.numbers = 2 if any(each and each.native.route for each in self._connections) else 1
-        """A call takes this many request numbers. A put by RDMA gives the first to its ALLOC."""
+        self.numbers = 2 if any(n and (n.route or (blocking and n.arena)) for n in natives) else 1
+        """The request numbers of one call. An ALLOC gets the first, and its COMMIT the last."""
         self._fields = (BLOCKING if blocking else ON_A_LOOP) | {
             "owners": ffi.new("int32_t[]", table.owners),
             "connections": ffi.new("p2pkv_client_connection *[]", natives),

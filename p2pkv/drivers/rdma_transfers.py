@@ -19,12 +19,12 @@ from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.requests import Answer, Lost
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.transport.rdma import routes
 from p2pkv.transport.rdma.remote_memory import RemoteArena, RemotePut, RemoteValues
 from p2pkv.transport.rdma.routes import MoveFailed, Route
-from p2pkv.transport.shared_memory import SharedPut, status_of_commit
+from p2pkv.transport.shared_memory import SharedPut
 
 THREADS: Final = 2
 """An event loop has this many threads for each node, so that a silent node holds up no other."""
@@ -56,15 +56,6 @@ class RdmaTransfers(Transfers):
         if self.name == "tcp":
             return Transfers().steps(carrier, call)
         return super().steps(carrier, call)
-
-    def resumed(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
-        request = call.request
-        if type(request.body) is not wire.Put:
-            return super().resumed(carrier, call)
-        if carrier.native.allocating == request.id - 1 > 0:
-            request.sent = False
-            return self._allocate_and_fill(carrier, call, request.body)
-        return _committed(request) if carrier.native.committing == request.id else None
 
     def stop(self) -> None:
         if self._stopped:
@@ -150,14 +141,3 @@ def _cancel(running: futures.Future[Any], limits: Any) -> None:
     """Ends a job soon, or at once if it still waits for a thread."""
     routes.cancel(limits)
     running.cancel()
-
-
-def _committed(request: Request) -> Steps[Answer]:
-    """Awaits the answer to the COMMIT that a native call has sent for a put."""
-    reply = yield from ask(request)
-    if reply.kind != Kind.STATUSES:
-        return reply
-    statuses = bytes(map(status_of_commit, reply.body.statuses))
-    return msgspec.structs.replace(
-        reply, body=msgspec.structs.replace(reply.body, statuses=statuses)
-    )

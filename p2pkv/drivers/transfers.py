@@ -27,7 +27,7 @@ from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.requests import Answer, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport.rdma.routes import Route
-from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut
+from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut, status_of_commit
 from p2pkv.transport.views import Lessor
 from p2pkv.transport.zeromq import ClientSession
 
@@ -88,7 +88,12 @@ class Transfers:
 
         The first message that they yield stands for the one that is under way.
         """
-        body = call.request.body
+        request, body = call.request, call.request.body
+        if type(body) is wire.Put and carrier.native.allocating == request.id - 1 > 0:
+            request.sent = False
+            return self._allocate_and_fill(carrier, call, body)
+        if type(body) is wire.Put and carrier.native.committing == request.id:
+            return _committed(request)
         return self._get(carrier, call, body) if self.size and isinstance(body, wire.Get) else None
 
     def stop(self) -> None:
@@ -220,6 +225,7 @@ class SharedTransfers(Transfers):
         put = SharedPut(self.arena, call.request, made)
         if put.made:
             yield from self._copy(call, put.run, put.nbytes)
+            carrier.native.is_writable |= call.request.source is None
         return put
 
 
@@ -235,3 +241,14 @@ def in_place_of(request: Request, carrier: Carrier, kind: Kind, body: wire.Body)
     message.id = request.id = request.id or carrier.session.next_number()
     message.sink = request.sink
     return message
+
+
+def _committed(request: Request) -> Steps[Answer]:
+    """Awaits the answer to the COMMIT that a native call has sent for a put."""
+    reply = yield from ask(request)
+    if reply.kind != Kind.STATUSES:
+        return reply
+    statuses = bytes(map(status_of_commit, reply.body.statuses))
+    return msgspec.structs.replace(
+        reply, body=msgspec.structs.replace(reply.body, statuses=statuses)
+    )

@@ -13,7 +13,7 @@ from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.outcomes import over_own_limit
-from p2pkv.operations.piece_tables import expanded
+from p2pkv.operations.piece_tables import expanded, is_block
 from p2pkv.operations.registered_memory import RegisteredMemory, is_place
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.scatter_gather import Parts
@@ -173,7 +173,7 @@ def check_value_size(size: int, limits: Limits) -> None:
 
 
 def _is_several(parts: Any) -> bool:
-    return isinstance(parts, (list, tuple)) and not is_place(parts)
+    return is_block(parts) or (isinstance(parts, (list, tuple)) and not is_place(parts))
 
 
 def writable(buffer: Any, memory: RegisteredMemory = _NOWHERE) -> memoryview:

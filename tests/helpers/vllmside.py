@@ -151,6 +151,7 @@ class Store:
         ttl: float | None,
         write_once: bool,
         cost: float | None,
+        timeout: float,
         stream: Any,
     ) -> list[Any]:
         assert write_once

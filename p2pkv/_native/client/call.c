@@ -111,16 +111,20 @@ static int begin_put(struct call *call, struct subrequest *sub) {
     sub->way = p2pkv_client_way(connection, sub->bytes, sub->extents);
     int filled = sub->way == P2PKV_WAY_FILL;
     sub->by_rdma = sub->way == P2PKV_WAY_ALLOC && may_move(call, connection);
-    uint64_t *total = filled ? &call->copied : &call->sent;
-    uint64_t allowed = (filled ? call->routes->copied_max : call->routes->sent_max) - *total;
-    if ((!filled && !sub->by_rdma && sub->way != P2PKV_WAY_SEND) ||
+    /* An event loop would have to wait for two responses, so it leaves an ALLOC to Python. */
+    int may_copy = connection->is_writable && call->routes->sleep_ns;
+    sub->allocates = sub->by_rdma || (sub->way == P2PKV_WAY_ALLOC && may_copy);
+    int copies = filled || (sub->allocates && !sub->by_rdma);
+    uint64_t *total = copies ? &call->copied : &call->sent;
+    uint64_t allowed = (copies ? call->routes->copied_max : call->routes->sent_max) - *total;
+    if ((!filled && !sub->allocates && sub->way != P2PKV_WAY_SEND) ||
         sub->bytes > least(allowed, call->routes->message_bytes_max) ||
         was_left(connection, call->began))
         return 0;
     *total += sub->bytes;
     sub->reservation_start = connection->room.start;
     sub->reservation_size = p2pkv_client_note_put(connection, sub->bytes, sub->extents);
-    if (sub->by_rdma)
+    if (sub->allocates)
         connection->allocating = call->request - 1;
     else
         connection->unanswered = call->request;
@@ -196,12 +200,18 @@ static int move(struct call *call, struct subrequest *sub, const struct p2pkv_pi
     return !sub->stopped;
 }
 
-static void fill_reservation(const struct call *call, const struct subrequest *sub) {
+/* Copies the values of a put into its reservation, or into its allocations. */
+static void copy_to_arena(const struct call *call, const struct subrequest *sub) {
     int streaming = call->copied >= call->routes->streaming_min;
     char *to = (char *)sub->connection->arena + sub->reservation_start;
-    p2pkv_touch(to, sub->extents);
+    if (!sub->allocates)
+        p2pkv_touch(to, sub->extents);
     for (size_t i = 0; i < sub->count; i++) {
         const struct p2pkv_pieces *value = &sub->items[i]->value;
+        if (sub->allocates) {
+            to = (char *)sub->connection->arena + sub->items[i]->offset - EXTENT_HEADER;
+            p2pkv_touch(to + EXTENT_HEADER, value->bytes);
+        }
         struct iovec extent = {to + EXTENT_HEADER, value->bytes};
         const struct p2pkv_pieces target = {1, value->bytes, NULL, &extent};
         if (call->routes->sums_puts)
@@ -222,8 +232,8 @@ static void sum_values(const struct subrequest *sub) {
 }
 
 static void send_request(struct call *call, struct subrequest *sub) {
-    if (sub->way == P2PKV_WAY_FILL)
-        fill_reservation(call, sub);
+    if (sub->way == P2PKV_WAY_FILL || (sub->kind == P2PKV_KIND_COMMIT && !sub->by_rdma))
+        copy_to_arena(call, sub);
     else if ((sub->kind == P2PKV_KIND_PUT || sub->kind == P2PKV_KIND_COMMIT) &&
              call->routes->sums_puts)
         sum_values(sub);
@@ -287,11 +297,25 @@ static void exchange(struct call *call) {
             receive_head(call, sub);
 }
 
+static void commit_locally(struct call *call, struct subrequest *sub) {
+    call_keep_allocated(sub);
+    if (sub->count == 0) {
+        finish(sub);
+        return;
+    }
+    call_write_commit(call, sub);
+    send_request(call, sub);
+}
+
 void call_ask(struct call *call) {
     exchange(call);
-    if (!call->uses_rdma || call->kind != P2PKV_KIND_PUT)
+    if (call->kind != P2PKV_KIND_PUT)
         return;
-    call_write_values(call);
+    FOR_EACH_SUBREQUEST(sub, call)
+        if (sub->stage == MOVING && !sub->by_rdma)
+            commit_locally(call, sub);
+    if (call->uses_rdma)
+        call_write_values(call);
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == MOVING && sub->kind == P2PKV_KIND_ALLOC)
             /* The node has allocated memory for no value, so the put needs no COMMIT. */
@@ -300,7 +324,7 @@ void call_ask(struct call *call) {
         if (sub->stage == MOVING)
             send_request(call, sub);
     FOR_EACH_SUBREQUEST(sub, call)
-        if (sub->stage == AWAITING && sub->by_rdma && sub->kind != P2PKV_KIND_ALLOC)
+        if (sub->stage == AWAITING && sub->allocates && sub->kind != P2PKV_KIND_ALLOC)
             receive_head(call, sub);
 }
 

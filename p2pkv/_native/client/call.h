@@ -52,6 +52,8 @@ struct subrequest {
     /* The values travel by RDMA, so a get asks the node where they lie, and a put asks it to
      * allocate. */
     int by_rdma;
+    /* The put takes an ALLOC and a COMMIT, and writes its values by RDMA or into the mapping. */
+    int allocates;
     size_t count, key_bytes, pieces;
     /* The values that are put to this node have `bytes` in all, and take `extents` bytes of its
      * arena with their headers. */
@@ -152,3 +154,6 @@ void call_read_values(struct call *call);
 /* Writes values to their allocations, and prepares each sub-request's COMMIT. After a failure it
  * prepares an ABORT, and leaves the keys to Python. */
 void call_write_values(struct call *call);
+/* Removes from a put the keys for which the node has allocated nothing, since their results are
+ * final. */
+void call_keep_allocated(struct subrequest *sub);

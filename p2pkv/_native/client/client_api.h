@@ -39,6 +39,7 @@ typedef struct {
      * last COMMIT. */
     uint64_t allocating, committing;
     p2pkv_tls *tls; /* This is the connection's TLS state, or NULL if it is not encrypted. */
+    int is_writable; /* The mapping is read-only until Python has written to it. */
 } p2pkv_client_connection;
 
 typedef struct {

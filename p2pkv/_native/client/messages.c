@@ -68,9 +68,9 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subr
     for (size_t i = 0; i < sub->count; i++)
         at = p2pkv_pack_uint(at, sub->items[i]->value.bytes);
     at = mempcpy(at, call->options.iov_base, call->options.iov_len);
-    /* An ALLOC sets `shared` and `remote`, since the client writes the values itself, by RDMA. */
-    if (sub->by_rdma)
-        return mempcpy(at, (uint8_t[]){PACKED_TRUE, PACKED_TRUE}, 2);
+    /* An ALLOC sets `shared`, since the client writes the values itself, and `remote` for RDMA. */
+    if (sub->allocates)
+        return mempcpy(at, (uint8_t[]){PACKED_TRUE, sub->by_rdma ? PACKED_TRUE : PACKED_FALSE}, 2);
     if (sub->way == P2PKV_WAY_FILL)
         at = p2pkv_pack_uint(p2pkv_pack_uint(at, sub->reservation_start), sub->reservation_size);
     return pack_checksums(at, call, sub);
@@ -146,8 +146,8 @@ static uint8_t *pack_keys(const struct subrequest *sub, size_t fields) {
 
 static void write_put(const struct call *call, struct subrequest *sub) {
     int filled = sub->way == P2PKV_WAY_FILL;
-    size_t fields = filled ? P2PKV_FILLED_FIELDS : sub->by_rdma ? ALLOC_FIELDS : P2PKV_PUT_FIELDS;
-    int kind = filled ? P2PKV_KIND_FILLED : sub->by_rdma ? P2PKV_KIND_ALLOC : P2PKV_KIND_PUT;
+    size_t fields = filled ? P2PKV_FILLED_FIELDS : sub->allocates ? ALLOC_FIELDS : P2PKV_PUT_FIELDS;
+    int kind = filled ? P2PKV_KIND_FILLED : sub->allocates ? P2PKV_KIND_ALLOC : P2PKV_KIND_PUT;
     frame(call, sub, kind, pack_put(pack_keys(sub, fields), call, sub));
 }
 
@@ -184,6 +184,7 @@ static uint8_t *pack_allocations(const struct subrequest *sub, size_t fields, in
 void call_write_commit(const struct call *call, struct subrequest *sub) {
     uint8_t *at = pack_allocations(sub, COMMIT_FIELDS, 1);
     frame(call, sub, P2PKV_KIND_COMMIT, pack_checksums(at, call, sub));
+    sub->connection->unanswered = sub->connection->committing = call->request;
 }
 
 void call_write_abort(const struct call *call, struct subrequest *sub, int late) {

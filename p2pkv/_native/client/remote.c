@@ -97,9 +97,7 @@ void call_read_values(struct call *call) {
 
 /* -- puts */
 
-/* Removes from a put the keys for which the node has allocated nothing, since their results are
- * final. */
-static void keep_allocated(struct subrequest *sub) {
+void call_keep_allocated(struct subrequest *sub) {
     size_t kept = 0;
     for (size_t i = 0; i < sub->count; i++) {
         struct item *item = sub->items[i];
@@ -116,7 +114,6 @@ static void follow_up(struct call *call, struct subrequest *sub, int status) {
         return;
     if (status == 0) {
         call_write_commit(call, sub);
-        sub->connection->unanswered = sub->connection->committing = call->request;
         return;
     }
     call_write_abort(call, sub, !p2pkv_rdma_was_refused(status));
@@ -128,7 +125,7 @@ void call_write_values(struct call *call) {
     struct moves moves;
     int has_memory = begin(&moves, call);
     FOR_EACH_MOVING(sub, call) {
-        keep_allocated(sub);
+        call_keep_allocated(sub);
     }
     if (has_memory)
         move_values(&moves, call, P2PKV_RDMA_WRITE);

@@ -10,7 +10,7 @@ public methods of the radix cache.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -36,7 +36,7 @@ class Backend(NamedTuple):
     """The parts of a rank's storage backend that the policy needs."""
 
     toucher: Toucher
-    foreign_pages: Container[str]
+    foreign_pages: RecentPages
     reporter: StateReporter
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-Added = Callable[[Sequence[Any]], None]
+Added = Callable[[Sequence[Any]], object]
 
 
 def precede(owner: Any, name: str, before: Added) -> None:
