@@ -26,10 +26,11 @@ from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
+from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import FRESH_NS, FRESH_TOKENS
 from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, TOKENS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
-from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS
+from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, Saving
 from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
@@ -505,6 +506,14 @@ def test_slow_saves_give_way_to_requests_and_prompts_lose_their_end():
     assert [save.runs[0].hashes for save in engine.step(asking).saves] == [chain(10, 7)]
     engine.end(asking)
     assert (engine.step().saves, engine.scheduler.take_skipped()[1]) == ([], {"too_slow": 90})
+
+
+def test_write_backs_neither_use_nor_obey_the_limit_of_slow_saves():
+    saving = Saving(HeldBlocks(Pool(1000), 1, 0.25))
+    saving.hold_for_write_back(list(range(200)))
+    saving.ended({}, is_behind=True)
+    saving.begin_step(lacks_blocks=True)
+    assert (saving.room, saving.of_step()) == (40, ([], []))
 
 
 @pytest.mark.parametrize(

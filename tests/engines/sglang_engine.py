@@ -291,6 +291,16 @@ class Served:
         results = self.engine.tokenizer_manager.generate_request(request, None)
         return answer_of(self.engine.loop.run_until_complete(anext(results)))
 
+    def stop_scheduler(self) -> None:
+        """Sends what a server sends after SIGTERM, once its requests have ended."""
+        from sglang.srt.managers.io_struct import ShutdownReq
+
+        manager = self.engine.tokenizer_manager
+        manager._subprocess_watchdog.stop()
+        children = multiprocessing.active_children()
+        manager._dispatch_to_scheduler(ShutdownReq())
+        assert multiprocessing.connection.wait([child.sentinel for child in children], 120)
+
     def flush(self) -> bool:
         return bool(self.engine.flush_cache().success)
 

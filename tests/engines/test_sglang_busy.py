@@ -360,3 +360,21 @@ def test_a_tight_store_adds_its_size_to_the_gpus(etcd, model, tmp_path, argument
             assert "Traceback" not in engine.log
     share = sum(found) / (len(found) * TOKENS)
     assert share >= 0.8 if late_saves else share <= 0.3, found
+
+
+def test_exclusive_caching_stays_on_and_a_stop_leaves_the_newest_pages(etcd, model, tmp_path):
+    prompts = questions(range(11))
+    with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:
+        with closing(Engine(model, tmp_path / "log", **as_in_the_manual(cluster))) as engine:
+            until_it_saves(engine, cluster)
+            right = [engine.ask_all([prompt])[0][0] for prompt in prompts]
+            for prompt in prompts * 11:  # Without evidence it would turn off within nine rounds.
+                engine.ask_all([prompt])
+                time.sleep(1.5 * QUIET_S)
+            _, later = engine.log.split("exclusive caching is on")
+            assert "exclusive caching is off" not in later
+            engine.call("round_trip")
+            engine.call("stop_scheduler")
+        with closing(Engine(model, tmp_path / "next", **as_in_the_manual(cluster))) as successor:
+            for prompt, tokens in zip(prompts[:-5:-1], right[:-5:-1], strict=True):
+                assert successor.ask_all([prompt]) == [(tokens, TOKENS)]

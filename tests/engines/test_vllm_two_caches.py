@@ -89,6 +89,19 @@ def test_long_outputs_saturate_the_engine_and_every_arm_loads_right_blocks(trace
         assert row["virtual_s"] > SESSIONS * TURNS / 5 * OUTPUT_TOKENS * 0.025
 
 
+@pytest.mark.parametrize(("link_gb_per_s", "backs_off"), [(100, False), (1, True)])
+def test_a_saturated_engine_uses_exclusive_caching_unless_its_link_is_slow(
+    trace, link_gb_per_s, backs_off
+):
+    options = "--row=1,30,32,0", "--arms=inclusive,p2pkv", f"--link-gb-per-s={link_gb_per_s}"
+    code, (inclusive, ours) = play(trace, *options)
+    assert (code, ours["wrong"]) == (0, 0)
+    assert ("exclusive_caching_requests:backoff" in ours["connector"]) == backs_off
+    if not backs_off:
+        assert ours["running_share"] > 0.7
+        assert ours["found_share"] > inclusive["found_share"] + 0.3
+
+
 def test_a_crowded_engine_dies_and_its_successor_loads_from_the_store(trace):
     code, (row,) = play(
         trace, f"--row=1,40,{AMPLE},0", "--short-outputs", "--crowded", "--deaths=1"

@@ -32,7 +32,7 @@ BACKOFF_MIN, BACKOFF_MAX = 2, 256
 AHEAD = 0.15
 """This fraction of the engine's cache is written back ahead of its evictions. A load allocates all
 its blocks in one step, and one lost block makes the rest of its prompt useless."""
-SLOW_SHARE, SLOW_MIN_S = 0.25, 1.5
+SLOW_PREFILL_SHARE, SLOW_MIN_S = 0.25, 1.5
 """A write-back is slow beyond this fraction of its blocks' prefill time, and this minimum."""
 SLEEP_FLUSH_S = 2.0
 """An engine that goes to sleep writes back for at most this long."""
@@ -72,7 +72,7 @@ class Hit(NamedTuple):
 
 def is_slow(elapsed_s: float, prefill_s: float) -> bool:
     """Returns True if a write-back holds its blocks for longer than their hits can repay."""
-    return elapsed_s > max(SLOW_MIN_S, SLOW_SHARE * prefill_s)
+    return elapsed_s > max(SLOW_MIN_S, SLOW_PREFILL_SHARE * prefill_s)
 
 
 class Policy:

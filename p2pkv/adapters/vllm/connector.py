@@ -469,7 +469,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def _flush(self, timeout_s: float) -> None:
         """Writes back the blocks that only this engine has, since it is about to lose them."""
         core, scheduler, identity = self._core, self._scheduler, self._identity
-        if not (core and scheduler and identity) or identity.was_updated:
+        if not (core and scheduler and identity) or identity.was_updated or identity.may_be_updated:
             return
         deadline, blocks = time.monotonic() + timeout_s, 0
         member = list(_our_connectors(core.connector)).index(self)

@@ -79,7 +79,7 @@ _TURNS = Setup(
     is_sticky=True,
     open_share=1.7,
 )
-_SATURATED = _TURNS._replace(clients_per_engine=16, answer_tokens=(16, 64))
+_SATURATED = _TURNS._replace(clients_per_engine=18, answer_tokens=(16, 64))
 TURNS_VARIANTS = {
     "turns_few": _TURNS._replace(open_share=1.2),
     "turns_many": _TURNS._replace(open_share=3.0),

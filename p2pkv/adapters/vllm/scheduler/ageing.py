@@ -247,7 +247,7 @@ class BlockAgeing:
             if group.kind is LayerKind.FULL:
                 needed = layers.needed(group, 0, tokens)
                 blocks = held(needed, tables[group.number], self._held_blocks.null_block)
-            elif group.kind is LayerKind.RECURRENT:
+            elif group.kind is not LayerKind.LOCAL:
                 continue
             else:
                 window = filter(self._is_cached, tracked.checkpoint.get(group.number, ()))

@@ -16,7 +16,7 @@ Why a write-back stores no wrong block
    A flush also takes requests whose last saves are unreported. It checks their blocks from the
    prompt's start, and stops at the first failure.
 2. Candidates are full blocks of full attention or of a sliding window. Recurrent states, which vLLM
-   moves between blocks, and partial blocks, which it fills later, are never candidates.
+   moves between blocks, partial blocks, which it fills later, and a draft's windows are not.
 3. vLLM gives a block a new hash object whenever it caches it, and removes the hash before it reuses
    the block, and in a reset. The candidate refers to the object that the block had while the
    request held it, so no other object can get its address. A block that still has this object has
@@ -27,7 +27,8 @@ Why a write-back stores no wrong block
    that holds it. The hold ends only when all ranks have reported (``HeldBlocks``), and no rank
    reads the block after its report. A worker starts after all steps that were planned earlier, so
    the block is computed by then. A flush needs no hold: it blocks the scheduler's thread until no
-   rank reads any more, so nothing is allocated meanwhile.
+   rank reads any more, so nothing is allocated meanwhile. It precedes a sleep's reset, and is
+   skipped after a call to the workers that may have changed their memory.
 5. A key has the fingerprint of the plan that carries its save. ``forget`` drops all candidates when
    the fingerprint changes and at every reset, and ``Saving.forget`` drops the saves that no plan
    has carried yet. So the fingerprint is the one under which the block was allowed.
@@ -202,7 +203,7 @@ class LateSaves:
 
     def _is_queued(self, block: int, cached_as: Any) -> bool:
         state = self._pool.blocks[block]
-        return not state.ref_cnt and state.block_hash is cached_as
+        return state.prev_free_block is not None and state.block_hash is cached_as
 
     def _cursor(self) -> Any:
         """Returns the last block that was passed and is still free, or None."""

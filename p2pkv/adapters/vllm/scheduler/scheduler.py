@@ -283,6 +283,8 @@ class ConnectorScheduler:
         tracked, self._now = self._track(request), now
         self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
+        if self.ageing and self.ageing.write_backs.stops_queue:
+            return None
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
         if tokens is not None and self.ageing and self.ageing.write_backs.must_wait(tracked):

@@ -34,7 +34,8 @@ SLOW_STEPS_MIN = 6
 STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
 FLUSH_BATCHES_MIN = 16
-"""A flush has at least this many batches. Only the last one can overflow a tenant's quota."""
+"""A flush has at least this many batches. If less fits than was estimated, a batch evicts the one
+before it, but none of the newer ones."""
 
 
 class _Need(NamedTuple):
@@ -76,7 +77,9 @@ class WriteBacks:
         """The requests that wait in this step need about this many blocks."""
         self._kept = 0
         """Requests that ended in this step have kept this many blocks."""
-        self._stops_queue = self._was_exclusive = False
+        self.stops_queue = False
+        """True if a request waits in this step for held blocks, so that none may overtake it."""
+        self._was_exclusive = False
         self._last_step_ns = 0
 
     def _blocks(self, tokens: int) -> int:
@@ -151,15 +154,14 @@ class WriteBacks:
         held. It also does if it would make vLLM evict dirty blocks, until a write-back is slow.
         """
         late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
-        if not (self._in_flight or late.has_dirty):
-            return False
-        # vLLM would let others overtake the request, where it stops at one that lacks blocks.
-        is_holding = self._saving.write_back_blocks > 0
-        self._stops_queue |= is_holding and self._spare < self._blocks(tokens)
-        if self._stops_queue:
-            return True
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
-        if blocks > free or not self._policy.trusts_write_backs:
+        # vLLM stops at a request that lacks blocks, but walks on past one that is told to wait.
+        if not (self._in_flight or late.has_dirty) or blocks > free:
+            return False
+        if self._saving.write_back_blocks and self._spare < self._blocks(tokens):
+            self.stops_queue = True
+            return True
+        if not self._policy.trusts_write_backs:
             return False
         if not self._in_flight and self._room() <= 0:
             return False
@@ -173,7 +175,7 @@ class WriteBacks:
     def step(self, now: int) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
         late, wanted, is_exclusive = self._late, self._wanted, self._policy.is_exclusive
-        self._wanted, self._kept, self._stops_queue = 0, 0, False
+        self._wanted, self._kept, self.stops_queue = 0, 0, False
         step_s, self._last_step_ns = min(STEP_MAX_S, (now - self._last_step_ns) / SECOND_NS), now
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # It has passed the candidates that were not dirty.
