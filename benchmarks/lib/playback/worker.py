@@ -89,6 +89,11 @@ class PlaybackWorker(CPUWorker):
         kind = P2PKVTransfers if is_ours else LazyOffloadTransfers
         self.transfers = kind(scheduler.connector, self.connector, self._saves, self._loads)
         self._short_outputs = conditions.short_outputs
+        if is_ours and not conditions.short_outputs:
+            # The connector times a prefill up to the first token, which comes a whole block late.
+            pace = scheduler.connector._cache.pace
+            computed, block_s = pace.computed, TRACE_BLOCK_TOKENS / PREFILL_TOKENS_PER_S
+            pace.computed = lambda blocks, seconds: computed(blocks, blocks * block_s)
         self.decoding = Decoding()
         self._empty_steps = 0
         self.until_s = 0.0

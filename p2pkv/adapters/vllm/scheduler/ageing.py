@@ -298,11 +298,11 @@ class BlockAgeing:
 
     # -- the engine
 
-    def step(self, transfers: Iterable[Transfer], now: int) -> None:
+    def step(self, transfers: Iterable[Transfer], tokens: Mapping[str, int], now: int) -> None:
         """Ends a step, whose loads and saves show which blocks vLLM has evicted for them."""
         if self._late.has_dirty:
             self._late.note_reused(chain.from_iterable(each.blocks for each in transfers))
-        self.write_backs.step(now)
+        self.write_backs.step(now, is_prefill=max(tokens.values(), default=0) > self._block)
         self._reporter.log_change(self.policy)
 
     def flush(self) -> Iterator[Transfer]:

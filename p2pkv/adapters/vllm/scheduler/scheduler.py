@@ -413,7 +413,7 @@ class ConnectorScheduler:
                 self.ageing.scheduled(running, scheduled, states or {}, tables_of)
             self._planner.save_blocks(running, scheduled, tables_of)
         if self.ageing:
-            self.ageing.step([*loads, *self._saving.planned], self._now)
+            self.ageing.step([*loads, *self._saving.planned], scheduled, self._now)
         self._waiting.end_step(self._now, blocked)
         saves, cancelled = self._saving.of_step()
         for save in saves:

@@ -29,8 +29,6 @@ ANSWER_BLOCKS = 1
 """Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
 SMALL_PARTS = 16
 """A request that needs less than one of so many parts of the sweeps' lead may overtake others."""
-SLOW_STEPS_MIN = 6
-"""A write-back is not slow before this many steps, since it is started and reported by steps."""
 STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
 FLUSH_BATCHES_MIN = 16
@@ -51,7 +49,7 @@ class _InFlight:
     prefill_s: float
     """The time to compute its blocks, and those of the saves before it."""
     elapsed_s: float = 0.0
-    steps: int = 0
+    """Its time in flight, without prefill steps: the engine loses nothing during those."""
     is_cancelled: bool = False
 
 
@@ -80,7 +78,8 @@ class WriteBacks:
         self.stops_queue = False
         """True if a request waits in this step for held blocks, so that none may overtake it."""
         self._was_exclusive = False
-        self._last_step_ns = 0
+        self._timed_since: int | None = None
+        """The start of the last step, unless that was a prefill."""
 
     def _blocks(self, tokens: int) -> int:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
@@ -172,11 +171,12 @@ class WriteBacks:
         self._wanted = max(blocks, self._wanted, min(self._wanted + blocks, late.ahead))
         return True
 
-    def step(self, now: int) -> None:
+    def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
         late, wanted, is_exclusive = self._late, self._wanted, self._policy.is_exclusive
         self._wanted, self._kept, self.stops_queue = 0, 0, False
-        step_s, self._last_step_ns = min(STEP_MAX_S, (now - self._last_step_ns) / SECOND_NS), now
+        since, self._timed_since = self._timed_since, None if is_prefill else now
+        step_s = 0 if since is None else min(STEP_MAX_S, (now - since) / SECOND_NS)
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # It has passed the candidates that were not dirty.
         self._was_exclusive = is_exclusive
@@ -195,10 +195,8 @@ class WriteBacks:
         self.requests_changed()
 
     def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
-        write_back.steps += 1
         write_back.elapsed_s += step_s
-        is_old = write_back.steps > SLOW_STEPS_MIN
-        if is_old and is_slow(write_back.elapsed_s, write_back.prefill_s):
+        if is_slow(write_back.elapsed_s, write_back.prefill_s):
             self._policy.write_back_failed()
         # Requests are expected to use some of the blocks that were left to them.
         if self._held_blocks.free < sum(self._need) // 2 and not write_back.is_cancelled:
