@@ -474,6 +474,23 @@ def test_a_sleep_leaves_the_newest_prompts_in_a_store_of_half_the_cache(
     assert found[:11] == [PROMPT_BLOCKS] * 11
 
 
+@pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["alone", "two_ranks"])
+def test_older_prompts_do_not_evict_newer_ones_if_less_fits_than_estimated(
+    etcd, old, right, arguments
+):
+    with (
+        tight_store(etcd) as cluster,
+        Engine(old, connector(cluster), **ENGINE | arguments) as engine,
+        cluster.client() as kv,
+    ):
+        settle(engine, right)
+        for number in range(BLOCKS // 2):
+            kv.put(f"pinned{number}", bytes(BLOCK_BYTES), soft_pin=True)
+        engine.do(sleep)
+        assert "the store is full" in engine.log()
+        assert blocks_found(engine, prompts_of(0)[-AT_ONCE:]) == [PROMPT_BLOCKS] * AT_ONCE
+
+
 def test_a_sleep_does_not_wait_for_a_stalled_node(etcd, old, right):
     """The transfers' own timeout is longer than this test may take."""
     patient = {"lookup_timeout_s": 60, "transfer_timeout_s": 3600, "compute_bytes_per_s": 0}
@@ -487,7 +504,7 @@ def test_a_sleep_does_not_wait_for_a_stalled_node(etcd, old, right):
             engine.do(sleep)
         finally:
             cluster["n0"].resume()
-        assert "the final write-back failed or timed out" in engine.log()
+        assert "the final write-back ends early" in engine.log()
         ask_all([engine], right)
 
 

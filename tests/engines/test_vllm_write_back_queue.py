@@ -58,6 +58,16 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
     assert cache.queue() == order
 
 
+def test_a_flush_leaves_out_the_older_copy_of_a_block():
+    """Its write-back would make the newest conversation the first to be evicted."""
+    cache, prompts = Cache(20), []
+    for seed in (1, 2, 1):
+        cache.chance.seed(seed)
+        cache.finish(blocks := cache.compute(4))
+        prompts.append([block.block_id for block in blocks])
+    assert list(dict(cache.late.newest_first())) == prompts[2] + prompts[1]
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_sweeps_amid_hits_and_evictions_name_each_block_rightly_and_lose_none(seed):
     cache, chance, in_flight, written = Cache(200), random.Random(seed), [], 0

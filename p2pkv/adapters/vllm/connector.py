@@ -477,8 +477,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             for plan in scheduler.flush():
                 left_s = deadline - time.monotonic()
                 if left_s <= 0 or not all(core.ask_workers(_write_back, member, plan, left_s)):
-                    log.warning("the final write-back failed or timed out after %d blocks", blocks)
-                    return
+                    is_late = time.monotonic() >= deadline
+                    why = "its time is up" if is_late else "the store is full or has failed"
+                    log.warning("the final write-back ends early, since %s", why)
+                    break
                 blocks += len(plan.saves[0].blocks)
         except Exception:  # A worker may have exited, and vLLM must still stop or sleep.
             log.exception("the final write-back failed")

@@ -41,6 +41,8 @@ class Ageing(NamedTuple):
     """The block that comes before the save's first one."""
     companions: Sequence[TouchSpan] = ()
     """These stored values are touched together with the blocks of a write-back."""
+    newer: Sequence[Run] = ()
+    """One block of each earlier batch of a flush, which ends once any of them was evicted."""
 
 
 class Transfer(NamedTuple):

@@ -155,17 +155,22 @@ class LateSaves:
         candidate = self._valid(block)
         return candidate[2].run.home if candidate else None
 
+    def _distinct(self, blocks: Iterable[int]) -> Iterator[tuple[int, Candidate]]:
+        """Yields the first candidate for each key. vLLM has a block twice if equal prompts ran
+        together, or if it has recomputed one after a gap."""
+        seen: set[tuple[int, bytes]] = set()
+        for block in blocks:
+            found = self._valid(block)
+            if found and (key := (found[2].run.group, found[1])) not in seen:
+                seen.add(key)
+                yield block, found
+
     def select(self, blocks: Iterable[int]) -> Selection:
         """Returns the candidates among these blocks."""
-        # vLLM has a block twice if equal prompts ran together, and a put takes each key once.
-        by_key: dict[tuple[int, bytes], tuple[int, Candidate]] = {}
-        for block in blocks:
-            if candidate := self._valid(block):
-                by_key.setdefault((candidate[2].run.group, candidate[1]), (block, candidate))
-        return dict(by_key.values())
+        return dict(self._distinct(blocks))
 
-    def newest_first(self) -> Iterator[int]:
-        return filter(self._valid, reversed(self._candidates))
+    def newest_first(self) -> Iterator[tuple[int, Candidate]]:
+        return self._distinct(reversed(self._candidates))
 
     def mark_written(self, selection: Selection) -> None:
         """Skips the blocks that a later request has made candidates again."""

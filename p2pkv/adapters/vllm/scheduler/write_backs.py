@@ -33,7 +33,7 @@ STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
 FLUSH_BATCHES_MIN = 16
 """A flush has at least this many batches. If less fits than was estimated, a batch evicts the one
-before it, but none of the newer ones."""
+before it, and the flush ends."""
 
 
 class _Need(NamedTuple):
@@ -112,8 +112,9 @@ class WriteBacks:
         allowed = held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
         return min(self._spare + freed, allowed)
 
-    def _transfer(self, job: int, selection: Selection, before: Run | None = None) -> Transfer:
-        ageing = self._ageing._replace(before=before, companions=companions_of(selection))
+    def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
+        before, companions = newer[-1] if newer else None, companions_of(selection)
+        ageing = self._ageing._replace(before=before, companions=companions, newer=tuple(newer))
         return Transfer(job, "", runs_of(selection), is_computed=True, ageing=ageing)
 
     def _start(self, job: int, selection: Selection) -> None:
@@ -223,9 +224,9 @@ class WriteBacks:
         Each is placed behind the previous one in the store's order of eviction. The caller must
         run each to its end before the scheduler continues.
         """
-        late, before = self._late, None
+        late, newer = self._late, list[Run]()
         blocks = islice(late.newest_first(), capacity if late.has_dirty else 0)
         size = max(1, min(STEP_BLOCKS_MAX, capacity // FLUSH_BATCHES_MIN))
-        while selection := late.select(islice(blocks, size)):
-            yield (save := self._transfer(self._saving.job(), selection, before))
-            before = save.runs[-1]._replace(hashes=save.runs[-1].hashes[-1:], blocks=[])
+        while selection := dict(islice(blocks, size)):
+            yield (save := self._transfer(self._saving.job(), selection, newer))
+            newer.append(save.runs[-1]._replace(hashes=save.runs[-1].hashes[-1:], blocks=[]))

@@ -107,7 +107,7 @@ class Saver:
         """Runs a write-back on this thread, and returns True if all its blocks are stored."""
         save, stored = self._own_part(keys, planned, self._batcher.largest.now()), set[int]()
         save.deadline = save.ready_at + timeout_s
-        if save.blocks:
+        if save.blocks and self._toucher.has_newer(keys, planned, timeout_s):
             with self._batcher.beside_engine():
                 self._wait_for_engine(save)
                 self._save_late(save, stored)
@@ -218,7 +218,9 @@ class Saver:
             finally:
                 save.transfer = whole
             self._tally.add(late_saved_blocks=len(stored) - present)
-            self._toucher.after_puts(save.keys, [whole], stored, save.left_s)
+        # The first touch has separated this rank's shards from those of the others. A flush would
+        # insert its next batch between them.
+        self._toucher.after_puts(save.keys, [whole], stored, save.left_s)
 
     def _save(self, saves: Sequence[QueuedSave], stored: set[int]) -> None:
         """Runs saves together, and adds the engine's blocks that the store took to ``stored``."""

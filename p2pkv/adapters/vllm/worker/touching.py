@@ -50,6 +50,13 @@ class SaveToucher:
         runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
         return [run for run in runs if run.blocks]
 
+    def has_newer(self, keys: WorkerKeys, save: Transfer, timeout: float) -> bool:
+        """Returns True if the store still has the earlier batches of a flush."""
+        ageing = save.ageing
+        assert ageing is not None
+        spans = [span for run in ageing.newer for span in _anchor(keys, ageing, run)]
+        return all(self._toucher.send([spans], ageing.engine, timeout))
+
     def after_puts(
         self,
         keys: WorkerKeys,
