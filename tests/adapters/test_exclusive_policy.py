@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.adapters.exclusive import history
-from p2pkv.adapters.exclusive.history import History, Stored
-from p2pkv.adapters.exclusive.policy import Hit, Policy, State, Store, is_slow
+from p2pkv.adapters.exclusive.history import CacheMode, History
+from p2pkv.adapters.exclusive.policy import Hit, Policy, State, StoreState, is_slow
 from p2pkv.adapters.exclusive.reporting import REASONS, StateReporter
 
 BLOCK, BLOCKS, CACHE = 16, 8, 16
@@ -27,7 +27,7 @@ class Host:
 
     def __init__(self, store=CACHE):
         self.policy, self.store = Policy(CACHE * PROMPT, BLOCK), store
-        self.policy.store = Store.FULL
+        self.policy.store = StoreState.FULL
         self.capacity_for, self.states, self.new = {}, [], count(10**6)
 
     def ask(self, prompts):
@@ -117,7 +117,7 @@ def test_misses_of_recent_prompts_or_failed_lookups_are_no_evidence():
 
 def test_misses_of_a_store_that_is_not_full_are_no_evidence():
     host = Host()
-    host.policy.store = Store.NOT_FULL
+    host.policy.store = StoreState.NOT_FULL
     host.ask(rounds(24, 4))
     assert host.changes == [State.NO_MISSES]
 
@@ -166,12 +166,13 @@ def test_a_write_back_is_slow_relative_to_the_prefill_that_it_saves():
 
 
 @pytest.mark.parametrize(
-    ("store", "state"), [(Store.LARGE, State.LARGE_STORE), (Store.UNAVAILABLE, State.NO_NODE)]
+    ("store", "state"),
+    [(StoreState.LARGE, State.LARGE_STORE), (StoreState.UNAVAILABLE, State.NO_NODE)],
 )
 def test_the_store_suspends_it(host, store, state):
     host.policy.store = store
     assert host.policy.state is state
-    host.policy.store = Store.FULL
+    host.policy.store = StoreState.FULL
     assert host.policy.is_exclusive
 
 
@@ -219,7 +220,7 @@ def test_each_change_is_logged_once_with_its_reason(host):
 def test_the_history_of_a_large_cache_is_bounded_and_accurate():
     seen = History(cache_tokens=20_000, block_tokens=1)
     for prompt in range(100):
-        seen.use(seen.sample(names(prompt, 1000)), 1000, Stored.INCLUSIVE)
+        seen.use(seen.sample(names(prompt, 1000)), 1000, CacheMode.INCLUSIVE)
     assert len(seen._last_use) < 2 * history.REACH * history.SAMPLES_PER_CACHE
     assert not list(seen.reuses(seen.sample(names(0, 1000))))
     *_, last = seen.reuses(seen.sample(names(70, 1000)))

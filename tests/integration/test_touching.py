@@ -4,7 +4,7 @@ import pytest
 from clusters import Cluster
 
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.exclusive.policy import Store
+from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import HASHED, BlockKeys, Fingerprint, of_run
 from p2pkv.adapters.placement.touches import Toucher, spans_of
 from p2pkv.protocol.wire import Touching
@@ -83,19 +83,19 @@ def test_memory_is_tight_when_it_is_full_and_under_three_times_the_caches_of_all
             first.send([], 1)
             return first.store
 
-        assert verdict() is Store.LARGE
+        assert verdict() is StoreState.LARGE
         with Cache(cluster.client(), PATIENT, owned=True) as other:
             second = toucher_of(other, 2 * MIB)
             second.send([], 1)
             assert metric(kv, "engine_cache_bytes") == 2 * MIB, "an engine has counted twice"
             second.send([], 2)
             assert metric(kv, "engine_cache_bytes") == 4 * MIB
-            assert verdict() is Store.NOT_FULL
+            assert verdict() is StoreState.NOT_FULL
             for number in range(600):
                 kv.put(f"key{number}", VALUE)
-            assert verdict() is Store.FULL
+            assert verdict() is StoreState.FULL
             assert first.capacity == pytest.approx(0.9 * 4)
-        wait_for(lambda: verdict() is Store.LARGE, "an engine that has ended still counts")
+        wait_for(lambda: verdict() is StoreState.LARGE, "an engine that has ended still counts")
 
 
 def test_nothing_is_found_on_a_dead_node_and_its_memory_is_not_tight(etcd):
@@ -106,7 +106,7 @@ def test_nothing_is_found_on_a_dead_node_and_its_memory_is_not_tight(etcd):
         with Cache(kv, CacheConfig(transfer_timeout_s=5, probe_timeout_s=60)) as cache:
             toucher = toucher_of(cache, 4 * MIB)
             assert toucher.send([prompt_of(blocks)], 1)[-1]
-            assert toucher.store is Store.FULL
+            assert toucher.store is StoreState.FULL
             cluster["n0"].kill()
             assert toucher.send([prompt_of(blocks)], 1) == [False] * len(blocks)
-            assert toucher.store is Store.UNAVAILABLE
+            assert toucher.store is StoreState.UNAVAILABLE

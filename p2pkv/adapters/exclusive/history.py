@@ -24,10 +24,10 @@ Samples = Sequence[tuple[int, bytes]]
 """For each sampled block of a prompt, the token at which it ends, and its name."""
 
 
-class Stored(enum.Enum):
+class CacheMode(enum.Enum):
     """How a block was cached after its last use."""
 
-    NOT = enum.auto()
+    UNCACHED = enum.auto()
     INCLUSIVE = enum.auto()
     EXCLUSIVE = enum.auto()
 
@@ -36,7 +36,7 @@ class Reuse(NamedTuple):
     end: int
     """The block ends at this token of its prompt."""
     distance: int
-    stored: Stored
+    stored: CacheMode
 
 
 class History:
@@ -47,7 +47,7 @@ class History:
         """Each sample represents this many tokens."""
         self._size_max = max(1, REACH * cache_tokens // self.sample_tokens)
         self._ticks = count()
-        self._last_use: dict[bytes, tuple[int, Stored]] = {}
+        self._last_use: dict[bytes, tuple[int, CacheMode]] = {}
         self._stack: list[tuple[int, bytes]] = []
         """The LRU stack, with the oldest block first."""
         self._successors: dict[bytes, tuple[bytes, ...]] = {}
@@ -60,18 +60,18 @@ class History:
     def reuses(self, samples: Samples) -> Iterator[Reuse]:
         """Yields the blocks that were stored after an earlier use."""
         for end, name in samples:
-            _, stored = self._last_use.get(name, (0, Stored.NOT))
-            if stored is not Stored.NOT:
+            _, stored = self._last_use.get(name, (0, CacheMode.UNCACHED))
+            if stored is not CacheMode.UNCACHED:
                 yield Reuse(end, self._distance(name), stored)
 
-    def use(self, samples: Samples, stored_tokens: int, stored: Stored) -> None:
+    def use(self, samples: Samples, stored_tokens: int, stored: CacheMode) -> None:
         """Records the use of a prompt, whose first ``stored_tokens`` are cached."""
         stack = self._stack
         for end, name in reversed(samples):  # The caches also evict a prompt from its end.
             if last := self._last_use.get(name):
                 del stack[bisect_left(stack, (last[0], name))]
             stack.append((tick := next(self._ticks), name))
-            self._last_use[name] = tick, stored if end <= stored_tokens else Stored.NOT
+            self._last_use[name] = tick, stored if end <= stored_tokens else CacheMode.UNCACHED
         for _, name in stack[: -self._size_max]:
             del self._last_use[name]
             self._successors.pop(name, None)

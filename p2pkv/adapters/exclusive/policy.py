@@ -19,7 +19,7 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from p2pkv.adapters.exclusive.history import REACH, History, Reuse, Stored
+from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse
 
 THRESHOLD = 0.1
 """Exclusive caching starts on evidence that amounts to this fraction of the engine's cache."""
@@ -50,7 +50,7 @@ class State(enum.StrEnum):
     DISABLED = "disabled"
 
 
-class Store(enum.Enum):
+class StoreState(enum.Enum):
     """What the nodes of the engine's host last reported."""
 
     UNAVAILABLE = enum.auto()
@@ -84,7 +84,7 @@ class Policy:
     def __init__(self, cache_tokens: int, block_tokens: int, disabled_by: str = "") -> None:
         self.disabled_by = disabled_by
         """Why this engine never uses exclusive caching, or an empty string."""
-        self.store = Store.UNAVAILABLE
+        self.store = StoreState.UNAVAILABLE
         self._cache, self._block_tokens = cache_tokens, block_tokens
         self._history = History(cache_tokens, block_tokens)
         self._backoff = self._backoff_left = 0
@@ -94,9 +94,9 @@ class Policy:
     def state(self) -> State:
         if self.disabled_by:
             return State.DISABLED
-        if self.store is Store.UNAVAILABLE:
+        if self.store is StoreState.UNAVAILABLE:
             return State.NO_NODE
-        if self.store is Store.LARGE:
+        if self.store is StoreState.LARGE:
             return State.LARGE_STORE
         if not self._has_demand:
             return State.NO_MISSES
@@ -111,7 +111,7 @@ class Policy:
     @property
     def trusts_write_backs(self) -> bool:
         """Returns True if new requests may wait for write-backs, also after exclusive caching."""
-        return self._backoff_left <= 0 and self.store is not Store.UNAVAILABLE
+        return self._backoff_left <= 0 and self.store is not StoreState.UNAVAILABLE
 
     @property
     def may_become_exclusive(self) -> bool:
@@ -132,7 +132,7 @@ class Policy:
         tokens, samples = len(names) * self._block_tokens, self._history.sample(names)
         self._demand -= GAIN_MIN * tokens
         self._backoff_left -= tokens
-        if hit is not None and self.store is Store.FULL:
+        if hit is not None and self.store is StoreState.FULL:
             self._weigh(list(self._history.reuses(samples)), hit, tokens)
         threshold = THRESHOLD * self._cache
         self._demand = min(max(0, self._demand), threshold)
@@ -161,8 +161,8 @@ class Policy:
         self._backoff = self._backoff_left = caches * self._cache
 
     @property
-    def _stored(self) -> Stored:
-        return Stored.EXCLUSIVE if self.is_exclusive else Stored.INCLUSIVE
+    def _stored(self) -> CacheMode:
+        return CacheMode.EXCLUSIVE if self.is_exclusive else CacheMode.INCLUSIVE
 
     def _weigh(self, reuses: Sequence[Reuse], hit: Hit, prompt_tokens: int) -> None:
         known = max(hit.own, reuses[-1].end if reuses else 0)
@@ -175,7 +175,7 @@ class Policy:
         for end, distance, stored in reuses:
             if end <= hit.own:
                 continue
-            is_hit, was_exclusive = end <= hit.found, stored is Stored.EXCLUSIVE
+            is_hit, was_exclusive = end <= hit.found, stored is CacheMode.EXCLUSIVE
             if is_hit and not (was_exclusive or is_exclusive):
                 self._horizon = max(self._horizon, distance + 1)
             elif not (is_hit or was_exclusive) and distance >= DISTANCE_MIN * self._cache:

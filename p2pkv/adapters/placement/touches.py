@@ -11,7 +11,7 @@ from random import SystemRandom
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import JoinedJobs
-from p2pkv.adapters.exclusive.policy import Store
+from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.operations.touches import Prompts
@@ -35,13 +35,13 @@ def spans_of(
         yield TouchSpan(heads, hexlify(b"".join(alike)), 2 * length, how)
 
 
-def _state_of(responses: Sequence[Touched | None]) -> Store:
+def _state_of(responses: Sequence[Touched | None]) -> StoreState:
     nodes = [response for response in responses if response is not None]
     if not nodes or len(nodes) < len(responses):
-        return Store.UNAVAILABLE
+        return StoreState.UNAVAILABLE
     if not all(node.is_small for node in nodes):
-        return Store.LARGE
-    return Store.FULL if any(node.is_full for node in nodes) else Store.NOT_FULL
+        return StoreState.LARGE
+    return StoreState.FULL if any(node.is_full for node in nodes) else StoreState.NOT_FULL
 
 
 class Toucher:
@@ -53,7 +53,7 @@ class Toucher:
         """Nodes and entries tell engines apart by this number. Two that share it only miss more."""
         self.cache_bytes = 0
         """The size of the engine's own cache, or 0 if it is not known."""
-        self.store = Store.UNAVAILABLE
+        self.store = StoreState.UNAVAILABLE
         # A touch that has waited too long could call a block redundant after its write-back.
         self._jobs = JoinedJobs(cache.offer_pool, self._send_waiting, lambda waiting, why: None)
 
