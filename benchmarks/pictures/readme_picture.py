@@ -12,13 +12,18 @@ from typing import NamedTuple
 ROOT = Path(__file__).absolute().parents[2]
 RESULTS, PICTURE = ROOT / "benchmarks/results.md", ROOT / "docs/images/busy-engine.svg"
 LABELS = {
+    "conversations on saturated engines": "Conversations, saturated",
     "conversations of 1.7 times the caches": "Conversations, sticky routing",
     "the prefixes go to two engines by turns": "Shared prefixes, round robin",
     "stores of four times the cache": "Conversations, ample memory",
     "nothing to reuse, answers of 512 tokens": "One engine, nothing to reuse",
 }
 """The label of each workload that is drawn, by its name in the table."""
-STORES = {"none": "no store", "vLLM's file tier": "vLLM's file tier, with more room"}
+STORES = {
+    "none": "no store",
+    "vLLM's `lazy_offload`": "vLLM's lazy_offload",
+    "vLLM's file tier": "vLLM's file tier, with more room",
+}
 WIDTH, MARGIN, BARS_LEFT, BARS_WIDTH, ROWS_TOP, BAR_HEIGHT, GAP = 720, 20, 245, 400, 72, 22, 14
 BLUE, GREY, INK = "#0b57d0", "#d0d4d9", "#202124"
 
