@@ -131,6 +131,8 @@ def test_each_key_of_a_put_into_extents_has_its_own_outcome(kv: Any, sent: Sent)
     values = {"warm": bytes(5 * MIB), "new": bytes(5 * MIB)}
     assert kv.batch_put(values, if_absent=True) == [0, 1]
     assert kv.batch_put(values, if_absent=True) == [0, 0]
+    for_python = [ForPython([value]) for value in values.values()]  # Only its messages are seen.
+    assert kv.batch_put_from(values, for_python, if_absent=True) == [0, 0]
     assert sent.take().startswith("ALLOC COMMIT ALLOC")
 
 
