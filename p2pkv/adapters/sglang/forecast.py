@@ -62,7 +62,7 @@ class EvictionForecast:
         return due
 
     def take_newest(self, tokens: float) -> list[Hashable]:
-        """Returns the newest nodes within so many tokens, oldest first, if any is owed a save."""
+        """Returns the newest nodes that fit into ``tokens``, oldest first, if any is dirty."""
         nodes, self._nodes, self._tokens = self._nodes, OrderedDict(), 0
         if not any(node.is_owed for node in nodes.values()):
             return []

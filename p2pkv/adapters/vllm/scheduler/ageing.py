@@ -241,7 +241,7 @@ class BlockAgeing:
             ended.kept = self.write_backs.keep(blocks, is_urgent=is_urgent)
 
     def _candidate_runs(self, tracked: Tracked, tables: Tables, tokens: int) -> list[Run]:
-        """Returns the request's full blocks within so many tokens that were found or saved."""
+        """Returns the request's found or saved full blocks among its first ``tokens``."""
         layers, names, runs = self._layers, self._names.of(tracked.request), []
         for group in reversed(layers.groups):  # The windows come first, so they are evicted last.
             if group.kind is LayerKind.FULL:

@@ -48,8 +48,8 @@ from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.protocol.wire import TouchSpan
 
 HEADROOM_PARTS = 3
-"""A sweep is due when one of so many parts of its lead is used up. Running requests may use up
-another while its write-back is in flight."""
+"""A sweep is due when 1/HEADROOM_PARTS of its lead is used up. Running requests may use up
+as much again while its write-back is in flight."""
 STEP_BLOCKS_MAX = 2048
 """A scheduler step examines at most this many free blocks, which takes a few milliseconds."""
 
@@ -240,7 +240,7 @@ class LateSaves:
         return len(self._passed) < min(lead, self._pool.get_num_free_blocks())
 
     def would_lose(self, count: int) -> bool:
-        """Returns True if allocating so many blocks may make vLLM evict a dirty one."""
+        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one."""
         blocks = (block.block_id for block in self._after_cursor(count + self._headroom))
         if any(block in self._dirty and self._valid(block) for block in blocks):
             return True

@@ -162,7 +162,7 @@ class Tracked:
     is_redundant: bool = False
     """True if the store was told that it need not keep the blocks which the request began with."""
     inclusive_blocks: int = 0
-    """So many blocks from its start are never redundant, since other conversations need them."""
+    """The length of the prefix that is never redundant, since other conversations need it."""
     checkpoint: dict[int, list[CachedBlock]] = field(default_factory=dict)
     """The windows and recurrent states at its prompt's end, by the number of the group."""
 

@@ -28,7 +28,7 @@ from p2pkv.clock import SECOND_NS
 ANSWER_BLOCKS = 1
 """Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
 SMALL_PARTS = 16
-"""A request that needs less than one of so many parts of the sweeps' lead may overtake others."""
+"""A request that needs less than 1/SMALL_PARTS of the sweeps' lead may overtake others."""
 STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
 FLUSH_BATCHES_MIN = 16
@@ -106,7 +106,7 @@ class WriteBacks:
         return self._held_blocks.free - sum(self._need)
 
     def _room(self, freed: int = 0) -> int:
-        """Returns how many more blocks write-backs may hold, once so many more are ``freed``."""
+        """Returns how many more blocks write-backs may hold, counting ``freed`` ones as free."""
         held = self._held_blocks
         # At its limit, saving_share_max would stop the ordinary saves too.
         allowed = held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
