@@ -1,8 +1,8 @@
 """Wraps a client as an engine's cache. Store errors and timeouts become cache misses.
 
-* Each node has a circuit breaker. After ``failures_max`` consecutive failed reads, the node is
-  skipped until a background probe succeeds. Its keys then miss immediately, unless a backup serves
-  them.
+* Each node has a circuit breaker. After ``failures_max`` consecutive failed reads or writes,
+  the node is skipped until a background probe succeeds, and its keys miss immediately. In a
+  ``write_once`` cache, failed writes stop only writes, and backups serve a skipped node's keys.
 * Background work runs in thread pools with bounded queues. Under overload, jobs are dropped and
   counted (load shedding), so callers never wait for queue space.
 * ``exists`` and ``match`` mark their hits as recently used and prefetch them from disk. Hits that
@@ -205,7 +205,8 @@ class Cache:
     def exists(self, keys: Sequence[Key], *, request: Hashable = None) -> list[bool]:
         """Returns for each key whether it is known to be present. A failed lookup gives False.
 
-        Values that would take longer to load than to compute give False too.
+        Values that would take longer to load than to compute give False too, if the cache knows the
+        prefill speed from ``measures`` or from the option ``compute_bytes_per_s``.
 
         The timeout is ``lookup_timeout_s`` per batch of up to 4,096 keys. ``request`` identifies
         the engine's request, so that its hits are counted only at its first lookup. The metrics
@@ -384,8 +385,8 @@ class Cache:
         ``write_once`` finds a write-once value.
 
         ``options`` are the same as for ``Client.put_from``. By default, ``cost`` is estimated from
-        the engine's prefill speed. A ``timeout`` can only shorten the cache's own timeout for the
-        put (see ``patience``).
+        the engine's prefill speed, if that is known. A ``timeout`` can only shorten the cache's own
+        timeout for the put (see ``patience``).
         """
         _check_pairs("values", values, keys)
         size = sum(map(size_of, values))
@@ -580,7 +581,8 @@ class Cache:
     def figures(self) -> dict[str, int]:
         """Returns the cache's metrics by name.
 
-        Counters end in ``_total``; hits and misses are counted in blocks.
+        Counters end in ``_total``. Hits and misses are counted in KV blocks, and ``exists`` and
+        ``match`` count each key as one block.
         """
         hits, health = self._hits, self.calls.health
         return {

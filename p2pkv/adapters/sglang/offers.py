@@ -1,7 +1,7 @@
 """Asks nodes to write an SGLang rank's saved prompts to disk, when the disks cannot keep up.
 
 A node with a disk write backlog admits only whole prompts to its disk, so the engine sends an
-admission request (an *offer*) for each prompt.
+admission request (an *offer*) for each prompt. Pages that are placed by hash need no offer.
 
 SGLang saves a prompt in batches without marking the last batch. Offers are therefore debounced: a
 prompt is offered once no batch has extended it for ``QUIET_S``. All ranks identify the prompt by
