@@ -235,7 +235,7 @@ class BaseClient(PerProcess):
 
     @property
     def tenant_prefix(self) -> bytes:
-        """The prefix that this client adds to each key. It is empty without a tenant key.
+        """The prefix that this client adds to each key. It is empty without a tenant's key file.
 
         Calls take and return keys without the prefix, but it counts against
         ``limits.key_bytes_max``.
@@ -312,8 +312,9 @@ class Client(BaseClient, TensorCalls):
     """A client of a p2pkv cluster for blocking programs. It is thread-safe.
 
     Without arguments, the client uses the cluster that the environment or the configuration file
-    names (see ``p2pkv.config``), or the one that ``p2pkv up`` runs on this host. If there is
-    neither, the constructor raises ConfigError. To name a cluster, pass ``etcd_endpoints`` (or
+    names (see ``p2pkv.config``). Otherwise it uses the one that ``p2pkv up`` runs on this host, or
+    else the one that ``p2pkv init`` or ``p2pkv join`` has installed here. If there is none, the
+    constructor raises ConfigError. To name a cluster, pass ``etcd_endpoints`` (or
     ``etcd=EtcdConfig(...)`` for TLS and passwords), or pass the control endpoints of some nodes as
     ``seeds``. Every other field of ``ClientConfig`` is an argument, too, and ``timeout`` stands for
     ``timeout_s``.
@@ -343,7 +344,7 @@ class Client(BaseClient, TensorCalls):
     ``path`` selects the transport for values. ``checksums`` selects when values are compared with
     their checksums (see ``ClientConfig``), and a mismatch raises CorruptValue. ``near_cache_bytes``
     is the size of a cache in this process for the ``write_once`` values that ``get``, ``batch_get``
-    and range reads fetch. That cache may serve a value for up to ``near_cache_s`` after it has
+    and byte-range reads fetch. That cache may serve a value for up to ``near_cache_s`` after it has
     expired or another client has deleted it.
     """
 
@@ -817,7 +818,8 @@ class Client(BaseClient, TensorCalls):
     def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
         """Delete every key that has the prefix. Returns how many keys were deleted.
 
-        An empty prefix matches all keys. The call works in steps, and ``timeout`` applies to each.
+        An empty prefix matches all keys, except that a client with the cluster key skips tenants'
+        keys. The call works in steps, and ``timeout`` applies to each.
         """
         return self._driver.run(self._ops.delete_range(prefix, timeout))
 
@@ -834,7 +836,11 @@ class Client(BaseClient, TensorCalls):
         return self._driver.run(self._ops.pin(keys, ttl, timeout))
 
     def unpin(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
-        """Remove the keys' pins, also those set by ``put``. Returns whether each key exists."""
+        """Remove this client's pins on the keys. Returns whether each key exists.
+
+        Soft and hard pins set by any client's ``put`` are removed too. A pin from another client's
+        ``pin`` call stays.
+        """
         return self._driver.run(self._ops.unpin(keys, timeout))
 
     def stats(

@@ -7,19 +7,19 @@
     │   ├── TensorMismatch            the stored value does not match the requested tensor
     │   └── ConfigError               a setting has a value that is not allowed
     ├── Miss (KeyError)               the key does not exist (expire, kv[key], del kv[key])
-    ├── Unreachable (ConnectionError) no owner could be reached, or no cluster was found
+    ├── Unreachable (ConnectionError) the key's primary is unreachable, or no cluster was found
     ├── DeadlineExceeded (TimeoutError)  timeout of a read, or of a write that cannot have run
     ├── Indeterminate                 a write that may or may not have run
     ├── NotEnoughReplicas             fewer copies in sync than required; may be written
-    ├── Stalled                       the owner is up but may not serve now (fenced, lost bucket)
+    ├── Stalled                       the primary is up but may not serve (fenced, lost bucket)
     ├── OutOfMemory (MemoryError)     eviction could not free enough memory
     │   └── QuotaExceeded             a quota is exhausted, such as that for pins or views
     ├── CorruptValue                  bytes differ from what was written
     ├── Conflict                      an allocation, token or session no longer exists;
     │                                 ``kv[key] = value`` on a key that was put write_once
     ├── ProtocolError                 a peer does not speak this protocol or version
-    ├── ClusterMismatch               the cluster has other fixed parameters, or another key
-    ├── PermissionDenied              a tenant's key does not allow the call
+    ├── ClusterMismatch               the cluster's fixed parameters or secret key differ
+    ├── PermissionDenied              a tenant's key file does not allow the call
     ├── AuthorityUnavailable          etcd does not respond
     ├── TooManyOpenFiles (OSError)    this process may not open the descriptors that a call needs
     ├── DeviceError (RuntimeError)    a GPU's driver rejected a copy
@@ -93,8 +93,10 @@ class DeadlineExceeded(P2PKVError, TimeoutError):
 
 
 class Indeterminate(P2PKVError):
-    """The write was sent, but no response arrived. It has taken effect either once or not at
-    all."""
+    """The write was sent, but no response arrived. It has taken effect either once or not at all.
+
+    ``delete_range`` also raises it if it fails after it has deleted some of the keys.
+    """
 
     may_have_taken_effect = True
 
@@ -147,11 +149,11 @@ class ProtocolError(P2PKVError):
 
 
 class ClusterMismatch(P2PKVError):
-    """The cluster has different fixed parameters or a different key. The message says which."""
+    """The cluster has different fixed parameters or another secret key. The message says which."""
 
 
 class PermissionDenied(P2PKVError):
-    """The tenant's key does not allow the call; the message says why. Nothing was changed."""
+    """The tenant's key file does not allow the call; the message says why. Nothing was changed."""
 
 
 class AuthorityUnavailable(P2PKVError):

@@ -1,8 +1,8 @@
 """Collects what a tenant may see of the cluster, for ``p2pkv status``, ``trace`` and ``doctor``.
 
-A tenant is a team with its own key file and key space. It can read the ring (the table of each
-bucket's nodes), its own metrics and the traces of its own keys. It receives no node reports, and
-does not read the cluster metadata in etcd.
+A tenant is a team with its own credentials and key space. It can read the ring (the table of each
+bucket's nodes), its own metrics and the traces of the keys that it stores. It receives no node
+reports, and does not read the cluster metadata in etcd.
 """
 
 from __future__ import annotations

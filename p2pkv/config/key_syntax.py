@@ -1,6 +1,7 @@
-"""Parses the fields of a key file. ``transport/cluster_key.py`` explains what they mean.
+"""Parses a key file, which holds the secret keys of a cluster or of a tenant.
 
-Error messages never quote the file's content, since any part of a damaged file may be the secret.
+``transport/cluster_key.py`` explains what its fields mean. Error messages never quote the file's
+content, since any part of a damaged file may be the secret.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Implements the disk tier below a node's memory.
 
-The tier has these limits:
+In this package, a *block* is the on-disk copy of any value, not a KV cache block. The tier has
+these limits:
 
-* A write that deletes or replaces a value on disk must *invalidate* that block. The first
+* A write that deletes or replaces a value on disk must *invalidate* its block. The first
   invalidation in a bucket after 30 s without one waits for one sync of the drive.
 * The tier is disabled at the first I/O error, when a sync takes 5 s, or when none of a drive's
   pending reads finishes for 30 s. Client writes then wait, for at most about 6 s, until the failure

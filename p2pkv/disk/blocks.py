@@ -1,4 +1,4 @@
-"""Python bindings for the on-disk block store.
+"""Python bindings for the disk tier's store of *blocks*, the on-disk copies of values.
 
 ``_native/disk/disk_api.h`` documents each call's guarantees. Times are nanoseconds of
 ``clock.monotonic``. Calls are thread-safe and release the GIL.

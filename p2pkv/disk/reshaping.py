@@ -1,9 +1,9 @@
-"""Resizes a disk tier, or adds directories to it, without moving any block. Does no I/O.
+"""Resizes a disk tier, or adds directories to it, without moving any value. Does no I/O.
 
 The tier writes fixed-size segments to a circular log, the *ring*. A segment's slot in the ring is
 its serial number modulo the number of segments, so resizing changes the slots. The segments still
 keep their *places* (physical locations), because an indirection table maps slots to places. Only
-the marks file, which has a row per slot with that segment's valid blocks, is reordered. Shrinking
+the marks file, which has a row per slot with that segment's valid values, is reordered. Shrinking
 the tier drops the oldest segments that no longer fit. See p2pkv/_native/disk/README.md.
 
 Drives work in parallel only if adjacent segments are on different drives, so an added drive's

@@ -1,5 +1,7 @@
 """A channel holds one session per node and the connections to the nodes, on one event loop.
 
+A *session* is the state that a node keeps for a channel, such as its uncommitted allocations.
+
 An asyncio client has one channel for all its calls. A blocking client has one for each thread that
 is in a call, with a ``Reactor`` as its event loop.
 """

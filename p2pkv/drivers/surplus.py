@@ -2,9 +2,9 @@
 
 Every client closes connections that have been idle for IDLE_NS, except those that use shared
 memory. An inference engine's client also limits the file descriptors of its connections, and keeps
-the most recently used connections. Local nodes, and nodes with a recent block transfer, are exempt
-from the limit. An engine needs the limit because it reads directory entries (small values that
-record which host stores a prompt) from a constantly changing set of nodes.
+the most recently used connections. Local nodes, and nodes with a recent KV block transfer, are
+exempt from the limit. An engine needs the limit because it reads directory entries (small values
+that record which host stores a prompt) from a constantly changing set of nodes.
 """
 
 from __future__ import annotations
