@@ -1,7 +1,7 @@
 """Records a failure of the node's disk in etcd, in case it cannot be recorded in a file.
 
-A failed disk no longer learns of deletes and overwrites, so its blocks become stale. Without a
-record of the failure, the node would trust those blocks after a restart. Client writes therefore
+A failed disk no longer learns of deletes and overwrites, so the values on it become stale. Without
+a record of the failure, the node would trust those values after a restart. Client writes therefore
 wait until a file or etcd has the record. They wait for at most about 6 s, and then continue without
 it.
 """

@@ -1,13 +1,14 @@
 """Drains a node: hands over all its buckets, at the request of its program or an operator.
 
-A drained node keeps redirecting clients to the new owners until requests stop arriving, for at most
-2 s, because a write that arrived as it exits would be Indeterminate. If no other node is registered
-in etcd, the drain waits for the peers that may return. The reason is that all registrations expire
-together when etcd's leader stalls, and are restored a moment later.
+A drained node keeps redirecting clients to the new primaries until requests stop arriving, for at
+most 2 s, because a write that arrived as it exits would be Indeterminate. If no other node is
+registered in etcd, the drain waits for the peers that may return. The reason is that all
+registrations expire together when etcd's leader stalls, and are restored a moment later.
 
-Each bucket moves once, with both its in-memory values and its disk blocks. If the drain has a time
-limit, disk blocks are sent only if enough time remains for the other buckets' in-memory values, so
-that the first buckets do not use up the drain timeout.
+Each bucket moves once, with both its in-memory values and its on-disk values (*disk blocks*). If a
+command has requested the drain with a time limit (``DRAIN_WITHIN``), disk blocks are sent only if
+enough time remains for the other buckets' in-memory values, so that the first buckets do not use up
+that limit. ``drain_timeout_s`` and the timeout of ``Node.drain`` reserve no such time.
 """
 
 from __future__ import annotations

@@ -34,8 +34,8 @@ Voters
     replica thus remains a voter while a power cut expires one session after another. Voters are
     counted by node id, regardless of boot. Each node records its voters in etcd
     (``placement/voting.py``), where they outlive its session and the in-memory state of all other
-    nodes. To be vouched for, a node needs a majority of every voter set that its record may have
-    contained since its last contact. The set is empty, and so has no majority, when the node
+    nodes. To be vouched for, a node needs a majority of every voter set that its voter record may
+    have contained since its last contact. The set is empty, and so has no majority, when the node
     registers and after a graceful stop. A record may reference its set by hash. A reader that
     cannot resolve the hash gets a nonexistent voter (``placement/voter_board.py``), and so never
     obtains proof from half of the voters.
@@ -54,18 +54,19 @@ Heartbeat contents
 
 Definition of a contact
     A contact is the *send* time of a request whose response showed that this member's session was
-    alive. A node that lost its session registers again, and then rewrites each record it owns,
-    unchanged and by compare-and-swap. Only after that does it have a contact. So a reset that was
-    decided earlier but executed late fails its compare-and-swap.
+    alive. A node that lost its session registers again, and then rewrites each bucket record that
+    lists it as a replica, unchanged and by compare-and-swap. Only after that does it have a
+    contact. So a reset that was decided earlier but executed late fails its compare-and-swap.
 
 When a node polls
     With ``etcd_loss = serve``, a node polls from when its own contact is older than half of
     ``peer_contact_s`` until it has a new contact or is fenced. With either setting, it polls while
-    ``lost`` is being called for a bucket's owner that has no session. Otherwise it sends no
-    unsolicited heartbeats. The proof below needs no heartbeats at other times: both rules depend on
-    *responses*, and without responses neither applies. A node that polls for a reset counts its
-    ``reset_after_s`` of proof from when it began polling. Since the rules depend only on responses,
-    a node in a large cluster may poll its peers round robin, and count their responses in batches.
+    ``lost`` is being called for a bucket's primary or backup that has no session. Otherwise it
+    sends no unsolicited heartbeats. The proof below needs no heartbeats at other times: both rules
+    depend on *responses*, and without responses neither applies. A node that polls for a reset
+    counts its ``reset_after_s`` of proof from when it began polling. Since the rules depend only on
+    responses, a node in a large cluster may poll its peers round robin, and count their responses
+    in batches.
 
 Proof that a lost member is fenced
     The times below are the default settings. Let P declare X lost at time t. X's session expired,
@@ -82,7 +83,7 @@ Proof that a lost member is fenced
     But P had proof that, throughout the last 20 s, one process of Y knew of a contact of P more
     recent than ``peer_contact_s`` (if Y is P, then P has tracked its own gaps), and P is not X. By
     (H) the response showed a recent contact, so Y did not vouch: a contradiction. Hence X is fenced
-    before t, and stays fenced until it has a contact, from which it learns of the new owner.
+    before t, and stays fenced until it has a contact, from which it learns of the new primary.
     Pausing and resuming a process only makes its x later.
 
     Y is not X itself, because P excludes X from its half. Version 0.5 does not, so X also excludes

@@ -1,7 +1,8 @@
 """Keeps track of etcd's alarms, for a node's report.
 
-An etcd that is over its quota rejects writes, but still serves reads and renews sessions. A node
-that has nothing to write would therefore notice nothing until a failover is rejected.
+An etcd that is over its quota rejects writes, but still serves reads and renews the nodes' etcd
+leases. A node that has nothing to write would therefore notice nothing until a failover is
+rejected.
 """
 
 from __future__ import annotations

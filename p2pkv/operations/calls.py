@@ -3,9 +3,9 @@
 ``Operations`` builds the generator of each call, which checks the arguments against the limits
 before it sends anything. ``Client`` and ``AsyncClient`` run these generators.
 
-A put, get or delete first tries the native fast path (``drivers/direct.py``), which also reads the
-local nodes' shared-memory indexes. The generator runs only if that path does not complete the call,
-and receives its partial result in the argument ``begun``.
+An ordinary put, get or delete first tries the native fast path (``drivers/direct.py``), which also
+reads the local nodes' shared-memory indexes. The generator runs only if that path does not complete
+the call, and receives its partial result in the argument ``begun``.
 
 The *stored* form of a tenant's key, which nodes see, starts with the tenant's prefix. Arguments of
 the type ``Key`` are as the caller gave them, and those of the type ``bytes`` are stored keys.

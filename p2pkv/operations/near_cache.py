@@ -1,4 +1,4 @@
-"""The near cache: a client-side cache of write-once values and ranges. Thread-safe, no I/O.
+"""The near cache: a client-side cache of write-once values and byte ranges. Thread-safe, no I/O.
 
 A write-once value cannot change, but it can be removed. A cached copy is served for ``age_max_ns``
 (the setting ``near_cache_s``), counted from the start of the get that fetched it. This bounds its

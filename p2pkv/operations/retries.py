@@ -11,7 +11,7 @@ node's process. The retry rules are:
   owner immediately.
 * A write that was sent but got no response is retried *as the same request* on the same member. The
   member caches its recent responses, and does not run the write twice. If it no longer has the
-  response, or has restarted the session, the outcome is Indeterminate.
+  response, or has restarted the client's session, the outcome is Indeterminate.
 * If that member has left the ring, or is unreachable while the bucket has another owner, the write
   may go to the new owner in only two cases: running it twice is harmless (``repeatable``), or the
   bucket was reset since the last attempt (its generation increased, so the effect of any earlier

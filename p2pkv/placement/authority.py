@@ -1,4 +1,4 @@
-"""The cluster metadata store (the *authority*), which records nodes, buckets and their owners.
+"""The cluster metadata store (the *authority*), which records the nodes and each bucket's replicas.
 
 ``Authority`` is the interface that the rest of p2pkv uses, and ``EtcdAuthority`` implements it with
 etcd. Every change of a bucket's record is a compare-and-swap, *guarded* by the state that the

@@ -2,7 +2,7 @@
 
 The balancer has two goals, traffic and memory, and computes a *level* per node for each goal. The
 traffic level is the node's load (``loads.py``). The memory level is the rate of newly stored bytes
-(the *inflow*) divided by the node's capacity. This ratio is the inverse of the age at which blocks
+(the *inflow*) divided by the node's capacity. This ratio is the inverse of the age at which values
 will be evicted. The balancer does not use the measured eviction age as the level, because that age
 would reflect a move only much later.
 

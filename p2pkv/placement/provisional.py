@@ -23,8 +23,8 @@ etcd. A node may therefore have missed a reset if it is fenced and has been with
 provisional record.
 
 *Reset.* If a record is not ratified within ``reset_after_s``, the bucket is reset. A node without
-etcd keeps serving beyond ``fence_after_s`` only if a majority of its *voters* (the nodes that are
-registered or listed in bucket records) confirms that they have lost etcd too
+etcd avoids being fenced after ``fence_after_s`` only if a majority of its *voters* (the nodes that
+are registered or listed in bucket records) confirms that they have lost etcd too
 (``membership/fencing.py``). So the ``reset_after_s`` timer runs only while at least half of the
 voters are registered, which rules out such a majority. Any node that still relies on a lost record
 is fenced by the time of the reset. The lists of voters in etcd are lost too, so each node uses the

@@ -1,9 +1,9 @@
 """Reads and writes each node's list of voters in etcd.
 
-A node that has lost etcd keeps serving beyond ``fence_after_s`` only if a majority of its *voters*
-(the nodes that are registered or listed in bucket records) confirms that they have lost etcd too
-(``membership/fencing.py``). The lists are rarely read, so they are outside the prefix that all
-nodes watch.
+A node that has lost etcd avoids being fenced after ``fence_after_s`` only if a majority of its
+*voters* (the nodes that are registered or listed in bucket records) confirms that they have lost
+etcd too (``membership/fencing.py``). The lists are rarely read, so they are outside the prefix that
+all nodes watch.
 
 Under ``/p2pkv/<cluster>:voters/``::
 

@@ -1,9 +1,9 @@
 """Writes this node's voters to etcd, and reads the voters of replicas that are not registered.
 
-A node that has lost etcd keeps serving beyond ``fence_after_s`` only if a majority of its *voters*
-(the nodes that are registered or listed in bucket records) confirms that they have lost etcd too.
-``membership/fencing.py`` needs an absent node's voters to prove that it has stopped serving, so
-that its buckets can be recreated elsewhere.
+A node that has lost etcd avoids being fenced after ``fence_after_s`` only if a majority of its
+*voters* (the nodes that are registered or listed in bucket records) confirms that they have lost
+etcd too. ``membership/fencing.py`` needs an absent node's voters to prove that it has stopped
+serving, so that its buckets can be recreated elsewhere.
 """
 
 from __future__ import annotations

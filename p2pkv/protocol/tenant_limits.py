@@ -1,7 +1,7 @@
 """Per-tenant quotas for resources that a node cannot reclaim immediately. Does no I/O.
 
-These resources are sessions, connections, and the memory of values that are open for reading or
-half written. Each tenant's quota includes its guaranteed fraction, which is ``memory_min`` for
+These resources are client sessions, connections, and the memory of values that are open for reading
+or half written. Each tenant's quota includes its guaranteed fraction, which is ``memory_min`` for
 memory, and 0 for sessions and connections. Half of the remainder is divided equally among the
 tenants, where all clients that use the cluster key together count as one more tenant. The other
 half is first come, first served.
