@@ -1,4 +1,4 @@
-"""Admission policy that keeps a drained host's blocks from evicting other hosts' blocks.
+"""Admission policy that keeps a drained host's KV cache blocks from evicting those of other hosts.
 
 When a bucket is copied to another node, its recently read or written values get priority there
 (``entry_of`` in ``snapshots.py``). That would include *placed* blocks, whose keys an engine chose

@@ -1,6 +1,6 @@
 """Ensures that a chunked ``delete_range`` terminates, by choosing a bucket's last chunk.
 
-Clients that keep writing into the range could otherwise prolong the call forever. So once the
+Clients that keep writing into the key range could otherwise prolong the call forever. So once the
 chunks have deleted as many keys as the bucket had at the start, the next chunk deletes all
 remaining keys. That chunk is no larger than the number of keys written in the meantime.
 

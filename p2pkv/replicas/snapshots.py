@@ -15,9 +15,9 @@ writes arrive as ordinary replication messages (PREPAREs).
       |  etcd: the learner is in sync, or the next primary
 
 ``nonce`` identifies an attempt, and increases with each attempt by a primary. A learner that sees a
-higher nonce starts over, and rejects pieces of older attempts. Within an attempt, pieces are
-applied exactly once, in ``seq`` order: a duplicate is acknowledged again, and a gap aborts the
-attempt.
+higher nonce starts over, and rejects the SNAPSHOT messages (*pieces*) of older attempts. Within an
+attempt, pieces are applied exactly once, in ``seq`` order: a duplicate is acknowledged again, and a
+gap aborts the attempt.
 
 While the learner has an RDMA connection to the primary, a piece is a LOCATED_SNAPSHOT, whose values
 the learner pulls by RDMA. If that fails, the same keys are sent again with their bytes.
@@ -27,13 +27,13 @@ A restarted learner may have *dormant* values, which survived the restart but ar
 whether the learner already has that version, and sends only the values it missed. The bucket's
 tombstones (records of deleted and replaced keys) are sent after the cut.
 
-A learner with a disk also receives the primary's disk blocks, unless a drain's deadline leaves no
-time for them. They are also skipped for a backup whose disk is full and that adds a copy instead of
-replacing one, as in the rebuild after a node's death. That backup's disk evicts in write order, so
-second copies of old blocks would evict newer blocks of the buckets that it serves. Such a backup
-receives the values that the primary has in memory, and any other block when that block is next
-read. For the same reason, a returning learner with a full disk is not sent the blocks that it has
-evicted.
+A learner with a disk also receives the values on the primary's disk (*blocks*), unless a drain's
+deadline leaves no time for them. They are also skipped for a backup whose disk is full and that
+adds a copy instead of replacing one, as in the rebuild after a node's death. That backup's disk
+evicts in write order, so second copies of old blocks would evict newer blocks of the buckets that
+it serves. Such a backup receives the values that the primary has in memory, and any other block
+when that block is next read. For the same reason, a returning learner with a full disk is not sent
+the blocks that it has evicted.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A page of shared memory is charged to the process that touches it first, and that process is killed
 by SIGBUS if no page is left. So the node allocates the pages itself, with calls that return an
 error instead. A thread does this in steps from the start of the memory, and stays ahead of use.
-With the setting ``prefault``, the node instead allocates all pages at startup.
+With the setting ``prefault``, or with RDMA, the node instead allocates all pages at startup.
 
 Huge pages make mapping the memory fifty times faster. A mount option would give them to other
 programs too, so the node requests them with MADV_COLLAPSE (Linux 6.1), which affects only its own

@@ -1,4 +1,4 @@
-"""The disk admission policy under a write backlog, when not every block can be written.
+"""The disk admission policy under a write backlog, when not every KV cache block can be written.
 
 A prefix hit needs all values (shards) of each KV cache block, and ends at the first missing block,
 so admitting individual values is nearly useless. While a node's disk has a backlog, engines

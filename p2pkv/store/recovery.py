@@ -1,7 +1,7 @@
 """Warm restart recovery: decides which retained values may be served again. Does no I/O.
 
-While a node holds a bucket, every change is applied to its memory and invalidates the key's block
-on disk. Once the node has stopped or given the bucket up, any values that it retains are *dormant*:
+While a node holds a bucket, every change is applied to its memory and invalidates the key's copy on
+disk. Once the node has stopped or given the bucket up, any values that it retains are *dormant*:
 they are not served, and miss any writes on other nodes. Each bucket's values are stored with a
 *note*, a small record of the epoch in which this node last served them. A bucket's *epoch* rises
 with each new primary, and with each *reset*, which recreates a bucket that has no live replica. I1

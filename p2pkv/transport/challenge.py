@@ -1,4 +1,4 @@
-"""Mutual challenge-response authentication of a data connection, without revealing the key.
+"""Mutual challenge-response authentication of a data connection, without revealing the secret key.
 
 ::
 

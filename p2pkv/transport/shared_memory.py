@@ -9,8 +9,9 @@ memory allocates space, fills it, and commits. The node need not be alive while 
 To verify that it is on the node's host, the client checks that the arena's file contains a random
 value (the *proof*) that the node sent.
 
-The node keeps a client's allocation until it is committed or aborted, or the kernel closes the
-connection. So even a client that resumes after an hour in the middle of a copy corrupts nothing.
+The node does not reuse an allocation's memory, even after the allocation has expired, until the
+client commits or aborts it, or the kernel closes the connection. So even a client that resumes
+after an hour in the middle of a copy corrupts nothing.
 
 The mapping is read-only until the process first puts a value through it or registers it with a GPU.
 So a process that only reads into host memory, such as a backup's node, cannot damage a value by

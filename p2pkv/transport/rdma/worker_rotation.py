@@ -5,7 +5,8 @@ LAST_WQE_REACHED. The Soft-RoCE of Linux 6.1 never sends it, so there the queue 
 their UCX worker is destroyed. A UCX worker that ``DEPARTURES_MAX`` client processes have left is
 therefore retired, unless too many retired workers are still in use. A retired worker takes no new
 client processes, and is destroyed when its last session has ended. No client is ever disconnected
-by a rotation.
+by a rotation. A node whose RDMA devices are all hardware NICs does not rotate its workers
+(``server/one_sided.py``).
 
 Does no I/O.
 """
