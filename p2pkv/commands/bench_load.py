@@ -207,7 +207,7 @@ class _Data:
 
 
 def _measure(kv: Client, job: _Job, data: _Data) -> tuple[list[int], int]:
-    """Returns each call's duration in nanoseconds, and the count of errors and wrong results."""
+    """Returns the durations of completed calls in ns, and the count of errors and wrong results."""
     times: list[int] = []
     errors = 0
     call = _CALLS[job.workload]
@@ -218,11 +218,12 @@ def _measure(kv: Client, job: _Job, data: _Data) -> tuple[list[int], int]:
         try:
             duration, right = call(kv, job, data, at)
         except P2PKVError:
-            duration, right = 0, False
+            errors += 1
             spent += limit // 100
-        errors += not right
-        spent += duration
-        times.append(duration)
+        else:
+            errors += not right
+            spent += duration
+            times.append(duration)
         at += job.batch
     return times, errors
 
