@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from clusters import Cluster
 
+from p2pkv import Client
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -236,6 +237,21 @@ def test_a_lookup_pins_until_there_were_as_many_unlocks(cluster: Cluster, level2
     adapter.submit_unlock([key(0), key(1)])
     wait_for(lambda: pins(cluster) == before, "the pin is not taken back")
     assert adapter.report_status()["locked"] == 0
+
+
+def test_a_lookup_whose_pin_fails_does_not_release_the_lock_of_another(
+    cluster: Cluster, level2: Level2, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    adapter = level2.adapter
+    level2.stored(adapter.submit_store_task([key(0)], [level2.object(0)]))
+    before = pins(cluster)
+    level2.found(adapter.submit_lookup_and_lock_task([key(0)], {}))
+    monkeypatch.setattr(Client, "pin", lambda self, keys, **_: [False] * len(keys))
+    assert bits(level2.found(adapter.submit_lookup_and_lock_task([key(0)], {})), 1) == [True]
+    adapter.submit_unlock([key(0)])
+    assert (pins(cluster), adapter.report_status()["locked"]) == (before + 1, 1)
+    adapter.submit_unlock([key(0)])
+    wait_for(lambda: pins(cluster) == before, "the pin is not taken back")
 
 
 def test_what_is_never_unlocked_ends_with_its_time(cluster: Cluster) -> None:

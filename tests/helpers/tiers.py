@@ -1,7 +1,7 @@
 """The pytest plugin that sorts tests into tiers by their marks, and checks those marks.
 
-A test without marks runs in every tier, so none is left out by accident. A test that lacks a mark
-which it needs fails, and is told which.
+A test without marks runs in the suite and in the quick tier, so none is left out by accident. A
+test that lacks a mark which it needs fails, and is told which.
 """
 
 from __future__ import annotations

@@ -121,12 +121,14 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         return task
 
     def _lock_found(self, names: list[bytes]) -> None:
-        """Pins the chunks that a lookup found. One that cannot be pinned is still a hit."""
+        """Pins the chunks that a lookup found. One that cannot be pinned is still a hit.
+
+        LMCache unlocks every hit. So each gets a lock, or its unlock would take another lookup's.
+        """
         outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
         self._notices.tell_outcomes("lock", outcomes)
         with self._lock:
-            pinned = [n for n, o in zip(names, outcomes, strict=True) if o is True]
-            self._locks.lock(pinned, clock.monotonic())
+            self._locks.lock(names, clock.monotonic())
 
     def _pin(self, names: Sequence[bytes], items: Sequence[int]) -> Sequence[Any]:
         return self._cache.client.pin(

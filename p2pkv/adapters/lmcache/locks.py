@@ -30,7 +30,7 @@ class Locks:
         return len(self._held)
 
     def lock(self, keys: Iterable[bytes], now: int) -> None:
-        """Adds one lock to each of these keys, which have been pinned."""
+        """Adds one lock to each of these keys."""
         self._reap(now)
         for key in keys:
             count, _ = self._held.pop(key, (0, 0))
