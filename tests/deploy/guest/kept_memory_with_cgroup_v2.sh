@@ -6,8 +6,11 @@ shared_mib() { on-host host1 awk '$1 == "shmem" {print int($2 / 1048576)}' "$1/m
 node_pod() { dirname "/sys/fs/cgroup$(on-host host1 cut -d: -f3 "/proc/$(node_pid host1)/cgroup")"; }
 
 expect "file system of the cgroups" "$(on-host host1 stat -fc %T /sys/fs/cgroup)" = cgroup2fs
-install
-start_client client host1
+# Emulated code runs tens of times slower, so the default timeouts would expire without any fault.
+install --set config.etcd.attempt_timeout_s=30,config.etcd.total_timeout_s=120 \
+    --set config.etcd.session_ttl_s=120,config.fence_after_s=300,config.reset_after_s=600
+timeouts='{name: P2PKV_ETCD__ATTEMPT_TIMEOUT_S, value: "30"}, {name: P2PKV_ETCD__TOTAL_TIMEOUT_S, value: "120"}'
+start_client client host1 "s/^      envFrom:/      env: [$timeouts]\n&/"
 values fill 1200
 start_traffic 1200
 stop_traffic

@@ -68,7 +68,7 @@ power_on_guest() {
     local options=(root=/dev/vda rw console=ttyS0 quiet net.ifnames=0 systemd.ssh_auto=no
         mitigations=off cryptomgr.notests no_timer_check tsc=reliable)
     # It is always emulated, since a /dev/kvm that opens may still not run Debian's kernel.
-    TMPDIR=$home qemu-system-x86_64 -nodefaults -display none -m 4096 -accel tcg -cpu Westmere \
+    TMPDIR=$home qemu-system-x86_64 -nodefaults -display none -m 4096 -smp 2 -accel tcg -cpu Westmere \
         -kernel "$boot"/vmlinuz-* -initrd "$boot"/initrd.img-* -append "${options[*]}" -serial stdio \
         -drive "file=$LAB_CACHE/guest.ext4,format=raw,if=virtio,snapshot=on" \
         -drive "file=$home/lab.ext4,format=raw,if=virtio,cache=unsafe" \
