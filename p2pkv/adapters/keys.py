@@ -16,8 +16,9 @@ multiples of ``blocks_per_group`` from the start of the sequence, so all engines
 tags from the same prefix.
 
 With the key above, the block is *placed by hash*: the writer has no influence on its node. A writer
-that chooses the node (see ``adapters.placement``) instead leaves the rank out of the tag, and adds
-a *home*: a number chosen so that the tag hashes to that node.
+that chooses the node (see ``adapters.placement``) instead moves the rank out of the tag. It adds a
+*home*, which is a number chosen so that the tag hashes to that node, and the literal suffix
+``@host``, which marks such keys.
 
     kv:{5f1d0c9a3b7e2d64.91ab03f2c4d5e687.7@host}0.4c0e…
                                           home   rank

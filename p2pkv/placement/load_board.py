@@ -5,7 +5,7 @@ The keys are outside the prefix that all nodes watch, because only the planner r
 
 Under ``/p2pkv/<cluster>:load/``::
 
-    nodes/<id>    LoadReport   attached to the node's etcd lease; written once it has had load
+    nodes/<id>    LoadReport   attached to the node's etcd lease; absent until the node has load
     factors       Factor       per node; written by the planner
 """
 

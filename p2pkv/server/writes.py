@@ -2,8 +2,8 @@
 
 Native threads complete most puts and deletes without this module. ``Journal`` in
 ``replicas/state_machine.py`` submits the other writes to the replication logs and reports when they
-are complete. This module handles the different ways in which writes arrive, and their response
-statuses.
+are complete. This module passes it both ordinary requests and the puts that a native thread has
+received but may not commit, and builds the responses.
 """
 
 from __future__ import annotations
