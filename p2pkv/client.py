@@ -665,13 +665,13 @@ class Client(BaseClient, TensorCalls):
         Returns the number of bytes copied for each key, or None for a miss. ``ranges`` gives an
         ``(offset, length)`` for each key, and a key may appear several times. ``within`` works as
         in ``batch_get``. After a miss, the target may be partly overwritten, for example by a value
-        that was late.
+        that was still arriving when ``within`` expired.
 
         Registered memory of a GPU is read or written after the work already queued on ``stream``: a
         stream of torch or cupy, or its integer handle. The default is the current stream of the
-        framework whose tensor was registered. For an address it is torch's current stream if torch
-        uses CUDA, and otherwise the default stream. All bytes have arrived when the call returns.
-        Raises DeviceError if the GPU's driver rejects a copy.
+        framework whose tensor was registered. For a raw pointer it is torch's current stream if
+        torch uses CUDA, and otherwise the default stream. All bytes have arrived when the call
+        returns. Raises DeviceError if the GPU's driver rejects a copy.
         """
         keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)

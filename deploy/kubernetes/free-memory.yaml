@@ -1,5 +1,6 @@
 # Frees the memory that stopped nodes have kept on the hosts, as after `helm uninstall`. It leaves
-# running nodes alone. Put in your image and user, apply it, and delete it when it has rolled out.
+# running nodes alone. Put in your image, user and cluster name, apply it, and delete it when it has
+# rolled out.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
