@@ -11,7 +11,7 @@ Does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from random import Random
 from typing import Any, TypeVar
@@ -41,6 +41,8 @@ from p2pkv.types import BootId, Member, NodeId
 T = TypeVar("T")
 
 EFFECTS_MAX = 20_000
+CUTOVER_MAX_NS = 500 * MILLISECOND_NS
+"""A random move blocks its bucket for at most this long, which is well below a call's timeout."""
 SEED_ENDPOINT = "tcp://seed:1"
 LIMITS = Limits(
     key_bytes_max=64,
@@ -422,6 +424,7 @@ class SimCluster:
         """Keys of writes that left and got no answer."""
         self.effects = 0
         self._boots = 0
+        self._cutover_ends: dict[int, int] = {}
         for _ in range(members):
             self.join()
         for bucket in range(bucket_count):
@@ -647,6 +650,7 @@ class SimCluster:
     def _mishaps(self) -> None:
         random, trouble = self.random, self.trouble
         chance = random.random
+        self._end_moves(lambda bucket: self.now >= self._cutover_ends.get(bucket, self.now + 1))
         if chance() < trouble.ring:
             self._change_ring()
         if chance() < trouble.crash and len(self.members) > 1:
@@ -662,17 +666,21 @@ class SimCluster:
             if chance() < 0.5:
                 member.table = self.table()
 
+    def _end_moves(self, ends: Callable[[int], bool]) -> None:
+        for member in list(self.members.values()):
+            for bucket in filter(ends, list(member.moving)):
+                self.move(bucket, self.random.choice(list(self.members)))
+                member.moving.discard(bucket)
+
     def _change_ring(self) -> None:
         random = self.random
-        for member in list(self.members.values()):
-            for bucket in list(member.moving):
-                if random.random() < 0.3:
-                    self.move(bucket, random.choice(list(self.members)))
-                    member.moving.discard(bucket)
+        self._end_moves(lambda _: random.random() < 0.3)
         choice = random.randrange(6)
         bucket = random.randrange(self.bucket_count)
         owner = self.owners[bucket]
         if choice == 0 and owner is not None:
+            if bucket not in self.members[owner].moving:
+                self._cutover_ends[bucket] = self.now + CUTOVER_MAX_NS
             self.members[owner].moving.add(bucket)
         elif choice in (1, 2):
             self.move(bucket, random.choice(list(self.members)))
