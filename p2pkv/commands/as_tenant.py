@@ -2,7 +2,7 @@
 
 A tenant is a team with its own credentials and key space. It can read the ring (the table of each
 bucket's nodes), its own metrics and the traces of the keys that it stores. It receives no node
-reports, and does not read the cluster metadata in etcd.
+diagnostics (``NodeReport``), and does not read the cluster metadata in etcd.
 """
 
 from __future__ import annotations
