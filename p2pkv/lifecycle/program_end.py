@@ -109,8 +109,7 @@ class _Program:
         with self._lock:
             self._nodes.append(node)
             if not self._had_node and _skips_atexit():
-                last = threading.Thread(target=self._leave_last, name="p2pkv-exit", daemon=False)
-                multiprocessing.util.Finalize(None, last.start, exitpriority=0)
+                multiprocessing.util.Finalize(None, self._on_worker_exit, exitpriority=0)
             self._had_node = True
 
     def remove(self, node: Departure) -> None:
@@ -141,6 +140,16 @@ class _Program:
                 self.leave(hurry=True)
         with self._lock:
             lib.p2pkv_sigterm_release()
+
+    def _on_worker_exit(self) -> None:
+        """Older Pythons run a worker's finalizers before they join its threads, newer ones after.
+
+        In the second case, nothing would wait for a new thread.
+        """
+        if threading.main_thread().is_alive():
+            threading.Thread(target=self._leave_last, name="p2pkv-exit", daemon=False).start()
+        else:
+            self.leave()
 
     def _leave_last(self) -> None:
         """Emulates ``atexit``: stops the nodes once all other non-daemon threads have finished."""
