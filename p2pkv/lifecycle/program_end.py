@@ -142,9 +142,10 @@ class _Program:
             lib.p2pkv_sigterm_release()
 
     def _on_worker_exit(self) -> None:
-        """Older Pythons run a worker's finalizers before they join its threads, newer ones after.
+        """Stops the nodes of a forked worker after its other threads have finished.
 
-        In the second case, nothing would wait for a new thread.
+        Older Pythons call this before they join the threads, so a new thread waits for them. Newer
+        Pythons call it afterwards, and would not wait for a new thread.
         """
         if threading.main_thread().is_alive():
             threading.Thread(target=self._leave_last, name="p2pkv-exit", daemon=False).start()

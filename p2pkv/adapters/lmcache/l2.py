@@ -123,7 +123,8 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
     def _lock_found(self, names: list[bytes]) -> None:
         """Pins the chunks that a lookup found. One that cannot be pinned is still a hit.
 
-        LMCache unlocks every hit. So each gets a lock, or its unlock would take another lookup's.
+        Every hit counts as a lock, because LMCache unlocks every hit. Otherwise that unlock could
+        release the lock of another lookup.
         """
         outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
         self._notices.tell_outcomes("lock", outcomes)
