@@ -9,10 +9,10 @@ third of its node's capacity. All arms have the same memory. The fleet gets two 
 with different blocks and shifted in time, and the first quarter only fills the caches.
 lib/traces.py describes the trace format. Shares are from 0 to 1:
 
-    found_share       the prompts' blocks that were not computed
+    found_share       the prompts' blocks that were in the engine's own cache or in the store
     local_share       the loaded bytes whose node is on the engine's host
     network_share     the block bytes sent between hosts, divided by the prompts' bytes
-    after_kill_share  the loadable part of the latest prompts after SIGKILL of a node, relative
+    after_kill_share  the loadable part of the last 400 prompts after SIGKILL of a node, relative
                       to before the kill
 
 The killed node is the one whose loss has the median impact. With one copy, `after_kill_mean` and

@@ -8,7 +8,7 @@ vLLM's own scheduler and block pool and with our connector. Sizes are those of L
 blocks are shrunk to 8 KiB. Each host adds a copy of the trace, and the first quarter only fills the
 caches. lib/traces.py describes the format, and two_caches.md the method. Shares are from 0 to 1:
 
-    found_share              the prompts' blocks that were not computed
+    found_share              the prompts' blocks found in the engine's own cache or in the store
     saved_share              the bytes that were saved, relative to those of the computed tokens
     running_share            the part of a working engine's cache that its requests hold, on average
     filled_share             the blocks in the nodes at the end, relative to store_gib's capacity

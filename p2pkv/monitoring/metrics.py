@@ -3,7 +3,7 @@
 To add a metric, count it in a public attribute of the component where it happens. Add a line to the
 method for its topic here, add its help text to ``monitoring/catalog.py``, and run
 ``scripts/gen_metrics.py``. A name ends in its unit, and a counter's name ends in ``_total``. A
-plain count, which has no unit, must also be listed in ``tests/test_node_thread.py``.
+gauge without a unit, such as ``sessions``, must also be listed in ``tests/test_node_thread.py``.
 """
 
 from __future__ import annotations

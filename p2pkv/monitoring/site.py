@@ -1,6 +1,7 @@
 """Serves a node's HTTP endpoints, such as its health checks, metrics and status page.
 
-The node's event loop only copies the state for a response, and other threads render it.
+The node's event loop collects the state for a response, and other threads render it. For
+``/status`` and ``/targets``, collecting includes polling all nodes of the cluster.
 """
 
 from __future__ import annotations

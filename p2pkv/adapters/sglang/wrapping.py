@@ -1,6 +1,7 @@
 """Monkey-patches a method of an SGLang object with a hook that runs before or after it.
 
-The wrappers forward all arguments unchanged, and the hook receives the argument values as a list.
+The wrappers forward all arguments unchanged. The hook receives one list: the positional arguments,
+followed by the values of the keyword arguments in call order.
 """
 
 from __future__ import annotations
