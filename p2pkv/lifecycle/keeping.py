@@ -1,11 +1,16 @@
 """Warm restart: passes a node's memory to its next process.
 
-This happens with ``on_stop = keep``, or after ``prepare_restart`` (see ``Node.comes_back``).
+This happens with ``on_stop = keep``, or after ``prepare_restart`` (see ``Node.comes_back``),
+unless the node is draining.
 
-The lifecycle calls the methods of ``Keeping`` in this order. At startup: ``open_arena``, which maps
-the memory, and then ``earlier``, a context manager inside which the store is created. At shutdown:
-``freeze`` while clients are still connected, ``list_values`` once the store no longer changes, and
-``close``.
+The lifecycle calls the methods of ``Keeping`` in this order:
+
+1. At startup, ``open_arena`` maps the memory.
+2. The store is created inside ``earlier``, which yields the previous process's values.
+3. At shutdown, while clients are still connected, ``freeze`` stops allocation and records the
+   regions that they may still access.
+4. Once the store no longer changes, ``list_values`` builds the list of its values.
+5. ``close`` writes that list.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Reconciles a starting node's disk and its saved copy of the cluster metadata with etcd.
 
-etcd may have been emptied, restored or replaced while the node was stopped.
+etcd may have been emptied, restored or replaced while the node was stopped. The node may then write
+lost records back to etcd, and drops disk blocks that could be stale. It refuses to start if etcd
+stays empty or holds a different cluster.
+
 ``placement/noted_records.py`` has the rules for a replacement (``p2pkv init --take-over``). An
 ordinary start changes nothing.
 """
