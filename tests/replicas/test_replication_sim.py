@@ -114,7 +114,7 @@ FOUND_BY = {
         "keepend": 7,
         "lateload": 0,
         "quietvoid": 323,
-        "planatonce": 77,
+        "planatonce": 1789,
     },
     "kept": {
         "anysince": 335,
