@@ -2,10 +2,10 @@
 
 A caller may abandon a call, for example on a timeout, before its response arrives. An unsent
 request is then withdrawn. Otherwise the response is still received, but not into the caller's
-memory. The rest of a partly sent payload is copied,
-so that the caller can reuse its buffers. If that rest exceeds RESCUE_BYTES_MAX, the connection is
-closed instead. Either way, the node releases what it holds for the call. A blocking client does not
-read between calls, so after a timeout it closes the connection too (``peer.py``).
+memory. The rest of a partly sent payload is copied, so that the caller can reuse its buffers. If
+that rest exceeds RESCUE_BYTES_MAX, the connection is closed instead. Either way, the node releases
+what it holds for the call. A blocking client does not read between calls, so after a timeout it
+closes the connection too (``peer.py``).
 """
 
 from __future__ import annotations
