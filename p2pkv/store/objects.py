@@ -196,6 +196,8 @@ class Counters(msgspec.Struct, frozen=True):
     refused_size: int
     redundant_evicted_bytes: int
     """Bytes evicted as redundant (still in an engine's cache). They are not counted in ``lost``."""
+    out_of_order_evictions: int
+    """Values evicted before their turn, because a put needed their contiguous memory."""
     lost: list[int]
     """The number of committed objects that were removed, indexed by RemovalReason."""
     lost_bytes: list[int]

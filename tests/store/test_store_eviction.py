@@ -250,6 +250,22 @@ class TestMoving:
         assert kv.missing(keys[:7000:10]) == []
         assert len(kv.missing(keys)) < 1200
 
+    def test_values_that_are_evicted_out_of_order_are_counted(self, make):
+        kv, old = make(MIB), named(range(252))
+        kv.fill(old)
+        kv.fill([b"a", b"b"], size=TWO_PAGES)
+        kv.find(*old[1::2], hold=True)
+        assert kv.put(b"large", size=4 * PAGE) == [OK]
+        assert kv.missing([b"a", b"b"]) == [b"a", b"b"]
+        assert kv.stats.counters.out_of_order_evictions == 2
+
+    def test_the_rest_of_a_hole_merges_with_the_next_victim(self, kv):
+        kv.put(*KEYS[:15])
+        kv.put(b"recent")
+        kv.fill(named(range(10), "new"), size=6 * KIB - 64)
+        assert kv.missing([b"recent"]) == []
+        assert (kv.stats.free_bytes, kv.stats.counters.moved_bytes) == (0, 0)
+
     @pytest.mark.parametrize("batch", [1, 16])
     def test_memory_stays_usable_when_half_is_freed_and_larger_values_follow(self, make, batch):
         kv, size = make(8 * MIB), 4 * KIB

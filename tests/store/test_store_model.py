@@ -51,7 +51,8 @@ class Model:
         else:
             refusals = self.refusal(key, flags), Status.OUT_OF_MEMORY, Status.QUOTA
             assert made in refusals or (made is Status.STALLED and self.allocated)
-            assert self.store.tenants.present or not self.store.take_losses()
+            in_use = self.held or self.allocated or self.room.size
+            assert (self.store.tenants.present and in_use) or not self.store.take_losses()
 
     def commit(self, key):
         while len(self.allocated) > self.rng.randrange(2):
@@ -161,3 +162,17 @@ def test_tenants_lose_to_others_only_what_they_have_borrowed(make, seed):
         m.take_step(step, rng.choice(m.keys))
         m.check()
     assert m.taken > 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_put_that_quotas_or_pins_reject_evicts_nothing(make, seed):
+    rng = random.Random(seed)
+    m = ModelWithTenants(make(), rng)
+    m.store.set_tenants(Tenants(present=TENANTS))
+    for step in rng.choices([m.allocate] * 10 + [m.delete, m.wait], k=1000):
+        m.kv.find(*rng.sample(m.keys, 10), use=True)
+        m.take_step(step, rng.choice(m.keys))
+        m.check()
+        while m.allocated:
+            m.commit(None)
+    assert sum(account.refused_memory_total for account in m.store.accounts(SLOTS)) > 0

@@ -76,6 +76,41 @@ def test_values_within_a_guarantee_are_moved_aside_for_a_large_one(make):
     assert kv.stats.counters.moved_bytes > 0
 
 
+def interleave(kv, count, others):
+    for n, key in enumerate(keys(A, count)):
+        kv.fill([key])
+        kv.put(*keys(B, others, n * others))
+
+
+@pytest.mark.parametrize("most", [1 / 128, 1])
+@pytest.mark.parametrize("size", [4, 16])
+def test_a_large_value_within_a_small_guarantee_is_stored(make, most, size):
+    kv = make(8 * MIB + 8 * KIB)
+    share(kv, (A, 1 / 128, most), (B, 127 / 128, 1))
+    interleave(kv, 16, 127)
+    assert kv.put(A + b"large", size=size * 4 * KIB - 64) == [OK]
+    assert kv.missing(keys(B, 16 * 127)) == []
+    evicted = kv.missing(keys(A, 16))
+    assert evicted == keys(A, len(evicted))
+    assert len(evicted) <= size + 1
+
+
+def test_a_put_that_views_rule_out_evicts_nothing_for_its_share(make):
+    kv = make(256 * KIB)
+    share(kv, (A, 0.25, 0.25), (B, 0.75, 1))
+    interleave(kv, 16, 3)
+    kv.find(*keys(B, 48)[::3], hold=True)
+    assert kv.put(A + b"large", size=8 * PAGE) == [NO_MEMORY]
+    assert kv.missing(keys(A, 16) + keys(B, 48)) == []
+
+
+def test_a_put_that_guarantees_rule_out_evicts_nothing_for_its_share(kv):
+    share(kv, (A, 0.25, 0.5), (B, 0.75, 1))
+    interleave(kv, 4, 3)
+    assert kv.put(A + b"large", size=7 * PAGE) == [NO_MEMORY]
+    assert kv.missing(keys(A, 4) + keys(B, 12)) == []
+
+
 def test_a_put_that_only_the_guarantees_of_others_could_hold_is_refused(kv):
     share(kv, (A, 0.75, 1), (B, 0.25, 1), (C, 0, 1))
     kv.fill(keys(A, 12) + keys(B, 4))

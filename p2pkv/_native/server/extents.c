@@ -58,7 +58,7 @@ bool p2pkv_extents_allocate(Service *service, Extents *extents, Request *part, u
         struct p2pkv_put put = {part->items->key, part->items->size, part->options};
         if (p2pkv_prepare_room(service->store, &put, &extents->preparation, service->turn_bytes, now))
             return false;
-        extents->preparation = (struct p2pkv_preparation){0};
+        extents->preparation = (struct p2pkv_reclaim){0};
     }
     p2pkv_allocate_values(service->store, part, NULL, false, now);
     P2PKV_EACH(item, part) {

@@ -28,7 +28,7 @@ struct p2pkv_extents {
     size_t count;
     uint64_t bytes;
     uint32_t slot; /* The number of the tenant whose quota these extents count against. */
-    struct p2pkv_preparation preparation;
+    struct p2pkv_reclaim preparation;
 };
 
 /* -- ALLOC. `p2pkv_extents_begin` is followed by either `_finish` or `_cancel`. */

@@ -25,10 +25,10 @@ bool p2pkv_allocate_values(struct p2pkv_store *store, struct p2pkv_request *put,
             p2pkv_abort_values(store, put);
             return false;
         }
-        /* A put from a reservation, or a later time slice of an ALLOC, gets here without a check
-         * that this node may still serve the bucket. If it may not, a key may have been denied an
+        /* A native thread checks that this node may serve the bucket only when a request begins,
+         * and the lock may have been released since. If it may not, a key may have been denied an
          * allocation because of an existing value that is stale. STALLED makes the client retry. */
-        bool unchecked = from || put->kind == P2PKV_KIND_ALLOC;
+        bool unchecked = tentative || from || put->kind == P2PKV_KIND_ALLOC;
         if (unchecked && !made.ref && !p2pkv_may_serve(store, item->key.bucket, now))
             made.status = P2PKV_STALLED;
         item->ref = made.ref, item->offset = made.offset, item->status = made.status;

@@ -9,6 +9,25 @@
  * extents. */
 enum { LOOKS = 256 };
 
+/* Compaction has an allowance of 1/STORED_PARTS of the stored bytes, with bursts of 1/BURST_PARTS
+ * of the memory. Beyond that, reclaim.c leaves more memory unused instead.
+ *
+ * That does not apply after deletes, since whoever deletes values expects that others can stay. For
+ * each deleted byte, compaction is unrestricted until DELETE_TIMES bytes have been stored. */
+enum { STORED_PARTS = 32, BURST_PARTS = 8, DELETE_TIMES = 2 };
+
+void compaction_earn(Store *store, uint64_t length) {
+    store->moves.recent = beyond(store->moves.recent, length / STORED_PARTS);
+    uint64_t deleted = store->lost.bytes[P2PKV_DELETED];
+    uint64_t exempt = store->moves.exempt + DELETE_TIMES * (deleted - store->moves.deleted);
+    store->moves.exempt = beyond(min(exempt, store->usable), length);
+    store->moves.deleted = deleted;
+}
+
+bool compaction_is_frequent(const Store *store) {
+    return !store->moves.exempt && store->moves.recent > store->usable / BURST_PARTS;
+}
+
 static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     const struct record *record = &store->records[id];
     if (record->state == FREE)
@@ -23,23 +42,26 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
         return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : STUCK;
     if (record->refcount)
         return HOLD;
-    return record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD) ? SOFT : PLAIN;
+    if (record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD))
+        return SOFT;
+    return store->entries[id].size > MOVED_MAX ? LARGE : PLAIN;
 }
 
-/* Returns the extent's length if its value must not be evicted, because it is hard-pinned or
- * belongs to one of the `spared` tenants. Returns 0 otherwise. */
-static uint64_t pinned_length(const Store *store, uint32_t id, Slots spared) {
+bool is_spared(const Store *store, uint32_t id, Slots spared) {
     const struct record *record = &store->records[id];
     bool is_value = record->state >= ALLOCATED && record->state <= COMMITTED;
-    bool stays = is_value && (record->flags & HARD || (spared && spared >> slot_of(store, id) & 1));
-    return stays ? length_of(store, id) : 0;
+    return is_value && (record->flags & HARD || (spared && spared >> slot_of(store, id) & 1));
+}
+
+static uint64_t pinned_length(const Store *store, uint32_t id, Slots spared) {
+    return is_spared(store, id, spared) ? length_of(store, id) : 0;
 }
 
 static uint64_t unpinned_length(const Store *store, uint32_t id, Slots spared) {
     return length_of(store, id) - pinned_length(store, id, spared);
 }
 
-/* -- moving. `slide` and `evacuate` return the hole that the value leaves. */
+/* -- moving */
 
 /* Moves a value to `offset`, and gives it a new version. A lock-free reader that is copying the
  * value concurrently no longer finds the old version in the header, and retries. */
@@ -55,6 +77,8 @@ static void move_bytes(Store *store, uint32_t id, uint64_t offset) {
     *header_of(store, id) = header;
     change_end(chain);
     store->counters.moved_bytes += entry->size;
+    store->work += entry->size;
+    store->moves.recent = min(store->moves.recent + entry->size, 2 * store->usable / BURST_PARTS);
     if (store->records[id].flags & HARD)
         store->too_long = 0;
 }
@@ -64,8 +88,7 @@ static void put_before(Store *store, uint32_t id, uint32_t next) {
     list_insert(store, &store->places, PLACE, id, next);
 }
 
-/* Moves the value to the start of the free extent just before it in the arena. */
-static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
+uint32_t value_slide(Store *store, uint32_t id, uint32_t hole) {
     extent_cut(store, hole, length_of(store, hole), RESERVED);
     move_bytes(store, id, store->entries[hole].offset);
     store->entries[hole].offset += length_of(store, id);
@@ -73,8 +96,7 @@ static uint32_t slide(Store *store, uint32_t id, uint32_t hole) {
     return extent_free(store, hole);
 }
 
-/* Moves the value into any free extent but `except`. Returns 0 if it fits into none. */
-static uint32_t evacuate(Store *store, uint32_t id, uint32_t except) {
+uint32_t value_evacuate(Store *store, uint32_t id, uint32_t except) {
     uint64_t length = length_of(store, id), offset = store->entries[id].offset;
     uint32_t hole = hole_for(store, length, except);
     if (!hole || !table_has_capacity(store, 0))
@@ -98,14 +120,14 @@ bool may_move(const Store *store, uint32_t id) {
  * `length` bytes. The values between them must all be movable, and total at most `budget` bytes.
  * Returns the free extent with the lowest address, or 0 on failure. */
 static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t length, uint64_t budget,
-                             int *looks) {
+                             bool large, int *looks) {
     uint32_t first = middle;
     uint64_t found = free_length(store, middle);
     for (int side = AFTER; side >= BEFORE; side--) {
         uint64_t between = 0;
         for (uint32_t id = middle; found < length && between <= budget; --*looks) {
             id = beside(store, id, side);
-            if (may_move(store, id)) {
+            if (may_move(store, id) && (large || store->entries[id].size <= MOVED_MAX)) {
                 between += length_of(store, id);
             } else if (free_length(store, id)) {
                 found += length_of(store, id), budget -= between, between = 0;
@@ -121,34 +143,22 @@ static uint32_t holes_around(const Store *store, uint32_t middle, uint64_t lengt
 /* Finds free extents that compaction can merge. It tries the largest size class first, and the
  * oldest extents within a class, because recent ones are surrounded by a batch's uncommitted
  * values, which cannot be moved. */
-uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget) {
+uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool large) {
     if (store->metrics.free_bytes < length)
         return 0;
     uint32_t first = 0;
     for (int bin = BINS - 1, looks = LOOKS; bin > 0 && !first && looks > 0; bin--)
         for (uint32_t id = store->bins[bin].last; id && !first && looks > 0;
              id = store->records[id].links[QUEUE][BEFORE])
-            first = holes_around(store, id, length, budget, &looks);
+            first = holes_around(store, id, length, budget, large, &looks);
     return first;
-}
-
-uint32_t hole_advance(Store *store, uint32_t hole) {
-    uint32_t id = beside(store, hole, AFTER), grown = evacuate(store, id, hole);
-    return grown ? grown : slide(store, id, hole);
-}
-
-uint32_t holes_join(Store *store, uint64_t length, uint64_t budget) {
-    uint32_t hole = holes_near(store, length, budget);
-    while (hole && length_of(store, hole) < length)
-        hole = hole_advance(store, hole);
-    return hole;
 }
 
 /* -- windows */
 
 static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, enum obstacle worst,
-                            Slots spared) {
-    uint64_t pinned_max = move_budget(length, DEAR), pinned = 0, found = 0;
+                            Slots spared, uint64_t budget) {
+    uint64_t pinned = 0, found = 0;
     for (uint32_t first = id; id; id = beside(store, id, AFTER)) {
         if (obstacle_of(store, id) > worst || (id == first && pinned_length(store, id, spared))) {
             first = beside(store, id, AFTER), pinned = found = 0;
@@ -158,7 +168,7 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
         found += unpinned_length(store, id, spared);
         /* Drop extents from the window's start until its unevictable values fit into the move
          * budget, and it does not begin with such a value. */
-        while (pinned > pinned_max || (pinned && pinned_length(store, first, spared))) {
+        while (pinned > budget || (pinned && pinned_length(store, first, spared))) {
             pinned -= pinned_length(store, first, spared);
             found -= unpinned_length(store, first, spared);
             first = beside(store, first, AFTER);
@@ -169,9 +179,10 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
     return 0;
 }
 
-uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared) {
-    uint32_t first = window_from(store, hole_large(store), length, worst, spared);
-    return first ? first : window_from(store, store->places.first, length, worst, spared);
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared,
+                    uint64_t budget) {
+    uint32_t first = window_from(store, hole_large(store), length, worst, spared, budget);
+    return first ? first : window_from(store, store->places.first, length, worst, spared, budget);
 }
 
 uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared) {
@@ -191,21 +202,4 @@ uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, S
         found += unpinned_length(store, last, spared);
     }
     return bits;
-}
-
-uint32_t window_advance(Store *store, uint32_t first, const struct claim *claim, Slots spared) {
-    uint32_t hole = free_length(store, first) ? first : 0;
-    uint32_t id = hole ? beside(store, hole, AFTER) : first, grown = evacuate(store, id, hole);
-    if (grown)
-        return grown;
-    if (pinned_length(store, id, spared))
-        return slide(store, id, hole);
-    bool may_evict = share_to_give(store, claim, account_of(store, id), MEMORY);
-    return may_evict ? object_lose(store, id, P2PKV_EVICTED) : 0;
-}
-
-uint32_t window_clear(Store *store, uint32_t first, const struct claim *claim, Slots spared) {
-    while (first && free_length(store, first) < claim->bytes[MEMORY])
-        first = window_advance(store, first, claim, spared);
-    return first;
 }

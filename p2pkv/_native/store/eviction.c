@@ -16,7 +16,8 @@
  * than this node keeps its own blocks. Entries are tiny, so a small allowance lets them survive
  * many rounds of block eviction.
  *
- * Each tenant has its own rings. shares.c chooses the tenant to evict from. */
+ * Each tenant has its own rings. shares.c chooses the tenant to evict from, and reclaim.c decides
+ * how much to evict for a put. */
 
 #include "private.h"
 
@@ -27,13 +28,7 @@ enum {
     /* An exception to EARLY_S: the early read does count if the eviction scan reaches the value
      * within this many seconds of its write. The cache then turns over so fast that there are
      * hardly any later reads. */
-    YOUNG_S = 30,
-    /* Once 1/SLACK of the memory is free but fragmented, values are moved instead of evicted. */
-    SLACK = 32,
-    /* To get contiguous space for a new value, up to this many times its size is evicted in CLOCK
-     * order. After that, values are moved, or adjacent values are evicted regardless of their
-     * order. */
-    ROUNDS = 16
+    YOUNG_S = 30
 };
 
 enum {
@@ -180,7 +175,7 @@ static enum ring victim_ring(const Store *store, const struct account *account) 
     return BATCH_RING;
 }
 
-static uint32_t victim_in(Store *store, struct account *account, bool soft, uint64_t now) {
+uint32_t victim_in(Store *store, struct account *account, bool soft, uint64_t now) {
     enum ring first = victim_ring(store, account);
     uint32_t id = walk(store, account, first, UINT64_MAX, now);
     if (!id && first == REDUNDANT_RING)
@@ -190,11 +185,12 @@ static uint32_t victim_in(Store *store, struct account *account, bool soft, uint
     return id;
 }
 
-/* Returns the next value to evict for a put, or 0. Soft-pinned values qualify only if `soft` is
- * set. A soft pin gives priority only within its tenant: if the chosen tenant has nothing else to
- * evict, the search does not move on to another tenant. */
-static uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource,
-                            bool soft, uint64_t now) {
+uint32_t oldest_in(const Store *store, const struct account *account) {
+    return account->rings[victim_ring(store, account)].first;
+}
+
+uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource, bool soft,
+                     uint64_t now) {
     Slots passed = 0;
     for (struct account *donor; (donor = share_donor(store, claim, resource, passed));) {
         uint32_t id = victim_in(store, donor, soft, now);
@@ -205,18 +201,7 @@ static uint32_t next_victim(Store *store, const struct claim *claim, enum resour
     return 0;
 }
 
-/* Returns how much memory or metadata a tenant's evictable objects have, but at most `enough`. */
-static uint64_t evictable_in(const Store *store, const struct account *account,
-                             enum resource resource, uint64_t enough) {
-    uint64_t found = 0;
-    for (enum ring ring = 0; ring < RINGS; ring++)
-        for (uint32_t id = account->rings[ring].first; id && found < enough;
-             id = store->records[id].links[QUEUE][AFTER])
-            found += store->records[id].refcount ? 0 : cost_of(store, id, resource);
-    return min(found, enough);
-}
-
-static bool expire_one(Store *store, uint64_t now) {
+bool expire_one(Store *store, uint64_t now) {
     uint32_t id = heap_due(store, now);
     if (id)
         object_remove(store, id, P2PKV_EXPIRED);
@@ -242,6 +227,7 @@ static void trim(Store *store, struct account *account, uint64_t steps, uint64_t
 uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now) {
     uint64_t count = 0;
     store->now = now;
+    store->set_aside = 0;
     while (count < steps && expire_one(store, expired))
         if (++count % STEPS_PER_YIELD == 0)
             p2pkv_yield(store);
@@ -270,30 +256,25 @@ uint64_t p2pkv_tidy(Store *store, uint64_t steps, uint64_t expired, uint64_t now
     return count;
 }
 
-/* -- freeing space in the arena */
+/* -- the age of values */
 
-static bool has_slack(const Store *store, uint64_t length) {
-    return store->metrics.free_bytes >= length + store->usable / SLACK;
-}
-
-static uint32_t hole_without_eviction(Store *store, uint64_t length, uint64_t now) {
-    uint32_t hole = hole_for(store, length, 0);
-    while (!hole && expire_one(store, now))
-        hole = hole_for(store, length, 0);
-    if (!hole && !store->growing && has_slack(store, length))
-        hole = holes_join(store, length, move_budget(length, DEAR));
-    return hole;
-}
-
-/* Returns true if the value is *young*: written or refreshed in the current or the previous tick of
- * its tenant's `quarter` clock. Values in a ring that is due for eviction ahead of the main ring
- * are never young. Otherwise a batch job above its allowance, whose values are all recent, would
- * have no old value to evict. */
-static bool is_young(const Store *store, uint32_t id) {
+bool is_young(const Store *store, uint32_t id) {
     const struct account *account = &store->accounts[slot_of(store, id)];
     if (ring_of(store, id) < MAIN_RING && has_its_share(store, account, ring_of(store, id)))
         return false;
     return quarters_since(store, id) < YOUNG_QUARTERS;
+}
+
+uint64_t eviction_rank(const Store *store, uint32_t id) {
+    if (store->records[id].state != COMMITTED)
+        return 0;
+    const struct account *account = &store->accounts[slot_of(store, id)];
+    enum ring ring = ring_of(store, id), next = victim_ring(store, account);
+    if (id == account->rings[next].first)
+        return UINT64_MAX;
+    if (ring == MAIN_RING)
+        return 1 + quarters_since(store, id);
+    return ring == next ? UINT64_MAX - 1 : 0;
 }
 
 bool p2pkv_was_read(const Store *store, p2pkv_ref ref) {
@@ -333,294 +314,4 @@ enum p2pkv_status p2pkv_commit_copy(Store *store, p2pkv_ref ref, uint64_t stamp,
     if (ring_of(store, id) == MAIN_RING && !(store->records[id].flags & P2PKV_COSTLY))
         place_as_old(store, id);
     return status;
-}
-
-/* Evicts in CLOCK order until there is a free extent large enough for the put. If further eviction
- * would only add small fragments, it tries compaction instead. With `only_old`, no young or
- * soft-pinned value is evicted. Returns the free extent, or 0. */
-static uint32_t evict_in_order(Store *store, const struct claim *claim, bool only_old,
-                               uint64_t now) {
-    const uint64_t *free_bytes = &store->metrics.free_bytes;
-    uint64_t length = claim->bytes[MEMORY], join_at = length;
-    for (int round = 0; round < ROUNDS;) {
-        uint32_t victim = next_victim(store, claim, MEMORY, !only_old && *free_bytes < length, now);
-        if (!victim || (only_old && is_young(store, victim)))
-            break;
-        object_prefetch_next(store, victim, QUEUE);
-        uint32_t hole = object_lose(store, victim, P2PKV_EVICTED);
-        if (length_of(store, hole) >= length)
-            return hole;
-        if (*free_bytes >= join_at) {
-            if ((hole = holes_join(store, length, move_budget(length, CHEAP))))
-                return hole;
-            join_at = *free_bytes + length, round++;
-        }
-        if (has_slack(store, length))
-            break;
-    }
-    return holes_join(store, length, move_budget(length, DEAR));
-}
-
-static bool is_too_long(const Store *store, const struct claim *claim) {
-    uint64_t length = claim->bytes[MEMORY];
-    return length > shares_obtainable(store, claim) ||
-           (store->too_long && length >= store->too_long);
-}
-
-/* Returns the tenant's value that eviction will look at next, or 0. */
-static uint32_t oldest_in(const Store *store, const struct account *account) {
-    return account->rings[victim_ring(store, account)].first;
-}
-
-static bool eviction_helps(Store *store, const struct claim *claim) {
-    uint64_t length = claim->bytes[MEMORY];
-    uint32_t oldest = oldest_in(store, share_donor(store, claim, MEMORY, 0));
-    if (oldest && !store->records[oldest].refcount && length_of(store, oldest) >= length)
-        return true;
-    if (is_too_long(store, claim))
-        return false;
-    if (window_for(store, length, SOFT, shares_spared(store, claim)))
-        return true;
-    if (!window_for(store, length, BUSY, 0))
-        /* The length that cannot be freed is remembered, so that the next put need not search the
-         * whole arena. */
-        store->too_long = length;
-    return false;
-}
-
-/* Returns the first extent of a window that can be cleared for a put (see `window_for`), or 0. It
- * prefers a window without soft pins if `donor`, the tenant to evict from, has unpinned values. */
-static uint32_t window_among(const Store *store, const struct claim *claim,
-                             const struct account *donor, Slots spared) {
-    uint64_t length = claim->bytes[MEMORY];
-    uint32_t first = oldest_in(store, donor) ? window_for(store, length, PLAIN, spared) : 0;
-    return first ? first : window_for(store, length, SOFT, spared);
-}
-
-/* Returns the first extent of the window to clear for a put, or 0. Sets `*spared` to the tenants
- * whose values in it must not be evicted. If another tenant is next in line for eviction, it first
- * tries to spare the put's own tenant as well. */
-static uint32_t choose_window(Store *store, const struct claim *claim, Slots *spared) {
-    const struct account *donor = share_donor(store, claim, MEMORY, 0);
-    Slots others = shares_spared(store, claim);
-    *spared = others | slot_bit(store, claim->account);
-    uint32_t first = donor != claim->account ? window_among(store, claim, donor, *spared) : 0;
-    return first ? first : window_among(store, claim, donor, *spared = others);
-}
-
-/* Evicts adjacent values regardless of the eviction order, and returns the resulting free extent,
- * or 0. An attempt fails when a tenant is down to its guaranteed share. The next attempt spares
- * that tenant, so the loop terminates. */
-static uint32_t evict_window(Store *store, const struct claim *claim) {
-    Slots spared;
-    uint32_t first, hole = 0;
-    while (!hole && (first = choose_window(store, claim, &spared)))
-        hole = window_clear(store, first, claim, spared);
-    return hole;
-}
-
-uint32_t make_hole(Store *store, const struct claim *claim, uint64_t now) {
-    uint64_t length = claim->bytes[MEMORY];
-    uint32_t hole = hole_without_eviction(store, length, now);
-    if (hole || store->growing)
-        return hole;
-    if (!eviction_helps(store, claim))
-        return holes_join(store, length, move_budget(length, DEAR));
-    hole = evict_in_order(store, claim, false, now);
-    return hole ? hole : evict_window(store, claim);
-}
-
-uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now) {
-    uint64_t length = claim->bytes[MEMORY];
-    uint32_t hole = hole_without_eviction(store, length, now);
-    if (hole || store->growing || has_slack(store, length) || !eviction_helps(store, claim))
-        return hole;
-    return evict_in_order(store, claim, true, now);
-}
-
-bool has_space_soon(const Store *store, const struct claim *claim) {
-    /* If the node has less memory than it has advertised, the clients' own reservations may be what
-     * blocks the put, so they count as a temporary obstacle. */
-    bool lacks_memory = store->usable < store->options.arena_bytes;
-    enum obstacle passing = lacks_memory || store->tier.refcount ? BUSY : UNDER_WAY;
-    return store->growing ||
-           (!is_too_long(store, claim) &&
-            window_for(store, claim->bytes[MEMORY], passing, shares_spared(store, claim)));
-}
-
-/* -- incremental eviction for a large value. Other requests may use the freed space between calls,
- * so each step revalidates its state, and `make_hole` finishes any remaining work. */
-
-enum {
-    /* A step costs as much as moving this many bytes, in addition to those that it moves. */
-    STEP_COST = 8 << 10,
-    /* Concurrent puts may keep taking the freed space. So `prepare_hole` gives up after this many
-     * searches, or once it has evicted and moved this many times the new value's size. */
-    PREPARATION_MAX = 4 * ROUNDS
-};
-
-/* Moves or evicts the value that follows the free extent `state->hole`, and returns that value's
- * length. If another request has allocated the extent or is using the value, it resets
- * `state->hole`, so that the search starts again. */
-static uint64_t grow_hole(Store *store, const struct claim *claim, struct p2pkv_preparation *state) {
-    bool is_there = free_length(store, state->hole) > state->hole_bytes / 2;
-    uint32_t next = is_there ? beside(store, state->hole, AFTER) : 0;
-    if (!may_move(store, next)) {
-        state->hole = 0, state->searched_at = 0;
-        return 0;
-    }
-    uint64_t length = length_of(store, next);
-    state->hole = state->clears ? window_advance(store, state->hole, claim, state->spared)
-                                : hole_advance(store, state->hole);
-    state->bytes += length;
-    return length;
-}
-
-/* Evicts at most one value and, once enough bytes are free, chooses a free extent for `grow_hole`
- * to enlarge. Returns false if no large enough extent can be created. */
-static bool seek_hole(Store *store, const struct claim *claim, struct p2pkv_preparation *state,
-                      uint64_t now) {
-    const uint64_t *free_bytes = &store->metrics.free_bytes, length = claim->bytes[MEMORY];
-    bool evicts = state->searches < ROUNDS && !has_slack(store, length);
-    uint32_t victim = evicts ? next_victim(store, claim, MEMORY, *free_bytes < length, now) : 0;
-    if (victim) {
-        state->bytes += length_of(store, victim);
-        object_lose(store, victim, P2PKV_EVICTED);
-        if (*free_bytes < state->searched_at + length)
-            return true;
-    }
-    state->searches++, state->searched_at = *free_bytes;
-    state->hole = holes_near(store, length, move_budget(length, victim ? CHEAP : DEAR));
-    if (!(state->clears = !state->hole && !victim))
-        return true;
-    uint32_t first = choose_window(store, claim, &state->spared);
-    state->hole = may_move(store, first) ? window_advance(store, first, claim, state->spared) : first;
-    return first;
-}
-
-bool prepare_hole(Store *store, const struct claim *claim, struct p2pkv_preparation *state,
-                  uint64_t budget, uint64_t now) {
-    uint64_t length = claim->bytes[MEMORY];
-    if (!state->begun && !eviction_helps(store, claim))
-        return false;
-    state->begun = true;
-    for (uint64_t cost = 0; cost < budget; cost += STEP_COST) {
-        if (hole_for(store, length, 0) || free_length(store, state->hole) >= length ||
-            state->searches > PREPARATION_MAX || state->bytes / PREPARATION_MAX > length)
-            return false;
-        if (state->hole)
-            cost += grow_hole(store, claim, state);
-        else if (!expire_one(store, now) && !seek_hole(store, claim, state, now))
-            return false;
-        state->hole_bytes = free_length(store, state->hole);
-    }
-    return true;
-}
-
-/* -- freeing capacity in the index */
-
-/* Returns true if the objects that a put may evict have at least `bytes` of metadata. */
-static bool metadata_may_go(const Store *store, const struct claim *claim, uint64_t bytes) {
-    for (uint32_t slot = 0; slot < store->slots && bytes; slot++) {
-        const struct account *account = &store->accounts[slot];
-        uint64_t allowed = share_to_give(store, claim, account, METADATA);
-        bytes -= evictable_in(store, account, METADATA, min(bytes, allowed));
-    }
-    return !bytes;
-}
-
-/* Returns how many bytes of metadata must be freed before a put's key fits into the index. */
-static uint64_t metadata_lacking(Store *store, const struct claim *claim) {
-    uint64_t most = store->options.metadata_bytes - claim->bytes[METADATA];
-    uint64_t used = store->metrics.metadata_bytes;
-    return used > most ? used - most
-                       : !table_has_capacity(store, claim->bytes[METADATA] - P2PKV_METADATA);
-}
-
-bool key_may_fit(Store *store, const struct claim *claim, uint64_t now) {
-    uint64_t lacking = metadata_lacking(store, claim);
-    while (lacking && expire_one(store, now))
-        lacking = metadata_lacking(store, claim);
-    return !lacking || metadata_may_go(store, claim, lacking);
-}
-
-bool evict_for_key(Store *store, const struct claim *claim, uint64_t now) {
-    while (key_may_fit(store, claim, now)) {
-        if (!metadata_lacking(store, claim))
-            return true;
-        object_lose(store, next_victim(store, claim, METADATA, true, now), P2PKV_EVICTED);
-    }
-    return false;
-}
-
-/* -- keeping a tenant within its maximum share */
-
-/* Returns the level to which eviction must reduce a tenant's usage before its put is added. If the
- * tenant already exceeds its maximum share, only the put's own size is evicted, so that no single
- * put has to evict the whole excess. */
-static uint64_t usage_allowed(const struct claim *claim, enum resource resource) {
-    uint64_t used = claim->account->used[resource], most = claim->account->most[resource];
-    return (used > most ? used : most) - claim->bytes[resource];
-}
-
-/* Returns true if a put fits into its tenant's maximum share, or eviction can make it fit. */
-static bool share_may_fit(const Store *store, const struct claim *claim) {
-    const struct account *account = claim->account;
-    if (account->shares.most_ppm >= MILLION)
-        return true;
-    for (enum resource resource = 0; resource < RESOURCES; resource++) {
-        if (claim->bytes[resource] > account->most[resource])
-            return false;
-        uint64_t used = account->used[resource];
-        uint64_t lacking = used - min(used, usage_allowed(claim, resource));
-        if (evictable_in(store, account, resource, lacking) < lacking)
-            return false;
-    }
-    return true;
-}
-
-bool evict_for_share(Store *store, const struct claim *claim, bool only_old, uint64_t now) {
-    struct account *account = claim->account;
-    if (account->shares.most_ppm >= MILLION)
-        return true;
-    if (!share_may_fit(store, claim))
-        return false;
-    const uint64_t allowed[] = {usage_allowed(claim, MEMORY), usage_allowed(claim, METADATA)};
-    while (uses_over(account, allowed, 8)) {
-        if (expire_one(store, now))
-            continue;
-        uint32_t victim = victim_in(store, account, !only_old, now);
-        if (!victim || (only_old && is_young(store, victim)))
-            return false;
-        object_lose(store, victim, P2PKV_EVICTED);
-    }
-    return true;
-}
-
-/* -- why a put gets no memory */
-
-uint32_t p2pkv_obstacles(Store *store, uint32_t slot, uint64_t size, size_t key_length,
-                         uint64_t now) {
-    uint64_t length = p2pkv_extent_bytes(min(size, store->options.arena_bytes));
-    const struct claim claim = {account_in(store, slot), {length, P2PKV_METADATA + key_length}};
-    if (!share_may_fit(store, &claim))
-        return P2PKV_OBSTACLE_GREATEST_SHARE;
-    if (!key_may_fit(store, &claim, now))
-        return store->has_tenants ? P2PKV_OBSTACLE_GUARANTEES : P2PKV_OBSTACLE_FULL_INDEX;
-    if (length > memory_of(store))
-        return P2PKV_OBSTACLE_SMALL_MEMORY;
-    if (store->growing)
-        return 0;
-    if (length > store->usable - store->metrics.hard_pinned_bytes)
-        return P2PKV_OBSTACLE_PINNED_BYTES;
-    if (length > shares_obtainable(store, &claim))
-        return P2PKV_OBSTACLE_GUARANTEES;
-    Slots spared = shares_spared(store, &claim);
-    for (enum obstacle worst = SOFT; worst <= BUSY; worst++) {
-        uint32_t first = window_for(store, length, worst, spared);
-        if (first)
-            return window_obstacles(store, first, length, spared);
-    }
-    return spared && window_for(store, length, BUSY, 0) ? P2PKV_OBSTACLE_GUARANTEES
-                                                        : P2PKV_OBSTACLE_SCATTERED_PINS;
 }

@@ -93,6 +93,17 @@ uint32_t extent_cut(Store *store, uint32_t from, uint64_t length, enum state sta
     return id;
 }
 
+uint32_t extent_cut_end(Store *store, uint32_t hole, uint64_t length, enum state state) {
+    bin_remove(store, hole);
+    store->entries[hole].size -= length;
+    bin_add(store, hole);
+    uint64_t offset = store->entries[hole].offset + length_of(store, hole);
+    uint32_t id = extent_new(store, offset, length, beside(store, hole, AFTER));
+    store->records[id].state = state;
+    store->records[id].generation++;
+    return id;
+}
+
 uint32_t extent_free(Store *store, uint32_t id) {
     struct p2pkv_entry *entry = &store->entries[id];
     entry->size = length_of(store, id) - P2PKV_VALUE_HEADER;

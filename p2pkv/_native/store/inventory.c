@@ -346,13 +346,13 @@ static void move_in(Store *store, struct row *row, uint32_t hole) {
  * extent. Other values are evicted for it only if it is pinned or within its tenant's guaranteed
  * share. Otherwise only compaction is tried. Returns the free extent, or 0. */
 static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
-    uint64_t length = p2pkv_extent_bytes(row->facts.size);
     struct claim claim = claim_of_row(store, row);
-    if (row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN) ||
-        (store->has_tenants && is_within_guarantee(&claim)))
-        return make_hole(store, &claim, now);
-    uint32_t hole = hole_for(store, length, 0);
-    return hole ? hole : holes_join(store, length, move_budget(length, DEAR));
+    bool evicts = row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN) ||
+                  (store->has_tenants && is_within_guarantee(&claim));
+    struct p2pkv_reclaim state = {evicts ? P2PKV_EVICT_ANY : P2PKV_EVICT_NONE};
+    uint32_t hole;
+    reclaim(store, &claim, &state, UINT64_MAX, &hole, now);
+    return hole;
 }
 
 static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {

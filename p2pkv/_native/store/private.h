@@ -3,10 +3,10 @@
 
 /* Internal declarations of the store. From the lowest layer up, the files are table.c (entry ids,
  * keys, hash chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c (adding
- * and removing objects), soft_pins.c, compaction.c, eviction.c, put.c, hot.c, uses.c and touch.c.
- * The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add dormant.c,
- * tombstones.c and inventory.c. Tenants add shares.c, which is layered below objects.c, and
- * erasing.c.
+ * and removing objects), soft_pins.c, compaction.c, eviction.c, reclaim.c, put.c, hot.c, uses.c
+ * and touch.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add
+ * dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which is layered below objects.c,
+ * and erasing.c.
  *
  * The *arena* is the memory that holds the values. It is partitioned into contiguous ranges, called
  * *extents*. Every extent, free or not, has an `id`, which selects both its entry in the index
@@ -152,7 +152,7 @@ struct metrics {
 #define STORE_COUNTERS(X)                                                \
     X(hits) X(misses) X(puts) X(put_bytes) X(aborts) X(moved_bytes)      \
     X(refused_memory) X(refused_quota) X(refused_size)                   \
-    X(redundant_evicted_bytes)
+    X(redundant_evicted_bytes) X(out_of_order_evictions)
 
 struct counters {
 #define X(name) uint64_t name;
@@ -355,6 +355,9 @@ struct p2pkv_store {
 
     pthread_mutex_t lock;
     _Atomic uint32_t waiting;
+    /* Estimates how long the lock's current holder has spent on reclaiming memory, as the bytes
+     * that it could have copied in that time. */
+    uint64_t work;
 
     uint64_t usable; /* This many bytes of the arena have pages and may be used. */
     bool growing;
@@ -369,6 +372,17 @@ struct p2pkv_store {
     /* Caches a failed search: hard-pinned values fragment the arena so much that eviction cannot
      * free this many contiguous bytes. It is 0 if no such length is known. */
     uint64_t too_long;
+    /* The size of the largest put that has paused in `reclaim`. Smaller puts leave this much memory
+     * free, or a busy node would refill it as fast as it is freed. Housekeeping resets it, in case
+     * that put was abandoned. */
+    uint64_t set_aside;
+    /* The state of compaction's allowance (compaction.c). */
+    struct {
+        uint64_t recent; /* A leaky bucket, which moved bytes fill and stored bytes drain. */
+        /* The allowance does not apply for the next `exempt` stored bytes. That accounts for the
+         * first `deleted` bytes that were deleted. */
+        uint64_t exempt, deleted;
+    } moves;
     struct p2pkv_items losses;
     struct metrics metrics;
     struct counters counters;
@@ -585,6 +599,8 @@ uint32_t hole_large(const Store *store);
  * extent in `state`. A split needs a new index entry, so the caller must have checked
  * `table_has_capacity` unless `length` covers all of `from`. */
 uint32_t extent_cut(Store *store, uint32_t from, uint64_t length, enum state state);
+/* The same for the end of a free extent, which must be longer than `length`. */
+uint32_t extent_cut_end(Store *store, uint32_t hole, uint64_t length, enum state state);
 /* Frees an extent of the arena, merges it with free neighbours, and returns the merged extent. */
 uint32_t extent_free(Store *store, uint32_t id);
 
@@ -862,6 +878,8 @@ enum obstacle {
     NOTHING, /* The extent of memory is free, so it is no obstacle to a new value. */
     /* The value can be moved to make space or, unless it has a hard pin, evicted. */
     PLAIN,
+    /* Like PLAIN, but the value exceeds MOVED_MAX, so moving it would hold the lock for long. */
+    LARGE,
     /* The value has a soft pin, so it can be moved, but is evicted only as a last resort. */
     SOFT,
     UNDER_WAY, /* The value is being written, and will be committed shortly. */
@@ -890,33 +908,34 @@ static inline uint64_t move_budget(uint64_t length, uint64_t times) {
     return min(times * length, length + MOVED_MAX);
 }
 
-/* The single steps of `holes_join` and `window_clear`, for incremental compaction. `holes_near`
- * returns the first of several free extents (holes) that can be merged, or 0. `hole_advance` moves
- * the next value out of the way, and `window_advance` moves or evicts it. Both require `may_move`
- * for that value, and return the resulting hole. `window_advance` returns 0 if the value has to
- * stay. */
-uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget);
-bool may_move(const Store *store, uint32_t id);
-uint32_t hole_advance(Store *store, uint32_t hole);
-uint32_t window_advance(Store *store, uint32_t first, const struct claim *claim, Slots spared);
+/* Notes that a value of `length` bytes is stored, which earns compaction some allowance. */
+void compaction_earn(Store *store, uint64_t length);
+/* Returns true if compaction has recently moved more than its allowance. */
+bool compaction_is_frequent(const Store *store);
 
+bool may_move(const Store *store, uint32_t id);
+/* Returns true if the extent has a value that must not be evicted, because it is hard-pinned or
+ * belongs to one of the `spared` tenants. */
+bool is_spared(const Store *store, uint32_t id, Slots spared);
+/* These two require `may_move`, and return the hole that the value leaves. `value_slide` moves it
+ * to the start of the hole just before it. `value_evacuate` moves it into any hole but `except`,
+ * and returns 0 if it fits into none. */
+uint32_t value_slide(Store *store, uint32_t id, uint32_t hole);
+uint32_t value_evacuate(Store *store, uint32_t id, uint32_t except);
+
+/* Returns the first of several holes that total `length` bytes, and can be merged by moving up to
+ * `budget` bytes, or 0. LARGE values may lie between them only if `large` is set. */
+uint32_t holes_near(const Store *store, uint64_t length, uint64_t budget, bool large);
 /* Finds a *window*: a sequence of adjacent extents that can be cleared to free `length` contiguous
  * bytes. None of them is a greater obstacle than `worst`. Hard-pinned values and the values of the
  * `spared` tenants must be moved instead of evicted. They therefore do not count toward `length`,
- * and their total size must be within `move_budget`. Returns the window's first extent, or 0 if
+ * and their total size must be within `budget`. Returns the window's first extent, or 0 if
  * there is no window. */
-uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared);
+uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Slots spared,
+                    uint64_t budget);
 /* Returns the P2PKV_OBSTACLE bits that say what cannot be moved out of the stretch of the arena
  * that `window_for` has found. */
 uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared);
-/* Clears the window that starts at `first` (see `window_for`), and returns the resulting free
- * extent. All its values must be movable. Each value is moved to another free extent if it fits
- * into one. Otherwise it is evicted or, if it is hard-pinned or its tenant is `spared`, slid to the
- * window's start. Returns 0 if a tenant is down to its guaranteed share before enough is free. */
-uint32_t window_clear(Store *store, uint32_t first, const struct claim *claim, Slots spared);
-/* Joins free extents of the arena into one of `length` bytes by moving up to `budget` bytes, and
- * returns it. If that is impossible, it moves nothing and returns 0. */
-uint32_t holes_join(Store *store, uint64_t length, uint64_t budget);
 
 /* -- eviction.c */
 
@@ -927,14 +946,38 @@ bool weigh_cost(struct account *account, const struct p2pkv_put *put);
 uint16_t clear_reference_bit(Store *store, uint32_t id);
 /* Takes an object out of its eviction ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
-/* Returns a free extent that is large enough for a put, evicting if needed, or 0. */
-uint32_t make_hole(Store *store, const struct claim *claim, uint64_t now);
-/* Does a part of the work of `make_hole`; see `p2pkv_prepare_room`. */
-bool prepare_hole(Store *store, const struct claim *claim, struct p2pkv_preparation *state,
-                  uint64_t budget, uint64_t now);
-/* Returns a free extent for a client's reservation, or 0. The client may never fill the
- * reservation, so only old, unpinned values are evicted for it. */
-uint32_t make_hole_ahead(Store *store, const struct claim *claim, uint64_t now);
+/* Removes the object that expires first. Returns false if none has expired. */
+bool expire_one(Store *store, uint64_t now);
+/* Returns the tenant's value that eviction will look at next, or 0. */
+uint32_t oldest_in(const Store *store, const struct account *account);
+/* Returns the tenant's next value to evict, or 0. Soft-pinned values qualify only with `soft`. */
+uint32_t victim_in(Store *store, struct account *account, bool soft, uint64_t now);
+/* Returns the next value to evict for a put, or 0. Soft-pinned values qualify only if `soft` is
+ * set. A soft pin gives priority only within its tenant: if the chosen tenant has nothing else to
+ * evict, the search does not move on to another tenant. */
+uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource, bool soft,
+                     uint64_t now);
+/* Returns true if the value is *young*: written or refreshed in the current or the previous tick of
+ * its tenant's `quarter` clock. Values in a ring that is due for eviction ahead of the main ring
+ * are never young. Otherwise a batch job above its allowance, whose values are all recent, would
+ * have no old value to evict. */
+bool is_young(const Store *store, uint32_t id);
+/* Estimates how soon eviction will free an extent. A higher rank means sooner. */
+uint64_t eviction_rank(const Store *store, uint32_t id);
+
+/* -- reclaim.c */
+
+/* Evicts and moves values until a put fits into its tenant's maximum share and into a hole. Returns
+ * false if it paused because `store->work` reached `work_max`. Otherwise it sets `*hole`, to 0 if
+ * the put does not fit. */
+bool reclaim(Store *store, const struct claim *claim, struct p2pkv_reclaim *state,
+             uint64_t work_max, uint32_t *hole, uint64_t now);
+/* Works like `extent_cut`, but leaves the rest of the hole beside the neighbour that will be evicted
+ * sooner, so that it soon merges into a larger hole. Between two recent values, the rest would stay
+ * unused until the whole memory has turned over. */
+uint32_t hole_take(Store *store, uint32_t hole, uint64_t length, enum state state);
+/* Returns true if a put fits into its tenant's maximum share, or eviction can make it fit. */
+bool share_may_fit(const Store *store, const struct claim *claim);
 /* Returns true if the index has capacity for a put's key, or eviction can free it. This call itself
  * removes only expired objects. */
 bool key_may_fit(Store *store, const struct claim *claim, uint64_t now);
@@ -945,7 +988,8 @@ bool evict_for_key(Store *store, const struct claim *claim, uint64_t now);
  * value. */
 bool evict_for_share(Store *store, const struct claim *claim, bool only_old, uint64_t now);
 /* Returns true if the memory for a put will be available shortly, because the arena is growing or
- * the obstacles are temporary. */
-bool has_space_soon(const Store *store, const struct claim *claim);
+ * the obstacles are temporary. With `was_interrupted`, all obstacles count as temporary, since they
+ * appeared only while the put had released the lock. */
+bool has_space_soon(const Store *store, const struct claim *claim, bool was_interrupted);
 
 #endif

@@ -8,7 +8,12 @@ enum {
     RESERVATION_PARTS = 16,
     /* All reservations together take at most 1/RESERVATIONS_PARTS of the memory, since they cannot
      * be evicted. */
-    RESERVATIONS_PARTS = 8
+    RESERVATIONS_PARTS = 8,
+    /* A put yields the lock after this much `work`, which takes about a millisecond. */
+    WORK_PER_HOLD = 4 << 20,
+    /* A reservation is made while a response is built, and cannot yield. It gives up after this
+     * much `work`, and the client then allocates its values one by one. */
+    RESERVATION_WORK_MAX = 32 << 20
 };
 
 /* -- rejected puts */
@@ -108,6 +113,9 @@ struct p2pkv_reservation p2pkv_reserve(Store *store, uint32_t slot, uint64_t lea
         return none;
     least += -least % P2PKV_VALUE_HEADER;
     most = most > least ? min(most, allowed) / least * least : least;
+    /* A reservation would be cut from the hole that a paused put is enlarging. */
+    if (store->set_aside > most)
+        return none;
     const struct claim claim = {account, {most}};
     if (evict ? !evict_for_share(store, &claim, true, now)
               : account->used[MEMORY] + most > account->most[MEMORY])
@@ -117,13 +125,14 @@ struct p2pkv_reservation p2pkv_reserve(Store *store, uint32_t slot, uint64_t lea
     if (!hole && free_length(store, hole_large(store)) >= least)
         hole = hole_large(store);
     if (!hole && evict)
-        hole = make_hole_ahead(store, &claim, now);
+        reclaim(store, &claim, &(struct p2pkv_reclaim){P2PKV_EVICT_OLD},
+                store->work + RESERVATION_WORK_MAX, &hole, now);
     if (!hole)
         hole = hole_for(store, least, 0);
     if (!hole || !table_has_capacity(store, 0))
         return none;
     uint64_t bytes = min(most, length_of(store, hole));
-    uint32_t id = extent_cut(store, hole, bytes, RESERVED);
+    uint32_t id = hole_take(store, hole, bytes, RESERVED);
     uint64_t offset = store->entries[id].offset;
     store->records[id].stamp = slot;
     count_reserved(store, id, bytes);
@@ -195,26 +204,35 @@ static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
     return (writing || store->tier.refcount) && !is_copy;
 }
 
+/* Returns a hole for the put, or 0. It yields the lock, and then repeats the put's checks. */
+static uint32_t make_hole(Store *store, const struct p2pkv_put *put, const struct claim *claim,
+                          enum p2pkv_status *status, uint64_t now) {
+    struct p2pkv_reclaim state = {0};
+    bool was_interrupted = false;
+    uint32_t hole;
+    for (;; was_interrupted = state.begun) {
+        if (is_refused(store, put, claim, status, now) || !key_may_fit(store, claim, now))
+            return 0;
+        if (reclaim(store, claim, &state, WORK_PER_HOLD, &hole, now))
+            break;
+        p2pkv_yield(store);
+    }
+    if (!hole && (share_may_fit(store, claim) ? has_space_soon(store, claim, was_interrupted)
+                                              : has_share_soon(store, put, claim)))
+        *status = P2PKV_STALLED;
+    return hole;
+}
+
 static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
                                   const struct claim *claim, enum p2pkv_status *status,
                                   uint64_t now) {
-    if (is_refused(store, put, claim, status, now) || !key_may_fit(store, claim, now))
-        return 0;
-    if (!evict_for_share(store, claim, false, now)) {
-        *status = has_share_soon(store, put, claim) ? P2PKV_STALLED : *status;
-        return 0;
-    }
-    uint32_t hole = make_hole(store, claim, now);
-    if (!hole && has_space_soon(store, claim))
-        *status = P2PKV_STALLED;
-    if (!hole || !evict_for_key(store, claim, now))
-        return 0;
-    /* Evicting for space in the index may have merged the chosen free extent with another, so it is
-     * looked for again. */
-    if (!free_length(store, hole))
-        hole = make_hole(store, claim, now);
-    bool cuts = hole && table_has_capacity(store, 0);
-    return cuts ? extent_cut(store, hole, claim->bytes[MEMORY], ALLOCATED) : 0;
+    uint32_t hole;
+    /* Evicting for space in the index may merge the hole with another, so it is looked for again. */
+    do
+        if (!(hole = make_hole(store, put, claim, status, now)) || !evict_for_key(store, claim, now))
+            return 0;
+    while (!free_length(store, hole));
+    return hole_take(store, hole, claim->bytes[MEMORY], ALLOCATED);
 }
 
 /* Copies the pins selected by `kept_pins` from the key's current value to the put. This must happen
@@ -235,7 +253,7 @@ static struct claim claim_of_put(Store *store, const struct p2pkv_put *put) {
                           {p2pkv_extent_bytes(put->size), P2PKV_METADATA + put->key.length}};
 }
 
-bool p2pkv_prepare_room(Store *store, const struct p2pkv_put *put, struct p2pkv_preparation *state,
+bool p2pkv_prepare_room(Store *store, const struct p2pkv_put *put, struct p2pkv_reclaim *state,
                         uint64_t budget, uint64_t now) {
     const struct claim claim = claim_of_put(store, put);
     enum p2pkv_status status;
@@ -243,13 +261,11 @@ bool p2pkv_prepare_room(Store *store, const struct p2pkv_put *put, struct p2pkv_
     /* If the put inherits pins, evict nothing in advance: that could evict the old value before
      * `keep_pins` has read its pins. */
     bool keeps_pins = put->options.kept_pins && p2pkv_find(store, &put->key, now);
-    if (store->growing || keeps_pins || hole_for(store, claim.bytes[MEMORY], 0) ||
-        is_refused(store, put, &claim, &status, now))
+    if (store->growing || keeps_pins || is_refused(store, put, &claim, &status, now) ||
+        !key_may_fit(store, &claim, now))
         return false;
-    if (!state->begun &&
-        !(key_may_fit(store, &claim, now) && evict_for_share(store, &claim, false, now)))
-        return false;
-    return prepare_hole(store, &claim, state, budget, now);
+    uint32_t hole;
+    return !reclaim(store, &claim, state, store->work + budget, &hole, now);
 }
 
 struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put,
@@ -278,6 +294,7 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
         return (struct p2pkv_allocation){.status = status};
     }
     object_begin(store, id, put);
+    compaction_earn(store, claim.bytes[MEMORY]);
     soft_pin_set_end(store, id, pin_end);
     if (put->options.cost_us && weigh_cost(account, put))
         store->records[id].flags |= P2PKV_COSTLY;

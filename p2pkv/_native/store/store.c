@@ -83,11 +83,12 @@ void p2pkv_lock(Store *store) {
 }
 
 void p2pkv_unlock(Store *store) {
+    store->work = 0;
     pthread_mutex_unlock(&store->lock);
 }
 
 void p2pkv_yield(Store *store) {
-    if (!store->waiting)
+    if (!store->waiting && !store->work)
         return;
     p2pkv_unlock(store);
     /* A mutex is not fair, so this thread backs off until the waiters have had the lock. */

@@ -249,32 +249,42 @@ struct p2pkv_allocation {
 /* Allocates an extent for a value, evicting if needed. If `from` is not NULL, the extent is taken
  * from the start of that reservation, which shrinks even if the put is rejected.
  *
- * OUT_OF_MEMORY means that no eviction would help, so nothing was evicted. STALLED means that the
- * caller should retry shortly, when the arena has grown or in-flight puts are committed. With
- * tenants, even a rejected put may have evicted values, either of its own tenant or of tenants
- * above their guaranteed share. */
+ * Without a reservation, it yields the store's lock whenever it has evicted and moved values for
+ * about a millisecond, counting earlier calls under the same hold of the lock.
+ *
+ * OUT_OF_MEMORY means that no eviction would help. STALLED means that the caller should retry
+ * shortly, when the arena has grown or in-flight puts are committed. A put that quotas or pins rule
+ * out evicts nothing. But if values in use split the arena, a put may be rejected after it has
+ * evicted the values of other tenants down to their guarantees. */
 struct p2pkv_allocation p2pkv_allocate(struct p2pkv_store *store, const struct p2pkv_put *put,
                                        struct p2pkv_reservation *from, uint64_t now);
 
-/* The progress of `p2pkv_prepare_room`. It starts zeroed, and owns nothing. */
-struct p2pkv_preparation {
-    bool begun;
-    /* The free extent being enlarged: by `window_advance` if `clears` is set, and otherwise by
-     * `hole_advance`. */
-    uint32_t hole;
+/* Which values may be evicted. P2PKV_EVICT_OLD is for reservations, which a client may never fill,
+ * and excludes young and soft-pinned values. */
+enum p2pkv_victims { P2PKV_EVICT_ANY, P2PKV_EVICT_OLD, P2PKV_EVICT_NONE };
+
+/* The progress of reclaiming memory for one put (reclaim.c). It starts zeroed, and owns nothing. */
+struct p2pkv_reclaim {
+    enum p2pkv_victims victims;
+    bool begun; /* The put was found to be possible. */
+    /* The tenant's usage must fall to these levels. */
+    uint64_t memory_allowed, metadata_allowed;
+    /* While `compacts` is set, the hole before the value `cursor` is being enlarged. It had
+     * `hole_bytes` after the last step. With `clears`, values in its way may be evicted, except
+     * those of the `spared` tenants. */
+    bool compacts, clears;
+    p2pkv_ref cursor;
     uint64_t hole_bytes;
-    bool clears;
     unsigned __int128 spared;
-    uint64_t bytes; /* This many bytes have been evicted or moved. */
-    /* There have been this many searches for a hole, the last with this many bytes free. */
-    uint64_t searches, searched_at;
+    uint64_t evicted_bytes, restarts;
+    uint64_t searched_at; /* This many bytes were free at the last search for holes to merge. */
 };
 
-/* Evicts and moves values incrementally ahead of a large `p2pkv_allocate`, which would otherwise
- * hold the lock for all of that work. One call costs about as much as copying `budget` bytes.
- * Returns true if it should be called again. */
+/* Evicts and moves values ahead of a large `p2pkv_allocate`, so that the calling thread can serve
+ * other requests in between. One call costs about as much as copying `budget` bytes. Returns true
+ * if it should be called again. */
 bool p2pkv_prepare_room(struct p2pkv_store *store, const struct p2pkv_put *put,
-                        struct p2pkv_preparation *state, uint64_t budget, uint64_t now);
+                        struct p2pkv_reclaim *state, uint64_t budget, uint64_t now);
 
 /* Declares that the value is completely written and will be committed. This writes the value's
  * header, which another node on this host needs to copy the value through shared memory. `checksum`

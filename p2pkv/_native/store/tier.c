@@ -264,6 +264,7 @@ static bool write_now(Store *store, uint32_t id) {
     if (may && store->entries[id].size <= COPIED_MAX)
         answer = begin(store, id, &block, false, store->now);
     struct write_queue *prompts = prompts_of(store, slot_of(store, id));
+    store->work += answer == P2PKV_DISK_BEGUN ? block.size : 0;
     if (answer == P2PKV_DISK_BEGUN)
         p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
     else if (record->of_prompt && prompts->bytes > memory_in(account_of(store, id)) / BACKLOG_PARTS)
