@@ -123,6 +123,11 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("redundant_evicted_bytes_total",
            "Bytes of the blocks that were evicted because their engine still had them. No other "
            "eviction metric counts them."),
+        _M("out_of_order_evictions_total",
+           "Values that were evicted before their turn, because a put needed contiguous memory. "
+           "Each can make the rest of a recent prompt useless."),
+        _M("compaction_moved_bytes_total",
+           "Bytes of the values that were moved in memory to make contiguous space."),
         _M("memory_redundant_bytes",
            "Memory taken by blocks that their engine still has, and that are evicted first."),
         _M("engine_cache_bytes",

@@ -27,6 +27,11 @@ LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """An error means that requests fail. A warning means that they are at risk, or slower than they
 need be. A note is only for information."""
 NEARLY_FULL = 0.9
+OUT_OF_ORDER_FRACTION = 0.001
+"""It is a warning if more than this fraction of a node's evictions are out of order. It is small
+because a long prompt has thousands of values, and each is needed."""
+OUT_OF_ORDER_PER_S = 0.5
+"""Fewer out-of-order evictions than this are never a warning."""
 MISSING_FRACTION = 0.25
 """It is a warning if backups lack more than this fraction of all copies in memory. Some missing
 copies are normal, because each node evicts unread values at its own pace. The alert
@@ -488,6 +493,15 @@ def _memory(seen: Observation) -> Findings:
         if said.report.rates.get("refused_puts"):
             remedy = "pin less, or raise `memory_limit_bytes` or `hard_pin_quota`"
             yield Finding(WARNING, "memory", f"{node} refuses puts for lack of free memory", remedy)
+        tolerated = OUT_OF_ORDER_FRACTION * said.report.rates.get("evictions", 0)
+        if said.report.rates.get("out_of_order_evictions", 0) > max(tolerated, OUT_OF_ORDER_PER_S):
+            message = (
+                f"{node} evicts recent values because its memory is fragmented, and loses hits"
+            )
+            remedy = (
+                "hold fewer zero-copy views, store smaller values, or raise `memory_limit_bytes`"
+            )
+            yield Finding(WARNING, "memory", message, remedy)
     yield from _shares(seen)
 
 

@@ -380,6 +380,8 @@ class Metrics:
             "put_bytes_total": counters.put_bytes,
             "evicted_bytes_total": counters.lost_bytes[RemovalReason.EVICTED],
             "redundant_evicted_bytes_total": counters.redundant_evicted_bytes,
+            "out_of_order_evictions_total": counters.out_of_order_evictions,
+            "compaction_moved_bytes_total": counters.moved_bytes,
             "refused_memory_total": counters.refused_memory,
             "refused_quota_total": counters.refused_quota,
             "refused_size_total": counters.refused_size,

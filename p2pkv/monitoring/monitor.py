@@ -177,6 +177,7 @@ class Monitor:
             "get_bytes": sum(flow.bytes for (name, _), flow in flows if name in ("get", "read")),
             "put_bytes": sum(flow.bytes for (name, _), flow in flows if name == "put"),
             "evictions": counters.lost[RemovalReason.EVICTED],
+            "out_of_order_evictions": counters.out_of_order_evictions,
             "disk_skipped": tier.counts().skipped if tier else 0,
             "refused_puts": counters.refused_memory + counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),

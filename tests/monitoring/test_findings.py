@@ -114,6 +114,12 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
             ["warning a evicts because of"],
         ),
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
+        (
+            seen(a={"rates": {"evictions": 1000, "out_of_order_evictions": 5}}),
+            ["warning a evicts recent values"],
+        ),
+        (seen(a={"rates": {"evictions": 10_000, "out_of_order_evictions": 5}}), []),
+        (seen(a={"rates": {"evictions": 1, "out_of_order_evictions": 0.1}}), []),
         (seen(a={"rates": {"tenant/t/refused_memory": 1}}), ["note puts of the tenant t do not"]),
         (seen(a={"rates": {"tenant/t/refused_quota": 1}}), ["note hard pins of the tenant t"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
