@@ -80,6 +80,7 @@ from p2pkv.replication import Settings, Timing
 from p2pkv.server import replica_requests
 from p2pkv.server.frontend import Frontend, abilities_of
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.large_puts import LargePuts
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.one_sided import OneSided
 from p2pkv.server.pulls import Pulls
@@ -386,6 +387,8 @@ class Node:
             one_sided=self._fabric is not None,
             quorum_leased=self._quorum_leases.covers,
         )
+        call_soon = asyncio.get_running_loop().call_soon
+        self._handlers.large_puts = LargePuts(self._handlers.core, call_soon, clock.monotonic)
         self._frontend = Frontend(
             config,
             self._handlers,

@@ -147,8 +147,7 @@ class Oversized:
             raise ProtocolError(f"bytes {body.start} to {body.start + length} of {op}")
         if sender is None or not self._expected(sender, body.bucket, body.epoch, body.seq):
             return wire.Staged(Status.CONFLICT)
-        value = self._values.get(body.bucket)
-        if value is None or self._is_gone(value) or not value.is_of(sender, body.epoch, body.seq):
+        if (value := self._value_of(body, sender)) is None:
             if body.start:
                 # A response with nothing filled makes the primary begin again.
                 return wire.Staged(Status.OK)
@@ -173,10 +172,20 @@ class Oversized:
         If the piece stalls and is retried on another connection, both connections write the same
         bytes, which is harmless.
         """
+        value = self._value_of(body, sender) if sender else None
+        return value.item if value and body.start == value.filled else None
+
+    def begins(self, body: wire.Stage, sender: Member | None) -> bool:
+        """Returns True if ``take`` would allocate a value for this piece."""
+        if sender is None or body.start or self._value_of(body, sender):
+            return False
+        return self._expected(sender, body.bucket, body.epoch, body.seq)
+
+    def _value_of(self, body: wire.Stage, sender: Member) -> _Value | None:
         value = self._values.get(body.bucket)
-        if value is None or sender is None or not value.is_of(sender, body.epoch, body.seq):
+        if value is None or self._is_gone(value) or not value.is_of(sender, body.epoch, body.seq):
             return None
-        return value.item if body.start == value.filled and not self._is_gone(value) else None
+        return value
 
     def claim(self, sender: Member | None, prepares: Sequence[Prepare]) -> Object | None:
         """Returns the staged value of the one PUT in ``prepares``, or None if it did not fit.

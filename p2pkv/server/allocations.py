@@ -66,12 +66,35 @@ class Allocating:
         self._quarantine.add(items, proven)
         self._core.admit_remote_writers(not self._quarantine.full)
 
+    def put_to_allocate(self, session: Session, body: wire.Alloc, now: int) -> wire.Put | None:
+        """Returns the put that this module would allocate for an ALLOC, if it would.
+
+        Raises ProtocolError or HoldsTooMuch.
+        """
+        if body.shared or not body.keys or self._check(session, body):
+            return None
+        return (
+            None
+            if any(self._refusals(body, now))
+            else wire.Put(body.keys, body.sizes, body.options)
+        )
+
     def _alloc(self, session: Session, body: wire.Alloc, frames: Frames, now: int) -> Response:
         """Handles ALLOC, and returns ALLOCATED or an error.
 
         A shared ALLOC, which the client fills through shared memory or RDMA, is only validated here
         and returns STATUSES. The data connection then allocates the keys whose status is OK.
         """
+        if why := self._check(session, body):
+            return self._admission.refuse(Fault.NOT_READY, why)
+        if body.remote:
+            self._core.admit_remote_writers(True)
+        if body.shared:
+            return answers.statuses(self._refusals(body, now))
+        return self._allocate(session, body, now)
+
+    def _check(self, session: Session, body: wire.Alloc) -> str:
+        """Returns why the node is not ready for an ALLOC, or "". Raises if it rejects it."""
         if len(body.sizes) != len(body.keys):
             raise ProtocolError(f"{len(body.sizes)} sizes for {len(body.keys)} keys")
         if len(session.allocations) + len(body.keys) > ALLOCS_MAX:
@@ -84,17 +107,15 @@ class Allocating:
         if body.remote and not body.shared:
             raise ProtocolError("an allocation for a remote writer must be shared")
         if body.remote and self._quarantine.full:
-            return self._admission.refuse(Fault.NOT_READY, "too much memory is in quarantine")
+            return "too much memory is in quarantine"
         if self._store.awaits(sum(body.sizes)):
-            return self._admission.refuse(Fault.NOT_READY, "memory for it is being taken")
+            return "memory for it is being taken"
         self._sessions.holdings.check(session.tenant, body.sizes)
-        if body.remote:
-            self._core.admit_remote_writers(True)
-        if body.shared:
-            buckets, refused = self._admission.admit(body.keys, now)
-            required = body.options.min_replicas
-            return answers.statuses(refused or self._journal.refused(buckets, required))
-        return self._allocate(session, body, now)
+        return ""
+
+    def _refusals(self, body: wire.Alloc, now: int) -> bytes:
+        buckets, refused = self._admission.admit(body.keys, now)
+        return refused or self._journal.refused(buckets, body.options.min_replicas)
 
     def _allocate(self, session: Session, body: wire.Alloc, now: int) -> Response:
         ids, offsets = [0] * len(body.keys), [0] * len(body.keys)

@@ -34,6 +34,8 @@ TURN_BYTES: Final = 1 << 20
 _read: Final = builtin("p2pkv_py_read")
 _stage: Final = builtin("p2pkv_py_stage")
 _allocate: Final = builtin("p2pkv_py_allocate")
+_prepare_room: Final = builtin("p2pkv_py_prepare_room")
+_PROGRESS: Final = Decoder(bytes)
 _READ: Final = Decoder(tuple[Raw, int, Found])
 _STAGED: Final = Decoder(list[Object | Status])
 
@@ -121,6 +123,13 @@ class ServerCore:
             return _STAGED.decode(self._call(_allocate, Kind.PUT, some, b"", now))
 
         return self.store.with_pages(put.sizes, allocate_some)
+
+    def prepare_room(self, put: wire.Put, progress: bytes, now: int) -> bytes:
+        """Evicts and moves some values ahead of the allocation of a put's first value.
+
+        Returns the ``progress`` for the next call. It is empty at first, and when no work is left.
+        """
+        return _PROGRESS.decode(self._call(_prepare_room, Kind.PUT, put, b"", now, progress))
 
     def _call(self, native: Callable[..., bytes], kind: Kind, body: wire.Body, *more: Any) -> bytes:
         result = native(self.store.address and self.address, kind, encode(body), *more)

@@ -32,6 +32,7 @@ from p2pkv.server.core import ServerCore
 from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
 from p2pkv.server.holdings import HoldsTooMuch
+from p2pkv.server.large_puts import LargePuts
 from p2pkv.server.obstacles import Obstacles
 from p2pkv.server.peer_requests import Receiving
 from p2pkv.server.quarantine import Quarantine
@@ -78,6 +79,8 @@ class Handlers:
         self.sessions = sessions
         self.journal = journal
         self.core = ServerCore(journal.logs, sessions, limits, bucket_count, arriving)
+        self.large_puts: LargePuts | None = None
+        """Set by whoever runs the event loop."""
         self.requests: dict[int, int] = {}
         """The number of requests that came to these handlers, by kind."""
         self.traffic = Traffic()
@@ -135,12 +138,34 @@ class Handlers:
         ``shared`` is the table of zero-copy views of the data connection that carried the request,
         or None for a request on the control connection.
         """
+        return self._respond(id, head, frames, shared, self.large_puts, now)
+
+    def _respond(
+        self,
+        id: bytes,
+        head: wire.Head,
+        frames: Frames,
+        shared: Shared | None,
+        large_puts: LargePuts | None,
+        now: int,
+    ) -> Response | Deferred:
         session = self.sessions.get(id)
         if session and session.tenant and session.rights:
             denial = denial_of(session.rights, head.kind, head.body, shared is not None)
             if denial is not None:
                 session.keep_alive(now)
                 return self.deny(session.tenant, denial)
+        if large_puts and session and head.kind in (Kind.ALLOC, Kind.STAGE) and not frames:
+            session.keep_alive(now)
+            try:
+                part = self.allocating if head.kind == Kind.ALLOC else self.receiving
+                if put := part.put_to_allocate(session, head.body, now):
+                    again = partial(self._respond, id, head, frames, shared, None)
+                    return large_puts.prepare(put, again, now)
+            except ProtocolError as e:
+                return self.refuse(Fault.BAD_REQUEST, str(e))
+            except Exception as e:
+                return self._failed(head.kind, e)
         if not self.disk or head.kind not in self.disk.kinds or not session:
             return self._run(id, head, frames, shared, None, now)
         run = partial(self._run, id, head, frames, shared)

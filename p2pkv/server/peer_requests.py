@@ -15,6 +15,7 @@ from collections.abc import Mapping
 
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import HARD_PIN
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
@@ -40,6 +41,13 @@ class Receiving:
     def handlers(self) -> Mapping[Kind, Handler]:
         """The handlers of the requests that primaries send to their backups."""
         return {Kind.REPLICATE: self._replicate, Kind.STAGE: self._stage}
+
+    def put_to_allocate(self, session: Session, body: wire.Stage, now: int) -> wire.Put | None:
+        """Returns the put that a STAGE would allocate, if it would."""
+        if not self._journal.oversized.begins(body, session.member):
+            return None
+        options = wire.PutOptions(hard_pin=bool(body.op.flags & HARD_PIN))
+        return wire.Put([body.op.key], [body.op.size], options)
 
     def _stage(self, session: Session, body: wire.Stage, frames: Frames, now: int) -> Response:
         return Kind.STAGED, self._journal.oversized.take(body, session.member, frames, now), ()

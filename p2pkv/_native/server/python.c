@@ -171,6 +171,28 @@ BINDING(allocate) {
     return packed(&out);
 }
 
+/* Runs `p2pkv_prepare_room` for a put's first value. The last argument is the progress that the
+ * previous call returned, or empty. Returns empty bytes when no work is left. */
+BINDING(prepare_room) {
+    struct p2pkv_service *service = address(args[0]);
+    struct p2pkv_request request = {0};
+    struct p2pkv_packer out = {0};
+    struct p2pkv_reclaim state = {0};
+    uint64_t now = number(args[4]);
+    struct iovec progress = bytes(args[5]);
+    if (take_request(args, &request) && request.count > 0) {
+        if (progress.iov_len == sizeof state)
+            memcpy(&state, progress.iov_base, sizeof state);
+        struct p2pkv_put put = {request.items->key, request.items->size, request.options};
+        p2pkv_lock(service->store);
+        bool more = p2pkv_prepare_room(service->store, &put, &state, service->turn_bytes, now);
+        p2pkv_unlock(service->store);
+        p2pkv_add_bytes(&out, &state, more ? sizeof state : 0);
+    }
+    free(request.items);
+    return packed(&out);
+}
+
 /* -- the server. These functions take the arguments that server.h describes. */
 
 /* Starts the server. The last argument is the Python object that owns what the threads use. It is
