@@ -52,6 +52,11 @@ SECTIONS = {
         "transfers/peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
         f"--mooncake-python {{contest}} --stores {STORES}",
     ],
+    "mixed_sizes": [
+        "memory/mixed_sizes.py",
+        "memory/mixed_sizes.py --exclusive",
+        "memory/large_puts.py --busy",
+    ],
     "disk": [
         f"replay.py {AGENTIC} --kill --folder {{out}}",
         "disk/cold_reads.py {out} --rounds 3",
