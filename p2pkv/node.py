@@ -151,7 +151,7 @@ class Node:
         With ``on_stop = keep``, the handover is that of ``prepare_restart``. With
         ``on_stop = drain``, it is that of ``drain``, and waits up to ``drain_timeout_s`` even if
         etcd or other nodes are unavailable. In contrast, exiting the ``with`` block aborts the
-        handover after 3 s without progress.
+        handover after 3 s without progress, or after 15 s if it waits for a live peer.
 
         The node stops immediately if ``drain`` was called earlier, or if this call is cancelled.
         """

@@ -20,6 +20,7 @@ from random import Random
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import AuthorityUnavailable, Conflict
+from p2pkv.host.listening import is_any_listening
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.members import PRESENT, Event, Left
 from p2pkv.placement.authority import Authority
@@ -46,6 +47,8 @@ HANDOVER_S = 0.1
 """The time that a drain with a deadline reserves per bucket, for planning and etcd writes."""
 RECOUNT_NS = 200 * MILLISECOND_NS
 """How long the total size of the in-memory values is cached between snapshot pieces."""
+PROBE_EVERY_NS, PROBED_MAX = SECOND_NS, 16
+"""How often a stalled exit checks whether its peers' processes exist, and how many it checks."""
 
 
 class LeftBehind:
@@ -163,6 +166,7 @@ class Draining:
         self._running = False
         self._left: dict[NodeId, Member] = {}
         """The last boot of each node that announced that it leaves."""
+        self._probe_ns, self._has_live_peer = 0, False
         detector.subscribe(self._on_member)
 
     @property
@@ -219,7 +223,7 @@ class Draining:
     async def drain(self, limit_s: float, *, at_exit: bool = False) -> bool:
         """Returns True if all buckets were handed over in time, and with all their values.
 
-        With ``at_exit`` it does not wait for nodes that gossip reports as dead.
+        With ``at_exit`` it does not wait for nodes that are dead.
         """
         return await self._give_away(limit_s, at_exit) and not self._left_behind.values
 
@@ -235,7 +239,8 @@ class Draining:
                 while self._cluster_view.held or self._is_awaited() or not self._published:
                     absent = self._absent()
                     takers = self.live_takers() if at_exit else absent or self._others()
-                    if not (self._running and takers):
+                    may_move = takers or (at_exit and await self.awaits_live_peer())
+                    if not (self._running and may_move):
                         return not self._cluster_view.held
                     if absent and not (waits or at_exit):
                         waits = True
@@ -267,6 +272,22 @@ class Draining:
         """
         restarting = self._cluster_view.view.restarting.values()
         return (self._others() or self._absent()) - self.dead().difference(restarting)
+
+    async def awaits_live_peer(self) -> bool:
+        """Returns True if the drain waits for a node whose process exists, but may be paused.
+
+        Gossip and etcd cannot tell, since both give up on a paused node after about 5 s.
+        """
+        if self._wanted and monotonic() >= self._probe_ns:
+            view = self._cluster_view
+            takers = (self._others() or self._absent()).difference(self._left.values())
+            records = (found.record for found in view.view.buckets.values())
+            assigned = {node for r in records if view.me in r.in_sync for node in r.assigned}
+            awaited = {member for member in takers if member.node in assigned} or takers
+            urls = [url for r in map(view.address_of, awaited) if r for url in r.control[:1]]
+            self._has_live_peer = await is_any_listening(urls[:PROBED_MAX])
+            self._probe_ns = monotonic() + PROBE_EVERY_NS
+        return self._has_live_peer
 
     def is_last(self) -> bool:
         """Returns True if every other node has left gracefully, is draining, or has weight 0."""

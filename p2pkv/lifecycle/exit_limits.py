@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
 from p2pkv.errors import P2PKVError
@@ -18,6 +18,11 @@ from p2pkv.placement.authority import Authority
 
 STALL_S = 3.0
 """The handover is aborted after this long without progress. An etcd election takes less."""
+BUSY_PEER_S = 15.0
+"""Replaces ``STALL_S`` for a peer whose process is alive, since its program may hold the GIL.
+
+It covers a pause of 10 s, after which the peer has to register in etcd again.
+"""
 ETCD_CALL_S = 2.0
 """The timeout of each etcd call of a stopping node."""
 ETCD_TOTAL_S = 3.8
@@ -53,14 +58,19 @@ class EtcdBudget:
 
 
 async def until_stalled(
-    progress: Callable[[], object], authority: Authority, budget: EtcdBudget
+    progress: Callable[[], object],
+    awaits_live_peer: Callable[[], Awaitable[bool]],
+    authority: Authority,
+    budget: EtcdBudget,
 ) -> str:
     """Waits until the handover stalls, and returns the reason for the log.
 
     It has stalled if ``progress()`` is unchanged, or etcd is unresponsive, for ``STALL_S``.
-    Snapshots can continue without etcd, but no bucket can change its owner.
+    Snapshots can continue without etcd, but no bucket can change its owner. While
+    ``awaits_live_peer()`` is true, ``progress()`` may stay unchanged for ``BUSY_PEER_S``.
     """
     idle_s = silent_s = 0.0
+    idle_max_s = STALL_S
 
     async def ping() -> None:
         nonlocal silent_s
@@ -70,9 +80,16 @@ async def until_stalled(
                 silent_s = 0.0
             await asyncio.sleep(PING_S)
 
-    pinging = asyncio.create_task(ping())
+    async def probe() -> None:
+        nonlocal idle_max_s
+        while True:
+            if idle_s > STALL_S / 4:
+                idle_max_s = BUSY_PEER_S if await awaits_live_peer() else STALL_S
+            await asyncio.sleep(POLL_S)
+
+    tasks = [asyncio.create_task(ping()), asyncio.create_task(probe())]
     try:
-        while max(idle_s, silent_s) < STALL_S:
+        while idle_s < idle_max_s and silent_s < STALL_S:
             before, began = progress(), time.monotonic()
             await asyncio.sleep(POLL_S)
             # Time in which the program blocked this event loop is not the peers' fault.
@@ -80,7 +97,8 @@ async def until_stalled(
             idle_s = idle_s + waited_s if progress() == before else 0.0
             silent_s += waited_s
     finally:
-        pinging.cancel()
-        await asyncio.wait({pinging})
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
     budget.spend(silent_s)
     return "etcd does not respond" if silent_s > STALL_S / 2 else "no other node takes them"

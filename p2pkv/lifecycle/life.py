@@ -199,7 +199,10 @@ class Lifecycle:
         assert self._authority is not None
         view, copier = parts.cluster_view, parts.copier
         stalled = until_stalled(
-            lambda: (view.held, view.owned, copier.progress_ns), self._authority, self._budget
+            lambda: (view.held, view.owned, copier.progress_ns),
+            draining.awaits_live_peer,
+            self._authority,
+            self._budget,
         )
         if self.comes_back:
             if why := await _first(stalled, self._hand_over()):

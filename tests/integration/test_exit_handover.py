@@ -7,7 +7,7 @@ import logging
 from contextlib import AsyncExitStack
 
 import pytest
-from clusters import Cluster
+from clusters import SOON_GOSSIP, Cluster
 from untimed import FOREVER_S
 
 from p2pkv import Node
@@ -35,6 +35,7 @@ async def end_of_with(node):
 @pytest.mark.parametrize("trouble", ["etcd", "killed peer", "paused peer"])
 async def test_only_an_explicit_leave_waits_out_an_outage(trouble, monkeypatch, caplog):
     monkeypatch.setattr(exit_limits, "STALL_S", 0.3)
+    monkeypatch.setattr(exit_limits, "BUSY_PEER_S", 0.6 if trouble == "paused peer" else FOREVER_S)
     monkeypatch.setattr(exit_limits, "ETCD_TOTAL_S", 0.3)
     monkeypatch.setattr(exit_limits, "ETCD_CALL_S", FOREVER_S)
     async with Cluster(1, **SMALL) as cluster, AsyncExitStack() as stack:
@@ -52,6 +53,25 @@ async def test_only_an_explicit_leave_waits_out_an_outage(trouble, monkeypatch, 
         await end_of_with(node)
         await leaving
     assert "buckets were not handed over (" in caplog.text
+
+
+async def test_an_exit_waits_for_a_paused_peer_that_gossip_and_etcd_gave_up(etcd, monkeypatch):
+    monkeypatch.setattr(exit_limits, "BUSY_PEER_S", FOREVER_S)
+    async with Cluster(1, etcd=etcd, **SMALL, **SOON_GOSSIP) as cluster, AsyncExitStack() as stack:
+        node, peer = await embedded(cluster, stack), cluster["n0"]
+        await asyncio.to_thread(cluster.wait_settled, ["n0", "embedded"])
+        await node.client(TIMEOUT_S).batch_put(VALUES)
+        peer.pause()
+        stack.callback(peer.resume)
+        await asyncio.to_thread(peer.expire)
+        await until(node.lifecycle._draining.dead)
+        exiting = asyncio.create_task(end_of_with(node))
+        await asyncio.sleep(exit_limits.STALL_S + 0.5)
+        assert not exiting.done()
+        peer.resume()
+        await exiting
+        async with cluster.async_client() as kv:
+            assert await kv.batch_get(list(VALUES)) == list(VALUES.values())
 
 
 @pytest.mark.parametrize("copies", [1, 2])
