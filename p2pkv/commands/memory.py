@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -70,12 +69,7 @@ def _visit(file: KeptFile, free: bool) -> dict[str, Any] | None:
     try:
         row |= {"taken_bytes": 512 * file.path.lstat().st_blocks}
         row |= {"values": None, "stopped_at": None, "freed": free}
-        with suppress(kept_memory.Unusable, OSError):
-            fd = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
-            try:
-                kept = kept_memory.read(fd).description
-            finally:
-                os.close(fd)
+        if kept := kept_memory.describe(file.path):
             row |= {"values": kept.values, "stopped_at": kept.stopped_at}
         if free:
             kept_memory.free(file.path)

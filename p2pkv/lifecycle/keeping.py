@@ -20,8 +20,10 @@ import logging
 import mmap
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -30,10 +32,11 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import Testimony
 from p2pkv.errors import ConfigError
+from p2pkv.lifecycle.other_clusters import etcd_addresses, why_to_free
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
 from p2pkv.store import kept_memory, pages
-from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file
+from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file, rename_new
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.kept_memory import Contents, Description, Unusable
 from p2pkv.store.lent_memory import FOR_GOOD, NOBODY, LentMemory
@@ -59,10 +62,16 @@ NOTHING_LEFT: Final = "its last process was killed, its host has rebooted, or /d
 class Keeping:
     """Adopts the memory that the node's last process has kept, and keeps it for the next."""
 
-    def __init__(self, config: NodeConfig, cluster_id: str, expects_memory: bool = False) -> None:
-        self._usual_path = kept_memory.path_of(config.cluster, config.node_id)
-        self._users_path = kept_memory.path_for_this_user(config.cluster, config.node_id)
-        self.path = self._users_path if self._users_path.exists() else self._usual_path
+    def __init__(
+        self,
+        config: NodeConfig,
+        cluster_id: str,
+        expects_memory: bool = False,
+        is_first_start: bool = True,
+    ) -> None:
+        self._paths = kept_memory.paths_of(config.cluster, config.node_id, cluster_id)
+        self.path = self._paths[0]
+        self._is_first_start = is_first_start
         self.stranded_bytes = 0
         """The bytes of kept memory on this host that no node can use."""
         self._why_not_adopted = NOTHING_LEFT if expects_memory else ""
@@ -110,7 +119,8 @@ class Keeping:
 
     def open_arena(self, testimony: Testimony | None) -> Arena:
         """Returns the kept memory as an arena, or else a new one. The call blocks."""
-        config, file = self._config, self._take_file(testimony)
+        config = self._config
+        file = self._take_file(testimony) if self._find_file() else None
         size = self._lent.arena_bytes(config.memory_limit_bytes)
         if cut := config.memory_limit_bytes - size:
             message = (
@@ -135,6 +145,26 @@ class Keeping:
             raise
         return self._arena
 
+    def _find_file(self) -> bool:
+        """Sets ``path`` to the node's kept memory, if any, and frees that of deleted clusters."""
+        config, own, unreadable = self._config, [], []
+        for path, cluster, node_id in kept_memory.find_all():
+            if (cluster, node_id) != (config.cluster, config.node_id):
+                continue
+            kept = kept_memory.describe(path)
+            if kept and kept.cluster_id != self._cluster_id:
+                if why := why_to_free(kept, config, self._is_first_start):
+                    self._free(path, Unusable(why))
+                else:
+                    log.info("%s stays, because it belongs to another cluster of this name", path)
+            elif kept and path in self._paths:
+                own.append((kept.stopped_at, path))
+            elif path in self._paths:
+                unreadable.append((0.0, path))
+        if found := own or unreadable:
+            _, self.path = max(found)
+        return bool(found)
+
     def _take_file(self, testimony: Testimony | None) -> EarlierFile | None:
         fd = None
         try:
@@ -151,12 +181,12 @@ class Keeping:
         except FileNotFoundError:
             return None
         except PermissionError:
-            self._free(Unusable("it is not a file of this user"))
+            self._free(self.path, Unusable("it is not a file of this user"))
             return None
         except (Unusable, OSError) as why:
             if fd is not None:
                 os.close(fd)
-            self._free(why)
+            self._free(self.path, why)
             return None
         self.adopted, self._untouched, self._lent = contents.description, contents, lent
         self._found_bytes = os.fstat(fd).st_size
@@ -165,7 +195,7 @@ class Keeping:
 
     def _check(self, kept: Description, testimony: Testimony | None) -> None:
         if kept.cluster_id != self._cluster_id:
-            raise Unusable("it belongs to an earlier cluster of this name")
+            raise Unusable("it belongs to another cluster of this name")
         if testimony is not None and testimony.receipt < kept.receipt:
             raise Unusable("etcd has lost data since, so nobody knows what was deleted")
         if kept.host_boot != host_id() or _listed_at(kept) is None:
@@ -183,14 +213,14 @@ class Keeping:
         if inside + behind > size // LENT_DIVISOR:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
-    def _free(self, why: Exception) -> None:
+    def _free(self, path: Path, why: Exception) -> None:
         self._why_not_adopted = f"its kept memory was not adopted, as {why}"
         try:
-            kept_memory.free(self.path)
+            kept_memory.free(path)
         except OSError as e:
-            log.warning("%s is neither adopted nor freed: %s; %s", self.path, why, e.strerror)
+            log.warning("%s is neither adopted nor freed: %s; %s", path, why, e.strerror)
         else:
-            log.warning("the memory kept in %s is freed, because %s", self.path, why)
+            log.warning("the memory kept in %s is freed, because %s", path, why)
 
     @contextmanager
     def earlier(self) -> Iterator[Earlier | None]:
@@ -275,6 +305,7 @@ class Keeping:
             clock_ns=now,
             notes=store.dormant.notes,
             lent=[],
+            etcd=etcd_addresses(self._config),
         )
         self._listed = description, inventory.rows
 
@@ -293,7 +324,7 @@ class Keeping:
         try:
             if self._untouched:
                 self._put_back(arena.fd, self._untouched)
-                arena.close(keep_as=self.path)
+                self._keep_by(arena.close)
             elif self._listed:
                 self._write(*self._listed)
             elif self.adopted:
@@ -308,16 +339,25 @@ class Keeping:
         for part in self._lent.take_returned(arena.fd):
             if part[0] >= arena.size:
                 pages.free(arena.fd, *part)
-        # A file still at the usual path belongs to another user, since startup neither adopted nor
-        # freed it. Use the per-user path instead.
-        self.path = self._users_path if os.path.lexists(self._usual_path) else self._usual_path
         if arena.is_removed:
             self._move_to_new_file(description, rows)
         else:
             lent = self._lent.listed()
             kept_memory.append(arena.fd, msgspec.structs.replace(description, lent=lent), rows)
-            arena.close(keep_as=self.path)
+            self._keep_by(arena.close)
         log.info("%d values are kept in %s for the next process", description.values, self.path)
+
+    def _keep_by(self, rename: Callable[[Path], None]) -> None:
+        """Renames the memory to the first free path. Another cluster's node may compete for it."""
+        *shared, unique = self._paths
+        for path in shared:
+            self.path = path
+            with suppress(FileExistsError):
+                rename(path)
+                return
+        self.path = unique
+        unique.unlink(missing_ok=True)
+        rename(unique)
 
     def _move_to_new_file(self, description: Description, rows: msgspec.Raw) -> None:
         """Copies the arena to a new file, because Linux cannot relink a deleted one.
@@ -338,7 +378,7 @@ class Keeping:
                         file.write(step)
                         self._free_unlent(arena.fd, start, start + len(step))
             kept_memory.append(fd, description, rows)
-            path.rename(self.path)
+            self._keep_by(partial(rename_new, path))
         finally:
             path.unlink(missing_ok=True)
             os.close(fd)

@@ -305,7 +305,8 @@ class Lifecycle:
         # the host lock proves that the previous process has written its final receipt (see
         # ``receipts``).
         testimony = returning.for_disk(await authority.disks.testimony(config.node_id))
-        keeping = Keeping(config, meta.cluster_id, found.expects_memory)
+        is_first_start = config.node_id not in found.view.boots
+        keeping = Keeping(config, meta.cluster_id, found.expects_memory, is_first_start)
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         at_stop.push_async_callback(keeping.aclose)
         leave_memory(arena)

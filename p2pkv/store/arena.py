@@ -239,7 +239,7 @@ class Arena:
         """Removes the file. The memory itself is freed when the last view of it is released.
 
         With ``keep_as``, the file is renamed to that path instead, for a warm restart. If renaming
-        raises OSError, the arena stays open.
+        raises OSError, as it does if that path exists, the arena stays open.
         """
         if self.closed:
             return
@@ -247,7 +247,7 @@ class Arena:
         if keep_as is None:
             self.path.unlink(missing_ok=True)
         else:
-            self.path.rename(keep_as)
+            rename_new(self.path, keep_as)
             fcntl.flock(self.fd, fcntl.LOCK_UN)  # Or a surviving mapping would hold the lock.
         self.closed = True
         os.close(self.fd)
@@ -354,6 +354,12 @@ def _check(size_bytes: int, label: str) -> None:
         raise ConfigError(f"memory_limit_bytes = {size_bytes}: must be positive")
     if not _LABEL.fullmatch(label):
         raise ConfigError(f"label = {label!r}: must be up to 64 of a-z A-Z 0-9 . _ -")
+
+
+def rename_new(path: Path, to: Path) -> None:
+    """Renames a file, but raises FileExistsError instead of replacing another."""
+    os.link(path, to)
+    path.unlink()
 
 
 def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool, taken: int) -> bool:

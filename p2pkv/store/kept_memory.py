@@ -72,6 +72,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """When the inventory was created, on the monotonic clock named by ``clock``."""
     notes: dict[Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS_MAX)], bytes]
     lent: list[LentPart]
+    etcd: tuple[str, ...] = ()
+    """The addresses of the cluster's etcd. Release 0.8 and earlier do not record them."""
 
 
 class KeptFile(NamedTuple):
@@ -88,8 +90,18 @@ def path_of(cluster: str, node_id: str, directory: str | Path = SHM_DIRECTORY) -
 
 
 def path_for_this_user(cluster: str, node_id: str) -> Path:
-    """Returns the fallback kept-memory path, for when another user's file has the usual one."""
+    """Returns the fallback kept-memory path, for when another file has the usual one."""
     return path_of(f"{cluster}@{os.geteuid()}", node_id)
+
+
+def paths_of(cluster: str, node_id: str, cluster_id: str) -> tuple[Path, ...]:
+    """Returns the paths at which a node may keep its memory. It uses the first that is free.
+
+    Another Unix user, or another cluster of the same name, may occupy all but the last. The last is
+    not preferred, because a node that is rolled back to release 0.8 would not find it.
+    """
+    unique = f"{cluster}@{os.geteuid()}@{xxh3_64(cluster_id.encode()).hexdigest()}"
+    return path_of(cluster, node_id), path_for_this_user(cluster, node_id), path_of(unique, node_id)
 
 
 def find_all(directory: str | Path = SHM_DIRECTORY) -> Iterator[KeptFile]:
@@ -104,8 +116,8 @@ def stranded_bytes(
 ) -> int:
     """Returns the size of the abandoned kept memory on this running node's host.
 
-    It counts files with this node's id, which were left under another Unix user, and other nodes'
-    files older than ``ABANDONED_AFTER_S``. ``now`` is the Unix time.
+    It counts files with this node's id that another Unix user has left, and files older than
+    ``ABANDONED_AFTER_S``. ``now`` is the Unix time.
     """
     total = 0
     for file in find_all(directory):
@@ -113,7 +125,8 @@ def stranded_bytes(
             status = file.path.lstat()
             taken, is_old = 512 * status.st_blocks, now - status.st_mtime > ABANDONED_AFTER_S
             if file.cluster == cluster:
-                total += taken if is_old or file.node_id == node_id else 0
+                is_of_former_user = file.node_id == node_id and status.st_uid != os.geteuid()
+                total += taken if is_old or is_of_former_user else 0
             elif is_old and taken >= FOREIGN_BYTES_MIN:
                 total += taken
     return total
@@ -159,8 +172,19 @@ class Contents(NamedTuple):
     """Description and inventory begin at this offset of the file."""
 
 
-def read(fd: int) -> Contents:
-    """Returns what ``append`` has written. Raises Unusable."""
+def describe(path: Path) -> Description | None:
+    """Returns a file's unverified description, or None if it is unreadable. Takes no lock."""
+    with suppress(Unusable, OSError):
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            return read(fd, with_rows=False).description
+        finally:
+            os.close(fd)
+    return None
+
+
+def read(fd: int, *, with_rows: bool = True) -> Contents:
+    """Returns what ``append`` has written, verified only ``with_rows``. Raises Unusable."""
     status = os.fstat(fd)
     end = status.st_size - TRAILER.size
     if end < 0 or not (trailer := os.pread(fd, TRAILER.size, end)).endswith(MAGIC):
@@ -174,8 +198,8 @@ def read(fd: int) -> Contents:
         raise Unusable("its inventory is damaged")
     with open(fd, "rb", closefd=False) as file:
         file.seek(start)
-        text, rows = file.read(text_bytes), file.read(row_bytes)
-    if _checksum(text, rows) != checksum:
+        text, rows = file.read(text_bytes), file.read(row_bytes if with_rows else 0)
+    if with_rows and _checksum(text, rows) != checksum:
         raise Unusable("its inventory is damaged")
     try:
         description = msgspec.json.decode(text, type=Description)

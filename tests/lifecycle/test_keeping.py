@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 import secrets
+import socket
 import time
 from contextlib import ExitStack, closing
 from functools import partial
@@ -48,8 +49,11 @@ class Life(Keyed):
     def __init__(self, cluster, boot, memory=MEMORY, cluster_id="f", receipt=9, mark="", **limits):
         on_stop = limits.pop("on_stop", "keep")
         fields = {"cluster": cluster, "node_id": "n", "on_stop": on_stop, "prefault": True}
+        if etcd := limits.pop("etcd", None):
+            fields["etcd"] = {"endpoints": [f"http://127.0.0.1:{etcd.getsockname()[1]}"]}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping, self.boot = Keeping(config, cluster_id), boot
+        self.keeping = Keeping(config, cluster_id, is_first_start=limits.pop("is_first", True))
+        self.boot = boot
         self.arena = self.keeping.open_arena(Receipt(receipt))
         limits.setdefault("metadata_limit_bytes", MIB)
         with ExitStack() as failing, self.keeping.earlier() as earlier:
@@ -92,8 +96,9 @@ class Life(Keyed):
 def cluster():
     name = f"test-{secrets.token_hex(4)}"
     yield name
-    kept_memory.path_of(name, "n").unlink(missing_ok=True)
-    kept_memory.path_for_this_user(name, "n").unlink(missing_ok=True)
+    for file in kept_memory.find_all():
+        if file.cluster == name:
+            file.path.unlink()
 
 
 @pytest.fixture
@@ -413,6 +418,34 @@ def test_another_nodes_memory_is_stranded_after_an_hour(tmp_path):
     now = time.time()
     assert kept_memory.stranded_bytes("ours", "n", now, tmp_path) == 0
     assert MEMORY <= kept_memory.stranded_bytes("ours", "n", now + 4000, tmp_path) < 2 * MEMORY
+
+
+def test_clusters_of_one_name_each_keep_their_memory(start):
+    lives = {name: start(cluster_id=name).serve(1) for name in "abc"}
+    for name, life in lives.items():
+        life.fill([name.encode()])
+        life.stop()
+    for name in "bca":
+        life = start(cluster_id=name, is_first=False).serve(2)
+        assert not life.missing([name.encode()])
+        life.keeping.look_at_files()
+        assert life.keeping.stranded_bytes < MEMORY
+
+
+@pytest.mark.parametrize("other", ["live", "deleted", "deleted later", "too large"])
+def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(start, monkeypatch, other):
+    with socket.socket() as etcd:
+        etcd.bind(("127.0.0.1", 0))
+        if "deleted" not in other:
+            etcd.listen()
+        first = start(etcd=etcd).serve(1)
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: 1.0)
+            first.stop()
+        if other == "too large":
+            monkeypatch.setattr("p2pkv.lifecycle.other_clusters.headroom", lambda: 0)
+        start(cluster_id="new", is_first=other != "deleted later")
+        assert first.keeping.path.exists() == (other == "live")
 
 
 # -- what is not

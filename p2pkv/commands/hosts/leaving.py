@@ -32,6 +32,7 @@ from p2pkv.config import NodeConfig, host_files
 from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
 from p2pkv.etcd.term_files import term_of
 from p2pkv.host.node_lock import remove_stale_locks
+from p2pkv.lifecycle.other_clusters import has_other_etcd
 from p2pkv.monitoring.formatting import counted
 from p2pkv.placement.records import View
 from p2pkv.store import arena, kept_memory
@@ -176,6 +177,8 @@ def remove(host: Installation, config: NodeConfig) -> None:
 def _free_memory(config: NodeConfig) -> None:
     for file in kept_memory.find_all():
         if (file.cluster, file.node_id) == (config.cluster, config.node_id):
+            if (kept := kept_memory.describe(file.path)) and has_other_etcd(kept, config):
+                continue
             with suppress(FileNotFoundError, BlockingIOError):
                 kept_memory.free(file.path)
     for path, node_id in arena.find_stale():
