@@ -68,6 +68,7 @@ from p2pkv.protocol.replica_messages import CONTROL_MESSAGE, QUORUM_LEASE
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
+from p2pkv.replicas.backup_check import BackupCheck
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
@@ -417,7 +418,12 @@ class Node:
         )
         pulling = PullingPeers(driver, None if self._fabric is None else self._welcome_of)
         copied, random = self._journal.copied, self._random
-        left = self._left_behind = LeftBehind(self._cluster_view, self._store, self._has_disk)
+        self._anti_entropy = AntiEntropy(
+            config, self._journal, driver, random, has_disk=self._has_disk
+        )
+        backups = BackupCheck(self._store, driver, self._anti_entropy.in_step, config.beacon_s)
+        left = LeftBehind(self._cluster_view, self._store, self._has_disk, backups)
+        self._left_behind = left
         self._copier = Copier(
             config,
             self._store,
@@ -452,9 +458,6 @@ class Node:
             self._publish_serving_deadlines,
             self._quorum_leases,
             pulling,
-        )
-        self._anti_entropy = AntiEntropy(
-            config, self._journal, driver, self._random, has_disk=self._has_disk
         )
         self._used_values = UsedValues(self._journal, self._anti_entropy, driver)
         self._touches = Touches(

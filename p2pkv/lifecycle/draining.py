@@ -5,20 +5,21 @@ most 2 s, because a write that arrived as it exits would be Indeterminate. If no
 registered in etcd, the drain waits for the peers that may return. The reason is that all
 registrations expire together when etcd's leader stalls, and are restored a moment later.
 
-Each bucket moves once, with both its in-memory values and its on-disk values (*disk blocks*). If a
-command has requested the drain with a time limit (``DRAIN_WITHIN``), disk blocks are sent only if
-enough time remains for the other buckets' in-memory values, so that the first buckets do not use up
-that limit. ``drain_timeout_s`` and the timeout of ``Node.drain`` reserve no such time.
+Each bucket moves once, with both its in-memory values and its on-disk values (*disk blocks*). A
+drain has a deadline if the node stops afterwards, or if a command has set one (``DRAIN_WITHIN``).
+Disk blocks are then sent only if enough time remains for the other buckets' in-memory values. The
+timeout of ``Node.drain`` is no such deadline, because the drain continues after it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from random import Random
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.host.listening import is_any_listening
 from p2pkv.membership.failure_detector import FailureDetector
@@ -30,6 +31,7 @@ from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
+from p2pkv.replicas.backup_check import BackupCheck
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.store import Store
@@ -45,8 +47,14 @@ MEMORY_MARGIN = 2
 """A drain with a deadline reserves this multiple of the in-memory values' transfer time."""
 HANDOVER_S = 0.1
 """The time that a drain with a deadline reserves per bucket, for planning and etcd writes."""
+SCHEDULE_MARGIN = 1.25
+"""A drain skips nothing while it has this multiple of the time that all its values need."""
+PROGRESS_MIN = 0.1
+"""A drain's pace is computed as if at least this fraction were done, since its start is slow."""
+CHECK_MAX_S, CHECK_SHARE = 10.0, 0.25
+"""Checking the backups delays a drain by at most this long, and this fraction of its time limit."""
 RECOUNT_NS = 200 * MILLISECOND_NS
-"""How long the total size of the in-memory values is cached between snapshot pieces."""
+"""How long the total size of the values is cached between snapshot pieces."""
 PROBE_EVERY_NS, PROBED_MAX = SECOND_NS, 16
 """How often a stalled exit checks whether its peers' processes exist, and how many it checks."""
 
@@ -59,8 +67,15 @@ class LeftBehind:
     """
 
     def __init__(
-        self, cluster_view: ClusterView, store: Store, has_disk: Callable[[Member], bool]
+        self,
+        cluster_view: ClusterView,
+        store: Store,
+        has_disk: Callable[[Member], bool],
+        backups: BackupCheck,
     ) -> None:
+        self.backups = backups
+        self._evicted = 0
+        """The number of values only in memory that promoted backups had evicted."""
         self._cluster_view = cluster_view
         self._store = store
         self._has_disk = has_disk
@@ -72,7 +87,14 @@ class LeftBehind:
         """The number of values only on disk, for each bucket that has no new primary yet."""
         self.deadline_ns: int | None = None
         """The time at which the drain must be over, if it has a limit."""
-        self._memory_bytes = self._recount_ns = 0
+        self._memory_bytes = self._all_bytes = self._recount_ns = 0
+        self._start: tuple[int, int, int] | None = None
+        """The time, the number of buckets and their bytes when the first snapshot was sent."""
+
+    def finish_within(self, limit_s: float) -> None:
+        """Sets the deadline, unless there is an earlier one."""
+        deadline_ns = monotonic() + seconds(limit_s)
+        self.deadline_ns = min(deadline_ns, self.deadline_ns or deadline_ns)
 
     def has_time_for_disk(self, bytes_per_s: float, now: int) -> bool:
         """Returns True if the drain's deadline leaves time to send disk blocks too.
@@ -82,14 +104,33 @@ class LeftBehind:
         """
         if self.deadline_ns is None:
             return True
-        view = self._cluster_view
         if now >= self._recount_ns:
-            ours = (b for b, found in view.view.buckets.items() if found.record.primary == view.me)
-            summaries = filter(None, map(self._store.summary, ours))
-            self._memory_bytes = sum(summary.value_bytes for summary in summaries)
+            self._recount()
             self._recount_ns = now + RECOUNT_NS
-        needed_s = MEMORY_MARGIN * self._memory_bytes / bytes_per_s + HANDOVER_S * view.owned
+        owned = self._cluster_view.owned
+        needed_s = MEMORY_MARGIN * self._memory_bytes / bytes_per_s + HANDOVER_S * owned
+        if self._store.tier:
+            # That reserve is generous, and must not cost blocks in a drain that is on schedule.
+            needed_s = min(needed_s, SCHEDULE_MARGIN * self._remaining_s(bytes_per_s, now))
         return now + needed_s * SECOND_NS < self.deadline_ns
+
+    def _recount(self) -> None:
+        view, tier = self._cluster_view, self._store.tier
+        self._memory_bytes = self._all_bytes = 0
+        for bucket, found in view.view.buckets.items():
+            if found.record.primary == view.me and (summary := self._store.summary(bucket)):
+                self._memory_bytes += summary.value_bytes
+                # A value that is both in memory and on disk moves only once.
+                disk_bytes = tier.disk.held([bucket])[1] if tier else 0
+                self._all_bytes += max(summary.value_bytes, disk_bytes)
+
+    def _remaining_s(self, bytes_per_s: float, now: int) -> float:
+        """Estimates how long all remaining values need, from the rate and from the pace so far."""
+        owned = self._cluster_view.owned
+        self._start = self._start or (now, max(1, owned), max(1, self._all_bytes))
+        began, buckets, all_bytes = self._start
+        done = max(PROGRESS_MIN, 1 - owned / buckets, 1 - self._all_bytes / all_bytes)
+        return max(self._all_bytes / bytes_per_s, (now - began) / SECOND_NS * (1 - done) / done)
 
     @property
     def values(self) -> int:
@@ -105,10 +146,13 @@ class LeftBehind:
         if self._by_bucket is not None:
             return
         self._by_bucket, self._only_on_disk = {}, {}
+        self._start, self._evicted = None, 0
+        self.backups.reset()
         me, tier = self._cluster_view.me, self._store.tier
         for bucket, found in self._cluster_view.view.buckets.items():
-            if tier and found.record.primary == me and (summary := self._store.summary(bucket)):
-                self._only_on_disk[bucket] = tier.disk.count(bucket) - summary.objects
+            if found.record.primary == me and (summary := self._store.summary(bucket)):
+                on_disk = tier.disk.count(bucket) if tier else 0
+                self._only_on_disk[bucket] = max(0, on_disk - summary.objects)
 
     def follow_record(self) -> None:
         """Starts or stops counting when the ``draining`` flag in this node's record changes.
@@ -124,9 +168,9 @@ class LeftBehind:
                 self._by_bucket = self.deadline_ns = None
 
     def follow_buckets(self, news: News) -> None:
-        """Counts the disk blocks of buckets that a backup without a disk has taken over.
+        """Counts the values that a promoted backup lacks, since it receives no snapshot.
 
-        Promoting a backup sends no snapshot, so the new primary lacks these blocks.
+        Values that were only in memory count as evicted. As with one copy, they fail no drain.
         """
         for bucket in news.keys() & self._only_on_disk.keys():
             found = news[bucket]
@@ -134,6 +178,19 @@ class LeftBehind:
                 blocks = self._only_on_disk.pop(bucket)
                 if not self._has_disk(found.record.primary):
                     self.note(bucket, blocks)
+                self.note(bucket, self.backups.on_disk[bucket, found.record.primary])
+                self._evicted += self.backups.in_memory[bucket, found.record.primary]
+                if self.is_counting and not self._only_on_disk:
+                    self._warn_of_backups()
+
+    def _warn_of_backups(self) -> None:
+        if self._evicted:
+            log.warning("the drain loses %d values that the backups had evicted", self._evicted)
+        if not self.backups.is_complete:
+            log.warning(
+                "the drain could not check all backups in time, so it may lose more values than "
+                "it reports"
+            )
 
     def note(self, bucket: int, values: int) -> None:
         """Notes that a new holder of the bucket lacks this many values."""
@@ -161,6 +218,7 @@ class Draining:
         self._random = chance
         self._asked = asyncio.Event()
         self._wanted = False
+        self._check_s = CHECK_MAX_S
         self._published = False
         """The value of ``draining`` that was last written to this node's record."""
         self._running = False
@@ -189,10 +247,11 @@ class Draining:
         self, session: Session, body: wire.DrainWithin, frames: Frames, now: int
     ) -> Response:
         self._left_behind.deadline_ns = now + body.limit_ms * MILLISECOND_NS
-        self._ask(True)
+        self._ask(True, body.limit_ms / 1000)
         return Kind.PONG, wire.Empty(), ()
 
-    def _ask(self, draining: bool) -> None:
+    def _ask(self, draining: bool, limit_s: float = math.inf) -> None:
+        self._check_s = min(CHECK_MAX_S, CHECK_SHARE * limit_s)
         if draining:
             self._left_behind.begin()
         self._wanted = draining
@@ -209,7 +268,8 @@ class Draining:
             while True:
                 await self._asked.wait()
                 self._asked.clear()
-                wanted = self._wanted
+                if wanted := self._wanted:
+                    await self._left_behind.backups.run(self._check_s)
                 try:
                     await self._authority.update_node(draining=wanted)
                     self._published = wanted
@@ -232,7 +292,7 @@ class Draining:
 
         Returns False if that takes longer than ``limit_s``, or if no node can take them.
         """
-        self._ask(True)
+        self._ask(True, limit_s)
         waits = False
         try:
             async with asyncio.timeout(limit_s):

@@ -74,6 +74,7 @@ rather than the bandwidth that ``moves_max`` protects.
 """
 FILES_EVERY_S = 5.0
 """A node checks the files in /dev/shm this often, since others may remove or abandon them."""
+INTERRUPTED = " (the handover was interrupted)"
 
 
 class End(enum.Enum):
@@ -133,8 +134,8 @@ class Lifecycle:
         if self._is_serving and not hurry.is_set():
             if self.comes_back:
                 await unless(hurry, self._hand_over())
-            else:
-                end = await unless(hurry, self._move_away())
+            elif (end := await unless(hurry, self._move_away())) is None:
+                self._warn_of_loss(INTERRUPTED)
         handed_over()
         await self.stop()
         return End.RESTARTING if self.comes_back else end or End.STOPPED
@@ -145,6 +146,8 @@ class Lifecycle:
         try:
             if self._is_serving and not hurry.is_set():
                 await unless(hurry, self._hand_over_at_exit())
+                if hurry.is_set() and not self.comes_back:
+                    self._warn_of_loss(INTERRUPTED)
         finally:
             await self.stop()
 
@@ -199,7 +202,12 @@ class Lifecycle:
         assert self._authority is not None
         view, copier = parts.cluster_view, parts.copier
         stalled = until_stalled(
-            lambda: (view.held, view.owned, copier.progress_ns),
+            lambda: (
+                view.held,
+                view.owned,
+                copier.progress_ns,
+                parts.left_behind.backups.responses,
+            ),
             draining.awaits_live_peer,
             self._authority,
             self._budget,
@@ -217,12 +225,13 @@ class Lifecycle:
         stored = figures["value_bytes"] + figures.get("disk_value_bytes", 0)
         if stored <= NEARLY_EMPTY_S * self._config.move_bytes_per_s:
             parts.replicas.allow_copies(NEARLY_EMPTY_MOVES)
+        parts.left_behind.finish_within(self._config.drain_timeout_s)
         planning = parts.planner.plan_exit(lambda: draining.dead() | parts.replicas.dead)
         why = await _first(stalled, drain(), planning)
         if draining.is_last():
             log.info("no other node is left to take the buckets")
-        elif view.owned or parts.left_behind.values:
-            self._warn_of_loss(parts, f" ({why})")
+        else:
+            self._warn_of_loss(f" ({why})")
 
     async def _move_away(self) -> End:
         config, parts = self._config, self._parts
@@ -231,22 +240,29 @@ class Lifecycle:
         disk_s = parts.stats().figures.get("disk_value_bytes", 0) / config.move_bytes_per_s
         if disk_s > config.drain_timeout_s:
             log.warning(
-                "the disk needs %d s to move, more than drain_timeout_s: see disk.md", disk_s
+                "the disk needs %d s to move, more than drain_timeout_s, so memory goes first",
+                disk_s,
             )
         deadline = time.monotonic() + config.drain_timeout_s
+        parts.left_behind.finish_within(config.drain_timeout_s)
         if await self.drain(config.drain_timeout_s):
             return End.DRAINED
-        self._warn_of_loss(parts)
+        self._warn_of_loss()
+        if parts.cluster_view.held and not parts.cluster_view.owned:
+            log.warning("%d backup copies were not handed over", parts.cluster_view.held)
         if parts.left_behind.values and not parts.cluster_view.owned:
             return End.LEFT_VALUES
         return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
 
-    def _warn_of_loss(self, parts: NodeParts, why: str = "") -> None:
+    def _warn_of_loss(self, why: str = "") -> None:
+        if (parts := self._parts) is None:
+            return
         held, left = parts.cluster_view.owned, parts.left_behind.values
-        if left and not held:
+        if left:
             log.warning(
                 "%d values were not handed over: there was no space, disk or time for them", left
             )
+        if not held:
             return
         has_disk = self._config.disk_path
         but = ", but for what is on disk if this node is back in time" if has_disk else ""

@@ -23,6 +23,7 @@ from p2pkv.commands.drain import held
 from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import RECEIPT
 from p2pkv.host.processes import python_command
+from p2pkv.lifecycle.life import End
 from p2pkv.node import Node
 from p2pkv.operations.calls import Operations
 from p2pkv.server import disk_requests
@@ -294,6 +295,46 @@ def test_a_drain_with_a_limit_moves_the_memory_of_all_buckets(etcd, tmp_path):
         wait_for(lambda: 8 in [s.figures["buckets_owned"] for s in kv.stats().values()], "the end")
         assert not wrong(kv, pinned)
         assert 0 < drain(cluster, etcd, "n0")[1] <= len(wrong(kv, old))
+
+
+@pytest.mark.parametrize("disk_fits", [True, False])
+async def test_a_stop_skips_disk_blocks_only_for_lack_of_time(
+    etcd, tmp_path, monkeypatch, disk_fits
+):
+    # The reserve for handovers exceeds the limit, as it does with thousands of buckets.
+    monkeypatch.setattr("p2pkv.lifecycle.draining.HANDOVER_S", FOREVER_S)
+    own = {"disk_path": [str(tmp_path / "n0")], "disk_limit": 256 * MIB, "drain_timeout_s": 60}
+    own |= {"move_bytes_per_s": 512 * MIB if disk_fits else 16 * KIB}
+    old = {b"old/%d" % n: bytes(64 * KIB) for n in range(200)}
+    new = {b"new/%d" % n: b"new" for n in range(50)}
+    async with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.async_client() as kv:
+        config = cluster.node_config("n0", **own)
+        async with Node(config) as node:
+            for key, value in old.items():
+                await kv.put(key, value)
+                await until(lambda: not node.stats().figures["disk_writes_waiting"])
+        async with Node(config) as node:
+            await kv.batch_put(new)
+            other = {"disk_path": [str(tmp_path / "n1")], "disk_limit": 256 * MIB, "weight": 0.001}
+            cluster.add_node("n1", wait=False, **other)
+            await until(lambda: "n1" in node._cluster_view.view.nodes)
+            end = await node.lifecycle.leave(asyncio.Event())
+        assert end is (End.DRAINED if disk_fits else End.LEFT_VALUES)
+        assert all(await kv.batch_exists(list(new)))
+        assert all(await kv.batch_exists(list(old))) == disk_fits
+
+
+def test_a_drain_reports_the_blocks_that_a_backup_with_a_disk_lacks(etcd, tmp_path):
+    config = SMALL | {"replication_factor": 2}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        cluster.add_node("n1", wait=False, disk_path=[str(tmp_path / "n1")], disk_limit=16 * MIB)
+        start(cluster, tmp_path, "n0")
+        keys = list(fill(kv, b"k", 800))
+        before = sum(kv.batch_exists(keys))
+        code, left = drain(cluster, etcd, "n0")
+        assert code == 1
+        assert 0 < left <= before - sum(kv.batch_exists(keys))
+        assert cluster["n0"].terminate() == 1
 
 
 def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path, monkeypatch):

@@ -106,3 +106,26 @@ async def test_a_single_bucket_may_take_longer_than_a_stall(etcd):
         await until(lambda: "heir" in node._cluster_view.view.nodes)
         await end_of_with(node)
         assert await heir.client(TIMEOUT_S).get("slow") == value
+
+
+async def test_an_exit_reports_the_values_that_a_small_backup_had_evicted(etcd, caplog):
+    config = SMALL | {"replication_factor": 2, "limits": {"message_bytes_max": 1 << 20}}
+    async with Cluster(0, etcd=etcd, **config) as cluster, AsyncExitStack() as stack:
+        node = await embedded(cluster, stack)
+        small = await embedded(cluster, stack, "small", memory_limit_bytes=4 << 20)
+        await asyncio.to_thread(cluster.wait_settled, ["embedded", "small"])
+        kv = small.client(TIMEOUT_S)
+        for key in VALUES:
+            await kv.put(key, bytes(128 << 10))
+        await end_of_with(node)
+    assert "values that the backups had evicted" in caplog.text
+
+
+async def test_an_interrupted_drain_reports_its_loss(etcd, caplog):
+    async with Cluster(1, etcd=etcd, **SMALL) as cluster, AsyncExitStack() as stack:
+        node, hurry = await embedded(cluster, stack), asyncio.Event()
+        await asyncio.to_thread(cluster.wait_settled, ["n0", "embedded"])
+        cluster["n0"].kill()
+        asyncio.get_running_loop().call_soon(hurry.set)
+        await node.lifecycle.leave(hurry)
+    assert "buckets were not handed over (the handover was interrupted)" in caplog.text

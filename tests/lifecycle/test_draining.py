@@ -25,6 +25,7 @@ from p2pkv.membership.swim import Swim
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol import wire
+from p2pkv.replicas.backup_check import BackupCheck
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
@@ -61,7 +62,8 @@ class Leaving:
         liveness = FailureDetector(swim, Any, Digest)
         authority: Any = self
         self.store = store
-        left = self.left = LeftBehind(self.cluster_view, store, lambda _: False)
+        backups = BackupCheck(store, Any, dict, beacon_s=0.1)
+        left = self.left = LeftBehind(self.cluster_view, store, lambda _: False, backups)
         self.part = Draining(
             authority, self.cluster_view, sessions, liveness, left, random.Random(1)
         )
