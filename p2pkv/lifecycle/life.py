@@ -376,6 +376,7 @@ class Lifecycle:
             self._stopping,
             self._renewed,
             self._following,
+            found.view.buckets,
         )
         self._view = await authority.load()
         farewell.parts = parts = assembler.compose(resources, self._view)

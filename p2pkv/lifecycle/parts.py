@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ from p2pkv.membership.rhythm import Rhythm
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
-from p2pkv.placement.records import Meta, View
+from p2pkv.placement.records import Meta, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.local_replicas import Replicas
@@ -28,7 +28,7 @@ from p2pkv.server.one_sided import Fabric
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import KeyFile
-from p2pkv.types import Member
+from p2pkv.types import BucketId, Member
 
 
 class Resources(NamedTuple):
@@ -47,6 +47,8 @@ class Resources(NamedTuple):
     """This event is set when the node's records may have to be written to etcd again."""
     following: Following | None
     """Handles etcd take-overs. None unless ``p2pkv init`` created the cluster's etcd."""
+    buckets_at_start: Mapping[BucketId, Versioned]
+    """The bucket records from before this process registered."""
 
 
 class NodeParts(NamedTuple):

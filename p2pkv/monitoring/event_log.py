@@ -81,6 +81,10 @@ class EventLog:
         """The start of the outage that left buckets under-replicated, or None once it is
         repaired."""
         self._emptied: list[BucketRecord] = []
+        self._reopened: Counter[Member] = Counter()
+        """The number of buckets that were just reset on each other node after its crash."""
+        self._recovering: dict[BucketId, BucketRecord] = {}
+        """The former records of such buckets on this node, until their outcome is recorded."""
         self._unsettled = {bucket for bucket, record in self._records.items() if unsettled(record)}
         self._settled_at: deque[int] = deque(maxlen=256)
         self._settled = self._settled_in_row = 0
@@ -89,6 +93,29 @@ class EventLog:
 
     def hear(self, news: News | members.Event, now: int) -> None:
         self._heard.append((news, now))
+
+    def note_start(self, before: Mapping[BucketId, Versioned]) -> None:
+        """Notes the buckets that were reset on this node between its registration and now."""
+        for bucket, found in before.items():
+            if (record := self._records.get(bucket)) and record.primary == self._me:
+                self._note_reset(bucket, found.record, record)
+
+    def record_recovery(self, inherited: Mapping[int, int], time: float) -> None:
+        """Records the outcome of a restart after a crash, which only the restarted node knows.
+
+        Call it only while no bucket is being opened. ``inherited`` is ``Store.inherited``.
+        """
+        if not self._recovering:
+            return
+        self._time = time
+        me, records, self._recovering = self._me, self._recovering, {}
+        kept = records.keys() & inherited.keys() if any(inherited.values()) else set()
+        if kept:
+            values = counted(sum(inherited[bucket] for bucket in kept), "value", "values")
+            message = f"{me.node} recovered {counted(len(kept), 'bucket', 'buckets')} with {values}"
+            self._record("info", "buckets_recovered", me, message, own=True)
+        if lost := [record for bucket, record in records.items() if bucket not in kept]:
+            self._record("warning", "values_lost", lost[0].primary, _loss(lost), own=True)
 
     def tick(self, now: int, time: float, **conditions: bool) -> list[Event]:
         """Processes the queued gossip and etcd updates, and returns the new events to log.
@@ -107,6 +134,7 @@ class EventLog:
         self._record_arrivals()
         if heard:
             self._record_emptied()
+            self._record_reopened()
             self._record_healed(now)
         self._record_settled(now)
         for name, holds in conditions.items():
@@ -243,11 +271,20 @@ class EventLog:
                     self._settled_at.append(now)
                     self._settled += 1
 
+    def _note_reset(self, bucket: BucketId, old: BucketRecord, new: BucketRecord) -> None:
+        if new.generation <= old.generation or self._is_resumed(old, new):
+            return
+        if not _is_next_boot(old, new):
+            self._emptied.append(old)
+        elif new.primary == self._me:
+            self._recovering[bucket] = old
+        else:
+            self._reopened[new.primary] += 1
+
     def _note_losses(
         self, bucket: BucketId, old: BucketRecord, new: BucketRecord, now: int
     ) -> None:
-        if new.generation > old.generation and not self._is_resumed(old, new):
-            self._emptied.append(old)
+        self._note_reset(bucket, old, new)
         for who, outage in self._outages.items():
             if bucket in outage.unserved and new.primary != who:
                 outage.unserved.remove(bucket)
@@ -271,14 +308,18 @@ class EventLog:
 
     def _record_emptied(self) -> None:
         if self._emptied:
-            holders = listed({member for record in self._emptied for member in record.in_sync})
-            buckets = counted(len(self._emptied), "bucket starts", "buckets start")
-            message = f"{buckets} again empty: their values were lost with {holders}"
-            message += ", unless its disk brings them back"
+            message = f"{_loss(self._emptied)}, unless its disk brings them back"
             if any(self._me in record.in_sync for record in self._emptied):
                 message += "; write-once values on running nodes stay if the absent were forgotten"
             self._record("warning", "values_lost", self._emptied[0].primary, message)
             self._emptied.clear()
+
+    def _record_reopened(self) -> None:
+        for who, count in self._reopened.items():
+            message = f"{who.node} reopens {counted(count, 'bucket', 'buckets')} after an "
+            message += "unplanned restart, with only the values that it can recover"
+            self._record("info", "buckets_reopened", who, message)
+        self._reopened.clear()
 
     def _record_healed(self, now: int) -> None:
         if self._hurt_at is not None and not self._unsettled and self._is_whole():
@@ -311,6 +352,16 @@ class EventLog:
         return all(len(set(copies) - self._outages.keys()) >= factor for copies in in_sync)
 
 
+def _is_next_boot(old: BucketRecord, new: BucketRecord) -> bool:
+    return new.primary.node == old.primary.node and new.primary != old.primary
+
+
+def _loss(records: list[BucketRecord]) -> str:
+    holders = listed({member for record in records for member in record.in_sync})
+    buckets = counted(len(records), "bucket starts", "buckets start")
+    return f"{buckets} again empty: their values were lost with {holders}"
+
+
 def _change(
     old: BucketRecord, new: BucketRecord, planned: bool, resumed: bool
 ) -> tuple[str, str, str] | None:
@@ -327,7 +378,8 @@ def _change(
             f"started again on {new.primary}, with its write-once values at most",
         )
     if new.generation > old.generation:
-        return "info", "bucket_reset", f"started again empty on {new.primary}"
+        how = "was reopened" if _is_next_boot(old, new) else "started again empty"
+        return "info", "bucket_reset", f"{how} on {new.primary}"
     if new.primary != old.primary:
         way = f"from {old.primary} to {new.primary}"
         if planned:

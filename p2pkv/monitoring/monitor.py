@@ -60,6 +60,7 @@ class Monitor:
         self._url = url
         self._me, self._view = parts.cluster_view.me, parts.cluster_view.view
         self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
+        self._event_log.note_start(resources.buckets_at_start)
         self._engines = Engines()
         self.etcd_alarms = EtcdAlarms(resources.authority)
         self._following = resources.following
@@ -86,6 +87,8 @@ class Monitor:
     async def _tick(self, now: int) -> None:
         if now - self._samples[-1][0] >= clock.SECOND_NS:
             self._samples.append((now, self._activity()))
+        if not (store := self._parts.store).backlog:
+            self._event_log.record_recovery(store.inherited, time.time())
         events = self._event_log.tick(
             now,
             time.time(),

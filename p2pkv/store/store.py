@@ -163,6 +163,8 @@ class Store:
         """A pseudo bucket for hot copies of other nodes' values. It is never open."""
         self.buckets: set[int] = set()
         """The buckets that are open, or will be once their ``backlog`` jobs have completed."""
+        self.inherited: dict[int, int] = {}
+        """The buckets that were opened with their dormant values, and the number of those."""
         self.backlog = BucketBacklog()
         self.metadata_limit_bytes = metadata_limit_bytes
         self._size = arena.size & -GRANULE
@@ -395,7 +397,9 @@ class Store:
 
     @property
     def _jobs(self) -> BucketJobs:
-        return BucketJobs(self._call, self.recoveries, self.tier, self.dormant is not None)
+        return BucketJobs(
+            self._call, self.recoveries, self.tier, self.dormant is not None, self.inherited
+        )
 
     def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:
         """Sets the serving deadlines of the buckets from ``first`` on, from an ``array("Q")``.

@@ -228,6 +228,18 @@ def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
         assert wrong(kv, values) == []
 
 
+def test_a_crash_is_logged_as_a_loss_only_if_the_disk_recovers_nothing(etcd, tmp_path):
+    with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
+        start(cluster, tmp_path, "n0", "n1")
+        outlast_buffers(kv)
+        restart(cluster, "n0")
+        cluster.wait(lambda: cluster["n0"].said("n0 recovered"), "the recovery is logged")
+        cluster.wait(lambda: cluster["n1"].said("n0 reopens"), "the peer logs the restart")
+        assert not any(node.said("again empty") for node in cluster)
+        restart(cluster, "n0", disk_wipe=True)
+        cluster.wait(lambda: cluster["n0"].said("were lost with n0@2"), "the loss is logged")
+
+
 def test_blocks_go_with_their_bucket(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")

@@ -347,6 +347,19 @@ def test_a_restarting_node_is_no_fault(copies):
     )
 
 
+def test_a_node_reports_which_buckets_it_recovered_even_if_they_were_reset_early():
+    me, view = Member("a", 2), a_view()
+    reset = replace(record("a", epoch=2, generation=2).record, primary=me, in_sync=(me,))
+    view.buckets = dict.fromkeys(range(3), Versioned(reset, 2))
+    event_log = EventLog(me, view)
+    event_log.note_start(dict.fromkeys(range(3), record("a")))
+    event_log.record_recovery({0: 7, 1: 0}, time=0)
+    assert told(event_log, 0) == [
+        "a recovered 2 buckets with 7 values",
+        "1 bucket starts again empty: their values were lost with a@1",
+    ]
+
+
 def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
     view = a_view()
     view.boots["b"], view.restarts["b"] = 1, Restart(boot=1)
