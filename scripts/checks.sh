@@ -13,6 +13,36 @@ part() {
     say "== $*: $((SECONDS - began)) s"
 }
 
+# two_at_a_time FUNCTION...: two workers each take the next function that has not been started. All
+# functions run, and any failure is fatal at the end. The second worker's output follows the first's.
+two_at_a_time() {
+    local state name failed=()
+    state=$(mktemp -d)
+    # A pipeline keeps both in the foreground. A background job and its children would ignore SIGINT.
+    run_unclaimed "$state" "$@" >"$state/log" 2>&1 | run_unclaimed "$state" "$@"
+    cat "$state/log"
+    for name in "$@"; do
+        [ -e "$state/$name/passed" ] || failed+=("$name")
+    done
+    rm -r "$state"
+    ((${#failed[@]} == 0)) || die "failed: ${failed[*]}"
+}
+
+# run_unclaimed DIR FUNCTION...: one worker of two_at_a_time.
+run_unclaimed() {
+    local name
+    trap 'exit 130' INT # pytest exits normally at SIGINT, after which bash would continue.
+    set +e # In a condition, bash would ignore the failures of all but a function's last command.
+    for name in "${@:2}"; do
+        mkdir "$1/$name" 2>/dev/null || continue
+        (
+            set -e
+            part "$name" </dev/null
+        )
+        (($? != 0)) || : >"$1/$name/passed"
+    done
+}
+
 # if_possible WHAT COMMAND...: runs a command whose exit code 77 means that it cannot run here.
 if_possible() {
     local status=0
@@ -75,7 +105,7 @@ suite() {
     local why
     why=$("$bin/python" -m p2pkv.testing.isolation true 2>&1) ||
         say "NOT RUN: the tests with several hosts: $why"
-    timeout -s INT -k 30 25m scripts/test # interrupted, pytest still tells what failed
+    timeout -s INT -k 30 40m scripts/test # interrupted, pytest still tells what failed
 }
 
 sanitizers() { P2PKV_PYTHON=$bin/python scripts/test-sanitizers; }
