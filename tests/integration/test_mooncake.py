@@ -91,10 +91,10 @@ def store() -> Iterator[MooncakeDistributedStore]:
 
 
 class Pool:
-    """Registered memory, by address."""
+    """Registered memory, by address. Unregistered margins keep it apart from any other pool."""
 
     def __init__(self, store: MooncakeDistributedStore, size: int, fill: bytes = b"") -> None:
-        self.memory = (ctypes.c_ubyte * size)()
+        self.memory = (ctypes.c_ubyte * size).from_buffer(bytearray(size + 128), 64)
         self.ptr = ctypes.addressof(self.memory)
         ctypes.memmove(self.memory, fill, len(fill))
         assert store.register_buffer(self.ptr, size) == 0
@@ -533,6 +533,24 @@ def test_a_value_may_lie_across_adjacent_buffers(store: MooncakeDistributedStore
     assert [store.get_into("across", ptr + at, 200) for at in (-1, 101)] == [INVALID] * 2
     assert store.unregister_buffer(ptr + 100) == 0
     assert store.get_into("across", ptr + 50, 200) == INVALID
+
+
+def test_a_range_stays_in_the_buffer_of_its_pointer(store: MooncakeDistributedStore) -> None:
+    memory = bytearray(96)
+    ptr = address_of(memoryview(memory))
+    assert [store.register_buffer(ptr + at, 32) for at in (0, 32, 64)] == [0, 0, 0]
+    store.put("k", b"0123")
+    snapshot = store.prepare_get_into_ranges_snapshot(["k"])
+    for at, offset in (32, 29), (32, 32), (40, 21), (32, -4), (-8, 8):
+        ranges = [ptr + at], [["k"]], [[[offset]]], [[[0]]], [[[4]]]
+        assert store.get_into_ranges(*ranges) == [[[INVALID]]]
+        assert store.get_into_ranges_from_snapshot(snapshot, *ranges) == [[[INVALID]]]
+    ranges = [ptr + 40], [["k"]], [[[20, 24]]], [[[0, 0]]], [[[4, 4]]]
+    assert store.get_into_ranges(*ranges) == [[[4, INVALID]]]
+    assert memory == bytes(60) + b"0123" + bytes(32)
+    # A session's range states its target, which may span buffers.
+    assert store.batch_get_session_start(["k"]) == [0]
+    assert store.batch_get_into_multi_buffer_ranges(["k"], [[ptr + 30]], [[4]], [[0]]) == [4]
 
 
 def test_zero_copy_operations(store: MooncakeDistributedStore) -> None:

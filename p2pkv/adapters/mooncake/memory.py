@@ -51,6 +51,15 @@ class CallerMemory(RegisteredMemory):
                 return joined
             raise
 
+    def view_in_buffer(self, pointer: int, offset: int, length: int) -> memoryview:
+        """Returns the memory at an offset from a pointer, within the buffer that the pointer is in.
+
+        Raises InvalidArgument for a range outside that buffer, even if its neighbour is registered.
+        """
+        if min(offset, length) < 0:
+            raise InvalidArgument(f"{length} bytes at offset {offset}: must not be negative")
+        return super().view(int(pointer), int(offset) + int(length))[offset:]
+
     def _across(self, address: int, length: int) -> memoryview | None:
         """Returns a view across adjacent registered buffers, or None if the range has a gap."""
         _, views, starts = self.pools

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import starmap
 from numbers import Integral
 from typing import Any
@@ -200,6 +200,9 @@ class PointerCalls(ValueCalls):
         Each range copies ``size`` bytes from ``src_offset`` in the value to ``dst_offset`` in the
         buffer. The offsets, sizes and result are indexed as ``[buffer][key][range]``. Each result
         is the number of bytes copied, or a negative error code.
+
+        Other calls state the size of their target. This one does not, so as in Mooncake, a range
+        must end within the registered buffer that its pointer is in.
         """
         results = _frame(all_keys, all_dst_offsets, all_src_offsets, all_sizes)
         lists = (all_keys, all_dst_offsets, all_src_offsets, all_sizes)
@@ -211,6 +214,7 @@ class PointerCalls(ValueCalls):
             [r[3] for r in ranges],
             [r[4] for r in ranges],
             [r[5] for r in ranges],
+            self._memory.view_in_buffer,
         )
         for (buffer, key, i, *_), outcome in zip(ranges, outcomes, strict=True):
             results[buffer][key][i] = outcome
@@ -238,18 +242,19 @@ class PointerCalls(ValueCalls):
         self,
         what: str,
         keys: Sequence[str],
-        places: Sequence[tuple[int, int]],
+        places: Sequence[tuple[int, ...]],
         sources: Sequence[tuple[int, int]],
+        view: Callable[..., memoryview],
     ) -> list[int]:
-        """Copies (offset, size) ranges of values to (address, size) targets.
+        """Copies (offset, size) ranges of values to the targets ``view(*place)``.
 
         Returns each range's byte count or negative error code.
         """
 
-        def prepare(place: tuple[int, int], source: tuple[int, int]) -> tuple[Any, Any]:
+        def prepare(place: tuple[int, ...], source: tuple[int, int]) -> tuple[Any, Any]:
             if min(source) < 0:
                 raise InvalidArgument(f"range {source}: must not be negative")
-            return self._memory.view(*place), source
+            return view(*place), source
 
         outcomes = self._batch(
             what,
@@ -291,10 +296,11 @@ def _ranges(
     all_dst: Sequence[Sequence[Sequence[int]]],
     all_src: Sequence[Sequence[Sequence[int]]],
     all_sizes: Sequence[Sequence[Sequence[int]]],
-) -> Iterator[tuple[int, int, int, str, tuple[int, int], tuple[int, int]]]:
+) -> Iterator[tuple[int, int, int, str, tuple[int, int, int], tuple[int, int]]]:
     """Yields the requested ranges, skipping buffers and keys whose lists differ in length.
 
-    Each item is (buffer index, key index, range index, key, (address, size), (offset, size)).
+    Each item is (buffer index, key index, range index, key, (pointer, offset, size) of the target,
+    (offset, size) in the value).
     """
     for b, pointer in enumerate(buffer_ptrs):
         if not len(all_keys[b]) == len(all_dst[b]) == len(all_src[b]) == len(all_sizes[b]):
@@ -304,7 +310,7 @@ def _ranges(
             if not len(dst) == len(src) == len(room):
                 continue
             for i, (to, start, size) in enumerate(zip(dst, src, room, strict=True)):
-                yield b, k, i, name, (pointer + to, size), (start, size)
+                yield b, k, i, name, (pointer, to, size), (start, size)
 
 
 def _unreadable(address: Any, size: Any) -> bool:

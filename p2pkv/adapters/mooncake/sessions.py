@@ -174,6 +174,7 @@ class SessionCalls(PointerCalls):
             [keys[i] for i, _, _ in flat],
             [place for _, place, _ in flat],
             [part for _, _, part in flat],
+            self._memory.view,
         )
         for (i, _, _), size in zip(flat, read, strict=True):
             if results[i] >= 0:
