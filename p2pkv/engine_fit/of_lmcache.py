@@ -16,7 +16,7 @@ _SECOND_LEVEL: list[FitRule] = [
         f"{_SERVER}.l2_adapters.base:L2AdapterInterface",
         by=f"{_OURS}.l2:P2PKVL2Adapter",
         own="why_miss",
-        hooks_since={"get_memory_tags": (0, 5, 7)},
+        hooks_since={"get_memory_tags": (0, 5, 7), "submit_touch": (0, 5, 7)},
     ),
     Uses(
         f"{_SERVER}.l2_adapters.base:L2AdapterInterface",

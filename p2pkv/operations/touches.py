@@ -27,7 +27,11 @@ TOUCHED_KEYS_MAX = 4096
 """A message has at most this many keys, so that it blocks a node's event loop only briefly."""
 
 Prompts = Sequence[Sequence[TouchSpan]]
-"""The blocks of each prompt, from its start on. The keys have no tenant's prefix."""
+"""The blocks of each prompt, from its start on. The keys have no tenant's prefix.
+
+A span is routed by the keys of its first block, so one with several blocks needs a hash tag in each
+head.
+"""
 
 
 class TouchResult(NamedTuple):
@@ -98,7 +102,8 @@ def _by_node(
             if not span.tails:
                 continue
             heads = [tenant + head for head in span.heads]
-            owners = map(table.owner, ring.buckets_of(heads, table.bucket_count))
+            keys = [head + span.tails[: span.tail_bytes] for head in heads]
+            owners = map(table.owner, ring.buckets_of(keys, table.bucket_count))
             for node, alike in groupby(zip(owners, heads, strict=True), itemgetter(0)):
                 if node is not None:
                     some, begins = [head for _, head in alike], int(node not in begun)

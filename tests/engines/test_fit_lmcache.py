@@ -6,15 +6,19 @@ whose chunks are given back unread, and a second lookup later.
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
 from clusters import Cluster
 
 from p2pkv import Client
+from p2pkv.adapters.lmcache.names import ObjectNames
+from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -165,6 +169,41 @@ def test_a_salt_finds_no_chunks_of_its_escaped_twin(
     saved_by(server(), kv, "{a}")
     second = server()
     assert (second.load("%7Ba%7D"), second.load("{a}")) == ([], [1, 2, 3, 4])
+
+
+def test_a_touched_prompt_outlasts_newer_values_and_is_evicted_tail_first(
+    etcd: EtcdCluster, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from lmcache.v1.distributed import api, storage_manager
+
+    if not hasattr(storage_manager.StorageManager, "touch_cached_keys"):
+        pytest.skip("LMCache touches its second level since 0.5.7")
+    confirmed, send = SimpleQueue(), Toucher.send
+    monkeypatch.setattr(Toucher, "send", lambda *given: confirmed.put(send(*given)))
+    keys = [
+        api.ObjectKey(bytes([chunk]) * 32, "model", 1, object_group_id=group)
+        for group in range(2)
+        for chunk in range(16)
+    ]
+    names = [ObjectNames("ns").of(key) for key in sorted(keys, key=lambda key: key.chunk_hash)]
+    newer, value = [b"newer %d" % n for n in range(16)], bytes(128 << 10)
+    with Cluster(2, etcd=etcd, memory_limit_bytes=8 << 20) as small, small.client() as kv:
+        server = Server(options | {"cluster": small.name, "namespace": "ns"})
+        with closing(server.manager):
+            for salt in "abcdefgh":  # A server touches only the nodes that it has connected to.
+                assert server.prefetch(salt) == []
+            kv.batch_put([(name, value) for name in names])
+            kv.batch_put([(name, value) for name in newer])
+            server.manager.touch_cached_keys(keys)
+            assert confirmed.get(timeout=WAIT_S) == [True] * len(keys)
+        on_n0 = [name for name in names + newer if kv.locate([name])[0].member.node == "n0"]
+        prompt, lengths = [name for name in on_n0 if name in names], set()
+        numbers = itertools.count()
+        while present := {key for key, _ in kv.scan_keys("")}.intersection(on_n0):
+            assert present >= set(prompt) or present == set(prompt[: len(present)])
+            lengths.add(len(present))
+            kv.put(f"filler {next(numbers)}", value)
+        assert min(lengths) < len(prompt)
 
 
 # -- the connector of an engine in a process

@@ -53,7 +53,7 @@ def test_the_sources_show_the_hooks_that_an_import_gives(engine: str, adapter: s
         assert imported - read == set()
 
 
-# -- vLLM's hooks. Each is overridden by the adapter, or is named here with the reason why not.
+# -- The engines' hooks. Each is overridden by the adapter, or is listed here with the reason.
 
 LEFT_BY_THE_CONNECTOR = {
     "vLLM keeps the step's plan and the role, and the connector reads them from there": """role
@@ -99,19 +99,47 @@ LEFT_BY_THE_TIER = {
     "other engines ask the store, and not this engine": "serve_external_requests report_demand",
     "the tier's options are in the log": "config_info_keys config_info",
 }
+LEFT_BY_LMCACHE_L2 = {
+    "the base class keeps these, and the adapter reports to it by _notify_keys_*": """
+        register_listener set_backend_identity get_usage""",
+    "the nodes evict, and one server does not see what others store": "supports_global_eviction",
+    "only the listing for operators needs it, and shortened keys cannot be decoded": "list_l2_keys",
+}
+LEFT_BY_LMCACHE_CONNECTOR = {
+    "the connector is ready once it is constructed": "post_init",
+    "it is a helper that the connector calls": "reshape_partial_chunk",
+    "the default matches the schema that the adapter passes to its base class": "can_parse",
+}
+LEFT_BY_SGLANG_STORAGE = {
+    "each pool is registered when it arrives, and nothing needs the complete set": """
+        on_host_pools_registered""",
+    "the adapter publishes no events for routers": """publishes_kv_events pending_kv_events
+        take_kv_events kv_event_shard kv_event_shard_count""",
+    "other engines load from the store, and not from this engine": "get_kv_hint_source",
+}
+LEFT = {
+    ("vllm", "P2PKVConnector"): LEFT_BY_THE_CONNECTOR,
+    ("vllm", "P2PKVTier"): LEFT_BY_THE_TIER,
+    ("lmcache", "P2PKVL2Adapter"): LEFT_BY_LMCACHE_L2,
+    ("lmcache", "P2PKVConnector"): LEFT_BY_LMCACHE_CONNECTOR,
+    ("sglang", "P2PKVStorage"): LEFT_BY_SGLANG_STORAGE,
+}
 
 
-@pytest.mark.vllm
 @pytest.mark.parametrize(
-    ("adapter", "reasons"),
-    [("P2PKVConnector", LEFT_BY_THE_CONNECTOR), ("P2PKVTier", LEFT_BY_THE_TIER)],
-    ids=["connector", "tier"],
+    ("engine", "adapter"),
+    [pytest.param(engine, adapter, marks=getattr(pytest.mark, engine)) for engine, adapter in LEFT],
 )
-def test_each_hook_of_vllm_is_overridden_or_left_on_purpose(
-    adapter: str, reasons: dict[str, str]
-) -> None:
-    (rule,) = (r for r in RELIED_ON["vllm"][adapter] if getattr(r, "by", "").endswith(adapter))
-    hooks, overridden = rule.hooks(sources_of("vllm"))
-    left = set(" ".join(reasons.values()).split())
-    assert left & overridden.keys() == set()
-    assert hooks.keys() - overridden.keys() - left == set(), "read what vLLM does with these"
+def test_each_hook_is_overridden_or_left_on_purpose(engine: str, adapter: str) -> None:
+    sources, left = sources_of(engine), set(" ".join(LEFT[engine, adapter].values()).split())
+    found = [
+        rule.hooks(sources)
+        for rule in RELIED_ON[engine][adapter]
+        if getattr(rule, "by", "").endswith((adapter, f"{adapter}Adapter"))
+    ]
+    assert any(hooks for hooks, _ in found)
+    for hooks, overridden in found:
+        assert left & overridden.keys() == set()
+        assert hooks.keys() - overridden.keys() - left == set(), (
+            "read what the engine uses these for"
+        )

@@ -25,8 +25,10 @@ from p2pkv.adapters.lmcache.options import read
 from p2pkv.adapters.lmcache.tasks import Tasks
 from p2pkv.adapters.lmcache.versions import remote_storage_tags
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 with importing("lmcache", "P2PKVL2Adapter"):
     from lmcache.lmcache_native import Bitmap
@@ -57,6 +59,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self._cluster = options.client_config().cluster
         self._cache: Cache = options.open(log)
         self._names = ObjectNames(options.namespace, self._cache.client.tenant_prefix)
+        self._toucher = Toucher(self._cache)
         self._pool = (0, 0)
         if l1_memory_desc is not None and l1_memory_desc.size > 0:
             self._pool = (int(l1_memory_desc.ptr), int(l1_memory_desc.size))
@@ -156,6 +159,25 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
     def _unpin(self, names: Sequence[bytes]) -> Sequence[Any]:
         timeout = self._cache.config.transfer_timeout_s
         return self._cache.client.unpin(names, timeout=timeout)
+
+    def submit_touch(self, keys: list[Any]) -> None:
+        """Marks a prompt's chunks as used, in the background.
+
+        Since 0.5.7, LMCache calls this instead of looking up the chunks that the engine has.
+        """
+        self._notify_keys_accessed(keys)
+        if prompt := list(keys):
+            self._toucher.submit(lambda: [self._spans_of(prompt)])
+
+    def _spans_of(self, keys: Sequence[Any]) -> list[TouchSpan]:
+        # LMCache may list one group of layers after the other. In that order, a node would evict
+        # the whole last group first, which makes the rest of the prompt useless.
+        chunks: dict[bytes, list[TouchSpan]] = {}
+        for key in keys:
+            name = self._names.of(key)
+            span = TouchSpan([name[:-1]], name[-1:], 1, Touching.USED)
+            chunks.setdefault(key.chunk_hash, []).append(span)
+        return [span for spans in chunks.values() for span in spans]
 
     # -- loads
 
