@@ -46,6 +46,7 @@ from p2pkv.membership.members import Event, Left
 from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
+from p2pkv.membership.tenant_gossip import TENANTS, TenantGossip
 from p2pkv.monitoring.http_server import HttpServer
 from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.monitoring.metrics import Metrics
@@ -66,6 +67,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
 from p2pkv.protocol.replica_messages import CONTROL_MESSAGE, QUORUM_LEASE
 from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import Tenants
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.backup_check import BackupCheck
@@ -245,6 +247,7 @@ class Node:
                 {
                     HEARTBEAT: lambda frame: self._heartbeats.take(frame),
                     PACKET: lambda frame: self.liveness.take(frame),
+                    TENANTS: lambda frame: self._tenant_gossip.take(frame),
                 },
                 lambda member: self.liveness.broke(member),
             ),
@@ -318,6 +321,10 @@ class Node:
         self.liveness.subscribe(self._on_member)
         self._heartbeats = Heartbeats(
             self._contact_ns, self._fencing, self.liveness, gossip, config.heartbeat_s, is_newest
+        )
+        view = self._cluster_view.view
+        self._tenant_gossip = TenantGossip(
+            member, gossip, self.liveness, lambda: view.tenants, self._on_tenants_from_peer
         )
 
     def _compose_writing(self, member: Member, meta: Meta) -> None:
@@ -589,6 +596,7 @@ class Node:
             self._keep_house(),
             self._follow_keys(),
             self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
+            self._tenant_gossip.run(self._has_etcd, at_rest(2), self._random),
             self._voting.run(),
             self._planner.run(),
             self._planner.balance(),
@@ -715,6 +723,12 @@ class Node:
         if self._cluster_view.has_lost_tenants:
             self._resources.renewed.set()
 
+    def _on_tenants_from_peer(self, tenants: Tenants) -> None:
+        log.info("applying version %d of the tenants record from a peer", tenants.version)
+        self._cluster_view.view.tenants = tenants
+        self._on_tenants()
+        self.lifecycle.operator_has_acted.set()
+
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)
         self._rhythm.wake()
@@ -777,6 +791,9 @@ class Node:
     def _has_disk(self, member: Member) -> bool:
         abilities = self._abilities_of(member)
         return bool(abilities and abilities.disk)
+
+    def _has_etcd(self) -> bool:
+        return clock.monotonic() - self._contact_ns() < clock.seconds(self.config.peer_contact_s)
 
     def _contact_ns(self) -> int:
         return self._resources.authority.contact_ns
