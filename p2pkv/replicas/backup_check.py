@@ -46,8 +46,8 @@ class BackupCheck:
         """For each bucket and backup, the number of this node's disk blocks that it lacks."""
         self.in_memory: Counter[tuple[int, Member]] = Counter()
         """The same for the values that this node has only in memory."""
-        self.is_complete = True
-        """False if the check has timed out, or a backup has not responded."""
+        self.is_complete = not self._backups()
+        """False if the check has yet to run or has timed out, or a backup has not responded."""
         self._silent: set[Member] = set()
         self._has_run = False
 
@@ -55,7 +55,7 @@ class BackupCheck:
         """Checks as many buckets as ``limit_s`` allows, unless it has run since ``reset``."""
         if self._has_run:
             return
-        self._has_run = True
+        self._has_run = self.is_complete = True
         try:
             async with asyncio.timeout(limit_s), asyncio.TaskGroup() as group:
                 for bucket, members in self._backups().items():

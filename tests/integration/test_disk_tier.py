@@ -231,12 +231,13 @@ def test_copies_outlive_a_failover_and_the_death_of_all(etcd, tmp_path):
 def test_a_crash_is_logged_as_a_loss_only_if_the_disk_recovers_nothing(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0", "n1")
+        fill(kv, b"k", 50)
         outlast_buffers(kv)
         restart(cluster, "n0")
         cluster.wait(lambda: cluster["n0"].said("n0 recovered"), "the recovery is logged")
         cluster.wait(lambda: cluster["n1"].said("n0 reopens"), "the peer logs the restart")
         assert not any(node.said("again empty") for node in cluster)
-        restart(cluster, "n0", disk_wipe=True)
+        restart(cluster, "n0", disk_path=(), disk_limit=0)
         cluster.wait(lambda: cluster["n0"].said("were lost with n0@2"), "the loss is logged")
 
 
@@ -341,6 +342,7 @@ def test_a_drain_reports_the_blocks_that_a_backup_with_a_disk_lacks(etcd, tmp_pa
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         cluster.add_node("n1", wait=False, disk_path=[str(tmp_path / "n1")], disk_limit=16 * MIB)
         start(cluster, tmp_path, "n0")
+        cluster.wait_copied()
         keys = list(fill(kv, b"k", 800))
         before = sum(kv.batch_exists(keys))
         code, left = drain(cluster, etcd, "n0")

@@ -114,6 +114,7 @@ async def test_an_exit_reports_the_values_that_a_small_backup_had_evicted(etcd, 
         node = await embedded(cluster, stack)
         small = await embedded(cluster, stack, "small", memory_limit_bytes=4 << 20)
         await asyncio.to_thread(cluster.wait_settled, ["embedded", "small"])
+        await asyncio.to_thread(cluster.wait_copied)
         kv = small.client(TIMEOUT_S)
         for key in VALUES:
             await kv.put(key, bytes(128 << 10))
