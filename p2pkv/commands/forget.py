@@ -67,10 +67,9 @@ def forget(
         if node in view.nodes:
             say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
-    if node in view.nodes:
-        # Wait out the leases under which other nodes may serve hot copies of this node's values.
-        # That suffices only if the node is really dead, since a live one renews them.
-        time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)
+    # Wait out the leases under which other nodes may serve hot copies of this node's values. That
+    # suffices only if the node is really dead, since a live one renews them.
+    time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)
     boot = survey.change(config, lambda authority: authority.forget(NodeId(node)))
     if as_json:
         print_json({"node": node, "boot": boot, "buckets": owned})

@@ -32,6 +32,7 @@ from contextlib import AsyncExitStack, closing, suppress
 from random import Random
 from typing import Any, TypeVar
 
+from p2pkv import clock
 from p2pkv.config import NodeConfig, may_use_rdma
 from p2pkv.config.config_sources import located
 from p2pkv.disk.blocks import Disk
@@ -315,6 +316,7 @@ class Lifecycle:
         # 2. It claims its id on this host, and its HTTP port.
         lock = HostLock.acquire(meta.cluster_id, config.node_id)
         at_stop.callback(lock.release)
+        locked_ns = clock.monotonic()
         at_stop.enter_context(assembler.bind_http())
 
         # 3. It adopts its kept memory, or allocates new memory, and registers it for RDMA. Holding
@@ -354,6 +356,8 @@ class Lifecycle:
         await returning.carry_over(store, found.view)
         if config.published_index:
             store.publish()
+        if not keeping.adopted:  # A process that keeps its memory has waited for its own leases.
+            await starting.outlast_hot_leases(config.node_id, found.view, locked_ns)
         if self._following:
             await unless(self._stopping, self._following.look_again())
         if self._stopping.is_set() or self._must_rejoin:

@@ -11,6 +11,8 @@ from p2pkv import clock, ring
 from p2pkv.chores import keying
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.membership.hot_leases import HOT_LEASE_NS
+from p2pkv.membership.read_leases import grace_ns
 from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
 from p2pkv.placement.records import Meta, Versioned, View
@@ -118,6 +120,17 @@ def confirm_successions(store: Store, node: str, buckets: Mapping[BucketId, Vers
             actual = Succession(record.primary.boot, record.epoch, record.generation)
             for recovery in store.recoveries:
                 recovery.confirm_succession(bucket, actual)
+
+
+async def outlast_hot_leases(node: str, view: View, ended_ns: int) -> None:
+    """Waits out the hot-copy leases of a crashed process, which had exited by ``ended_ns``.
+
+    Registration waits for that process's etcd session, but etcd may have ended it early.
+    """
+    was_primary = any(found.record.primary.node == node for found in view.buckets.values())
+    if was_primary and len(view.boots) > 1:
+        rest_ns = ended_ns + grace_ns(HOT_LEASE_NS) - clock.monotonic()
+        await asyncio.sleep(max(0, rest_ns) / clock.SECOND_NS)
 
 
 async def register(config: NodeConfig, authority: Authority, listeners: Listeners) -> Member:

@@ -18,7 +18,8 @@ long a copy of that write may be read. No client can change the key during the l
    session to expire.
 4. Actions that shorten those waits first wait for the hot-copy leases: a handover to a new primary,
    a new replica joining the in-sync set, and a node revoking its etcd session. ``p2pkv forget``
-   first waits one lease period, which outlasts the leases of a dead primary.
+   and a restart after a crash first wait one lease period, which outlasts the leases of a dead
+   primary even if etcd has ended its session early.
 
 A holder fetches the bytes with an ordinary get. The bytes belong to the leased write if its stamp
 was leased both before the get began and after it finished, since a replaced write never reappears.

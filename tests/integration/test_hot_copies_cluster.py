@@ -183,6 +183,21 @@ def test_the_next_primary_waits_for_the_copies(etcd, end):
         cluster.wait(lambda: not figure(kv, "h", "hot_copies"), "the memory is free again")
 
 
+@pytest.mark.parametrize("end", ["restart", "forget"])
+def test_the_next_boot_waits_for_the_copies_if_the_session_ends_early(etcd, end):
+    with lending(etcd, ["a"], 1) as (cluster, _, _, copies):
+        cluster.wait(copies, "there is a copy")
+        cluster["a"].kill()
+        cluster["a"].expire()
+        if end == "restart":
+            cluster["a"].start()
+        else:
+            where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
+            assert CliRunner().invoke(app, ["forget", "a", "--yes", *where]).exit_code == 0
+        cluster.wait(lambda: cluster.view().boots["a"] > 1, "its buckets may be reset")
+        assert not copies()
+
+
 def test_a_node_asks_none_of_its_own_host_and_leaves_no_copy_behind(etcd):
     with lending(etcd, ["a"], 1, drain_timeout_s=0.01) as (cluster, kv, _, copies):
         cluster.add_node("near", wait=False, host="a", weight=0)
