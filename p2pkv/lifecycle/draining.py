@@ -345,13 +345,30 @@ class Draining:
             assigned = {node for r in records if view.me in r.in_sync for node in r.assigned}
             awaited = {member for member in takers if member.node in assigned} or takers
             urls = [url for r in map(view.address_of, awaited) if r for url in r.control[:1]]
+            urls = urls or self._failed_over()
             self._has_live_peer = await is_any_listening(urls[:PROBED_MAX])
             self._probe_ns = monotonic() + PROBE_EVERY_NS
         return self._has_live_peer
 
+    def _failed_over(self) -> list[str]:
+        """Returns the addresses of vanished members that hold no buckets, but may be paused.
+
+        With two copies, only gossip remembers such a member.
+        """
+        view = self._cluster_view
+        return [
+            entry.address
+            for entry in self._detector.entries()
+            if entry.member.node not in view.view.nodes
+            and entry.member != self._left.get(entry.member.node)
+            and entry.member.boot == view.view.boots.get(entry.member.node)
+            and ((last := view.address_of(entry.member)) is None or _takes(last))
+        ]
+
     def is_last(self) -> bool:
         """Returns True if every other node has left gracefully, is draining, or has weight 0."""
-        return not (self._others().difference(self._left.values()) or self._absent())
+        is_paused = self._has_live_peer and self._failed_over()
+        return not (self._others().difference(self._left.values()) or self._absent() or is_paused)
 
     def _others(self) -> set[Member]:
         """Returns the other registered members that accept buckets."""

@@ -7,7 +7,7 @@ import logging
 from contextlib import AsyncExitStack
 
 import pytest
-from clusters import SOON_GOSSIP, Cluster
+from clusters import SOON_GOSSIP, SOON_SLOW, Cluster
 from untimed import FOREVER_S
 
 from p2pkv import Node
@@ -55,11 +55,17 @@ async def test_only_an_explicit_leave_waits_out_an_outage(trouble, monkeypatch, 
     assert "buckets were not handed over (" in caplog.text
 
 
-async def test_an_exit_waits_for_a_paused_peer_that_gossip_and_etcd_gave_up(etcd, monkeypatch):
+@pytest.mark.parametrize("copies", [pytest.param(1, marks=pytest.mark.long), 2])
+async def test_an_exit_waits_for_a_paused_peer_that_gossip_and_etcd_gave_up(
+    etcd, monkeypatch, copies
+):
     monkeypatch.setattr(exit_limits, "BUSY_PEER_S", FOREVER_S)
-    async with Cluster(1, etcd=etcd, **SMALL, **SOON_GOSSIP) as cluster, AsyncExitStack() as stack:
-        node, peer = await embedded(cluster, stack), cluster["n0"]
+    swim = SOON_GOSSIP["swim"] | {"dead_keep_s": FOREVER_S}
+    config = SMALL | SOON_SLOW | {"swim": swim, "replication_factor": copies}
+    async with Cluster(0, etcd=etcd, **config) as cluster, AsyncExitStack() as stack:
+        node, peer = await embedded(cluster, stack), cluster.add_node("n0", wait=False)
         await asyncio.to_thread(cluster.wait_settled, ["n0", "embedded"])
+        await asyncio.to_thread(cluster.wait_copied)
         await node.client(TIMEOUT_S).batch_put(VALUES)
         peer.pause()
         stack.callback(peer.resume)

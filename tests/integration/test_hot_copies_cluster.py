@@ -183,7 +183,7 @@ def test_the_next_primary_waits_for_the_copies(etcd, end):
         cluster.wait(lambda: not figure(kv, "h", "hot_copies"), "the memory is free again")
 
 
-@pytest.mark.parametrize("end", ["restart", "forget"])
+@pytest.mark.parametrize("end", ["restart", pytest.param("forget", marks=pytest.mark.long)])
 def test_the_next_boot_waits_for_the_copies_if_the_session_ends_early(etcd, end):
     with lending(etcd, ["a"], 1) as (cluster, _, _, copies):
         cluster.wait(copies, "there is a copy")
