@@ -23,7 +23,7 @@ from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.host.listening import is_any_listening
 from p2pkv.membership.failure_detector import FailureDetector
-from p2pkv.membership.members import PRESENT, Event, Left
+from p2pkv.membership.members import PRESENT, Event, Left, MemberEntry
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.planner import holders
@@ -224,6 +224,7 @@ class Draining:
         self._running = False
         self._left: dict[NodeId, Member] = {}
         """The last boot of each node that announced that it leaves."""
+        self._gossiped: dict[NodeId, MemberEntry] = {}
         self._probe_ns, self._has_live_peer = 0, False
         detector.subscribe(self._on_member)
 
@@ -353,12 +354,13 @@ class Draining:
     def _failed_over(self) -> list[str]:
         """Returns the addresses of vanished members that hold no buckets, but may be paused.
 
-        With two copies, only gossip remembers such a member.
+        With two copies, only gossip remembers such a member, and only for ``swim.dead_keep_s``.
         """
         view = self._cluster_view
+        self._gossiped |= {entry.member.node: entry for entry in self._detector.entries()}
         return [
             entry.address
-            for entry in self._detector.entries()
+            for entry in self._gossiped.values()
             if entry.member.node not in view.view.nodes
             and entry.member != self._left.get(entry.member.node)
             and entry.member.boot == view.view.boots.get(entry.member.node)
