@@ -100,18 +100,18 @@ class EventLog:
             if (record := self._records.get(bucket)) and record.primary == self._me:
                 self._note_reset(bucket, found.record, record)
 
-    def record_recovery(self, inherited: Mapping[int, int], time: float) -> None:
+    def record_recovery(self, recovered: Mapping[int, int], time: float) -> None:
         """Records the outcome of a restart after a crash, which only the restarted node knows.
 
-        Call it only while no bucket is being opened. ``inherited`` is ``Store.inherited``.
+        No bucket may be in the backlog. ``recovered`` is ``Store.recovered_buckets``.
         """
         if not self._recovering:
             return
         self._time = time
         me, records, self._recovering = self._me, self._recovering, {}
-        kept = records.keys() & inherited.keys() if any(inherited.values()) else set()
+        kept = records.keys() & recovered.keys() if any(recovered.values()) else set()
         if kept:
-            values = counted(sum(inherited[bucket] for bucket in kept), "value", "values")
+            values = counted(sum(recovered[bucket] for bucket in kept), "value", "values")
             message = f"{me.node} recovered {counted(len(kept), 'bucket', 'buckets')} with {values}"
             self._record("info", "buckets_recovered", me, message, own=True)
         if lost := [record for bucket, record in records.items() if bucket not in kept]:

@@ -88,7 +88,7 @@ class Monitor:
         if now - self._samples[-1][0] >= clock.SECOND_NS:
             self._samples.append((now, self._activity()))
         if not (store := self._parts.store).backlog:
-            self._event_log.record_recovery(store.inherited, time.time())
+            self._event_log.record_recovery(store.recovered_buckets, time.time())
         events = self._event_log.tick(
             now,
             time.time(),

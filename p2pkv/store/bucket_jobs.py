@@ -24,7 +24,7 @@ class BucketJobs(NamedTuple):
     recoveries: Sequence[Recovery]
     tier: Tier | None
     has_dormant: bool
-    inherited: dict[int, int]
+    recovered: dict[int, int]
 
     def open(self, bucket: int, epoch: int) -> Job:
         heirs = []
@@ -34,12 +34,12 @@ class BucketJobs(NamedTuple):
         # If this node inherits no values from its previous process (see ``recovery``), another node
         # may rejoin later with old values, so record tombstones.
         self._open(bucket, tombstones_since=epoch if epoch > 1 and not heirs else 0)
-        self.inherited.pop(bucket, None)
+        self.recovered.pop(bucket, None)
         for recovery in heirs:
             yield from recovery.inherit(bucket)
         if heirs and (summary := self.call("summary", bucket)):
             on_disk = self.tier.disk.count(bucket) if self.tier else 0
-            self.inherited[bucket] = max(on_disk, summary.objects)
+            self.recovered[bucket] = max(on_disk, summary.objects)
 
     def close(self, bucket: int, keep: bool) -> Job:
         if self.tier:

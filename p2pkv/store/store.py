@@ -163,7 +163,7 @@ class Store:
         """A pseudo bucket for hot copies of other nodes' values. It is never open."""
         self.buckets: set[int] = set()
         """The buckets that are open, or will be once their ``backlog`` jobs have completed."""
-        self.inherited: dict[int, int] = {}
+        self.recovered_buckets: dict[int, int] = {}
         """The buckets that were opened with their dormant values, and the number of those."""
         self.backlog = BucketBacklog()
         self.metadata_limit_bytes = metadata_limit_bytes
@@ -398,7 +398,7 @@ class Store:
     @property
     def _jobs(self) -> BucketJobs:
         return BucketJobs(
-            self._call, self.recoveries, self.tier, self.dormant is not None, self.inherited
+            self._call, self.recoveries, self.tier, self.dormant is not None, self.recovered_buckets
         )
 
     def set_serving_deadlines(self, untils: array[int], first: int = 0) -> None:
