@@ -51,6 +51,8 @@ SCHEDULE_MARGIN = 1.25
 """A drain skips nothing while it has this multiple of the time that all its values need."""
 PROGRESS_MIN = 0.1
 """A drain's pace is computed as if at least this fraction were done, since its start is slow."""
+SLACK_MAX_S, SLACK_SHARE = 5.0, 0.2
+"""A stopping node plans to finish early, since disk blocks in flight delay the last buckets."""
 CHECK_MAX_S, CHECK_SHARE = 10.0, 0.25
 """Checking the backups delays a drain by at most this long, and this fraction of its time limit."""
 RECOUNT_NS = 200 * MILLISECOND_NS
@@ -92,8 +94,8 @@ class LeftBehind:
         """The time, the number of buckets and their bytes when the first snapshot was sent."""
 
     def finish_within(self, limit_s: float) -> None:
-        """Sets the deadline, unless there is an earlier one."""
-        deadline_ns = monotonic() + seconds(limit_s)
+        """Sets the deadline for a stop, unless there is an earlier one."""
+        deadline_ns = monotonic() + seconds(limit_s - min(SLACK_MAX_S, SLACK_SHARE * limit_s))
         self.deadline_ns = min(deadline_ns, self.deadline_ns or deadline_ns)
 
     def has_time_for_disk(self, bytes_per_s: float, now: int) -> bool:
