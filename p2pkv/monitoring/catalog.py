@@ -41,6 +41,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("ready", "1 if `/ready` returns status 200."),
         _M("uptime_seconds", "Time since the node started."),
         _M("start_time_seconds", "The Unix time at which the node started."),
+        _M("log_lines_dropped_total",
+           "Log lines that the node dropped because its stderr was full or closed."),
     ],
     "Requests": [
         _M("requests_total",
@@ -313,8 +315,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Time that the node has spent without etcd. The first `peer_contact_s` of each outage "
            "are not counted."),
         _M("fenced",
-           "1 if the node is fenced. A fenced node rejects writes because it has lost etcd and "
-           "may have been replaced."),
+           "1 if the node is fenced, because it has lost etcd and may have been replaced. It then "
+           "serves only write-once values, and buckets whose backups still grant it leases."),
         _M("fences_total", "Times that the node became fenced."),
         _M("fenced_seconds_total", "Time that the node has spent fenced."),
         _M("heartbeats_sent_total",
@@ -336,7 +338,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("gossip_dropped_total",
            "Gossip messages that were dropped because the peer was gone or did not read them."),
         _M("gossip_refused_total",
-           "Gossip messages that this node rejected because they did not belong to its cluster."),
+           "Gossip messages that this node rejected because they were malformed, of an unknown "
+           "kind, or from another cluster."),
     ],
     "Connections": [
         _M("sessions", "Sessions that clients and other nodes have open with this node."),

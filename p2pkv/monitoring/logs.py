@@ -9,6 +9,7 @@ import threading
 from datetime import UTC, datetime
 from typing import Any
 
+from p2pkv.monitoring import stderr
 from p2pkv.monitoring.formatting import printable
 from p2pkv.monitoring.reports import Event
 
@@ -36,6 +37,7 @@ def start(form: str, level: str = "warning", **constant: str) -> None:
     With ``json``, every line includes the ``constant`` fields. Python warnings and uncaught
     exceptions then also go through the logger, so that they are JSON too.
     """
+    stderr.make_non_blocking()
     handler, as_json = logging.StreamHandler(sys.stderr), form == "json"
     handler.setFormatter(JsonFormatter(**constant) if as_json else TextFormatter())
     logging.basicConfig(level=level.upper(), handlers=[handler], force=as_json)

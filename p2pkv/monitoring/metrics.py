@@ -27,6 +27,7 @@ from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
+from p2pkv.monitoring import stderr
 from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
@@ -110,6 +111,7 @@ class Metrics:
         """Returns all labels and metrics. A metric that several topics report is their sum."""
         store, request_counters = self.store.stats(), self.listeners.data.request_counters()
         topics: tuple[NodeMetrics, ...] = (
+            {"log_lines_dropped_total": stderr.dropped_lines()},
             self._membership(now),
             self._buckets(),
             self._copies(),
