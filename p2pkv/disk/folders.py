@@ -25,7 +25,7 @@ from msgspec.structs import astuple, replace
 
 from p2pkv import clock
 from p2pkv._native.library import ffi, lib
-from p2pkv.disk import reshaping
+from p2pkv.disk import mounts, reshaping
 from p2pkv.disk.blocks import DEVICES_MAX, Disk, Shape
 from p2pkv.disk.reshaping import PAGE
 from p2pkv.errors import ConfigError
@@ -54,7 +54,8 @@ SPARE: Final = 256
 """A segment gets 1/SPARE extra for keys and footer. Without that, 64 MiB would hold only one value
 of 32 MiB."""
 TIMEOUT_NS: Final = 5 * clock.SECOND_NS
-"""A drive that delays a sync for longer than this counts as failed."""
+"""How long writes wait for the record of a failure. A drive counts as failed if it hangs for six
+times as long, which is also Linux's timeout for an NVMe command."""
 BLOCKS_WANTED: Final = 1 << 28
 """The live bitmap of a new disk has bits for about this many blocks, which leaves room to grow."""
 SEGMENT_BLOCKS_MIN: Final = SEGMENT_MAX // (32 << 10)
@@ -161,6 +162,7 @@ def open_disk(
     index_limit_bytes: int = 0,
     wipe: bool = False,
     guarantees: Mapping[int, float] | None = None,
+    wipe_unfit: bool = False,
 ) -> Disk:
     """Opens a node's disk tier, and logs what it contains.
 
@@ -170,13 +172,16 @@ def open_disk(
 
     Raises ConfigError if a directory is in use, belongs to another node, has a newer format, or is
     not writable. It is also raised if these arguments would lose the existing blocks, unless
-    ``wipe`` is set.
+    ``wipe`` or ``wipe_unfit`` is set. Only ``wipe`` also overrides a drive that is not mounted, and
+    a ``testimony`` of None (access denied) for a disk that has relied on one.
     """
     per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
     shape = shape_for(limit_bytes, len(paths), buckets)
     identity = DiskIdentity(
         FIRST_FORMAT, cluster, node_id, secrets.token_hex(8), shape, index_divisor=INDEX_DIVISOR
     )
+    if not wipe:
+        _require_mounts(paths, cluster, node_id)
     with _locked(paths, create=True) as (folders, held):
         found = {folder: _identity_of(folder) for folder in folders}
         for folder, its in found.items():
@@ -189,14 +194,21 @@ def open_disk(
         whole = _as_whole({f: its for f, its in found.items() if its or has_tier(f)})
         is_new = not any(map(has_tier, folders))
         why = "" if is_new else _why_unfit(whole, identity, limit_bytes)
-        if why and not wipe:
+        if why and not (wipe or wipe_unfit):
             raise _refusal(
                 _name(folders),
                 f"{why}. Correct the settings, or give up the blocks with disk_wipe = true or "
                 f"`p2pkv disk forget {' '.join(map(str, folders))}`",
             )
         if whole and not (is_new or why):
-            why = _why_outdated(whole, testimony or Testimony())
+            why = _why_outdated(whole, testimony)
+            if why and testimony is None and not wipe:
+                raise _refusal(
+                    _name(folders),
+                    f"{why}. Give the node's etcd user read and write access to that prefix again, "
+                    "or give up the blocks with disk_wipe = true or "
+                    f"`p2pkv disk forget {' '.join(map(str, folders))}`",
+                )
         if whole is None or is_new or why:
             _check_file_sizes(identity, folders)
             if whole:
@@ -208,6 +220,8 @@ def open_disk(
             _move_guaranteed(*whole, guarantees or {}, limit_bytes, index_bytes, per_day)
             folders = whole[1] + [folder for folder in folders if folder not in whole[1]]
             identity, opening = _reshape(whole[0], folders, limit_bytes), ""
+        for folder in folders:
+            mounts.remember(folder, cluster, node_id, identity.disk_id)
         disk = _open(
             identity,
             folders,
@@ -317,6 +331,20 @@ def _refusal(folder: object, why: str) -> ConfigError:
     return ConfigError(f"disk_path = {str(folder)!r}: {why}", "disk_path")
 
 
+def _require_mounts(paths: Sequence[str | Path], cluster: str, node_id: str) -> None:
+    """Raises ConfigError if a drive that held the node's tier is not mounted. Writes nothing."""
+    for folder in (Path(path).expanduser() for path in paths):
+        found = None
+        with suppress(OSError):  # This access also triggers an automount.
+            found = _identity_of(folder)
+        if point := mounts.missing_mount(folder, cluster, node_id, found.disk_id if found else ""):
+            raise _refusal(
+                folder,
+                f"the drive that held its blocks is not mounted at {point}. Mount it. If it is "
+                f"gone for good, set disk_wipe = true or delete {mounts.record_path(folder)}",
+            )
+
+
 @contextmanager
 def _locked(
     paths: Sequence[str | Path], create: bool = False
@@ -392,12 +420,16 @@ def _why_unfit(
     return ""
 
 
-def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony) -> str:
+def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony | None) -> str:
     """Returns why the disk's blocks may be stale, or "" if they can be trusted."""
+    receipt = max(map(_receipt_in, whole[1]))
+    if testimony is None:
+        denied = "etcd denies access to /p2pkv/CLUSTER:disk/, which shows if the blocks are current"
+        return denied if receipt else ""
     if whole[0].disk_id.encode() == testimony.failed:
         return "it has failed before"
     needs_receipt = whole[0].disk_id != testimony.carried_over
-    if needs_receipt and max(map(_receipt_in, whole[1])) > testimony.receipt:
+    if needs_receipt and receipt > testimony.receipt:
         return "etcd has gone back behind what it knows, as after a restore"
     return ""
 
@@ -508,6 +540,7 @@ def _remove(folder: Path) -> None:
     for name in (MARKS, SEGMENTS, IDENTITY, RECEIPT, HELD, NEW_IDENTITY, NEW_MARKS):
         (folder / name).unlink(missing_ok=True)
     _sync(folder)
+    mounts.forget(folder)
     if identity and identity.device == 0:
         with suppress(OSError):
             _digests_path(identity).unlink()
@@ -614,7 +647,7 @@ def _open_digests(identity: DiskIdentity, held: ExitStack) -> Any:
             os.posix_fallocate(fd, 0, DIGESTS_BYTES)
             memory = mmap.mmap(fd, DIGESTS_BYTES)
     except OSError as e:
-        log.warning("if this node is killed, its disk loses buckets that changed lately: %s", e)
+        log.warning("if this node is killed, its disk is treated as after a power cut: %s", e)
         return ffi.new("uint64_t[2]")
     held.callback(path.unlink, missing_ok=True)
     return ffi.from_buffer("uint64_t[]", memory)

@@ -56,7 +56,8 @@ def disk_of(
         writes_per_day=config.disk_writes_per_day,
         testimony=testimony,
         index_limit_bytes=config.disk_index_limit_bytes,
-        wipe=wipe,
+        wipe=config.disk_wipe,
+        wipe_unfit=wipe,
         guarantees=guarantees_of(tenants),
     )
 
@@ -94,7 +95,7 @@ class Tier:
         self.threads = ThreadPool(LISTERS, "p2pkv-disk")
         """The thread pool for blocking ``disk`` calls."""
         self.settler = ThreadPool(1, "p2pkv-settle") if options.threaded else None
-        """A dedicated thread for ``disk.settle``, so that syncs never queue behind listings."""
+        """A dedicated thread that waits for syncs, so that they never queue behind listings."""
 
     def close(self) -> None:
         """Stops the threads, and waits for all reads that are in flight."""

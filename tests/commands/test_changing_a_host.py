@@ -227,8 +227,20 @@ def test_a_pipe_among_a_trials_files_is_not_waited_for(host, name):
     lock.release()
 
 
+def test_the_unit_waits_for_the_drives_that_are_configured_now():
+    own = "RequiresMountsFor=/own"
+    text = plain = services.drop_in_for(NodeConfig(), "one", "").replace("After=", f"{own}\nAfter=")
+    for paths, quoted in (["/a", "/b c"], '"/a" "/b c"'), (["/d"], '"/d"'):
+        text = services.drop_in_for(NodeConfig(disk_path=paths, disk_limit="1GiB"), "one", text)
+        unit = text.partition("[Service]")[0].splitlines()
+        assert [line for line in unit if "Mounts" in line] == [f"RequiresMountsFor={quoted}", own]
+    assert services.drop_in_for(NodeConfig(), "one", text) == plain
+
+
 def test_the_writable_paths_of_an_earlier_drop_in_follow_the_disk():
     former, own = 'ReadWritePaths="/old"\n', "ReadWritePaths=/own\n"
     config = NodeConfig(disk_path=["/new"], disk_limit="1GiB")
-    assert services.drop_in_for(config, "one", former + own) == 'ReadWritePaths="-/new"\n' + own
+    assert services.drop_in_for(config, "one", former + own).endswith(
+        '\nReadWritePaths="-/new"\n' + own
+    )
     assert services.drop_in_for(NodeConfig(), "one", former + own) == own

@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 
 from p2pkv import clock
 from p2pkv.cli import app
-from p2pkv.disk import folders
+from p2pkv.disk import folders, mounts
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.disk.pages import ListingPages
 from p2pkv.errors import ConfigError
@@ -391,6 +391,47 @@ def test_it_counts_only_if_etcd_has_its_receipt_or_a_later_one(paths, receipt, k
     for told in (receipt, 7):
         with opened(paths, testimony=folders.Testimony(told, b"another disk")) as disk:
             assert content(disk) == kept
+
+
+def test_denied_access_to_its_records_in_etcd_erases_nothing(paths):
+    fill(paths)
+    with opened(paths, testimony=None) as disk:
+        assert content(disk) == VALUES, "it has never had access"
+    folders.keep_receipt(paths[0], 7)
+    with pytest.raises(ConfigError, match=r"denies access to \S+:disk/"):
+        opened(paths, testimony=None, wipe_unfit=True)
+    with opened(paths, testimony=folders.Testimony(7)) as disk:
+        assert content(disk) == VALUES
+    with opened(paths, testimony=None, wipe=True) as disk:
+        assert not content(disk)
+
+
+@pytest.mark.parametrize("in_container", [False, True])
+@pytest.mark.parametrize("then", ["mounted", "reformatted", "moved", "new node", "wiped"])
+def test_a_drive_that_is_not_mounted_gets_no_new_tier(paths, monkeypatch, in_container, then):
+    point, aside = paths[0].with_name("nvme 0"), paths[1]
+    folder, table = point / "tier", aside.with_name("mountinfo")
+    monkeypatch.setattr(mounts, "MOUNTINFO", table)
+
+    def set_mounted(mounted):
+        rows = [("/", "/")]
+        if mounted or in_container:
+            rows.append(("/" if mounted else "/mnt/nvme", str(point).replace(" ", r"\040")))
+        table.write_text("".join(f"2 1 8:0 {root} {at} rw - ext4 none rw\n" for root, at in rows))
+
+    set_mounted(True)
+    fill([folder])
+    folder.rename(aside)
+    set_mounted(False)
+    with pytest.raises(ConfigError, match=f"not mounted at {point}"):
+        opened([folder], wipe_unfit=True)
+    assert not folder.exists()
+
+    set_mounted(then in ("mounted", "reformatted"))
+    if has_blocks := then in ("mounted", "moved"):
+        aside.rename(folder)
+    with opened([folder], node_id="m" if then == "new node" else "n", wipe=then == "wiped") as disk:
+        assert content(disk) == (VALUES if has_blocks else {})
 
 
 def test_refusals_name_the_field_and_harm_nothing(paths):

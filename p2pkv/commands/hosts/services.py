@@ -205,7 +205,19 @@ def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
     text = re.sub(r'(?m)^ReadWritePaths=".*\n?', lambda _: line, text, count=1)
     if any(f"{os.path.realpath(path)}/".startswith(_HOMES) for path in config.disk_path):
         text = text.replace("ProtectHome=read-only", "ProtectHome=no")
-    return text
+    return _with_mounts(text, config.disk_path)
+
+
+def _with_mounts(drop_in: str, paths: Sequence[str]) -> str:
+    """Makes the unit wait for the mounts of these directories. The operator's own lines stay."""
+    comment = "# The drives of disk_path. `p2pkv init` rewrites the next line.\n"
+    drop_in = re.sub(rf"{re.escape(comment)}(RequiresMountsFor=.*\n?)?", "", drop_in)
+    # systemd takes only absolute paths, and follows no links.
+    if real := [os.path.realpath(path) for path in paths if os.path.isabs(path)]:
+        drop_in = drop_in if "[Unit]\n" in drop_in else f"[Unit]\n{drop_in}"
+        lines = f"[Unit]\n{comment}RequiresMountsFor={_quoted(real)}\n"
+        drop_in = drop_in.replace("[Unit]\n", lines, 1)
+    return drop_in
 
 
 def with_program(unit: str, program: str) -> str:

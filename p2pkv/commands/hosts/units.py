@@ -6,6 +6,9 @@ Description=p2pkv node
 Wants=network-online.target
 # Units stop in the reverse order, and a node that stops needs both.
 After=network-online.target etcd.service
+After=local-fs.target remote-fs.target
+# Those targets do not wait for `nofail` mounts, so add the directories of disk_path in a drop-in.
+RequiresMountsFor=/etc/p2pkv /var/lib/p2pkv
 # A node that finds no etcd ends: try again for as long as that lasts.
 StartLimitIntervalSec=0
 
@@ -54,7 +57,10 @@ RestrictSUIDSGID=yes
 WantedBy=multi-user.target
 """
 
-FORMER_NODES = ("805a6946fab925130aefdf00774d0e3e774f671aecc87433eacc7a5a42a1ba0b",)
+FORMER_NODES = (
+    "805a6946fab925130aefdf00774d0e3e774f671aecc87433eacc7a5a42a1ba0b",
+    "8ba00691d3eba3534411ecfdf07d225a7f45cee84178ff38d2ce6ae942916cab",
+)
 """The SHA-256 digests of the NODE unit in earlier releases. An installed unit with one of these
 digests has not been edited, so it is safe to replace."""
 
