@@ -15,6 +15,7 @@ from errno import ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from p2pkv._native.library import ffi, lib
 from p2pkv.errors import InvalidArgument
@@ -93,7 +94,7 @@ class DiskMetrics(msgspec.Struct, frozen=True):
     refused_budget: int
     refused_size: int
     dirty_dropped: int
-    """The number of buckets dropped because they may have had unsynced changes at a host crash."""
+    """The number of buckets that dropped blocks because a host crash may have undone changes."""
     error: int
     """The errno that disabled the disk, or 0 while it works."""
     unrecorded: bool
@@ -242,6 +243,19 @@ class Disk:
     def settle(self) -> None:
         """Waits until all invalidations and bucket notes so far would survive a power loss."""
         lib.p2pkv_disk_settle(self._disk)
+
+    @property
+    def pending_sync(self) -> int:
+        """The number of the sync that ``settle`` would wait for, or 0."""
+        return int(lib.p2pkv_disk_pending_sync(self._disk))
+
+    def needed_sync(self, bucket: int, key: bytes) -> int:
+        """Returns the number of the sync that a committed put or delete must wait for, or 0."""
+        bucket = self._checked(bucket)
+        return int(lib.p2pkv_disk_needed_sync(self._disk, bucket, xxh3_64_intdigest(key)))
+
+    def await_sync(self, sync: int) -> None:
+        lib.p2pkv_disk_await_sync(self._disk, sync)
 
     def await_witness(self, awaited: bool) -> None:
         """Declares whether an external *witness* (etcd) will record a failure of this disk.

@@ -296,6 +296,8 @@ class DataServer:
             self._count_altered(self._streams[event.connection].sock)
             self._streams.pop(event.connection).close()
             self._handlers.journal.wake()
+        elif isinstance(event, events.Unsynced):
+            self._peers[event.connection].answer_after_sync(event)
         elif isinstance(event, events.PayloadSent):
             self._peers[event.connection].sent()
         elif isinstance(event, events.ConnectionEnded):
@@ -545,6 +547,11 @@ class _Peer:
         self._answer(head.request, response)
         attached = self._handlers.is_attached(self.session)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response, attached)
+
+    def answer_after_sync(self, event: events.Unsynced) -> None:
+        assert self._handlers.disk
+        response = wire.Kind.STATUSES, event.response, ()
+        self._answer(event.request, self._handlers.disk.after_sync(event.sync, response))
 
     def _answer(self, request: int, response: Response | Deferred) -> None:
         if isinstance(response, Deferred):

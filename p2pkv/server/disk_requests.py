@@ -110,14 +110,23 @@ class DiskRequests:
         asyncio.wrap_future(threads.submit(job)).add_done_callback(go_on)
         return answer
 
-    def settle(self, response: Response) -> Answer:
-        """Delays a write's response until ``Disk.settle`` has made its invalidations durable."""
+    def settle(self, keys: Sequence[bytes] | None, response: Response) -> Answer:
+        """Delays a write's response until a power failure cannot restore its keys' old values.
+
+        If ``keys`` is None, it waits for all of the disk's changes so far.
+        """
+        disk = self._tier.disk
+        if (sync := disk.pending_sync) and keys is not None:
+            buckets = ring.buckets_of(keys, self._store.bucket_count)
+            sync = max(map(disk.needed_sync, buckets, keys), default=0)
+        return self.after_sync(sync, response) if sync else response
+
+    def after_sync(self, sync: int, response: Response) -> Answer:
+        """Delays a response until this sync of the disk is done."""
         disk, settler = self._tier.disk, self._tier.settler
-        if disk.settled:
-            return response
         if settler:
-            return self._after(settler, disk.settle, lambda _: response)
-        disk.settle()
+            return self._after(settler, partial(disk.await_sync, sync), lambda _: response)
+        disk.await_sync(sync)
         return response
 
     # -- keys

@@ -9,7 +9,7 @@ from enum import IntEnum
 
 import msgspec
 
-from p2pkv.protocol.wire import Kind, Status
+from p2pkv.protocol.wire import Kind, Status, Statuses
 from p2pkv.store.objects import Object
 
 READS = frozenset({Kind.GET, Kind.EXISTS, Kind.MATCH})
@@ -94,9 +94,17 @@ class Quarantined(_Event, tag=7):
     """See ``Quarantine.add``."""
 
 
+class Unsynced(_Event, tag=8):
+    """A committed write, whose response must wait for this sync of the disk."""
+
+    request: int
+    response: Statuses
+    sync: int
+
+
 Pausing = Requested | Arrived | Sealed | NeedsPages
 """The events after which a connection waits until it is resumed."""
-Event = Pausing | PayloadSent | ConnectionEnded | LogsWait | Quarantined
+Event = Pausing | PayloadSent | ConnectionEnded | LogsWait | Quarantined | Unsynced
 
 
 class RequestCounters(msgspec.Struct, array_like=True, frozen=True):

@@ -10,7 +10,7 @@ reads.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -216,8 +216,9 @@ class Handlers:
             if kind not in wire.MUTATING:
                 return handler(session, body, frames, now)
             write = partial(handler, session, body, frames, now)
+            keys = _written_keys(session, body) if self.disk else None
             return self._settled(
-                self._claim(session, request) or _run_claimed(session, request, write)
+                keys, self._claim(session, request) or _run_claimed(session, request, write)
             )
         except ProtocolError as e:
             return self.refuse(Fault.BAD_REQUEST, str(e))
@@ -230,16 +231,19 @@ class Handlers:
         if session and not instead:
             write = partial(self.writing.commit_sealed, put, now)
             try:
-                answer = self._settled(_run_claimed(session, put.request, write))
+                keys = [item.key for item in put.made if isinstance(item, Object)]
+                answer = self._settled(keys, _run_claimed(session, put.request, write))
                 return answers.with_reservation(answer, put.reservation)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
-        return self._settled(instead or self._no_session())
+        return self._settled(None, instead or self._no_session())
 
-    def _settled(self, answer: Response | Deferred) -> Response | Deferred:
+    def _settled(
+        self, keys: Sequence[bytes] | None, answer: Response | Deferred
+    ) -> Response | Deferred:
         """Delays a write's response until a power loss can no longer restore the old value."""
-        return mapped(answer, self.disk.settle) if self.disk else answer
+        return mapped(answer, partial(self.disk.settle, keys)) if self.disk else answer
 
     def member_of(self, id: bytes, now: int) -> Member | None:
         """Keeps the session alive, and returns its member, or None if it is not a node's."""
@@ -276,6 +280,18 @@ class Handlers:
     def refuse(self, fault: Fault, message: str) -> Response:
         """Returns the error response for a request that is not run."""
         return self.admission.refuse(fault, message)
+
+
+def _written_keys(session: Session, body: Any) -> Sequence[bytes] | None:
+    """Returns the keys whose syncs a write must wait for, or None if it must wait for all.
+
+    The keys of a repeated COMMIT are no longer known. An EXPIRE of a write-once value looks to the
+    disk like a second save, which needs no sync.
+    """
+    if isinstance(body, wire.Commit):
+        keys = [each.item.key for each in map(session.allocations.get, body.ids) if each]
+        return keys if len(keys) == len(body.ids) else None
+    return None if isinstance(body, wire.Expire | wire.DeleteRange) else body.keys
 
 
 def _run_claimed(

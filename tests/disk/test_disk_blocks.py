@@ -204,7 +204,7 @@ def test_too_many_range_marks_of_a_tenant_cost_only_its_own_blocks(rig):
 
 
 @pytest.mark.parametrize(("swept", "left"), [(True, [b"a", b"b"]), (False, [b"b"])])
-def test_range_marks_beyond_a_page_cost_other_blocks_only_at_a_restart(rig, swept, left):
+def test_range_marks_beyond_a_page_cost_other_blocks_only_at_a_crash(rig, swept, left):
     rig.put(b"a"), rig.put(b"b", 1), rig.put(b"z" * 1024)
     rig.disk.flush()
     for letter in b"vwxyz":
@@ -216,6 +216,14 @@ def test_range_marks_beyond_a_page_cost_other_blocks_only_at_a_restart(rig, swep
     rig.device.kill()
     rig.reopen()
     assert rig.keys() == left
+
+
+def test_a_graceful_stop_applies_range_marks_beyond_a_page(rig):
+    rig.put(b"a"), rig.put(b"z" * 1024)
+    for letter in b"vwxyz":
+        rig.disk.invalidate_range(0, bytes([letter]) * 1024)
+    rig.reopen()
+    assert rig.keys() == [b"a"]
 
 
 def test_the_same_range_again_takes_no_other_mark(rig):

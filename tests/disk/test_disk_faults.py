@@ -9,6 +9,7 @@ import pytest
 
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.disk.reshaping import RingLayout
+from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
@@ -59,7 +60,8 @@ class Life:
             case "put" | "again" as kind:
                 stamp = self.told.get(name, self.stamp) if kind == "again" else self.stamp
                 self.tried[name], value = stamp, value_of(stamp)
-                self.disk.write(Block(key, bucket, stamp, len(value)), value, self.now)
+                flags = WRITE_ONCE * (stamp % 2)
+                self.disk.write(Block(key, bucket, stamp, len(value), flags), value, self.now)
             case "void":
                 self.forget([name])
                 self.disk.invalidate(bucket, key)

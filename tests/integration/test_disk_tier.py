@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import os
 import resource
 import select
 import shutil
 import subprocess
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from clusters import Cluster
@@ -478,6 +479,51 @@ def test_an_etcd_whose_folder_is_copied_back_brings_no_old_value_back(tmp_path):
         restart(cluster, "n0")
         with cluster.client(timeout=30) as kv:
             assert list(kv.scan_keys()) == []
+
+
+HELD_SYNC = """
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    while (access(getenv("HOLD_SYNCS"), F_OK) == 0)
+        usleep(1000);
+    return syscall(SYS_fdatasync, file);
+}
+"""
+
+
+@pytest.mark.parametrize(
+    ("copies", "hold_s"), [(1, 0), (2, 0), pytest.param(1, 7, marks=pytest.mark.long)]
+)
+def test_a_slow_sync_delays_only_deletes_and_overwrites(etcd, tmp_path, copies, hold_s):
+    library, hold = tmp_path / "held.so", tmp_path / "hold"
+    compiler = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library]
+    subprocess.run(compiler, input=HELD_SYNC, text=True, check=True)
+    preload = f"LD_PRELOAD={os.environ.get('LD_PRELOAD', '')} {library}"
+    with Cluster(0, etcd=etcd, replication_factor=copies, **SMALL) as cluster:
+        for n in range(copies):
+            disk = {"disk_path": [str(tmp_path / str(n))], "disk_limit": 256 * MIB}
+            cluster.add_node(wait=False, prefix=["env", preload, f"HOLD_SYNCS={hold}"], **disk)
+        cluster.wait_settled()
+        cluster.wait_copied()
+        with cluster.client() as kv, ThreadPoolExecutor() as pool:
+            kv.put(b"mutable", b"old")
+            values = fill(kv, b"k", 20, write_once=True)
+            hold.touch()
+            try:
+                changes = [
+                    pool.submit(kv.delete, values.popitem()[0]),
+                    pool.submit(kv.put, b"mutable", b"new"),
+                ]
+                wait_for(lambda: figure(kv, "disk_voided_total") >= 2, "the changes have begun")
+                values |= fill(kv, b"saved", 20, write_once=True) | fill(kv, b"plain", 20)
+                assert not wrong(kv, values)
+                assert not wait(changes, hold_s).done
+            finally:
+                hold.unlink()
+            assert all(change.result() for change in changes)
+            assert figure(kv, "disk_value_bytes") >= len(values) * 32 * KIB
 
 
 def test_a_failure_that_no_file_records_brings_no_old_value_back(etcd, tmp_path):

@@ -13,6 +13,7 @@
 enum { ARENA = 128 << 10, SIZE = 2000, KEYS = 100, STEPS = 2000, THREADS = 3, SEGMENT = 256 << 10 };
 
 static struct p2pkv_store *store;
+static struct p2pkv_disk *disk;
 static _Atomic unsigned loaded;
 
 static void put(const struct p2pkv_key *key, uint8_t filling, uint64_t now) {
@@ -59,13 +60,13 @@ static void *work(void *number) {
         else
             p2pkv_delete(store, &key, P2PKV_DELETED, now), ++*filling;
         p2pkv_unlock(store);
-        p2pkv_settle(store);
+        p2pkv_disk_settle(disk);
     }
     return NULL;
 }
 
 int main(void) {
-    struct p2pkv_disk *disk = p2pkv_disk_open(&(struct p2pkv_disk_options){
+    disk = p2pkv_disk_open(&(struct p2pkv_disk_options){
         .shape = {1, 1, 8, SEGMENT, 128},
         .files = {memfd_create("segments", 0)},
         .marks = memfd_create("marks", 0),

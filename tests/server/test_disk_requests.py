@@ -304,6 +304,24 @@ async def test_an_acknowledged_delete_outlasts_a_power_cut(host):
     assert host.device.steps == steps, "there is nothing left to sync"
 
 
+@pytest.mark.parametrize(("write", "waits"), [("save", False), ("put", True), ("delete", True)])
+async def test_only_a_change_waits_for_the_removal_of_an_unneeded_block(host, write, waits):
+    once = PutOptions(write_once=True, ttl_ms=1000)
+    host.stow({b"k": b"1"}, once)
+    host.disk.work(host.now)
+    syncs = host.disk.metrics().syncs
+    host.now += 2 * S
+    host.put({b"k": b"1"}, once)
+    host.put({b"other": b"1"})
+    assert (host.disk.settled, host.disk.metrics().syncs) == (False, syncs)
+    host.now += 2 * S
+    if write == "delete":
+        host.statuses(Kind.DELETE, wire.Delete([b"k"]))
+    else:
+        host.put({b"k": b"1"}, once if write == "save" else wire.PLAIN)
+    assert host.disk.metrics().syncs == syncs + waits
+
+
 async def test_native_code_too_syncs_before_it_acknowledges():
     disk = MemoryDevice(Random(1)).open(Host.BUCKETS, monotonic(), 10**18)
     with closing(disk), Arena.create(MEMORY, prefault=True) as arena:

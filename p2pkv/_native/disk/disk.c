@@ -10,8 +10,8 @@ enum {
     RING_READERS = 4 /* With io_uring, each device gets this many reader threads. */
 };
 
-/* A bucket stays marked as dirty on disk for this long after a change, so that further changes need
- * no sync. */
+/* A bucket stays marked as dirty on disk for this long after a mutable value has changed, so that
+ * further changes need no sync. */
 #define DIRTY_FOR (30 * SECOND)
 
 static void keep_house(Disk *disk, uint64_t now) {
@@ -71,10 +71,15 @@ static bool allocate(Disk *disk) {
     disk->rows = disk->shape.segments + disk->buffer_count;
     disk->buckets = calloc(disk->shape.buckets, sizeof *disk->buckets);
     disk->segments = calloc(disk->rows, sizeof *disk->segments);
-    for (uint32_t i = 0; i < disk->buffer_count; i++)
-        if (!(disk->buffers[i].bytes = disk_pages(disk->shape.segment_bytes)))
+    disk->key_syncs = calloc(KEY_SYNCS, sizeof *disk->key_syncs);
+    for (uint32_t i = 0; i < disk->buffer_count; i++) {
+        struct buffer *buffer = &disk->buffers[i];
+        buffer->bytes = disk_pages(disk->shape.segment_bytes);
+        buffer->supersedes = calloc(disk->shape.segment_blocks, sizeof *buffer->supersedes);
+        if (buffer->bytes == NULL || buffer->supersedes == NULL)
             return false;
-    return disk->buckets && disk->segments;
+    }
+    return disk->buckets && disk->segments && disk->key_syncs;
 }
 
 static void release(Disk *disk) {
@@ -86,7 +91,9 @@ static void release(Disk *disk) {
     for (uint32_t i = 0; i < disk->buffer_count; i++) {
         disk_free_pages(disk->buffers[i].bytes, disk->shape.segment_bytes);
         free(disk->buffers[i].footer.bytes);
+        free(disk->buffers[i].supersedes);
     }
+    free(disk->key_syncs);
     free(disk->buckets);
     free(disk->segments);
     free(disk->gone);
@@ -161,6 +168,11 @@ void p2pkv_disk_close(Disk *disk) {
     disk_close_segment(disk);
     while (disk_write_some(disk))
         continue;
+    /* The next start would drop a bucket whose range tombstones were not all saved. `closing` would
+     * cut the sweep short, and the threads that it stops are gone. */
+    disk->closing = false;
+    if (disk_has_unsaved_ranges(disk))
+        disk_sweep(disk);
     disk_clean(disk, UINT64_MAX);
     disk_save_header(disk);
     disk_sync(disk, disk->options.marks);

@@ -33,7 +33,10 @@ struct p2pkv_device {
 enum {
     P2PKV_DISK_DEVICES = 32, /* A disk has at most this many segment files. */
     /* The disk stores a note of this many bytes with each bucket, for its caller. */
-    P2PKV_DISK_NOTE = 64
+    P2PKV_DISK_NOTE = 64,
+    /* A block with this flag survives a power failure whatever happens to other blocks. In return,
+     * invalidating it needs a sync. */
+    P2PKV_DISK_WRITE_ONCE = 1
 };
 
 /* The shape is the layout of a disk's files. Files that were written in another shape count as
@@ -65,8 +68,8 @@ struct p2pkv_disk_options {
      * clock. */
     uint64_t now, wall;
     uint64_t random;
-    /* With `threads`, the disk is marked as failed if `p2pkv_disk_settle` has to wait longer than
-     * this for a sync. */
+    /* With `threads`, the disk is marked as failed if a sync or its reads hang for six times this
+     * long. `p2pkv_disk_settle` waits about this long for the record of a failure. */
     uint64_t timeout_ns;
     /* The disk starts threads of its own if this is set. Otherwise it works only in
      * `p2pkv_disk_work` and in calls that wait. */
@@ -119,7 +122,7 @@ struct p2pkv_block {
     uint64_t checksum;
     /* The position identifies this copy of the block on disk, and rises with each write. */
     uint64_t position;
-    /* The disk stores these flags of a block for the caller, and does not interpret them. */
+    /* The disk stores these flags for the caller, and interprets only P2PKV_DISK_WRITE_ONCE. */
     uint16_t flags;
     /* The write is exempt from the daily write budget, because the block comes from another node,
      * or because the caller charges it later with `p2pkv_disk_wear`. */
@@ -225,6 +228,10 @@ P2PKV_EXPORT uint64_t p2pkv_disk_estimate(struct p2pkv_disk *disk, uint64_t byte
 /* Invalidates the key's block on disk. Returns true if there was one, even if it had expired. */
 P2PKV_EXPORT bool p2pkv_disk_invalidate(struct p2pkv_disk *disk, uint32_t bucket,
                                         const uint8_t *key, uint32_t key_length);
+/* Does the same for a write-once put. The put needs no sync if the old block is write-once too and
+ * was not deleted, since it has the same bytes. */
+P2PKV_EXPORT void p2pkv_disk_invalidate_for_write_once(struct p2pkv_disk *disk, uint32_t bucket,
+                                                       const uint8_t *key, uint32_t key_length);
 
 /* A range has the keys that start with `prefix`, up to `last` unless that is empty. */
 struct p2pkv_disk_range {
@@ -237,7 +244,7 @@ struct p2pkv_disk_range {
  * tenants' blocks.
  *
  * The blocks remain in the disk's counts until a background sweep applies and removes the
- * tombstone, after about a second. If the disk is reopened while a bucket's pending tombstones
+ * tombstone, after about a second. If the process crashes while a bucket's pending tombstones
  * exceed a page, the bucket loses all its blocks. If they exceed 256 KiB, it loses them
  * immediately. */
 P2PKV_EXPORT void p2pkv_disk_invalidate_range(struct p2pkv_disk *disk, uint32_t bucket,
@@ -261,12 +268,18 @@ P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, struct p2pkv
                                            uint64_t at);
 
 /* Returns true if no power failure can undo an earlier invalidation or `p2pkv_disk_set_note`. It
- * takes no lock. It returns false only while a bucket's dirty bit awaits its sync, which is needed
- * for the first change after the bucket has been unchanged for a while. */
+ * takes no lock. */
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);
-/* Waits until no power failure can undo the disk's invalidations so far. Call it before
- * acknowledging a change. */
+/* Waits until the disk's changes so far are settled. */
 P2PKV_EXPORT void p2pkv_disk_settle(struct p2pkv_disk *disk);
+/* Returns the number of the sync that settles all changes so far, or 0 if they are settled. */
+P2PKV_EXPORT uint64_t p2pkv_disk_pending_sync(const struct p2pkv_disk *disk);
+/* Returns the number of the sync that must precede the acknowledgement of a put or delete, or 0 for
+ * none. Call it after the write's invalidation. `hash` is the key's `p2pkv_hash`. */
+P2PKV_EXPORT uint64_t p2pkv_disk_needed_sync(struct p2pkv_disk *disk, uint32_t bucket,
+                                             uint64_t hash);
+/* Waits for the sync with this number, which includes all lower numbers. */
+P2PKV_EXPORT void p2pkv_disk_await_sync(struct p2pkv_disk *disk, uint64_t sync);
 /* Sets whether the caller will record a disk failure externally (a node does so in etcd). If so,
  * and the failure cannot be recorded in any local file, `p2pkv_disk_settle` waits up to
  * `timeout_ns` for the caller to confirm its record with `p2pkv_disk_witnessed`. */

@@ -55,9 +55,24 @@ static bool write_blocks(Disk *disk, struct segment *segment, struct buffer *buf
     return disk->unsynced = drive_of(disk, serial)->unsynced = true;
 }
 
+/* Clears the live bits of the earlier copies of a synced segment's blocks, after syncing its own. */
+static void drop_earlier_copies(Disk *disk, const struct segment *segment) {
+    for (uint32_t i = 0, dropped = 0; i < segment->count; i++) {
+        if (!buffer_of(disk, segment->serial)->supersedes[i])
+            continue;
+        if (!dropped)
+            disk_sync(disk, disk->options.marks);
+        disk_drop_superseded(disk, first_position(segment->serial) + i);
+        /* Each bit costs a system call, so lookups get the lock in between. */
+        if (++dropped % WORD_BLOCKS == 0)
+            yield(disk);
+    }
+}
+
 static bool finish(Disk *disk, struct segment *segment, struct buffer *buffer) {
     if (!disk_write_footer(disk, segment->serial, buffer))
         return false;
+    drop_earlier_copies(disk, segment);
     /* The finished segment's array of entries is shrunk by copying it, because realloc would keep
      * whole pages. */
     struct entry *exact = malloc(segment->count * sizeof *exact);

@@ -117,10 +117,24 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
     disk->has_ends |= block->ends != 0;
 }
 
-/* Links an entry into its bucket's hash table, replacing any earlier block of the key. The earlier
- * block must be an identical copy, from the same write. It is therefore harmless if a power failure
- * brings the earlier block back, as long as the new block is not invalidated. So the bucket need
- * not be marked dirty. */
+/* Clears the live bit of the earlier copy that the block at this position supersedes, if any. */
+void disk_drop_superseded(Disk *disk, uint64_t position) {
+    if (serial_of(position) < disk->writing)
+        return;
+    uint64_t *slot = &buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)];
+    uint64_t earlier = *slot;
+    if (!earlier)
+        return;
+    *slot = 0;
+    if (serial_of(earlier) >= disk->oldest) {
+        entry_of(disk, link_to(disk, earlier))->next = 0;
+        disk_save_live(disk, earlier);
+    }
+}
+
+/* Links an entry into its bucket's hash table, replacing any earlier block of the key. While the
+ * disk runs, that must be an identical copy from the same write. It stays valid in the marks file
+ * until the new copy is durable, or a power failure would lose the blocks that are used most. */
 void disk_link(Disk *disk, uint64_t position) {
     uint32_t link = link_to(disk, position);
     const struct entry *entry = entry_of(disk, link);
@@ -131,7 +145,12 @@ void disk_link(Disk *disk, uint64_t position) {
     uint64_t earlier = search(disk, bucket, entry->hash, entry->more_hash, entry->tenant);
     if (earlier) {
         disk_unlink(disk, earlier);
-        disk_save_live(disk, earlier);
+        if (serial_of(position) < disk->writing) {
+            disk_save_live(disk, earlier);
+        } else {
+            entry_of(disk, link_to(disk, earlier))->next = SUPERSEDED;
+            buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)] = earlier;
+        }
     }
     push(disk, bucket, link);
 }
@@ -177,6 +196,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
         from = &entry_of(disk, *from)->next;
     *from = entry->next;
     entry->live = false;
+    disk_drop_superseded(disk, position);
     disk_account(disk, position, entry, -1);
     bucket->blocks--;
     bucket->unverified -= entry->unverified;

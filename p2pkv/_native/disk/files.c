@@ -144,6 +144,8 @@ void disk_write_tombstones(Disk *disk) {
         bool taken = write_tombstone(disk, files[i]) && !disk->options.device->sync(files[i]);
         lock(disk);
         disk->tombstoned |= taken;
+        if (taken) /* One record is enough, and the next may be on a drive that hangs. */
+            end_tombstone_write(disk);
     }
     end_tombstone_write(disk);
 }
@@ -218,10 +220,13 @@ void disk_sync_marks(Disk *disk, uint64_t needed) {
     unlock(disk);
     pthread_mutex_lock(&disk->sync_lock);
     lock(disk);
-    uint64_t asked = disk->syncs_asked;
-    if (disk->syncs_done < needed)
-        sync_file(disk, disk->options.marks) ? note_synced(disk, asked)
-                                             : disk_write_tombstones(disk);
+    if (disk->syncs_done < needed) {
+        uint64_t asked;
+        do
+            asked = disk->syncs_asked;
+        while (sync_file(disk, disk->options.marks) && disk_clean_notes(disk, asked));
+        is_on(disk) ? note_synced(disk, asked) : disk_write_tombstones(disk);
+    }
     pthread_mutex_unlock(&disk->sync_lock);
 }
 

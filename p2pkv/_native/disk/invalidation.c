@@ -6,30 +6,51 @@
 enum { RANGE_BYTES_MAX = 256 << 10 };
 
 /* Invalidates the block at this position of the disk. Returns true if it was in the index. */
-bool disk_invalidate_at(Disk *disk, uint64_t position) {
+bool disk_invalidate_at(Disk *disk, uint64_t position, enum cause cause) {
     const struct entry *entry = disk_live_entry(disk, position);
-    if (entry != NULL) {
-        disk_mark_bucket_dirty(disk, entry->bucket);
-        disk_give_up(disk, position);
-        disk_save_live(disk, position);
-        disk->metrics.voided++;
-    }
-    return entry;
+    if (entry == NULL)
+        return false;
+    bool is_mutable = !(entry->flags & P2PKV_DISK_WRITE_ONCE);
+    uint64_t sync = is_mutable && cause == CHANGED
+                        ? disk_mark_bucket_dirty(disk, entry->bucket)
+                        : (disk->buckets[entry->bucket].syncs.bits = disk_request_sync(disk));
+    disk_record_key_sync(disk, entry->hash, sync);
+    if (is_mutable || entry->unverified || cause != UNNEEDED)
+        disk_require_key_sync(disk, entry->hash);
+    disk_give_up(disk, position);
+    disk_save_live(disk, position);
+    disk->metrics.voided++;
+    return true;
 }
 
 bool p2pkv_disk_invalidate(Disk *disk, uint32_t bucket, const uint8_t *key, uint32_t key_length) {
     lock(disk);
     uint64_t position = disk_lookup(disk, bucket, key, key_length);
-    bool found = position && disk_invalidate_at(disk, position);
+    bool found = position && disk_invalidate_at(disk, position, CHANGED);
+    if (!p2pkv_disk_is_settled(disk))
+        disk_require_key_sync(disk, p2pkv_hash(key, key_length));
     unlock(disk);
     return found;
 }
 
+void p2pkv_disk_invalidate_for_write_once(Disk *disk, uint32_t bucket, const uint8_t *key,
+                                          uint32_t key_length) {
+    struct p2pkv_block old = {key, key_length, bucket};
+    lock(disk);
+    if ((old.position = disk_lookup(disk, bucket, key, key_length))) {
+        const struct entry *entry = disk_live_entry(disk, old.position);
+        bool same = entry && entry->flags & P2PKV_DISK_WRITE_ONCE && !disk_is_covered(disk, &old);
+        disk_invalidate_at(disk, old.position, same ? UNNEEDED : CHANGED);
+    }
+    unlock(disk);
+}
+
 /* -- buckets */
 
+/* Saves the bucket's record, and has it synced soon even if nobody waits for that. */
 static void save_change(Disk *disk, uint32_t number) {
-    if (!disk_mark_bucket_dirty(disk, number))
-        disk_save_bucket(disk, number);
+    disk_save_bucket(disk, number);
+    disk_begin_sync(disk, disk_request_sync(disk));
 }
 
 static void empty(Disk *disk, struct bucket *bucket) {
@@ -39,7 +60,10 @@ static void empty(Disk *disk, struct bucket *bucket) {
     disk->metrics.voided += bucket->blocks;
     free(bucket->chains);
     free(bucket->ranges);
-    *bucket = (struct bucket){bucket->record, .held = bucket->held};
+    if (bucket->blocks)
+        bucket->syncs.floor = disk_request_sync(disk);
+    *bucket = (struct bucket){bucket->record, bucket->syncs, .changed_at = bucket->changed_at,
+                              .held = bucket->held};
     bucket->record.floor = next_position(disk);
     bucket->record.range_bytes = 0;
 }
@@ -48,8 +72,13 @@ static void change(Disk *disk, uint32_t number, const uint8_t *note, bool emptie
     struct bucket *bucket = &disk->buckets[number];
     lock(disk);
     if ((emptied && bucket->blocks) || memcmp(bucket->record.note, note, P2PKV_DISK_NOTE)) {
-        if (emptied)
+        if (emptied) {
             empty(disk, bucket);
+        } else if (bucket->syncs.bits > disk->syncs_done) {
+            bucket->record.dirty |= DIRTY_ALL;
+            bucket->syncs.note = bucket->syncs.bits;
+            disk->has_dirty_notes = true;
+        }
         memcpy(bucket->record.note, note, P2PKV_DISK_NOTE);
         save_change(disk, number);
     }
@@ -137,7 +166,7 @@ uint64_t p2pkv_disk_confirm_if(Disk *disk, uint32_t number, uint32_t from, uint3
 }
 
 static bool drop_if_hidden(Disk *disk, struct entry *entry, uint64_t position, void *context) {
-    return entry->unverified && disk_invalidate_at(disk, position);
+    return entry->unverified && disk_invalidate_at(disk, position, DISCARDED);
 }
 
 uint64_t p2pkv_disk_drop_unverified(Disk *disk, uint32_t number, uint32_t from, uint32_t to) {
@@ -280,6 +309,7 @@ void disk_sweep(Disk *disk) {
         blocks += wanted[i] * disk->buckets[i].blocks;
         unverified += wanted[i] * disk->buckets[i].unverified;
     }
+    bool has_tombstones = cursor;
     if (unverified || disk_prefers_footers(disk, blocks)) {
         while (cursor && cursor < end && !disk->closing)
             cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
@@ -288,6 +318,9 @@ void disk_sweep(Disk *disk) {
             if (disk->buckets[i].sweeping)
                 disk_sweep_heads(disk, i);
     }
+    /* The cleared bits must be durable before the tombstones' removal can be. */
+    if (has_tombstones)
+        disk_sync_marks(disk, disk->syncs_asked);
     for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk) && !disk->closing; i++) {
         struct bucket *bucket = &disk->buckets[i];
         if (bucket->sweeping) {

@@ -34,7 +34,7 @@ static void visit(Disk *disk, struct p2pkv_block block, const struct p2pkv_disk_
                   struct p2pkv_items *found) {
     lock(disk);
     if (disk_is_covered(disk, &block))
-        disk_invalidate_at(disk, block.position);
+        disk_invalidate_at(disk, block.position, DISCARDED);
     bool counts = found != NULL && disk_describe(disk, &block, disk->now);
     unlock(disk);
     if (counts && disk_in_range(range, block.key, block.key_length))
@@ -71,7 +71,7 @@ uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
         if (footers[i].status == P2PKV_READ_CORRUPT)
             for (uint32_t ordinal = 0; ordinal < disk->shape.segment_blocks; ordinal++)
                 disk->metrics.corrupt +=
-                    disk_invalidate_at(disk, first_position(serials[i]) + ordinal);
+                    disk_invalidate_at(disk, first_position(serials[i]) + ordinal, DISCARDED);
     unlock(disk);
     for (size_t i = 0; i < n; i++) {
         const struct description *at = NULL;
@@ -182,7 +182,7 @@ void disk_sweep_heads(Disk *disk, uint32_t bucket) {
             read->block.bucket = bucket;
             read->block.stamp = entry ? entry->stamp : 0;
             if (!read->block.key_length || disk_is_covered(disk, &read->block))
-                disk_invalidate_at(disk, read->block.position);
+                disk_invalidate_at(disk, read->block.position, DISCARDED);
         }
     }
     free(positions);

@@ -14,15 +14,18 @@ static void load_buckets(Disk *disk, bool has_digest) {
                       (disk->header.host_boot == boot_to_write(disk) && has_digest);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         struct bucket_record *record = &disk->buckets[i].record;
-        if (!disk_load_bucket(disk, i) || (record->dirty && !cache_kept)) {
-            disk->metrics.dirty_dropped += record->dirty != 0;
+        bool loaded = disk_load_bucket(disk, i);
+        uint32_t unsafe = cache_kept ? 0 : record->dirty;
+        disk->metrics.dirty_dropped += unsafe != 0;
+        disk->buckets[i].loses_mutable = unsafe == DIRTY_MUTABLE;
+        if (!loaded || unsafe & ~DIRTY_MUTABLE) {
             disk->buckets[i].loss = record->dirty ? &disk->losses.unsynced : &disk->losses.damaged;
             *record = (struct bucket_record){record->sum, .floor = UINT64_MAX};
         }
     }
 }
 
-/* Resets each bucket's floor, dirty bit and range tombstones. They are no longer needed once the
+/* Resets each bucket's floor, dirty flags and range tombstones. They are no longer needed once the
  * live bits of the blocks that they invalidate have been cleared and synced. */
 static void reset_buckets(Disk *disk) {
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
@@ -105,6 +108,10 @@ static bool is_valid(Disk *disk, const struct description *described, uint64_t p
         disk->losses.unsynced++;
     if (position < bucket->record.floor || disk_is_covered(disk, &block))
         return false;
+    if (bucket->loses_mutable && !(described->flags & P2PKV_DISK_WRITE_ONCE)) {
+        disk->losses.unsynced++;
+        return false;
+    }
     bool expired = ends && (ends <= wall || wall < disk->header.wall);
     disk->losses.expired += expired;
     return !expired;

@@ -175,31 +175,56 @@ void disk_save_bucket(Disk *disk, uint32_t number) {
     save_bucket(disk, number, false);
 }
 
-/* Marks the bucket dirty, so that its blocks are dropped if the page cache is lost before it is
- * clean again. Returns true if it was clean, in which case this call has also saved its record. */
-bool disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
-    struct bucket *bucket = &disk->buckets[number];
-    bucket->changed_at = disk->now;
-    if (bucket->record.dirty || !is_on(disk))
-        return false;
-    bucket->record.dirty = true;
-    disk_save_bucket(disk, number);
-    disk->syncs_asked++;
-    return true;
+/* Returns true if some bucket's range tombstones do not fit into its page. */
+bool disk_has_unsaved_ranges(const Disk *disk) {
+    for (uint32_t number = 0; number < disk->shape.buckets; number++)
+        if (disk->buckets[number].record.range_bytes > PAGE - sizeof(struct bucket_record))
+            return true;
+    return false;
 }
 
-/* Syncs the marks file, and then clears the dirty bit of each bucket that has not changed since the
+/* Marks the bucket dirty, so that its mutable blocks are dropped if the page cache is lost before
+ * it is clean again. Returns the sync that makes the mark durable, which is usually long done. */
+uint64_t disk_mark_bucket_dirty(Disk *disk, uint32_t number) {
+    struct bucket *bucket = &disk->buckets[number];
+    bucket->changed_at = disk->now;
+    if (!(bucket->record.dirty & DIRTY_MUTABLE)) {
+        bucket->record.dirty |= DIRTY_MUTABLE;
+        disk_save_bucket(disk, number);
+        bucket->syncs.dirty = disk_request_sync(disk);
+    }
+    return bucket->syncs.dirty;
+}
+
+/* Clears DIRTY_ALL in the buckets that needed it only until the sync `synced`. Returns true if there
+ * were any. */
+bool disk_clean_notes(Disk *disk, uint64_t synced) {
+    bool cleaned = false, left = false;
+    for (uint32_t number = 0; disk->has_dirty_notes && number < disk->shape.buckets; number++) {
+        struct bucket *bucket = &disk->buckets[number];
+        if (bucket->record.dirty & DIRTY_ALL && bucket->syncs.note <= synced) {
+            bucket->record.dirty &= ~DIRTY_ALL;
+            disk_save_bucket(disk, number);
+            cleaned = true;
+        }
+        left |= bucket->record.dirty & DIRTY_ALL;
+    }
+    disk->has_dirty_notes = left;
+    return cleaned;
+}
+
+/* Syncs the marks file, and then clears DIRTY_MUTABLE in each bucket that has not changed since the
  * time `before`. Unless the disk is closing, `before` is in the past, so a bucket that changes
  * during the sync stays dirty. */
 void disk_clean(Disk *disk, uint64_t before) {
     bool synced = false;
     for (uint32_t number = 0; number < disk->shape.buckets; number++) {
         struct bucket *bucket = &disk->buckets[number];
-        if (!bucket->record.dirty || bucket->changed_at >= before)
+        if (!(bucket->record.dirty & DIRTY_MUTABLE) || bucket->changed_at >= before)
             continue;
         synced = synced || disk_sync(disk, disk->options.marks);
         if (synced && bucket->changed_at < before) {
-            bucket->record.dirty = false;
+            bucket->record.dirty &= ~DIRTY_MUTABLE;
             save_bucket(disk, number, true);
         }
     }
@@ -245,8 +270,10 @@ void disk_save_footer_bytes(Disk *disk, uint64_t serial) {
 uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     uint32_t first = ordinal_of(position) & -WORD_BLOCKS, bits = 0;
-    for (uint32_t i = first; i < min(first + WORD_BLOCKS, segment->written); i++)
-        bits |= (uint32_t)segment->entries[i].live << (i - first);
+    for (uint32_t i = first; i < min(first + WORD_BLOCKS, segment->written); i++) {
+        const struct entry *entry = &segment->entries[i];
+        bits |= (uint32_t)(entry->live || entry->next == SUPERSEDED) << (i - first);
+    }
     return bits;
 }
 

@@ -18,16 +18,32 @@
  * - Startup loads a block only if its live bit is set. The bit is set after the block is written,
  *   and only if the block is still in the index then. Before an invalidation returns, it clears
  *   the bit, or adds a range tombstone to the bucket's record.
- * - A power failure may undo the invalidation, and so may a file system that loses its page cache.
- *   But the bucket was marked dirty first. The dirty bit is synced before the change is
- *   acknowledged, and is cleared only after a later sync has made the invalidation durable.
- *   Startup loads a dirty bucket only if the digest of the marks file shows that no write was lost.
+ * - A power failure may undo any of the writes since the last sync, and so may a file system that
+ *   loses its page cache. Each invalidation therefore requests a sync of the marks file, and a write
+ *   is acknowledged only after the sync that its keys need (settling.c). That includes the sync for
+ *   a block that has already left the index, for example because its tenant was above its share.
+ *   Only a write-once put need not wait for the removal of a write-once block that nobody has
+ *   deleted: both have the same bytes.
+ * - Values that are not write-once (*mutable*) may change too often for a sync each. Deleting or
+ *   replacing one sets the bucket's flag DIRTY_MUTABLE, and needs only the sync of that flag. The
+ *   flag is cleared after a later sync has made the invalidations durable. Startup loads the mutable
+ *   blocks of such a bucket only if the digest of the marks file shows that no write was lost.
+ * - A bucket's note declares that its blocks are current, so it must not become durable without
+ *   the earlier invalidations. If some await their sync, the note is written together with the flag
+ *   DIRTY_ALL, which covers all blocks and the note, and is cleared right after that sync.
+ * - A range tombstone is removed only after the cleared bits of its blocks are synced.
+ * - A block that is rewritten to outlive its segment keeps its old bit until the new copy is
+ *   durable. If the new copy leaves the index before that, both bits are cleared together.
  * - Eviction removes the oldest segment from the index only after a synced header shows that its
  *   ring slot is reused, or after its live bits are cleared and synced.
  * - Startup clears and syncs the live bits of all blocks that it does not load, whatever the
  *   reason, so a later startup cannot load them either.
  * - If any of these steps fails, the disk's tombstone (its failure record) is written before the
- *   index counts as empty. A startup that finds this record loads nothing. */
+ *   index counts as empty. A startup that finds this record loads nothing.
+ *
+ * Conversely, a power failure keeps every durable write-once block if the drive writes sectors
+ * atomically. The exceptions are a bucket whose note is just changing, and one whose pending range
+ * tombstones overflow its page, or span sectors of which only some were written. */
 
 #include <errno.h>
 #include <string.h>
@@ -100,6 +116,10 @@ struct header {
     uint64_t sum, magic, salt, host_boot, newest, wall, worn_until;
 };
 
+/* The flags of `bucket_record.dirty` say which blocks are unsafe if the page cache was lost.
+ * Releases up to 0.8 set DIRTY_ALL for every change, and read any flag as DIRTY_ALL. */
+enum { DIRTY_ALL = 1, DIRTY_MUTABLE = 2 };
+
 struct bucket_record {
     uint64_t sum;
     uint64_t floor; /* The bucket's blocks before this position of the disk are invalid. */
@@ -125,6 +145,9 @@ struct entry {
     uint32_t more_hash : MORE_HASH_BITS, tenant : 7;
     uint32_t next;
 };
+/* An entry that is not live has this as `next` while it keeps its live bit in the marks file,
+ * because the copy that replaces it is not durable yet. */
+#define SUPERSEDED UINT32_MAX
 _Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
 
 struct segment {
@@ -136,6 +159,8 @@ struct segment {
 struct buffer {
     uint8_t *bytes;
     struct p2pkv_packer footer;
+    /* For each block, the position of the earlier copy that it supersedes, or 0. */
+    uint64_t *supersedes;
     uint32_t used, written, readers;
     uint32_t published; /* The marks file has the live bits of this many blocks. */
     bool finished;      /* The segment is synced, with its footer. */
@@ -152,9 +177,37 @@ struct drive {
     uint64_t runs_under_way, runs_done;
 };
 
+/* The syncs that make a bucket's changes durable, as values of the counter `syncs_asked`. */
+struct bucket_syncs {
+    uint64_t bits;  /* This covers the cleared live bits that no dirty flag protects. */
+    uint64_t floor; /* This covers the last time that the bucket was emptied. */
+    uint64_t dirty; /* This covers the flag DIRTY_MUTABLE. */
+    uint64_t note;  /* After this, the flag DIRTY_ALL may be cleared. */
+};
+
+/* The syncs that make the invalidation of a key's blocks durable. Keys that collide in the table
+ * share an entry, whose hash is then 0. */
+struct key_syncs {
+    uint64_t hash;
+    uint64_t any;    /* This covers all of the key's invalidations. */
+    uint64_t needed; /* A write of the key is acknowledged only after this. */
+};
+enum { KEY_SYNCS = 16384 };
+
+/* Why a block is invalidated. */
+enum cause {
+    /* Its key was deleted or got another value. */
+    CHANGED,
+    /* It may be stale or damaged. */
+    DISCARDED,
+    /* It was evicted or saved again. It does no harm if it returns before its key is changed. */
+    UNNEEDED
+};
+
 struct bucket {
     /* This is what the disk stores of the bucket. Its checksum is 0 until it is first saved. */
     struct bucket_record record;
+    struct bucket_syncs syncs;
     uint8_t *ranges;
     uint32_t *chains, chain_count;
     /* This many bytes of the bucket's range tombstones are being applied to its blocks, and will
@@ -165,6 +218,7 @@ struct bucket {
     uint64_t *tenant_bytes;
     /* If the bucket is dropped when the disk is opened, its blocks are added to this counter. */
     uint64_t *loss;
+    bool loses_mutable; /* Opening the disk drops the bucket's mutable blocks. */
     /* The node holds the bucket, so tenants' guaranteed blocks in it are rewritten before their
      * segment is evicted. */
     bool held;
@@ -212,7 +266,12 @@ struct p2pkv_disk {
      * waiting for a device. A writer holds `eviction_lock` while it evicts segments. */
     pthread_mutex_t eviction_lock, sync_lock, lock, marks_lock;
     pthread_cond_t to_read, to_keep, to_sync, to_watch, to_share, progress, settled;
+    /* Each request for a sync of the marks file gets the next number. One sync serves all requests
+     * that were made before it began. */
     _Atomic uint64_t syncs_asked, syncs_done;
+    uint64_t syncs_urgent;       /* The requests after this one can wait for the housekeeping. */
+    struct key_syncs *key_syncs; /* This hash table has KEY_SYNCS entries. */
+    bool has_dirty_notes;        /* This process has set DIRTY_ALL in some bucket. */
 
     struct header header;
     struct bucket *buckets;
@@ -264,6 +323,7 @@ static inline uint64_t round_up(uint64_t n, uint64_t unit) { return (n + unit - 
 
 static inline void lock(Disk *disk) { pthread_mutex_lock(&disk->lock); }
 static inline void unlock(Disk *disk) { pthread_mutex_unlock(&disk->lock); }
+static inline void yield(Disk *disk) { unlock(disk), sched_yield(), lock(disk); }
 static inline bool is_on(const Disk *disk) { return !disk->metrics.error; }
 
 static inline uint64_t first_position(uint64_t serial) { return serial << ORDINAL_BITS; }
@@ -380,6 +440,12 @@ uint64_t disk_copy(void *target, const void *source, uint64_t size);
 
 /* -- settling.c */
 
+/* These functions are called with the disk's lock, and never release it. */
+uint64_t disk_request_sync(Disk *disk);
+void disk_begin_sync(Disk *disk, uint64_t sync);
+void disk_record_key_sync(Disk *disk, uint64_t hash, uint64_t sync);
+void disk_require_key_sync(Disk *disk, uint64_t hash);
+
 /* Each of these is the main function of a thread, and takes the disk's lock itself. */
 void *disk_syncer(void *disk);
 void *disk_watchdog(void *disk);
@@ -391,7 +457,9 @@ void disk_vouch_for_marks(Disk *disk);
 void disk_save_bucket(Disk *disk, uint32_t bucket);
 uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
-bool disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
+uint64_t disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
+bool disk_clean_notes(Disk *disk, uint64_t synced);
+bool disk_has_unsaved_ranges(const Disk *disk);
 
 /* These functions release the disk's lock while they wait, and take it again. */
 bool disk_check_digest(Disk *disk);
@@ -415,6 +483,7 @@ uint64_t disk_visit_chains(Disk *disk, uint32_t bucket, uint32_t from, uint32_t 
 void disk_enter(Disk *disk, uint64_t position, const struct description *described);
 void disk_link(Disk *disk, uint64_t position);
 void disk_link_all(Disk *disk);
+void disk_drop_superseded(Disk *disk, uint64_t position);
 void disk_unlink(Disk *disk, uint64_t position);
 void disk_give_up(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
@@ -422,7 +491,7 @@ bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
 /* -- invalidation.c */
 
 /* These functions are called with the disk's lock, and never release it. */
-bool disk_invalidate_at(Disk *disk, uint64_t position);
+bool disk_invalidate_at(Disk *disk, uint64_t position, enum cause cause);
 bool disk_is_covered(const Disk *disk, const struct p2pkv_block *block);
 
 /* This function releases the disk's lock while it waits, and takes it again. */

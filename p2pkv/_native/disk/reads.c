@@ -161,7 +161,7 @@ static enum p2pkv_read_status copy(Disk *disk, Read *read, const uint8_t *bytes)
     if (!disk_describe(disk, &read->block, disk->now))
         return P2PKV_READ_GONE;
     disk->metrics.read_blocks += whole && read->copy == copy_block;
-    disk->metrics.corrupt += !whole && disk_invalidate_at(disk, read->block.position);
+    disk->metrics.corrupt += !whole && disk_invalidate_at(disk, read->block.position, DISCARDED);
     return whole ? P2PKV_READ_OK : P2PKV_READ_CORRUPT;
 }
 

@@ -33,11 +33,8 @@ static void retire_oldest(Disk *disk) {
             disk_give_up(disk, first_position(disk->oldest) + i);
             disk->metrics.evicted++;
         }
-        if ((i + 1) % RETIRED_AT_ONCE == 0) {
-            unlock(disk);
-            sched_yield();
-            lock(disk);
-        }
+        if ((i + 1) % RETIRED_AT_ONCE == 0)
+            yield(disk);
     }
     disk_forget_oldest(disk);
 }

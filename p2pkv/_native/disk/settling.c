@@ -1,16 +1,74 @@
-/* Timeouts for a drive that may hang. File system calls have no timeout, so a background thread
- * syncs while the callers wait for that thread. Time is counted in short sleeps (*naps*), so that a
- * long process pause counts as only one nap. */
+/* Tracks which sync of the marks file each write needs, and waits for it. File system calls have no
+ * timeout, so a background thread syncs while the callers wait for that thread. Time is counted in
+ * short sleeps (*naps*), so that a long process pause counts as only one nap. */
 
 #include "private.h"
 
 enum {
     /* The disk's timeout is waited out in this many short sleeps, called naps. */
     NAPS = 5,
-    /* The drive counts as failed if no read ends during this many naps, which make six times the
-     * disk's timeout. */
-    READ_NAPS = 6 * NAPS
+    /* The drive counts as failed if a sync, or all reads, take this many naps, which make six times
+     * the disk's timeout. */
+    HUNG_NAPS = 6 * NAPS
 };
+
+/* -- which sync a write needs */
+
+/* Returns the number of a sync that covers all that the caller writes before it releases the lock.
+ * It begins when somebody waits for it, or else within a second. */
+uint64_t disk_request_sync(Disk *disk) {
+    return disk->syncs_asked += is_on(disk);
+}
+
+/* Records that this sync makes the invalidation of a key's block durable. */
+void disk_record_key_sync(Disk *disk, uint64_t hash, uint64_t sync) {
+    if (sync <= disk->syncs_done)
+        return;
+    struct key_syncs *syncs = &disk->key_syncs[hash % KEY_SYNCS];
+    syncs->hash = syncs->any <= disk->syncs_done || syncs->hash == hash ? hash : 0;
+    syncs->any = max(syncs->any, sync);
+}
+
+static struct key_syncs *syncs_of(Disk *disk, uint64_t hash) {
+    struct key_syncs *syncs = &disk->key_syncs[hash % KEY_SYNCS];
+    return !syncs->hash || syncs->hash == hash ? syncs : NULL;
+}
+
+/* Makes the key's writes wait until all its invalidations so far are durable. */
+void disk_require_key_sync(Disk *disk, uint64_t hash) {
+    struct key_syncs *syncs = syncs_of(disk, hash);
+    if (syncs != NULL)
+        syncs->needed = syncs->any;
+}
+
+uint64_t p2pkv_disk_needed_sync(Disk *disk, uint32_t bucket, uint64_t hash) {
+    if (p2pkv_disk_is_settled(disk))
+        return 0;
+    lock(disk);
+    const struct key_syncs *syncs = syncs_of(disk, hash);
+    /* A failed disk invalidates nothing, so every write needs the record of its failure. */
+    uint64_t sync = is_on(disk) ? max(syncs ? syncs->needed : 0, disk->buckets[bucket].syncs.floor)
+                                : disk->syncs_asked;
+    unlock(disk);
+    return sync > disk->syncs_done ? sync : 0;
+}
+
+uint64_t p2pkv_disk_pending_sync(const Disk *disk) {
+    uint64_t asked = disk->syncs_asked;
+    return asked > disk->syncs_done ? asked : 0;
+}
+
+bool p2pkv_disk_is_settled(const Disk *disk) {
+    return !p2pkv_disk_pending_sync(disk);
+}
+
+/* -- waiting */
+
+/* Has the background thread do this sync now. */
+void disk_begin_sync(Disk *disk, uint64_t sync) {
+    disk->syncs_urgent = max(disk->syncs_urgent, sync);
+    pthread_cond_signal(&disk->to_sync);
+}
 
 /* Sleeps for a fraction of the disk's timeout. Returns true if it slept the whole time, and false
  * if it was woken. */
@@ -18,47 +76,44 @@ static bool nap(Disk *disk, pthread_cond_t *signal) {
     return !disk_sleep(disk, signal, disk->options.timeout_ns / NAPS);
 }
 
-bool p2pkv_disk_is_settled(const Disk *disk) {
-    uint64_t asked = disk->syncs_asked;
-    return disk->syncs_done >= asked;
-}
-
-static bool await_sync(Disk *disk, int naps) {
-    uint64_t needed = disk->syncs_asked;
-    pthread_cond_signal(&disk->to_sync);
-    while (disk->syncs_done < needed && naps > 0)
+/* Waits for the sync, or else for the record of the disk's failure. */
+static void await_syncer(Disk *disk, uint64_t sync) {
+    disk_begin_sync(disk, sync);
+    for (int naps = HUNG_NAPS; disk->syncs_done < sync && is_on(disk) && naps > 0;) {
+        uint64_t done = disk->syncs_done;
         naps -= nap(disk, &disk->settled);
-    return disk->syncs_done >= needed;
-}
-
-static void give_up(Disk *disk) {
-    disk_check(disk, ETIMEDOUT);
-    if (!await_sync(disk, 1)) {
+        naps = disk->syncs_done > done ? HUNG_NAPS : naps;
+    }
+    disk_check(disk, disk->syncs_done < sync ? ETIMEDOUT : 0);
+    for (int naps = NAPS + 1; disk->syncs_done < sync && naps > 0;)
+        naps -= nap(disk, &disk->settled);
+    if (disk->syncs_done < sync) {
         disk->metrics.unrecorded = !disk->tombstoned;
         disk->syncs_done = disk->syncs_asked;
         pthread_cond_broadcast(&disk->settled);
     }
 }
 
-void p2pkv_disk_settle(Disk *disk) {
-    if (p2pkv_disk_is_settled(disk))
+void p2pkv_disk_await_sync(Disk *disk, uint64_t sync) {
+    if (disk->syncs_done >= sync)
         return;
     lock(disk);
-    if (!disk->options.threads)
-        disk_sync_marks(disk, disk->syncs_asked);
-    else if (!await_sync(disk, NAPS))
-        give_up(disk);
+    (disk->options.threads ? await_syncer : disk_sync_marks)(disk, sync);
     unlock(disk);
+}
+
+void p2pkv_disk_settle(Disk *disk) {
+    p2pkv_disk_await_sync(disk, disk->syncs_asked);
 }
 
 void *disk_syncer(void *argument) {
     Disk *disk = argument;
     lock(disk);
     while (!disk->closing && is_on(disk)) {
-        if (p2pkv_disk_is_settled(disk))
+        if (disk->syncs_done >= disk->syncs_urgent)
             pthread_cond_wait(&disk->to_sync, &disk->lock);
         else
-            disk_sync_marks(disk, disk->syncs_asked);
+            disk_sync_marks(disk, disk->syncs_urgent);
     }
     unlock(disk);
     return NULL;
@@ -76,7 +131,7 @@ void *disk_watchdog(void *argument) {
             const struct drive *drive = &disk->drives[i];
             silent[i] = drive->runs_under_way && drive->runs_done == done[i] ? silent[i] + 1 : 0;
             done[i] = drive->runs_done;
-            disk_check(disk, silent[i] > READ_NAPS ? ETIMEDOUT : 0);
+            disk_check(disk, silent[i] > HUNG_NAPS ? ETIMEDOUT : 0);
         }
     }
     if (!is_on(disk))

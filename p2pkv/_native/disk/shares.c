@@ -100,12 +100,6 @@ enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
 
 /* -- the thread's work. These functions release the lock now and then. */
 
-static void yield(Disk *disk) {
-    unlock(disk);
-    sched_yield();
-    lock(disk);
-}
-
 /* Lets the disk's writer thread run. Returns false if waiting for it cannot help. */
 static bool await_writer(Disk *disk) {
     if (!disk->options.threads)
@@ -187,7 +181,7 @@ static bool trim(Disk *disk, uint32_t slot) {
             return false;
         const struct entry *entry = disk_live_entry(disk, position);
         if (entry && entry->tenant == slot)
-            disk->metrics.evicted += disk_invalidate_at(disk, position);
+            disk->metrics.evicted += disk_invalidate_at(disk, position, UNNEEDED);
         account->trimmed = position + 1;
     }
     yield(disk);
@@ -205,7 +199,7 @@ static uint32_t erase_run(Disk *disk, uint64_t serial, uint32_t first) {
     struct segment *segment = segment_of(disk, serial);
     uint32_t end = first;
     for (; end < segment->count && is_erased(disk, &segment->entries[end]); end++) {
-        disk_invalidate_at(disk, first_position(serial) + end);
+        disk_invalidate_at(disk, first_position(serial) + end, DISCARDED);
         segment->entries[end].tenant = 0;
     }
     /* The hole extends to the next block with a known offset. Blocks that were invalid at startup

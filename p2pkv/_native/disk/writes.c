@@ -70,7 +70,7 @@ static uint64_t keep_same(Disk *disk, const struct p2pkv_block *block) {
         old.size == block->size && old.flags == block->flags &&
         ends_of(disk, &old) == ends_of(disk, block))
         return old.position;
-    disk_invalidate_at(disk, old.position);
+    disk_invalidate_at(disk, old.position, CHANGED);
     return 0;
 }
 
@@ -167,7 +167,7 @@ void p2pkv_disk_fill(Disk *disk, const struct p2pkv_block *block, const void *va
     lock(disk);
     entry->filled = true;
     if (block->checksum && block->checksum != head->checksum)
-        disk->metrics.corrupt += disk_invalidate_at(disk, block->position);
+        disk->metrics.corrupt += disk_invalidate_at(disk, block->position, DISCARDED);
     pthread_cond_broadcast(&disk->progress);
     unlock(disk);
 }

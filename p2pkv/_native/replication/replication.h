@@ -141,6 +141,9 @@ struct p2pkv_result {
     struct p2pkv_result *next;
     /* `copies` counts the in-sync members that have the write. It is 0 if nothing was done. */
     uint8_t status, copies;
+    /* The server stores the key's bucket and hash here, for `p2pkv_add_needed_sync`. */
+    uint32_t bucket;
+    uint64_t hash;
 };
 
 /* An outcome collects the results of one request. It is finished when `p2pkv_outcome_end` has been

@@ -110,6 +110,14 @@ static void pass_quarantined(Connection *c, struct p2pkv_items *objects, bool pr
     p2pkv_add_uint(out, proven);
 }
 
+void p2pkv_answer_after_sync(Connection *c, uint64_t number, const struct p2pkv_packer *body,
+                             uint64_t sync) {
+    struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_UNSYNCED, 3);
+    p2pkv_add_uint(out, number);
+    p2pkv_add_packed(out, body->bytes, body->length);
+    p2pkv_add_uint(out, sync);
+}
+
 /* If the arena is still growing and cannot yet fit `bytes`, pauses the connection, requests more
  * memory pages from Python, and returns true. The request, or the current time slice of an ALLOC,
  * is retried after the pause, and does not request pages a second time. */
@@ -161,9 +169,13 @@ struct p2pkv_reservation p2pkv_next_reservation(Connection *c, uint64_t now) {
     return c->reservation;
 }
 
-static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
+static void pack_outcome(Connection *c, uint64_t now) {
     c->body.length = 0;
     p2pkv_add_outcome(&c->body, &c->request, p2pkv_next_reservation(c, now));
+}
+
+static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
+    pack_outcome(c, now);
     return answer(c, P2PKV_KIND_STATUSES);
 }
 
@@ -175,8 +187,14 @@ static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session
         c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
     p2pkv_remember(session, c->frame.number, reply_state, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
-    c->acknowledges = true;
-    return answer_outcome(c, now);
+    uint64_t sync = 0;
+    P2PKV_EACH(item, &c->request)
+        p2pkv_add_needed_sync(c->service->store, item->key.bucket, item->key.hash, &sync);
+    pack_outcome(c, now);
+    if (!sync || c->body.failed)
+        return answer(c, P2PKV_KIND_STATUSES);
+    p2pkv_answer_after_sync(c, c->frame.number, &c->body, sync);
+    return P2PKV_STEP_ANSWERED;
 }
 
 static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
@@ -402,9 +420,6 @@ static enum p2pkv_step locked(enum p2pkv_step (*run)(Connection *, uint64_t), Co
     p2pkv_lock(c->service->store);
     enum p2pkv_step step = run(c, now);
     p2pkv_unlock(c->service->store);
-    if (c->acknowledges)
-        p2pkv_settle(c->service->store);
-    c->acknowledges = false;
     return step;
 }
 

@@ -41,7 +41,8 @@ enum p2pkv_event {
     P2PKV_EVENT_SENT,
     P2PKV_EVENT_ENDED,
     P2PKV_EVENT_LOGS,
-    P2PKV_EVENT_QUARANTINED
+    P2PKV_EVENT_QUARANTINED,
+    P2PKV_EVENT_UNSYNCED
 };
 
 enum p2pkv_step {
@@ -49,7 +50,7 @@ enum p2pkv_step {
     P2PKV_STEP_WAITS,
     /* The connection made progress, and may make more. */
     P2PKV_STEP_WENT_ON,
-    /* The connection's current request is done, and its response is queued. */
+    /* The connection's current request is done, and its response is queued or awaits a sync. */
     P2PKV_STEP_ANSWERED,
     /* The write is in the log. The response is sent once the replicas have it. */
     P2PKV_STEP_LOGGED,
@@ -104,10 +105,6 @@ struct p2pkv_connection {
     struct p2pkv_hasher hasher;
     uint64_t began;
     struct p2pkv_packer body; /* This is the body of the current request's response. */
-    /* The queued response acknowledges a write. Before it is sent, the invalidation of the keys'
-     * old values on disk must be durable (`p2pkv_settle`), or a power failure could restore
-     * them. */
-    bool acknowledges;
 
     struct p2pkv_input {
         uint8_t *bytes;
@@ -143,6 +140,11 @@ struct p2pkv_connection {
 };
 
 /* -- connection.c */
+
+/* Passes a write's response to Python, which sends it after this sync of the disk. Meanwhile the
+ * thread and the connection serve other requests. */
+void p2pkv_answer_after_sync(struct p2pkv_connection *c, uint64_t number,
+                             const struct p2pkv_packer *body, uint64_t sync);
 
 /* Binds the connection to a session for which the peer has authenticated. Returns false if
  * `nodes_only` is set and the session belongs to a client. */

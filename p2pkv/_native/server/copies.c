@@ -57,6 +57,7 @@ bool p2pkv_log_write(Connection *c, uint64_t now) {
         P2PKV_EACH(item, request) p2pkv_prefetch_log(service->logs, item->key.bucket, depth);
     P2PKV_EACH(item, request) {
         struct p2pkv_result *result = &outcome->results[item - request->items];
+        result->bucket = item->key.bucket, result->hash = item->key.hash;
         const struct p2pkv_op delete = {P2PKV_OP_DELETE, item->key};
         if (request->kind == P2PKV_KIND_DELETE)
             p2pkv_submit(service->logs, &delete, result, now);
@@ -88,13 +89,17 @@ static void add_results(struct p2pkv_packer *out, const struct p2pkv_outcome *ou
 }
 
 bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *asker,
-                           struct p2pkv_packer *body) {
+                           struct p2pkv_packer *body, uint64_t *sync) {
     struct p2pkv_outcome *outcome = p2pkv_take_finished(service->logs);
     if (outcome == NULL)
         return false;
     memcpy(asker, outcome->owner, sizeof *asker);
     body->length = 0;
     add_results(body, outcome);
+    *sync = 0;
+    for (size_t i = 0; i < outcome->count; i++)
+        p2pkv_add_needed_sync(service->store, outcome->results[i].bucket, outcome->results[i].hash,
+                              sync);
     free(outcome);
 
     /* The response in the reply cache names no reservation, since that memory may be another

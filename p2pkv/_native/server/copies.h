@@ -60,10 +60,10 @@ bool p2pkv_log_refuses(const struct p2pkv_connection *c);
  * buckets, or memory is short. */
 bool p2pkv_log_write(struct p2pkv_connection *c, uint64_t now);
 /* Dequeues one write whose replication has finished. Sets `asker` to the waiting request, builds
- * the response in `body`, and stores it in the reply cache. Returns false if no write has
- * finished. */
+ * the response in `body`, and stores it in the reply cache. Sets `*sync` to the disk's sync that
+ * must precede the response, or to 0. Returns false if no write has finished. */
 bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *asker,
-                           struct p2pkv_packer *body);
+                           struct p2pkv_packer *body, uint64_t *sync);
 
 /* -- a replication stream. These functions return false if the connection must be closed. */
 

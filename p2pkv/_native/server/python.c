@@ -256,24 +256,13 @@ METHOD(server_resume) {
     Py_RETURN_NONE;
 }
 
-/* Executes `call`, and releases the GIL for it if it may block on the disk. Holding the GIL could
- * deadlock: if the disk has failed, a Python thread must run to release the waiters
- * (disk_witness.py). */
-#define MAY_AWAIT_DISK(call)                                                                 \
-    do {                                                                                     \
-        PyThreadState *away = p2pkv_server_awaits_disk(server) ? PyEval_SaveThread() : NULL; \
-        call;                                                                                \
-        if (away != NULL)                                                                    \
-            PyEval_RestoreThread(away);                                                      \
-    } while (0)
-
 METHOD(server_answer) {
     size_t count;
     uint64_t id = number(args[1]), kind = number(args[2]), request = number(args[3]);
     struct iovec body = bytes(args[4]), *payload = pieces(args[5], PyBUF_SIMPLE, &count);
     if (payload == NULL)
         return NULL;
-    MAY_AWAIT_DISK(p2pkv_server_answer(server, id, (uint8_t)kind, request, body, payload, count));
+    p2pkv_server_answer(server, id, (uint8_t)kind, request, body, payload, count);
     free(payload);
     Py_RETURN_NONE;
 }
@@ -312,18 +301,17 @@ METHOD(server_adopt) {
     struct p2pkv_arrival *arrival = address(args[2]);
     if (PyErr_Occurred())
         return NULL;
-    MAY_AWAIT_DISK(p2pkv_server_adopt(server, id, arrival));
+    p2pkv_server_adopt(server, id, arrival);
     Py_RETURN_NONE;
 }
 
 METHOD(server_is_pulling) {
-    uint64_t id = number(args[1]), pulling;
-    MAY_AWAIT_DISK(pulling = p2pkv_server_is_pulling(server, id));
+    uint64_t id = number(args[1]), pulling = p2pkv_server_is_pulling(server, id);
     return PyLong_FromUnsignedLongLong(pulling);
 }
 
 METHOD(server_flush) {
-    MAY_AWAIT_DISK(p2pkv_server_flush(server));
+    p2pkv_server_flush(server);
     Py_RETURN_NONE;
 }
 
@@ -334,20 +322,19 @@ METHOD(server_stream_state) {
 
 METHOD(server_sweep) {
     uint64_t now = number(args[1]);
-    struct p2pkv_survey survey;
-    MAY_AWAIT_DISK(survey = p2pkv_server_sweep(server, now));
+    struct p2pkv_survey survey = p2pkv_server_sweep(server, now);
     return Py_BuildValue("KKK", survey.busy, survey.reading, survey.remote_client);
 }
 
 METHOD(server_transfers) {
     struct p2pkv_packer out = {0};
-    MAY_AWAIT_DISK(p2pkv_server_transfers(server, &out));
+    p2pkv_server_transfers(server, &out);
     return packed(&out);
 }
 
 METHOD(server_held) {
     struct p2pkv_packer out = {0};
-    MAY_AWAIT_DISK(p2pkv_server_held(server, &out));
+    p2pkv_server_held(server, &out);
     return packed(&out);
 }
 

@@ -22,9 +22,6 @@ struct p2pkv_server;
  * `stall_ns` is dropped. */
 struct p2pkv_server *p2pkv_server_start(struct p2pkv_service *service, size_t threads,
                                         size_t connections_max, uint64_t stall_ns);
-/* Returns true while invalidations on disk are not yet durable. Server calls may then block, either
- * on the disk or on a lock whose holder is waiting for the disk. */
-bool p2pkv_server_awaits_disk(const struct p2pkv_server *server);
 /* Closes all connections without notifying Python, and frees the server. None of its threads runs
  * when this returns. */
 void p2pkv_server_stop(struct p2pkv_server *server);

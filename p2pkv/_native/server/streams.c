@@ -83,14 +83,17 @@ static bool send_due(Server *server) {
 }
 
 static void answer(struct poller *by, const struct p2pkv_asker *asker,
-                   const struct p2pkv_packer *body) {
+                   const struct p2pkv_packer *body, uint64_t sync) {
     struct peer *peer = peer_enter(by->server, asker->connection);
     if (peer == NULL)
         return;
     count_duration(by, peer, asker->kind, p2pkv_now_ns() - asker->began);
+    if (sync && !body->failed)
+        p2pkv_answer_after_sync(&peer->connection, asker->number, body, sync);
     peer_leave(by->server, peer, body->failed ? DROPPED : GOES_ON);
-    p2pkv_server_answer(by->server, asker->connection, P2PKV_KIND_STATUSES, asker->number,
-                        (struct iovec){body->bytes, body->length}, NULL, 0);
+    if (!sync)
+        p2pkv_server_answer(by->server, asker->connection, P2PKV_KIND_STATUSES, asker->number,
+                            (struct iovec){body->bytes, body->length}, NULL, 0);
 }
 
 bool streams_flush(struct poller *by) {
@@ -98,10 +101,10 @@ bool streams_flush(struct poller *by) {
     struct p2pkv_packer body = {0};
     p2pkv_lock(service->store);
     bool all = send_due(by->server);
-    for (struct p2pkv_asker asker; p2pkv_answer_finished(service, &asker, &body);) {
+    uint64_t sync;
+    for (struct p2pkv_asker asker; p2pkv_answer_finished(service, &asker, &body, &sync);) {
         p2pkv_unlock(service->store);
-        p2pkv_settle(service->store);
-        answer(by, &asker, &body);
+        answer(by, &asker, &body, sync);
         p2pkv_lock(service->store);
     }
     all &= !p2pkv_take_urgency(service->logs);

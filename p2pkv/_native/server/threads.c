@@ -402,10 +402,6 @@ int p2pkv_server_fd(const Server *server) {
     return server->pollers[0].epoll;
 }
 
-bool p2pkv_server_awaits_disk(const Server *server) {
-    return !p2pkv_is_settled(server->service->store);
-}
-
 void p2pkv_server_stop(Server *server) {
     server->stopping = true;
     for (size_t i = 1; i <= server->threads && server->pollers[i].started; i++) {

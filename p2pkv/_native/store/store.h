@@ -590,10 +590,10 @@ void p2pkv_invalidate_on_disk(struct p2pkv_store *store, const struct p2pkv_key 
 /* Invalidates all blocks with the range's prefix. That includes those after `last`, where the next
  * chunk of the deletion would continue. */
 void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2pkv_range *range);
-/* Waits until no power failure can undo an invalidation. Call it without the lock, before a write
- * is acknowledged. */
-void p2pkv_settle(const struct p2pkv_store *store);
-bool p2pkv_is_settled(const struct p2pkv_store *store);
+/* Raises `*sync` to the disk's sync that must precede the acknowledgement of a committed put or
+ * delete of the key with this hash. Until then, a power failure could restore its old value. */
+void p2pkv_add_needed_sync(const struct p2pkv_store *store, uint32_t bucket, uint64_t hash,
+                           uint64_t *sync);
 
 /* Returns true if the key has a block on disk, and then adds its size to `*bytes`. */
 bool p2pkv_add_size_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key,

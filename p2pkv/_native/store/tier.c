@@ -24,6 +24,7 @@ enum {
     /* These flags of a value are stored with its block on disk. Pins concern only the memory. */
     KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH
 };
+_Static_assert((int)P2PKV_WRITE_ONCE == P2PKV_DISK_WRITE_ONCE, "the disk interprets this flag");
 
 bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     struct tier *tier = &store->tier;
@@ -64,14 +65,21 @@ bool p2pkv_is_on_disk(const Store *store, const struct p2pkv_key *key, uint32_t 
 
 /* -- invalidating */
 
-void p2pkv_invalidate_on_disk(Store *store, const struct p2pkv_key *key) {
+static void invalidate(Store *store, const struct p2pkv_key *key, bool for_write_once) {
     if (!store->tier.disk || !is_open(store, key->bucket))
         return;
-    p2pkv_disk_invalidate(store->tier.disk, key->bucket, key->bytes, key->length);
+    if (for_write_once)
+        p2pkv_disk_invalidate_for_write_once(store->tier.disk, key->bucket, key->bytes, key->length);
+    else
+        p2pkv_disk_invalidate(store->tier.disk, key->bucket, key->bytes, key->length);
     /* The change is noted even without a block, because the disk may have evicted the block after
      * it was sent to a learner. */
     if (!MUTANT(quietvoid))
         note_change(store, key);
+}
+
+void p2pkv_invalidate_on_disk(Store *store, const struct p2pkv_key *key) {
+    invalidate(store, key, false);
 }
 
 void p2pkv_invalidate_prefix_on_disk(Store *store, const struct p2pkv_range *range) {
@@ -89,13 +97,9 @@ uint64_t p2pkv_revive_on_disk(Store *store, uint32_t bucket, uint32_t from, uint
                                  &store->buckets[bucket].tombstones);
 }
 
-void p2pkv_settle(const Store *store) {
-    if (store->tier.disk)
-        p2pkv_disk_settle(store->tier.disk);
-}
-
-bool p2pkv_is_settled(const Store *store) {
-    return !store->tier.disk || p2pkv_disk_is_settled(store->tier.disk);
+void p2pkv_add_needed_sync(const Store *store, uint32_t bucket, uint64_t hash, uint64_t *sync) {
+    uint64_t needed = store->tier.disk ? p2pkv_disk_needed_sync(store->tier.disk, bucket, hash) : 0;
+    *sync = needed > *sync ? needed : *sync;
 }
 
 /* -- admission */
@@ -162,7 +166,7 @@ void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
 
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
     if (!MUTANT(keepold))
-        p2pkv_invalidate_on_disk(store, key);
+        invalidate(store, key, store->records[id].flags & P2PKV_WRITE_ONCE);
     if (is_admitted(store, id, key))
         tier_admit(store, id);
 }
