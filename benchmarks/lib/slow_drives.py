@@ -9,7 +9,7 @@ from pathlib import Path
 def slow_drives(folder: str, **rates: int) -> dict[str, str]:
     """Builds slow_drive.c in the folder, and returns the variables with which a process uses it.
 
-    ``reads`` and ``writes`` give each drive's bytes a second.
+    ``reads`` and ``writes`` give each drive's bytes a second, and ``sync_us`` delays its syncs.
     """
     source, library = Path(__file__).with_name("slow_drive.c"), Path(folder, "slow.so").resolve()
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
