@@ -17,7 +17,7 @@ enum {
 /* Returns the number of a sync that covers all that the caller writes before it releases the lock.
  * It begins when somebody waits for it, or else within a second. */
 uint64_t disk_request_sync(Disk *disk) {
-    return disk->syncs_asked += is_on(disk);
+    return is_on(disk) ? ++disk->syncs_asked : disk->syncs_asked;
 }
 
 /* Records that this sync makes the invalidation of a key's block durable. */
