@@ -60,6 +60,7 @@ SECTIONS = {
     "disk": [
         f"replay.py {AGENTIC} --kill --folder {{out}}",
         "disk/cold_reads.py {out} --rounds 3",
+        "disk/slow_syncs.py {out}",
     ],
     "restarts": [f"restarts/restart.py {CONVERSATION} --folder {{out}} --rows start"],
     "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
