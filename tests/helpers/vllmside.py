@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.cache.backlog import BacklogLimits
-from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.job_pool import Job, JobPool, StorePool
 from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.cache.savings import Savings
@@ -98,7 +98,7 @@ class Store:
         self.values: dict[bytes, bytes] = dict.fromkeys(keys, b"")
         self.config = CacheConfig(threads=1, load_batches=1)
         limits = BacklogLimits(self.config.jobs_max, self.config.jobs_bytes_max, 600 * SECOND_NS)
-        self.load_pool, self.store_pool = LoadPool(1, limits), JobPool("stores", 1, limits)
+        self.load_pool, self.store_pool = LoadPool(1, limits), StorePool(1, limits)
         self.fetch_pool, self.offer_pool = (
             JobPool(name, 1, limits) for name in ("fetches", "offers")
         )

@@ -253,6 +253,23 @@ def test_entries_that_are_not_written_are_counted_and_logged(cluster, engine, ca
     assert (lost, "directory entry" in caplog.text) == ([3], True)
 
 
+def test_slow_deletes_of_entries_neither_delay_nor_suspend_saves(cluster, engine):
+    a, b, threads = engine(cluster, "a"), engine(cluster, "b"), set()
+
+    def time_out(*_, **__):
+        threads.add(threading.current_thread().name)
+        raise DeadlineExceeded("the drive is slow")
+
+    a.serve(prompt(40))
+    a.cache.client.delete_range("kv:")
+    with (
+        mock.patch.object(b.cache.client, "batch_delete", time_out),
+        mock.patch.object(b.cache.calls.prober, "failed") as failed,
+    ):
+        b.serve(prompt(40))
+    assert (threads, failed.called) == ({"p2pkv-deletes-0"}, False)
+
+
 def test_an_evicted_conversation_that_is_computed_elsewhere_gets_new_entries(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(40))

@@ -17,7 +17,7 @@ class P2PKVTransfers:
 
     def __init__(self, scheduler: Any, worker: Any, saves: Link, loads: Link) -> None:
         self._background = Background(scheduler._cache), Background(worker._cache)
-        worker._cache.store_pool.submit = saves.submit
+        worker._cache.store_pool.submit = worker._cache.store_pool.deletes.submit = saves.submit
         worker._cache.load_pool.dispatcher.submit = loads.submit
         # vLLM would take the counters in every step, and discard them.
         self._stats = scheduler.get_kv_connector_stats, worker.get_kv_connector_stats

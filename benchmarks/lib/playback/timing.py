@@ -96,7 +96,7 @@ class Background:
         self._threaded = [cache._lookups, cache.fetch_pool]
         self._jobs: deque[Job] = deque()
         pools = [pool for pool in vars(cache).values() if isinstance(pool, JobPool)]
-        for pool in (*pools, cache.load_pool.pool_for(is_local=True)):
+        for pool in (*pools, cache.store_pool.deletes, cache.load_pool.pool_for(is_local=True)):
             if pool not in self._threaded:
                 pool.submit = self._queue
 

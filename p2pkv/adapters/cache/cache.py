@@ -29,7 +29,7 @@ from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
 from p2pkv.adapters.cache.guarded_calls import Call, GuardedCalls, Read
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
-from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.job_pool import Job, JobPool, StorePool
 from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, attempt, hits_from_start
@@ -130,7 +130,7 @@ class Cache:
         thread.
         """
         limits = _backlog_limits(config)
-        self.store_pool = JobPool("p2pkv-stores", config.threads, limits)
+        self.store_pool = StorePool(config.threads, limits)
         """The threads of ``submit_store``. An adapter may give them jobs of its own."""
         self.load_pool = LoadPool(config.threads, limits)
         """The threads of ``submit_load``. An adapter may give them jobs of its own."""

@@ -50,10 +50,13 @@ class GuardedCalls:
 
     def write(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Runs a call that needs healthy primaries. Keys of other nodes get ``NotAsked``."""
-        refused = self.refused(keys, self.health.failing)
-        outcomes = _outcomes(len(keys), call, refused)
+        outcomes = self.write_uncounted(keys, call)
         self._learn(keys, outcomes, NodeState.READ_ONLY if self._write_once else NodeState.AWAY)
         return outcomes
+
+    def write_uncounted(self, keys: Sequence[Key], call: Call) -> list[Any]:
+        """Works like ``write``, but the outcomes do not count towards the circuit breakers."""
+        return _outcomes(len(keys), call, self.refused(keys, self.health.failing))
 
     def read(
         self,

@@ -119,6 +119,23 @@ class JobPool:
         return not any(thread.is_alive() for thread in self._threads)
 
 
+class StorePool(JobPool):
+    """The threads that save blocks, and one more for deletes, which may wait for a node's drive."""
+
+    def __init__(self, threads: int, limits: BacklogLimits) -> None:
+        super().__init__("p2pkv-stores", threads, limits)
+        self.deletes = JobPool("p2pkv-deletes", 1, limits)
+
+    def idle(self, timeout_s: float) -> bool:
+        deadline = time.monotonic() + timeout_s
+        return super().idle(timeout_s) and self.deletes.idle(max(0.0, deadline - time.monotonic()))
+
+    def close(self, timeout_s: float) -> bool:
+        deadline = time.monotonic() + timeout_s
+        closed = super().close(timeout_s)
+        return self.deletes.close(max(0.0, deadline - time.monotonic())) and closed
+
+
 class JoinedJobs(Generic[T]):
     """Coalesces all waiting items into one job, so that they share one message.
 

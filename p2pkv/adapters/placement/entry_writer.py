@@ -48,9 +48,10 @@ class EntryWriter:
         self._cache, self._engine, self._ttl_s, self._lost = cache, engine, ttl_s, lost
         self._notices = Notices(log)
         self._jobs = JoinedJobs(cache.store_pool, self._write, self._drop)
+        self._replacements = JoinedJobs(cache.store_pool.deletes, self._write, self._drop)
 
     def submit(self, entries: NewEntries) -> None:
-        self._jobs.submit(entries)
+        (self._replacements if entries.stale else self._jobs).submit(entries)
 
     def _drop(self, waiting: Sequence[NewEntries], why: str) -> None:
         self._notices.tell_dropped("directory entry", why)
@@ -99,7 +100,13 @@ class EntryWriter:
             )
             return cache.client.batch_put(some, write_once=True, ttl=self._ttl_s, timeout=timeout)
 
+        def delete(items: Sequence[int]) -> list[bool]:
+            some = [stale[i] for i in items]
+            return cache.client.batch_delete(some, timeout=cache.config.transfer_timeout_s)
+
+        # A replacement times out if the node's drive is slow, which must not suspend the saves.
+        ask = cache.calls.write_uncounted if stale else cache.ask
         if stale:
-            attempt(stale, lambda: cache.delete(stale))
-        outcomes = attempt(keys, lambda: cache.ask(keys, put)) if keys else []
+            attempt(stale, lambda: ask(stale, delete))
+        outcomes = attempt(keys, lambda: ask(keys, put)) if keys else []
         return {k: o for k, o in zip(keys, outcomes, strict=True) if isinstance(o, P2PKVError)}
