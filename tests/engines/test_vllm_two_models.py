@@ -13,9 +13,9 @@ from vllm_traffic import random_tokens, serve
 pytestmark = pytest.mark.timeout(3600)
 
 MEMORY_BYTES = 128 << 20
-ENGINE = {"num_gpu_blocks_override": 384, "max_model_len": 1024}
-USERS, TURNS, AT_ONCE = 100, 1600, 2
-TURN_BLOCKS, CONVERSATION_BLOCKS = 6, 30
+ENGINE = {"num_gpu_blocks_override": 384, "max_model_len": 4096}
+USERS, TURNS, AT_ONCE = 20, 600, 2
+TURN_BLOCKS, CONVERSATION_BLOCKS = 20, 120
 
 
 def model(folder, layers, heads, seed=0):
