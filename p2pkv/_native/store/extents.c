@@ -50,6 +50,8 @@ static unsigned bin_from(const Store *store, unsigned bin) {
 }
 
 uint32_t hole_for(const Store *store, uint64_t length, uint32_t except) {
+    if (store->metrics.free_bytes < length)
+        return 0;
     for (unsigned bin = bin_of(length); bin < BINS; bin = bin_from(store, bin + 1)) {
         uint32_t id = store->bins[bin].first;
         for (int i = 0; id && i < LOOKS; i++, id = store->records[id].links[QUEUE][AFTER])

@@ -78,12 +78,13 @@ bool key_may_fit(Store *store, const struct claim *claim, uint64_t now) {
 }
 
 bool evict_for_key(Store *store, const struct claim *claim, uint64_t now) {
-    while (key_may_fit(store, claim, now)) {
-        if (!metadata_lacking(store, claim))
-            return true;
-        object_lose(store, next_victim(store, claim, METADATA, true, now), P2PKV_EVICTED);
+    while (metadata_lacking(store, claim)) {
+        if (!key_may_fit(store, claim, now))
+            return false;
+        if (metadata_lacking(store, claim))
+            object_lose(store, next_victim(store, claim, METADATA, true, now), P2PKV_EVICTED);
     }
-    return false;
+    return true;
 }
 
 /* -- keeping a tenant within its maximum share */
