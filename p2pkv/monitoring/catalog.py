@@ -446,7 +446,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values found on disk that were dropped, because their keys may have changed while the "
            "node did not hold their bucket."),
         _M("disk_dirty_buckets_dropped_total",
-           "Buckets whose values on disk were dropped because the host went down before a change "
+           "Buckets that dropped values on disk because the host went down before a change "
            "was flushed."),
     ],
     "Tenants": [
