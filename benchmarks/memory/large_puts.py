@@ -6,7 +6,7 @@ Two nodes of 2.5 GiB hold two copies of each value. For each large put they are 
 of 32 KiB, of which a random 40 % are then read, so that the eviction order is scattered in memory.
 With --busy, another client puts and gets small values meanwhile. The last rows replay conversations
 with two real value sizes instead. Holds are measured in CPU time, by lock_timer.c, so the script
-needs a C compiler.
+needs a C compiler. It also needs root, to give each node its own /dev/shm as on separate hosts.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
+from connector.long_prompt import OWN_SHM
 from lib.needless_misses import Model, NodeCache, Workload, hit_rate
 
 from p2pkv import Client
@@ -38,6 +39,7 @@ CONFIG = {
     "metadata_limit_bytes": 256 * MIB,
     "replication_factor": 2,
     "prefault": True,
+    "swim": {"preset": "lan"},
 }
 
 
@@ -97,7 +99,7 @@ def main() -> None:
         for node in NODES:
             (folder / node).write_bytes(bytes(8))
             prefix = ["env", f"LD_PRELOAD={library}", f"LOCK_TIMER_FILE={folder / node}"]
-            cluster.add_node(node, prefix=prefix)
+            cluster.add_node(node, prefix=[*OWN_SHM, *prefix])
         cluster.wait_copied()
         key = cluster.key_of(NODES[0])
         print("| puts over TCP | primary, ms | backup, ms |")

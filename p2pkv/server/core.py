@@ -124,12 +124,13 @@ class ServerCore:
 
         return self.store.with_pages(put.sizes, allocate_some)
 
-    def prepare_room(self, put: wire.Put, progress: bytes, now: int) -> bytes:
+    def prepare_room(self, put: wire.Put, replicated: bool, progress: bytes, now: int) -> bytes:
         """Evicts and moves some values ahead of the allocation of a put's first value.
 
         Returns the ``progress`` for the next call. It is empty at first, and when no work is left.
         """
-        return _PROGRESS.decode(self._call(_prepare_room, Kind.PUT, put, b"", now, progress))
+        result = self._call(_prepare_room, Kind.PUT, put, b"", now, progress, replicated)
+        return _PROGRESS.decode(result)
 
     def _call(self, native: Callable[..., bytes], kind: Kind, body: wire.Body, *more: Any) -> bytes:
         result = native(self.store.address and self.address, kind, encode(body), *more)

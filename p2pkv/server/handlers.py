@@ -161,7 +161,7 @@ class Handlers:
                 part = self.allocating if head.kind == Kind.ALLOC else self.receiving
                 if put := part.put_to_allocate(session, head.body, now):
                     again = partial(self._respond, id, head, frames, shared, None)
-                    return large_puts.prepare(put, again, now)
+                    return large_puts.prepare(put, head.kind == Kind.STAGE, again, now)
             except ProtocolError as e:
                 return self.refuse(Fault.BAD_REQUEST, str(e))
             except Exception as e:

@@ -35,11 +35,13 @@ class LargePuts:
         self._clock = clock
         self._in_flight = 0
 
-    def prepare(self, put: wire.Put, handle: Handle, now: int) -> Response | Deferred:
+    def prepare(
+        self, put: wire.Put, replicated: bool, handle: Handle, now: int
+    ) -> Response | Deferred:
         """Frees memory for the first value of ``put``, and returns the response of ``handle``."""
         if put.sizes[0] < LARGE_BYTES or self._in_flight >= IN_FLIGHT_MAX:
             return handle(now)
-        if not (progress := self._core.prepare_room(put, b"", now)):
+        if not (progress := self._core.prepare_room(put, replicated, b"", now)):
             return handle(now)
         response = Deferred()
 
@@ -47,7 +49,7 @@ class LargePuts:
             nonlocal progress
             if not self._core.store.address:
                 return  # The node has stopped, and closed its connections.
-            if progress := self._core.prepare_room(put, progress, self._clock()):
+            if progress := self._core.prepare_room(put, replicated, progress, self._clock()):
                 self._call_soon(step)
             else:
                 self._in_flight -= 1

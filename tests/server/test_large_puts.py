@@ -7,6 +7,7 @@ import pytest
 from nodeside import MIB, PLAIN, A, B, C
 from replicating import Cluster, keys_in
 
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Fault, Kind, Status
@@ -24,7 +25,9 @@ class FullNode:
     def __init__(self, node, now, sender):
         self.handlers, self.store, self.now = node.handlers, node.store, now
         self.steps = deque()
-        self.handlers.large_puts = LargePuts(self.handlers.core, self.steps.append, lambda: now)
+        self.handlers.large_puts = LargePuts(
+            self.handlers.core, self.steps.append, lambda: self.now
+        )
         self.session = node.sessions.begin(bytes(16), sender, now)
         keys = [b"small%d" % n for n in range(COUNT)]
         made = self.store.allocate_batch([1] * COUNT, keys, [960] * COUNT, now)
@@ -39,6 +42,7 @@ class FullNode:
     def finish(self, deferred):
         while self.steps:
             before = self.store.stats()
+            self.now += 10 * MILLISECOND_NS
             self.steps.popleft()()
             after = self.store.stats()
             assert after.counters.moved_bytes - before.counters.moved_bytes <= MIB
@@ -65,6 +69,19 @@ def test_each_step_is_small_and_values_in_use_stay(full, member, sender, kind, b
     node.finish(node.ask(kind, body))
     assert node.store.stats().allocated == 1
     assert all(node.store.find_batch(*node.read, node.now))
+
+
+@pytest.mark.parametrize(
+    ("reads_end", "status"), [(True, Status.OK), (False, Status.OUT_OF_MEMORY)]
+)
+def test_a_backup_waits_briefly_for_reads_in_flight(full, reads_end, status):
+    node = full(B, A)
+    held = node.store.find_batch(*node.read, node.now, hold=True)
+    deferred = node.ask(Kind.STAGE, STAGE)
+    for _ in range(100):
+        node.steps.popleft()()
+    node.store.release_batch(held if reads_end else [])
+    assert node.finish(deferred).status == status
 
 
 def test_a_repeated_first_piece_evicts_nothing_more(full):

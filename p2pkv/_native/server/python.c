@@ -171,19 +171,21 @@ BINDING(allocate) {
     return packed(&out);
 }
 
-/* Runs `p2pkv_prepare_room` for a put's first value. The last argument is the progress that the
- * previous call returned, or empty. Returns empty bytes when no work is left. */
+/* Runs `p2pkv_prepare_room` for a put's first value. The last arguments are the progress that the
+ * previous call returned, or empty bytes, and whether the put comes from a primary. Returns empty
+ * bytes when no work is left. */
 BINDING(prepare_room) {
     struct p2pkv_service *service = address(args[0]);
     struct p2pkv_request request = {0};
     struct p2pkv_packer out = {0};
     struct p2pkv_reclaim state = {0};
-    uint64_t now = number(args[4]);
+    uint64_t now = number(args[4]), replicated = number(args[6]);
     struct iovec progress = bytes(args[5]);
     if (take_request(args, &request) && request.count > 0) {
         if (progress.iov_len == sizeof state)
             memcpy(&state, progress.iov_base, sizeof state);
         struct p2pkv_put put = {request.items->key, request.items->size, request.options};
+        put.options.flags |= replicated ? P2PKV_DECIDED : 0;
         p2pkv_lock(service->store);
         bool more = p2pkv_prepare_room(service->store, &put, &state, service->turn_bytes, now);
         p2pkv_unlock(service->store);

@@ -16,6 +16,10 @@ enum {
     RESERVATION_WORK_MAX = 32 << 20
 };
 
+/* Transfers in flight can block the preparation of a large put. It retries at this interval if it
+ * has evicted values already, or if this node is a backup, which would not get the put again. */
+enum { RETRY_NS = 50 * MILLISECOND, RETRIES_MAX = 10 };
+
 /* -- rejected puts */
 
 bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *status) {
@@ -265,7 +269,12 @@ bool p2pkv_prepare_room(Store *store, const struct p2pkv_put *put, struct p2pkv_
         !key_may_fit(store, &claim, now))
         return false;
     uint32_t hole;
-    return !reclaim(store, &claim, state, store->work + budget, &hole, now);
+    if (now < state->retry_at || !reclaim(store, &claim, state, store->work + budget, &hole, now))
+        return true;
+    state->retry_at = now + RETRY_NS;
+    bool waits = !hole && (state->begun || put->options.flags & P2PKV_DECIDED);
+    return waits && state->retries++ < RETRIES_MAX && share_may_fit(store, &claim) &&
+           has_space_soon(store, &claim, true);
 }
 
 struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put,

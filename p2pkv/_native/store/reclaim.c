@@ -252,6 +252,10 @@ static uint32_t choose_start(Store *store, const struct claim *claim, Reclaim *s
     state->clears = false;
     if (first || !evicts_any(state))
         return first;
+    /* A failing search scans the whole arena, so one search rules out all of those below. */
+    uint32_t any = window_for(store, length, SOFT, 0, UINT64_MAX);
+    if (!any)
+        return 0;
     bool spares_soft_pins = oldest_in(store, share_donor(store, claim, MEMORY, 0));
     if (spares_soft_pins)
         first = window_up_to(store, claim, state, PLAIN, pinned_budget(store, claim));
@@ -264,7 +268,7 @@ static uint32_t choose_start(Store *store, const struct claim *claim, Reclaim *s
     for (enum obstacle worst = spares_soft_pins ? LARGE : SOFT; !first && worst <= SOFT; worst++)
         first = window_up_to(store, claim, state, worst, budget);
     /* As a last attempt, other tenants' values may fit into the holes outside a window. */
-    return first || !state->evicted_bytes ? first : window_for(store, length, SOFT, 0, budget);
+    return first || !state->evicted_bytes ? first : any;
 }
 
 /* Points the cursor at the extent `id` or, if that is a hole, at the value behind it. */

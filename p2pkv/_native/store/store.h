@@ -277,6 +277,7 @@ struct p2pkv_reclaim {
     uint64_t hole_bytes;
     unsigned __int128 spared;
     uint64_t evicted_bytes, restarts;
+    uint64_t retries, retry_at; /* These are used only by `p2pkv_prepare_room`. */
     uint64_t searched_at; /* This many bytes were free at the last search for holes to merge. */
 };
 
