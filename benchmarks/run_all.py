@@ -55,7 +55,7 @@ SECTIONS = {
     "mixed_sizes": [
         "memory/mixed_sizes.py",
         "memory/mixed_sizes.py --exclusive",
-        "memory/large_puts.py --busy",
+        "memory/large_puts.py --busy --rounds 2",
     ],
     "disk": [
         f"replay.py {AGENTIC} --kill --folder {{out}}",
