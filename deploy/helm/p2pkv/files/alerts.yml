@@ -113,8 +113,9 @@ groups:
           summary: "Buckets of {{ $labels.job }} were recreated empty"
           description: >-
             The cache refills automatically. With one copy, this is expected whenever a host is
-            lost. With more copies, set `zone` to spread them over failure domains, or add a copy
-            with `p2pkv replicas`.
+            lost. It also fires after a crash of a node with a disk, whose log says what it
+            recovered. With more copies, set `zone` to spread them over failure domains, or add a
+            copy with `p2pkv replicas`.
 
       - alert: P2pkvMemoryMissing
         expr: p2pkv_memory_missing_bytes > 0
