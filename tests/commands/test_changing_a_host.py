@@ -240,7 +240,7 @@ def test_the_unit_waits_for_the_drives_that_are_configured_now():
 def test_the_writable_paths_of_an_earlier_drop_in_follow_the_disk():
     former, own = 'ReadWritePaths="/old"\n', "ReadWritePaths=/own\n"
     config = NodeConfig(disk_path=["/new"], disk_limit="1GiB")
-    assert services.drop_in_for(config, "one", former + own).endswith(
-        '\nReadWritePaths="-/new"\n' + own
-    )
+    drop_in = services.drop_in_for(config, "one", former + own)
+    assert drop_in.endswith('\nReadWritePaths="-/new"\n' + own)
+    assert "/old" not in drop_in
     assert services.drop_in_for(NodeConfig(), "one", former + own) == own
