@@ -238,8 +238,12 @@ uint64_t p2pkv_index_now(const struct p2pkv_index *index, int64_t ahead_ns);
  * value was not freed or moved during the copy. */
 bool p2pkv_lookup_still_valid(const struct p2pkv_lookup_result *lookup, const void *arena);
 
+/* A value that was prefetched from disk has this reference bit until it is first read. */
+enum { P2PKV_AWAITED = UINT16_MAX };
+
 static inline uint16_t p2pkv_second(uint64_t now) {
-    return (uint16_t)(now / 1000000000 % UINT16_MAX + 1);
+    uint16_t second = (uint16_t)(now / 1000000000 % UINT16_MAX + 1);
+    return second - (second == P2PKV_AWAITED);
 }
 
 /* Sets the entry's reference bit for eviction. Returns true for the first use in this second. */
@@ -251,6 +255,14 @@ static inline bool p2pkv_index_mark(const struct p2pkv_index *index, uint32_t en
         return false;
     atomic_store_explicit(mark, p2pkv_second(now), memory_order_relaxed);
     return true;
+}
+
+/* Sets the reference bit ahead of an expected read. The miss-ratio curve counts only a value's first
+ * read in each second, so this stores the previous second. A prefetched value stays protected. */
+static inline void p2pkv_note_lookup(const struct p2pkv_index *index, uint32_t entry, uint64_t now) {
+    uint16_t mark = atomic_load_explicit(&p2pkv_reference_bits(index)[entry], memory_order_relaxed);
+    if (mark != P2PKV_AWAITED && mark != p2pkv_second(now))
+        p2pkv_index_mark(index, entry, now - 1000000000);
 }
 
 static inline bool p2pkv_is_hot_copy(const struct p2pkv_index *index, uint32_t entry) {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,7 +16,8 @@ STREAMING_MIN: Final = 16 << 20
 reads are faster with ordinary stores, by up to 10 % between 2 and 8 MiB, because their destination
 buffers are still cached from the previous call."""
 
-_MAP, _OPTIONS = Struct("@NNQq"), Struct("@II")
+_MAP, _OPTIONS, _SPAN = Struct("@NNQq"), Struct("@II"), Struct("@II")
+_blocks = builtin("p2pkv_py_blocks")
 _exists = builtin("p2pkv_py_exists")
 _get = builtin("p2pkv_py_get")
 _places = builtin("p2pkv_py_places")
@@ -74,6 +75,24 @@ class Reader:
     def peek(self, keys: list[Any]) -> bytes:
         """Works like ``exists``, but does not show in the nodes' metrics."""
         result: bytes = _exists(self._packed, keys, None)
+        return result
+
+    def blocks(
+        self, spans: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], marks: bool
+    ) -> bytes:
+        """Looks up KV blocks without building their keys in Python.
+
+        A span has a key prefix for each shard, which includes the hash tag, and block hashes. A key
+        is a prefix followed by a hash in hex. Returns a byte for each block, as ``exists`` does for
+        its first shard that is not present, or 3 if only a disk can have that shard. With
+        ``marks``, the values found count as used.
+        """
+        sizes, parts = [], list[bytes]()
+        for prefixes, hashes in spans:
+            sizes.append(_SPAN.pack(len(prefixes), len(hashes)))
+            parts += prefixes
+            parts += hashes
+        result: bytes = _blocks(self._packed, b"".join(sizes), parts, marks)
         return result
 
     def places(self, keys: list[Any]) -> list[tuple[int, int, int, int] | None]:

@@ -175,8 +175,9 @@ static void count_answers(const struct maps *maps, const struct found *found, Py
 }
 
 /* The indexes say that a key is absent, that it is there, or that its primary must be queried.
- * operations/routing.py has the same numbers. */
-enum { ABSENT, THERE, ASK };
+ * operations/routing.py has the same numbers. Only `p2pkv_py_blocks` reports that a key is not in
+ * the memory of a node with a disk. */
+enum { ABSENT, THERE, ASK, NOT_IN_MEMORY };
 
 /* Looks up a list of keys in the local nodes' indexes. Returns a byte for each key: ABSENT, THERE,
  * or ASK if its primary must be queried. If any third argument is passed, the nodes' metrics are
@@ -203,6 +204,142 @@ P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py
     }
     return result;
 }
+
+/* -- KV blocks, whose keys are a prefix for each shard, followed by the block's hash in hex */
+
+enum {
+    HASH_BYTES_MAX = 128,
+    OFF_GIL_KEYS = 8192,
+    /* An engine loads a hit about one step after its lookup. A result must stay valid for this
+     * long, so that a stopped node causes a miss instead of a failed load. */
+    LOAD_MARGIN_NS = 100 * 1000 * 1000
+};
+
+/* A span of consecutive blocks that have the same key prefixes. */
+struct span {
+    uint32_t shards, blocks;
+};
+
+/* A prefix is copied to just before the digits, which all shards of a block share. */
+typedef char key_text[P2PKV_KEY_MAX + 2 * HASH_BYTES_MAX];
+
+static char state_of(const struct p2pkv_index *index, const struct p2pkv_key *key, uint64_t now,
+                     bool marks) {
+    struct p2pkv_lookup_result lookup;
+    if (!p2pkv_index_find(index, key, &lookup))
+        return ASK;
+    if (lookup.until <= now + LOAD_MARGIN_NS)
+        return lookup.entry ? ASK : NOT_IN_MEMORY;
+    if (lookup.entry && marks)
+        p2pkv_note_lookup(index, lookup.entry, now);
+    return lookup.entry ? THERE : ABSENT;
+}
+
+/* Looks up one shard of those of `n` blocks whose earlier shards were all found. */
+static void find_shard(const struct maps *maps, struct iovec prefix, key_text *texts,
+                       const struct iovec *hashes, size_t n, bool marks, char *states) {
+    uint32_t buckets = (uint32_t)maps->map->index->layout.buckets;
+    uint32_t bucket = p2pkv_bucket_of(prefix.iov_base, prefix.iov_len, buckets);
+    const struct map *map = map_for(maps, bucket);
+    const struct p2pkv_index *index = map->index;
+    uint64_t now = p2pkv_index_now(index, map->ahead_ns);
+    uint64_t until = p2pkv_serving_deadlines(index)[bucket];
+    if (until <= now || until - now <= LOAD_MARGIN_NS) {
+        memset(states, ASK, n);
+        return;
+    }
+    struct p2pkv_key keys[CHUNK];
+    size_t blocks[CHUNK], asked = 0, present = 0, absent = 0;
+    for (size_t i = 0; i < n; i++) {
+        if (states[i] != THERE)
+            continue;
+        char *text = texts[i] + P2PKV_KEY_MAX - prefix.iov_len;
+        memcpy(text, prefix.iov_base, prefix.iov_len);
+        keys[asked] = p2pkv_key_in(bucket, text, prefix.iov_len + 2 * hashes[i].iov_len);
+        __builtin_prefetch(p2pkv_chain_of(index, p2pkv_chain_hash(&keys[asked])));
+        blocks[asked++] = i;
+    }
+    for (size_t i = 0; i < asked; i++)
+        __builtin_prefetch(p2pkv_entries(index) +
+                           p2pkv_chain_of(index, p2pkv_chain_hash(&keys[i]))->first);
+    for (size_t i = 0; i < asked; i++) {
+        char state = states[blocks[i]] = state_of(index, &keys[i], now, marks);
+        present += state == THERE, absent += state == ABSENT;
+    }
+    count(&p2pkv_counts(index)->present, present);
+    count(&p2pkv_counts(index)->absent, absent);
+}
+
+/* `parts` has the span's prefixes and then its hashes. */
+static void find_span(const struct maps *maps, struct span span, const struct iovec *parts,
+                      bool marks, char *states) {
+    key_text texts[CHUNK];
+    for (size_t first = 0; first < span.blocks; first += CHUNK) {
+        size_t n = span.blocks - first < CHUNK ? span.blocks - first : CHUNK;
+        const struct iovec *hashes = parts + span.shards + first;
+        for (size_t i = 0; i < n; i++) {
+            const uint8_t *hash = hashes[i].iov_base;
+            char *digit = texts[i] + P2PKV_KEY_MAX;
+            states[first + i] = maps->count && hashes[i].iov_len <= HASH_BYTES_MAX ? THERE : ASK;
+            for (size_t b = 0; b < hashes[i].iov_len && b < HASH_BYTES_MAX; b++) {
+                *digit++ = "0123456789abcdef"[hash[b] >> 4];
+                *digit++ = "0123456789abcdef"[hash[b] & 15];
+            }
+        }
+        for (size_t shard = 0; shard < span.shards && memchr(states + first, THERE, n); shard++)
+            find_shard(maps, parts[shard], texts, hashes, n, marks, states + first);
+    }
+}
+
+/* Returns the bytes of each item of a list that must have `n`, or NULL with an exception. */
+static struct iovec *parts_of(PyObject *list, size_t n) {
+    if (PyList_Size(list) != (Py_ssize_t)n)
+        return (void *)PyErr_Format(PyExc_ValueError, "the spans need %zu parts", n);
+    struct iovec *parts = PyMem_Calloc(n, sizeof *parts);
+    if (parts == NULL)
+        return (void *)PyErr_NoMemory();
+    for (size_t i = 0; i < n; i++) {
+        char *bytes;
+        Py_ssize_t length;
+        if (PyBytes_AsStringAndSize(PyList_GetItem(list, (Py_ssize_t)i), &bytes, &length) ||
+            length > P2PKV_KEY_MAX) {
+            PyMem_Free(parts);
+            return (void *)PyErr_Format(PyExc_ValueError, "part %zu cannot be part of a key", i);
+        }
+        parts[i] = (struct iovec){bytes, (size_t)length};
+    }
+    return parts;
+}
+
+/* Takes the maps, packed spans, a private list with the prefixes and hashes of each span, and
+ * whether hits count as used. Returns a byte for each block: THERE, or else the state of its first
+ * shard that is not there. */
+P2PKV_EXPORT PyObject *p2pkv_py_blocks(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    struct maps maps;
+    const struct span *spans = (const void *)PyBytes_AsString(args[1]);
+    if (spans == NULL || maps_of(args[0], &maps))
+        return NULL;
+    const struct span *end = spans + (size_t)PyBytes_Size(args[1]) / sizeof *spans;
+    size_t shards = 0, blocks = 0, keys = 0;
+    for (const struct span *span = spans; span < end; span++)
+        shards += span->shards, blocks += span->blocks, keys += (size_t)span->shards * span->blocks;
+    struct iovec *parts = parts_of(args[2], shards + blocks), *next = parts;
+    PyObject *result = parts ? PyBytes_FromStringAndSize(NULL, (Py_ssize_t)blocks) : NULL;
+    if (result != NULL) {
+        char *states = PyBytes_AsString(result);
+        PyThreadState *thread = keys >= OFF_GIL_KEYS ? PyEval_SaveThread() : NULL;
+        for (const struct span *span = spans; span < end; span++) {
+            find_span(&maps, *span, next, args[3] == Py_True, states);
+            next += span->shards + span->blocks, states += span->blocks;
+        }
+        if (thread)
+            p2pkv_take_gil(thread);
+    }
+    PyMem_Free(parts);
+    return result;
+}
+
+/* -- gets */
 
 /* These are the positions of the arguments of `p2pkv_py_get`. */
 enum { MAPS, KEYS, TARGETS, RANGES, POOLS, BYTES_MAX, THREADS, STREAMING_MIN, ARGUMENTS };

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Sequence
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -92,6 +93,12 @@ class Published:
         if (reader := self.reader) is None:
             return [False] * len(keys)
         return list(map(THERE.__eq__, reader.peek(keys)))
+
+    def blocks(
+        self, spans: Sequence[tuple[Sequence[bytes], Sequence[bytes]]], marks: bool
+    ) -> bytes:
+        """See ``Reader.blocks``."""
+        return (self.reader or Reader([])).blocks(spans, marks)
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value is stored, or None for a key whose owner must be queried."""

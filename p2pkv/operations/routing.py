@@ -69,9 +69,9 @@ round-robin order."""
 
 NOBODY: Mapping[Peer, bool] = {}
 
-ABSENT, THERE, ASK = range(3)
+ABSENT, THERE, ASK, NOT_IN_MEMORY = range(4)
 """The results of a shared-index lookup: the key is absent, is present, or needs a request to its
-node."""
+node. ``Reads.blocks`` also reports if only the node's disk can have it."""
 
 
 def reason_of(answer: Answer) -> str:
@@ -259,6 +259,11 @@ class Reads(Protocol):
     def in_memory(self, keys: list[bytes]) -> list[bool]:
         """Returns whether each key is in a local index, without affecting lookup metrics or
         eviction order."""
+
+    def blocks(
+        self, spans: Sequence[tuple[Sequence[bytes], Sequence[bytes]]], marks: bool
+    ) -> bytes:
+        """Returns the state of KV blocks, given as (key prefixes, block hashes)."""
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
         """Returns where each value is stored, or None for a key whose node must be queried."""

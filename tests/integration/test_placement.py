@@ -120,7 +120,7 @@ def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster
 
 
 def test_a_short_hit_is_worth_guessing_only_a_few_runs_ahead(cluster, engine):
-    a = engine(cluster, "a")
+    a = engine(cluster, "a", path="tcp")
     a.serve(prompt(RUN))
     with mock.patch.object(a.cache, "present", wraps=a.cache.present) as present:
         assert loads(a, prompt(64)) == "a" * RUN

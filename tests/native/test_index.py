@@ -88,6 +88,36 @@ class TestReading:
                 Map(memory, b"")
 
 
+class TestBlocks:
+    @pytest.mark.parametrize("repeats", [1, 100], ids=["with the GIL", "without"])
+    def test_a_block_is_there_if_all_its_keys_are(self, kv, repeats):
+        prefixes = [b"{a}0.", b"{b}" + b"x" * 765]
+        hashes = [bytes([n]) * n for n in range(1, 130)]
+        for prefix, step in zip(prefixes, (2, 3), strict=True):
+            kv.put(*[prefix + name.hex().encode() for name in hashes[:128:step]], size=1)
+        states = kv.reader().blocks([(prefixes, hashes), (prefixes, [])] * repeats, False)
+        assert [*states] == ([ABSENT if at % 6 else THERE for at in range(128)] + [ASK]) * repeats
+
+    @pytest.mark.parametrize("part", ["text", None, bytes(1025)])
+    def test_what_cannot_be_part_of_a_key_is_rejected(self, kv, part):
+        with pytest.raises(ValueError, match="part 0"):
+            kv.reader().blocks([([part], [b"a"])], False)
+
+    def test_a_hit_that_would_expire_before_its_load_needs_a_request(self, kv):
+        reader, span = kv.reader(), ([b"a"], [b""])
+        assert [*reader.blocks([span], False), *Reader([]).blocks([span], False)] == [THERE, ASK]
+        kv.open_gates(monotonic() + S // 20)
+        assert [*reader.blocks([span], False)] == [ASK]
+
+    def test_only_a_marked_hit_is_evicted_later(self, kv):
+        reader, keys = kv.reader(), named(range(258))
+        kv.fill(keys[:2])
+        for key, marks in (b"k0", True), (b"k1", False):
+            reader.blocks([([key], [b""])], marks)
+        kv.fill(keys[2:])
+        assert kv.missing(keys[:2]) == [b"k1"]
+
+
 class TestGates:
     def test_nothing_is_told_of_a_bucket_whose_gate_is_closed(self, kv):
         reader = kv.reader()

@@ -1,6 +1,7 @@
 """Handlers over a real store and disk, whose reads are done only when the test says so."""
 
 import asyncio
+from array import array
 from concurrent.futures import Future
 from contextlib import closing
 from random import Random
@@ -9,9 +10,12 @@ import pytest
 from dataside import DataNode
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 from rawclient import Greeted
+from storeside import mapped
 
 from p2pkv import ring
+from p2pkv._native.index import Reader
 from p2pkv.clock import monotonic
+from p2pkv.operations.routing import NOT_IN_MEMORY, THERE
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import BATCH, SyncSession
 from p2pkv.protocol.responses import Deferred
@@ -218,6 +222,15 @@ def prefetch(host, keys):
     return in_memory(host, keys)
 
 
+def look_up_in_index(host, keys):
+    """Marks the keys as used, as an engine on the node's host does. That is not a read."""
+    host.store.publish()
+    host.store.set_serving_deadlines(array("Q", [monotonic() + 600 * S] * host.BUCKETS))
+    arena = host.store.arena
+    reader = Reader([mapped(arena.path, arena.size, *arena.index_place)])
+    return [*reader.blocks([([key], [b""]) for key in keys], True)]
+
+
 async def test_prefetches_fill_a_quarter_of_the_memory_and_go_on_as_they_are_read(host):
     keys = stowed(host, 3 * QUARTER)
     assert prefetch(host, keys[:20]) == keys[:QUARTER]
@@ -231,6 +244,7 @@ async def test_prefetches_fill_a_quarter_of_the_memory_and_go_on_as_they_are_rea
 async def test_prefetches_outlast_puts_until_their_reader_is_given_up(host):
     keys = stowed(host, 2 * QUARTER)
     prefetch(host, keys)
+    assert look_up_in_index(host, keys) == [THERE] * QUARTER + [NOT_IN_MEMORY] * QUARTER
     for kept in keys[:QUARTER], []:
         for n in range(3 * MEMORY // KIB):
             host.put({b"new %d" % n: bytes(KIB - 64)})

@@ -110,17 +110,24 @@ void p2pkv_load_end(Store *store, struct p2pkv_load *load) {
 
 /* -- prefetched values that wait for their reader */
 
+/* The reference bit shows the state to clients, unless one of them has already read the value. */
+static void set_awaited(Store *store, uint32_t id, bool awaited) {
+    uint16_t from = awaited ? 0 : P2PKV_AWAITED, to = awaited ? P2PKV_AWAITED : 0;
+    store->records[id].awaited = awaited;
+    atomic_compare_exchange_strong(&p2pkv_reference_bits(store->index)[id], &from, to);
+}
+
 void p2pkv_load_await(Store *store, const struct p2pkv_load *load, struct p2pkv_packer *out) {
     for (size_t i = 0; i < load->count; i++) {
         uint32_t id = id_of(store, load->refs[i], COMMITTED, COMMITTED);
         if (id)
-            store->records[id].awaited = true;
+            set_awaited(store, id, true);
     }
     p2pkv_add_bytes(out, load->refs, load->count * sizeof *load->refs);
 }
 
 bool is_awaited(Store *store, uint32_t id) {
-    if (store->records[id].awaited && p2pkv_reference_bits(store->index)[id])
+    if (store->records[id].awaited && p2pkv_reference_bits(store->index)[id] != P2PKV_AWAITED)
         store->records[id].awaited = false;
     return store->records[id].awaited;
 }
@@ -133,7 +140,7 @@ bool p2pkv_still_awaited(Store *store, const uint8_t *refs, size_t count, bool g
         memcpy(&ref, refs + count * sizeof ref, sizeof ref);
         uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
         if (id && gives_up)
-            store->records[id].awaited = false;
+            set_awaited(store, id, false);
         else if (id && is_awaited(store, id))
             return true;
     }

@@ -559,13 +559,9 @@ void p2pkv_use(Store *store, const struct p2pkv_key *key, p2pkv_ref ref, uint64_
     ++*(ref ? &account->counters.hits : &account->counters.misses);
 }
 
-/* Sets the reference bit ahead of an expected read. The "bit" is really a timestamp, the second of
- * the last use, and the miss-ratio curve counts only a value's first read in each second. So this
- * stores the previous second. Otherwise the actual read would not be counted. */
 void p2pkv_mark(Store *store, p2pkv_ref ref, uint64_t now) {
-    if (ref && !is_awaited(store, (uint32_t)ref) &&
-        p2pkv_reference_bits(store->index)[(uint32_t)ref] != p2pkv_second(now))
-        p2pkv_index_mark(store->index, (uint32_t)ref, now - SECOND);
+    if (ref)
+        p2pkv_note_lookup(store->index, (uint32_t)ref, now);
 }
 
 static void sample_read(struct read_sample *sample, p2pkv_ref ref) {

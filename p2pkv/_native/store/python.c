@@ -397,7 +397,7 @@ METHOD(history) {
         uint16_t mark = p2pkv_reference_bits(store->index)[id];
         const uint64_t ago[] = {second - min(second, header_of(store, id)->written_at / SECOND),
                                 (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX};
-        p2pkv_add_uints(&c->out, ago, mark ? 2 : 1);
+        p2pkv_add_uints(&c->out, ago, mark && mark != P2PKV_AWAITED ? 2 : 1);
     } else if (is_departure_of(gone, &key)) {
         p2pkv_add_array(&c->out, 4);
         give(c, second - min(second, gone->written)), p2pkv_add_nil(&c->out);

@@ -11,6 +11,8 @@ writer records the home in a small value, a *directory entry*.
     entry_writer   writes directory entries in the background
     finding        runs the round trips of one lookup
     search_plan    plans the queries of a lookup
+    local_index    looks blocks up in the local nodes' shared indexes
+    remote_search  decides whether a lookup needs more than those indexes
     recent         caches recent lookup results
     homes          computes the home that maps a run to a chosen node
     offers         asks nodes whose disks cannot keep up to write a saved prompt to disk
@@ -29,6 +31,8 @@ the full-attention hit, and searches backwards only until it has a usable hit.
 
 Because a lookup's work is bounded, it can overlook:
 
+* A prompt's last 512 tokens on another host or on a disk, while recent searches for such tails have
+  found nothing (see ``remote_search.py``).
 * Remote blocks that follow an evicted part of a prompt. The engine saves them again.
 * A block's copy on a remote host, if the entry points to another host that has lost the block.
 * The last blocks of a prompt that another host saved while some node was unavailable.

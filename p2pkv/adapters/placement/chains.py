@@ -15,7 +15,7 @@ from functools import cache
 from typing import NamedTuple
 
 from p2pkv import ring
-from p2pkv.adapters.keys import HASHED, BlockKeys, of_run, side_by_side
+from p2pkv.adapters.keys import HASHED, BlockKeys, heads_of, of_run, side_by_side
 from p2pkv.adapters.placement.directory import NOWHERE, cut_at_runs
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.routing import RoutingTable
@@ -49,6 +49,10 @@ class Chain(NamedTuple):
         if home == HASHED:
             return side_by_side(self.shards, self.names, start, stop)
         return of_run(self.shards, self.first(start), self.names[start:stop], home)
+
+    def prefixes(self, position: int, home: int) -> list[bytes]:
+        """Returns each shard's key prefix for the run that contains ``position``."""
+        return heads_of(self.shards, self.first(position), home)
 
     def entry_keys(self, blocks: range) -> list[bytes]:
         keys: list[bytes] = []
@@ -129,7 +133,7 @@ class Whereabouts:
         """
 
     def there(self, blocks: range) -> list[bool]:
-        return [at in self.found for at in blocks]
+        return list(map(self.found.__contains__, blocks))
 
     def with_home(self, blocks: Sequence[int]) -> Sequence[int]:
         """Returns those of the blocks that were found or saved."""

@@ -3,7 +3,8 @@
 A lookup may take several round trips, which share one time budget: ``lookup_timeout_s`` per
 ``LOOKUP_KEYS_MAX`` keys. If blocks are placed by host, it queries the local nodes first, and then
 reads directory entries, which point to blocks on other hosts. ``search_plan.py`` decides what to
-query, and this module sends the requests on behalf of ``Placer``.
+query, and this module sends the requests on behalf of ``Placer``. A query that the local nodes'
+shared indexes can resolve needs no request.
 """
 
 from __future__ import annotations
@@ -11,9 +12,9 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import compress, islice
+from itertools import compress, filterfalse, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
@@ -24,13 +25,17 @@ from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntry, cut_at_runs
 from p2pkv.adapters.placement.homes import OwnHomes
+from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
 from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.operations.routing import ASK, NOT_IN_MEMORY, THERE
 
 ENTRIES_PART = 0.4
 """A directory read may use this fraction of the lookup's remaining time. If one node is
 unresponsive, that leaves time to follow the entries that the other nodes have returned.
 """
+GUESSING_PASSES = 2
+"""Only the first of the ``_passes`` guess where blocks are. The last follows directory entries."""
 
 
 class NotAwaited(P2PKVError):
@@ -87,6 +92,35 @@ class BlockFinder:
             for search in searches:
                 search.into.was_saved_before = True
 
+    def find_local(self, searches: Sequence[Search], has_hit: Callable[[], bool]) -> bool:
+        """Works like ``find``, but reads only the shared indexes, and so never blocks.
+
+        Returns False if an index could not be used.
+        """
+        is_usable = self._search_indexes([search for search in searches if not search.has_gaps])
+        with_gaps = [search for search in searches if search.has_gaps]
+        if not (is_usable and self.plans and with_gaps):
+            return is_usable and self._search_indexes(with_gaps)
+        for some in islice(_passes(with_gaps, self.plans), GUESSING_PASSES):
+            if not self._search_indexes(some):
+                return False
+            if has_hit():
+                break
+        return True
+
+    def _search_indexes(self, searches: Sequence[Search]) -> bool:
+        plans = [SearchPlan(search, self._own) for search in searches]
+        self.plans += plans
+        while queries := [query for plan in plans for query in plan.on_this_host(in_full=True)]:
+            if any(ASK in states for states in self._read_indexes(queries)):
+                return False
+        return True
+
+    def read_entries(self, searches: Sequence[Search]) -> None:
+        """Reads the directory entries of the searches, each of which covers one run."""
+        self.plans = [SearchPlan(search, self._own) for search in searches]
+        self._read({plan: [plan.search.blocks] for plan in self.plans})
+
     def read_middle(self, search: Search) -> None:
         """Reads the directory entries of the first run after the chain's midpoint.
 
@@ -109,8 +143,7 @@ class BlockFinder:
         plans = [SearchPlan(search, self._own, guesses=guesses) for search in searches]
         self.plans += plans
         self._elsewhere_s, is_first_read = math.inf, True
-        while queries := [query for plan in plans for query in plan.on_this_host()]:
-            self._ask(queries)
+        self._ask_this_host(plans)
         if plans and compute_s < math.inf:
             rest = 0 if has_hit and has_hit() else max(plan.rest for plan in plans)
             self._elsewhere_s = rest * compute_s + MARGIN_S
@@ -124,8 +157,7 @@ class BlockFinder:
                     return plans
                 self._read(runs)
                 is_first_read = False
-            while queries := [query for plan in plans for query in plan.on_this_host()]:
-                self._ask(queries)
+            self._ask_this_host(plans)
         for plan in plans:
             plan.give_up(self._too_late)
         return plans
@@ -142,22 +174,14 @@ class BlockFinder:
         The search starts where the prefix hit of the ``leading`` (full-attention) chains stops, and
         proceeds backwards.
         """
-        parts = [_tail(search, leading) for search in searches]
         is_hashed = any(HASHED in plan.search.into.found.values() for plan in leading)
-        # Pass 1 searches the last runs of the hit. Pass 2 goes back RUNS_BACK more runs, for large
-        # windows. Pass 3 covers the rest, for a prompt that diverges from another prompt at a
-        # position without a saved window.
-        for step, runs in enumerate((RUNS_BACK, sys.maxsize, 0)):
-            pairs = list(zip(searches, parts, strict=True))
-            guesses = step < 2 or is_hashed or has_hit is None
-            some = [search._replace(blocks=part) for search, part in pairs]
+        for search in searches:  # Windows from ``find_local`` would hide a longer hit.
+            search.into.found.clear()
+        for step, some in enumerate(_passes(searches, leading)):
+            guesses = step < GUESSING_PASSES or is_hashed or has_hit is None
             self._search(some, compute_s, has_hit, guesses=guesses)
             if has_hit and has_hit():
                 return
-            parts = [
-                range(max(s.blocks.start, part.start - runs * s.chain.run), part.start)
-                for s, part in pairs
-            ]
 
     # -- the deadline
 
@@ -190,6 +214,27 @@ class BlockFinder:
 
     # -- blocks
 
+    def _ask_this_host(self, plans: Sequence[SearchPlan]) -> None:
+        while queries := [query for plan in plans for query in plan.on_this_host()]:
+            if self._cache.client.router.published:
+                pairs = zip(queries, self._read_indexes(queries), strict=True)
+                queries = [query for query, of in pairs if ASK in of or NOT_IN_MEMORY in of]
+            if queries:
+                self._ask(queries)
+
+    def _read_indexes(self, queries: Sequence[BlockQuery]) -> list[bytes]:
+        """Records the queries' hits in local memory, and returns the states of their blocks."""
+        spans, marks = [query.span() for query in queries], bool(self._options.get("prefetch"))
+        rows = states_of(self._cache.client.router, spans, marks=marks)
+        for query, states in zip(queries, rows, strict=True):
+            if THERE in states:
+                blocks: Sequence[int] = range(query.start, query.stop)
+                if states.count(THERE) < len(states):
+                    blocks = list(compress(blocks, map(THERE.__eq__, states)))
+                _note_found(query, blocks)
+                query.plan.note_hit(query)
+        return rows
+
     def _ask(self, queries: Sequence[BlockQuery]) -> None:
         keys: list[bytes] = []
         parts: list[slice] = []
@@ -212,9 +257,7 @@ class BlockFinder:
                     outcomes[i : i + shards].count(True) for i in range(0, len(outcomes), shards)
                 )
                 whole = list(compress(blocks, (count == shards for count in counts)))
-            into.found.update({at: query.home for at in whole if at not in into.found})
-            for at in whole if into.errors else ():
-                into.errors.pop(at, None)
+            _note_found(query, whole)
         if hits:
             query.plan.note_hit(query)
         if hits + outcomes.count(False) < len(outcomes):
@@ -244,6 +287,13 @@ class BlockFinder:
                 _note_entries(plan, read)
 
 
+def _note_found(query: BlockQuery, blocks: Sequence[int]) -> None:
+    into = query.plan.search.into
+    into.found.update(dict.fromkeys(filterfalse(into.found.__contains__, blocks), query.home))
+    for at in blocks if into.errors else ():
+        into.errors.pop(at, None)
+
+
 def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
     into, now_ns = plan.search.into, time.time_ns()
     answered, entries = dict.fromkeys(read, True), {}
@@ -263,6 +313,23 @@ def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
     into.last_entry = max([into.last_entry, *[(at, e.engine) for at, e in entries.items()]])
     into.announced.update(at for at, entry in entries.items() if entry.announces(now_ns))
     plan.note_entries(answered, entries)
+
+
+def _passes(searches: Sequence[Search], leading: Sequence[SearchPlan]) -> Iterator[list[Search]]:
+    """Splits the searches for windows and states into passes, from the end of the hit backwards.
+
+    The first covers the hit's last runs. The second goes back RUNS_BACK more runs, for large
+    windows. The third covers the rest, for a prompt that diverges from another prompt at a position
+    without a saved window.
+    """
+    parts = [_tail(search, leading) for search in searches]
+    for runs in (RUNS_BACK, sys.maxsize, 0):
+        pairs = list(zip(searches, parts, strict=True))
+        yield [search._replace(blocks=part) for search, part in pairs]
+        parts = [
+            range(max(s.blocks.start, part.start - runs * s.chain.run), part.start)
+            for s, part in pairs
+        ]
 
 
 def _tail(search: Search, leading: Sequence[SearchPlan]) -> range:

@@ -12,13 +12,16 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
-from itertools import groupby
+from itertools import compress, groupby
 from typing import Any, Literal
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import NotAsked
+from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
 from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE
@@ -34,13 +37,15 @@ from p2pkv.adapters.placement.homes import (
     home_in,
     home_on,
 )
+from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.offers import OfferSender
 from p2pkv.adapters.placement.recent import RecentRuns
+from p2pkv.adapters.placement.remote_search import RemoteSearchPolicy
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.prompts import PromptSpan
-from p2pkv.operations.routing import RoutingTable
+from p2pkv.operations.routing import THERE, RoutingTable
 from p2pkv.types import Member
 
 PlacementOption = Literal["host", "hash"] | None
@@ -88,6 +93,7 @@ class Placer:
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
         self.toucher = Toucher(cache)
+        self.remote_search = RemoteSearchPolicy()
         self._recent = RecentRuns()
         self._successors = Successors()
         self._replacing_since: int | None = None
@@ -116,18 +122,7 @@ class Placer:
         ``compute_s`` is the time to compute all blocks, and limits the wait for remote hosts. If it
         is None, it is assumed to equal ``lookup_timeout_s``.
         """
-        table = self._cache.client.router.table
-        if table is not None and table.revision != self._revision:  # A node may have died.
-            self._revision = table.revision
-            self.forget()
-        if self.by_host:
-            self._cache.survey_soon()
-        own = self._own_homes()
-        if recalls:
-            # Do not use cached results for sliding windows. They would satisfy ``has_hit``, and
-            # stop the search for a longer hit.
-            is_led = self.by_host and not all(search.has_gaps for search in searches)
-            searches = [s if s.has_gaps and is_led else self._without_recent(s) for s in searches]
+        own, searches = self._begin(searches, recalls)
         finder = BlockFinder(self._cache, own, options, self._run_to_check)
         if self.by_host:
             finder.find(searches, has_hit, compute_s or self._cache.config.lookup_timeout_s)
@@ -135,13 +130,98 @@ class Placer:
             finder.find_hashed(searches)
         if searches and searches[0].into.was_saved_before and self.offers.are_wanted:
             finder.read_middle(searches[0])
-        for plan in finder.plans if self._repairs else ():
-            if blocks := plan.lacking_entries(time.time_ns()):
-                self._publish(plan.search.chain, plan.search.into, blocks)
+        self._repair(finder.plans)
         with self._lock:
             for search in searches:
                 if search.own is not None:
                     self._recent.note(search, own, clock.monotonic())
+
+    def reads_indexes(self, compute_s: float | None) -> bool:
+        """Returns True if a lookup with this ``compute_s`` should begin with ``find_local``.
+
+        It should not if every stored block is wanted, whatever the search costs.
+        """
+        wants_all = compute_s == math.inf or self._cache.config.compute_bytes_per_s == 0
+        return self.by_host and not wants_all and bool(self._cache.client.router.published)
+
+    def find_local(
+        self, searches: Sequence[Search], has_hit: Callable[[], bool], *, recalls: bool, marks: bool
+    ) -> list[SearchPlan]:
+        """Works like ``find``, but reads only the local nodes' shared indexes, and never blocks.
+
+        Returns the plans for ``skips_search``, or none if an index could not be used. ``find`` can
+        continue the same searches. With ``marks``, the blocks found count as used.
+        """
+        own, searches = self._begin(searches, recalls)
+        finder = BlockFinder(self._cache, own, {"prefetch": marks}, self._run_to_check)
+        return finder.plans if own.nodes and finder.find_local(searches, has_hit) else []
+
+    def skips_search(self, plans: Sequence[SearchPlan], tail_tokens: int, last: bytes) -> bool:
+        """Returns True if a lookup ends with ``find_local``, whose hit lacks ``tail_tokens``.
+
+        ``last`` names the hit's last block, or is empty if the engine's own cache has that block.
+        """
+        # Exclusive caching learns from the directory if another engine has saved a hit.
+        may_be_exclusive = self.toucher.cache_bytes and self.toucher.store is not StoreState.LARGE
+        if last and may_be_exclusive and not self.remote_search.has_saved(last):
+            return False
+        if not (plans and self.remote_search.skips(tail_tokens)):
+            return False
+        due = []
+        for plan in plans:
+            if run := self._run_to_check(plan, only_whole=True):
+                due.append(plan.search._replace(blocks=run, into=Whereabouts()))
+                due[-1].into.found = plan.search.into.found
+        if due:
+            self._cache.submit_lookup(Job(partial(self._refresh, due), lambda _: None), ahead=True)
+        return True
+
+    def _refresh(self, searches: Sequence[Search]) -> None:
+        """Protects or rewrites the directory entries that a search would have read."""
+        finder = BlockFinder(self._cache, self._own_homes(), {}, self._run_to_check)
+        with suppress(P2PKVError):
+            finder.read_entries(searches)
+            self._repair(finder.plans)
+
+    def _repair(self, plans: Iterable[SearchPlan]) -> None:
+        for plan in plans if self._repairs else ():
+            if blocks := plan.lacking_entries(time.time_ns()):
+                self._publish(plan.search.chain, plan.search.into, blocks)
+
+    def mark(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
+        """Marks the blocks in local memory as used. Returns the keys of the others, for which the
+        caller must send a prefetch."""
+        router = self._cache.client.router
+        if self.by_host and router.published:
+            spans = [
+                (chain.prefixes(part[0], home), list(map(chain.names.__getitem__, part)))
+                for part, home in self.spans(chain, known, positions)
+            ]
+            states = b"".join(states_of(router, spans, marks=True))
+            positions = list(compress(positions, map(THERE.__ne__, states)))
+        return self.keys(chain, known, positions)
+
+    def _begin(
+        self, searches: Sequence[Search], recalls: bool
+    ) -> tuple[OwnHomes, Sequence[Search]]:
+        """Returns this host's homes, and the searches without the blocks that need no query."""
+        table = self._cache.client.router.table
+        if table is not None and table.revision != self._revision:  # A node may have died.
+            self._revision = table.revision
+            self.forget()
+        if self.by_host:
+            self._cache.survey_soon()
+        if recalls:
+            # Do not use cached results for sliding windows. They would satisfy ``has_hit``, and
+            # stop the search for a longer hit.
+            is_led = self.by_host and not all(search.has_gaps for search in searches)
+            searches = [s if s.has_gaps and is_led else self._without_recent(s) for s in searches]
+        return self._own_homes(), searches
+
+    def shared_blocks(self, chain: Chain, own: int) -> int:
+        """See ``RecentRuns.shared_blocks``."""
+        with self._lock:
+            return self._recent.shared_blocks(chain, own, clock.monotonic())
 
     def _without_recent(self, search: Search) -> Search:
         if not search.own:
@@ -150,17 +230,19 @@ class Placer:
             known = self._recent.recall(search.chain, search.own, search.into, clock.monotonic())
         return search._replace(blocks=range(known, search.blocks.stop))
 
-    def _run_to_check(self, plan: SearchPlan) -> range | None:
+    def _run_to_check(self, plan: SearchPlan, *, only_whole: bool = False) -> range | None:
         """Returns the first local run whose directory entries were not read recently.
 
         Reading them prevents their eviction. Earlier runs take priority, because other hosts mainly
-        need the entries of a conversation's first run on this host.
+        need the entries of a conversation's first run on this host. ``only_whole`` omits runs with
+        missing blocks, whose save will write a new entry.
         """
         if plan.search.has_gaps or plan.search.continues:
             return None
         chain, now = plan.search.chain, clock.monotonic()
+        runs = filter(plan.is_whole, plan.own_runs()) if only_whole else plan.own_runs()
         with self._lock:
-            return next((r for r in plan.own_runs() if self._recent.is_due(chain, r, now)), None)
+            return next((r for r in runs if self._recent.is_due(chain, r, now)), None)
 
     def forget(self) -> None:
         """Clears the cache of recent lookup results, because those blocks may have been lost."""
@@ -282,14 +364,20 @@ class Placer:
 
     # -- saving
 
-    def place(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> None:
+    def place(
+        self, chain: Chain, known: Whereabouts, positions: Sequence[int], *, has_gaps: bool = False
+    ) -> None:
         """Assigns homes to blocks that are about to be saved, and queues their directory entries.
 
-        ``positions`` must be ascending. The homes are recorded in ``known.saved``.
+        ``positions`` must be ascending. The homes are recorded in ``known.saved``. With
+        ``has_gaps``, a run does not follow the previous run into its bucket, since a lookup must be
+        able to guess its home after the earlier runs are evicted.
         """
         if not (self.by_host and positions):
             return
         self._cache.survey_soon()
+        # A chat template may change a prompt's last block in the next turn.
+        self.remote_search.note_saved(chain.names[at] for at in positions[-2:])
         marked = set()
         is_announced, known.announcing = known.announcing == positions[0], None
         if is_announced and self._is_usable(chain, known, positions[0]):
@@ -297,7 +385,7 @@ class Placer:
         for part in _by_run(positions, chain.run):
             first, entry, home = known.writing or (b"", 0, HASHED)
             if first != chain.first(part[0]) or part[0] <= entry:
-                home = self._choose(chain, known, part[0])
+                home = self._choose(chain, known, part[0], has_gaps)
                 known.writing = chain.first(part[0]), part[0], home
                 marked.add(part[0])
             known.saved.update(dict.fromkeys(part, home))
@@ -341,7 +429,9 @@ class Placer:
         vital = {at for at in blocks if self._comes_to_node(chain, known, at)}
         self._entries.submit(NewEntries(keys, stale, vital, known, chain.run, announces))
 
-    def _choose(self, chain: Chain, known: Whereabouts, position: int) -> int:
+    def _choose(
+        self, chain: Chain, known: Whereabouts, position: int, has_gaps: bool = False
+    ) -> int:
         cache, table = self._cache, self._cache.client.router.table
         if table is None or not self._overflows:
             return self._own_homes().first(chain, position)
@@ -356,8 +446,8 @@ class Placer:
             return HASHED
         cache.survey.written.add(node)
         homes = HOMES if node in local else self._homes_elsewhere()
-        follows = node == last and self._may_follow(chain.stem(position - 1), stem)
-        if follows and bucket is not None:
+        follows = node == last and not (has_gaps and position % chain.run == 0)
+        if follows and bucket is not None and self._may_follow(chain.stem(position - 1), stem):
             return home_in(bucket, stem, table, homes)
         return home_on(node, stem, table, homes)
 

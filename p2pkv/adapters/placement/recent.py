@@ -76,10 +76,23 @@ class RecentRuns:
 
         Only the first ``own`` blocks, which are in the engine's own cache, can skip the lookup.
         """
+        homes, entries, shared = self._prefix(chain, own, now)
+        known = len(homes) - len(homes) % chain.run
+        known = max(known if known * len(chain.shards) >= LOOKUP_KEYS_MAX else 0, shared)
+        into.found.update(enumerate(homes[:known]))
+        into.entries.update(at for at in entries if at < known)
+        return known
+
+    def shared_blocks(self, chain: Chain, own: int, now: int) -> int:
+        """Returns how many of the first ``own`` blocks are a shared prefix on another host."""
+        return self._prefix(chain, own, now)[2]
+
+    def _prefix(self, chain: Chain, own: int, now: int) -> tuple[list[int], set[int], int]:
+        """Returns the cached prefix's homes and directory entries, and how much of it is shared."""
         homes: list[int] = []
         entries: set[int] = set()
         own, shared = min(own, len(chain.names)), 0
-        while not len(homes) % chain.run:
+        while self._runs and not len(homes) % chain.run:
             stops = range(min(own, len(homes) + chain.run), len(homes), -1)
             runs = (self._runs.get(_name(chain, stop)) for stop in stops)
             if not (run := next((run for run in runs if run and now < run.until), None)):
@@ -88,11 +101,7 @@ class RecentRuns:
             entries |= run.entries
             if run.remote_lookups >= SHARED_LOOKUPS:
                 shared = len(homes)
-        known = len(homes) - len(homes) % chain.run
-        known = max(known if known * len(chain.shards) >= LOOKUP_KEYS_MAX else 0, shared)
-        into.found.update(enumerate(homes[:known]))
-        into.entries.update(at for at in entries if at < known)
-        return known
+        return homes, entries, shared
 
     def is_due(self, chain: Chain, run: range, now: int) -> bool:
         """Rate-limits directory reads: returns True at most once per ``KEPT_NS`` for each run."""

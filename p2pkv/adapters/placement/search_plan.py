@@ -18,7 +18,8 @@ changes nodes or ends. A lookup repeats these steps:
 3. Query the homes that the entries point to, and guess the following runs from there.
 
 A guess is normally tested with one block, and the run's other blocks are queried only if that one
-is found. On this host, the first ``NEAR_RUNS`` runs from a gap are queried in full.
+is found. On this host, the first ``NEAR_RUNS`` runs from a gap are queried in full, and so are all
+runs if the query needs no message.
 
 Does no I/O.
 """
@@ -27,7 +28,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
 from itertools import filterfalse, islice
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ from p2pkv.adapters.keys import HASHED, home_of
 from p2pkv.adapters.placement.chains import Chain, Whereabouts
 from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry, Lead, cut_at_runs, leads
 from p2pkv.adapters.placement.homes import HOMES, OwnHomes, bucket_of_home, homes_behind
+from p2pkv.adapters.placement.local_index import Span
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import P2PKVError
 from p2pkv.ring import bucket_of
@@ -88,6 +89,10 @@ class BlockQuery(NamedTuple):
             chain = chain._replace(shards=chain.shards[:1])
         return chain.keys(self.start, self.stop, self.home)
 
+    def span(self) -> Span:
+        chain = self.plan.search.chain
+        return chain.prefixes(self.start, self.home), chain.names[self.start : self.stop]
+
 
 class _Place(NamedTuple):
     bucket: int
@@ -108,7 +113,7 @@ class SearchPlan:
         self._own = own
         self._guesses = guesses
         self._runs = list(cut_at_runs(search.blocks, search.chain.run))
-        self._missing = {run: list(run) for run in self._runs}
+        self._missing: dict[range, list[int]] = {}
         """The blocks that were not found, for each run that has any."""
         self._hits: dict[range, list[int]] = {}
         """For each run, the homes in which any of its blocks were found, in discovery order."""
@@ -120,12 +125,31 @@ class SearchPlan:
         self._reads = 0
         self._end_at_read = -1
         """The value of ``end_of_hit`` at the last directory read, to detect progress."""
-        self._stem = stem = cache(lambda run: search.chain.stem(run.start))
-        self._first = cache(lambda run: own.first(search.chain, run.start))
-        self._home_in = cache(lambda run, bucket: own.home_in(bucket, stem(run)))
-        self._behind = cache(
-            lambda run, place: homes_behind(place.bucket, place.home, stem(run), own.table)
-        )
+        self._stems: dict[range, bytes] = {}
+        self._first_homes: dict[range, int] = {}
+        found = search.into.found  # It may have the results of the local indexes.
+        for run in self._runs:
+            homes = dict.fromkeys(map(found.get, run)) if found else {None: None}
+            if None in homes:
+                self._missing[run] = list(filterfalse(found.__contains__, run))
+            if hits := [home for home in homes if home is not None]:
+                self._hits[run] = hits
+
+    def _stem(self, run: range) -> bytes:
+        if run not in self._stems:
+            self._stems[run] = self.search.chain.stem(run.start)
+        return self._stems[run]
+
+    def _first(self, run: range) -> int:
+        if run not in self._first_homes:
+            self._first_homes[run] = self._own.first(self.search.chain, run.start)
+        return self._first_homes[run]
+
+    def _home_in(self, run: range, bucket: int) -> int:
+        return self._own.home_in(bucket, self._stem(run))
+
+    def _behind(self, run: range, place: _Place) -> list[int]:
+        return homes_behind(place.bucket, place.home, self._stem(run), self._own.table)
 
     def _run_of(self, position: int) -> range:
         length = self.search.chain.run
@@ -211,12 +235,15 @@ class SearchPlan:
     # -- blocks
 
     def _within_reach(self, near: Iterable[range]) -> list[range]:
-        """Returns the runs within the guessing horizon, which grows with the number of hits."""
+        """Returns the runs from the one before the first gap to the guessing horizon, which grows
+        with the number of hits."""
         last = max(run.start for run in (*near, *self._hits, *self._leads))
         end = last + GUESSES_PER_HIT * len(self._hits) * self.search.chain.run
-        return [run for run in self._runs if run.start <= end]
+        gap = next(iter(self._missing)).start
+        return [run for run in self._runs if gap <= run.stop and run.start <= end]
 
-    def on_this_host(self) -> Iterator[BlockQuery]:
+    def on_this_host(self, *, in_full: bool = False) -> Iterator[BlockQuery]:
+        """Yields the queries for local nodes. With ``in_full``, likely guesses need no test."""
         if not (self._missing and self._own.nodes):
             return
         near, bucket = set(self._near()), self.own_bucket_before
@@ -226,8 +253,10 @@ class SearchPlan:
                 yield from self._for_known(run, known)
                 if self._guesses:
                     follows = HASHED if bucket is None else self._home_in(run, bucket)
-                    homes = [home for home in (follows, self._first(run)) if home != HASHED]
-                    yield from self._for_guesses(run, homes, is_near=run in near)
+                    is_likely = in_full and follows != HASHED and run not in near
+                    first = HASHED if is_likely else self._first(run)
+                    homes = [home for home in (follows, first) if home != HASHED]
+                    yield from self._for_guesses(run, homes, is_near=is_likely or run in near)
                     known = known or homes[:1]
             if known:
                 bucket = self._place(run, known[-1]).bucket
@@ -328,6 +357,9 @@ class SearchPlan:
         This applies to the run in which the hit stops, since it may continue on another node.
         """
         return not self.search.has_gaps and self.end_of_hit in run
+
+    def is_whole(self, run: range) -> bool:
+        return run not in self._missing
 
     def own_runs(self) -> Iterator[range]:
         """Yields the runs with at least one block found on this host."""

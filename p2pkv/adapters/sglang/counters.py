@@ -24,6 +24,7 @@ Transfer = tuple[int, float]
 COUNTERS = {
     "nonfinite_pages_total": "Pages not saved because they or earlier ones are not finite.",
     "entries_failed_total": "Entries of the directory that were refused or dropped.",
+    "unsearched_pages_total": "Missed pages for which no other host or disk was searched.",
 }
 BY_REASON = {
     "unloaded_pages_total": "Pages that were found and not loaded.",
@@ -96,6 +97,9 @@ class SGLangCounters:
 
     def count_lost_entries(self, entries: int) -> None:
         self._add(entries, "entries_failed_total")
+
+    def count_unsearched(self, pages: int) -> None:
+        self._add(pages, "unsearched_pages_total")
 
     def _add(self, count: int, name: str, *reason: str) -> None:
         with self._lock:

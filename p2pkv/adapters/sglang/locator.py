@@ -10,6 +10,7 @@ split pages into the same shards.
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from binascii import hexlify
 from collections import OrderedDict
@@ -35,6 +36,8 @@ from p2pkv.protocol.wire import Touching, TouchSpan
 RUN_TOKENS = 1024
 """The approximate tokens per *run*: consecutive pages that share a hash tag, and so a node.
 Changing it changes the keys of pages placed by host."""
+BATCH_PAGES = 128
+"""SGLang looks a prompt up in batches of this many pages, so more may follow a full batch."""
 REMEMBERED_MAX = 1 << 15
 """The capacity of the cache of recently used keys. Loading any other value needs a lookup first."""
 
@@ -156,38 +159,64 @@ class PageLocator:
     def _run(self) -> int:
         return max(1, RUN_TOKENS // self.page_tokens)
 
+    def _prepare(
+        self, spans: Sequence[PageSpan], runs_back: int = 0, **more: Any
+    ) -> tuple[list[_SpanSearch], list[Search]]:
+        found = [_SpanSearch(span, self._run, runs_back, self._recall, **more) for span in spans]
+        return found, [search for each in found for search in each.searches]
+
     def _find(
-        self,
-        spans: Sequence[PageSpan],
-        runs_back: int = 0,
-        *,
-        own: int | None = None,
-        continues: bool = False,
-        **options: Any,
+        self, spans: Sequence[PageSpan], runs_back: int = 0, *, own: int | None = None
     ) -> list[_SpanSearch]:
-        found = [
-            _SpanSearch(span, self._run, runs_back, self._recall, own=own, continues=continues)
-            for span in spans
-        ]
-        searches: list[Search] = []
-        for each in found:
-            searches += each.searches
-        self._placer.find(searches, **options)
+        found, searches = self._prepare(spans, runs_back, own=own)
+        self._placer.find(searches)
         return found
 
     def look_up(
-        self, spans: Sequence[PageSpan], compute_s: float | None = None
+        self,
+        spans: Sequence[PageSpan],
+        compute_s: float | None = None,
+        hit_of: Callable[[list[list[Any]]], int] | None = None,
     ) -> list[tuple[list[bytes], list[Any]]]:
         """Looks the spans up without marking them as used, and returns their keys and outcomes.
 
         A missing value gets its last known key. ``compute_s`` is passed to ``Placer.find``.
+        ``hit_of`` returns the hit's pages for the spans' outcomes. With it, a lookup may end at the
+        local nodes' shared indexes.
         """
         continues = bool(spans and spans[0].ahead and spans[0].ahead[-1] == self._last_hit)
         within = None if compute_s == math.inf else compute_s
-        found = self._find(spans, continues=continues, within=within, compute_s=compute_s)
+        found, searches = self._prepare(spans, continues=continues)
+        search = partial(self._placer.find, searches, within=within, compute_s=compute_s)
+        if hit_of and self._placer.reads_indexes(compute_s):
+            self._find_local_first(
+                spans[0].pages, searches, lambda: hit_of([f.outcomes() for f in found]), search
+            )
+        else:
+            search()
         rows = [self._note_lookup(span, each) for span, each in zip(spans, found, strict=True)]
         self._last_hit = spans[0].pages[-1] if rows and rows[0][1][-1:] == [True] else ""
         return rows
+
+    def _find_local_first(
+        self,
+        pages: Sequence[str],
+        searches: Sequence[Search],
+        hit: Callable[[], int],
+        search: Callable[[], None],
+    ) -> None:
+        # Ranks must agree on where the hit ends, so the search does not stop at the first window.
+        plans = self._placer.find_local(searches, lambda: False, recalls=False, marks=False)
+        local = hit()
+        tail = (len(pages) - local) * self.page_tokens
+        if tail and len(pages) == BATCH_PAGES:
+            tail = sys.maxsize
+        if self._placer.skips_search(plans, tail, page_hash(pages[local - 1]) if local else b""):
+            self._counters.count_unsearched(len(pages) - local)
+            return
+        search()
+        if plans:
+            self._placer.remote_search.searched(tail, has_found=hit() > local)
 
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)

@@ -8,12 +8,13 @@ states of earlier turns would never be evicted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.sglang import hits, host_pool
 from p2pkv.adapters.sglang.counters import SGLangCounters
@@ -60,13 +61,19 @@ class PageLookups:
         }
         rows: dict[str, Row] = {}
 
-        def fold(length: int) -> Hits:
+        def fold_outcomes(of_pools: Iterable[list[Any]], length: int) -> Hits:
             there = {
-                name: hits.whole([o is True for o in outcomes], len(spans[name].pieces))
-                for name, (_, outcomes) in rows.items()
+                name: hits.whole([o is True for o in outcomes], len(span.pieces))
+                for (name, span), outcomes in zip(spans.items(), of_pools, strict=True)
             }
             kv = there.get(KV, [view.has_empty_kv] * len(pages))
             return hits.fold(kv[:length], there, wanted)
+
+        def fold(length: int) -> Hits:
+            return fold_outcomes((outcomes for _, outcomes in rows.values()), length)
+
+        def hit_of(of_pools: Iterable[list[Any]]) -> int:
+            return fold_outcomes(of_pools, len(pages)).usable
 
         if not spans:
             return fold(len(pages))
@@ -76,7 +83,8 @@ class PageLookups:
         def look_up(within: float | None) -> Row:
             """Looks up all pools, but reports only the main pool, with pages beyond the hit as
             misses."""
-            rows.update(zip(spans, self._look_up(list(spans.values()), within), strict=True))
+            of_pools = self._look_up(list(spans.values()), within, hit_of)
+            rows.update(zip(spans, of_pools, strict=True))
             (keys, outcomes), end = rows[main], fold(len(pages)).usable * each
             rest = [False if outcome is True else outcome for outcome in outcomes[end:]]
             return keys, [True] * end + rest
@@ -91,13 +99,19 @@ class PageLookups:
         self._counters.skip(NotLoaded.TOO_LONG, worth - length)
         if length < found.usable:
             found = fold(length)
-        if read := _keys_read(rows, wanted, len(pages), found.usable):
+        read = _keys_read(rows, wanted, len(pages), found.usable)
+        if read and not mark_keys(self._cache.client.router, read):
             self._cache.submit_prefetch(read)
         return found
 
-    def _look_up(self, spans: Sequence[PageSpan], within: float | None) -> list[Row]:
+    def _look_up(
+        self,
+        spans: Sequence[PageSpan],
+        within: float | None,
+        hit_of: Callable[[list[list[Any]]], int],
+    ) -> list[Row]:
         if self._by_host():
-            return self._locator.look_up(spans, within)
+            return self._locator.look_up(spans, within, hit_of)
         keys = [span.hashed_keys() for span in spans]
         outcomes = iter(self._cache.present(list(chain(*keys)), within=within))
         return [(some, list(islice(outcomes, len(some)))) for some in keys]

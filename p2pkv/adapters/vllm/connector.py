@@ -281,9 +281,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             return  # Only the scheduler's thread can build the query for these.
         try:
             # Estimate the hit in vLLM's prefix cache. A wrong estimate costs another lookup.
-            hashes = layers.names(layers.groups[0], request.block_hashes) if layers.plain else ()
+            hashes = layers.names(layers.groups[0], request.block_hashes)
             own = bisect_left(hashes, True, key=lambda name: not core.is_cached(name))
-            own = min(own, (request.num_tokens - 1) // layers.hit_tokens) * layers.hit_tokens
+            own = min(own * layers.name_tokens(layers.groups[0]), request.num_tokens - 1)
+            own -= own % layers.hit_tokens
             self._arriving[request] = scheduler.arriving(
                 request, own, clock.monotonic(), is_for_others=_is_handed_over(request)
             )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import Whereabouts
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.placer import Placer
-from p2pkv.adapters.placement.search_plan import Search
+from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import spans_of
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
@@ -51,23 +52,48 @@ class RequestBlocks:
         **options: Any,
     ) -> Presence:
         """Queries the store for every block that a hit can need. A block needs all its shards."""
-        groups, searches = self._layers.groups, []
-        for group in groups:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
-            own = own_tokens // self._layers.name_tokens(group)
-            blocks, is_full = range(len(chain.names)), group.kind is LayerKind.FULL
-            # If hashes are finer than blocks, most of them have no stored value.
-            has_gaps = not is_full or self._layers.name_tokens(group) < group.block_tokens
-            searches.append(Search(chain, blocks, known, own, has_gaps=has_gaps))
-
-        def there() -> Presence:
-            return [search.into.there(search.blocks) for search in searches]
-
-        def has_hit() -> bool:
-            return self._layers.longest_hit(there(), tokens_max, request_tokens) > 0
-
+        searches = self._searches(hashes, own_tokens)
+        has_hit = partial(self._has_hit, searches, tokens_max, request_tokens)
         self._placer.find(searches, has_hit=has_hit, **options)
-        return there()
+        return _presence(searches)
+
+    def find_local(
+        self,
+        hashes: Sequence[bytes],
+        own_tokens: int,
+        tokens_max: int,
+        request_tokens: int,
+        **options: bool,
+    ) -> tuple[Presence, list[SearchPlan]]:
+        """Works like ``find`` for the blocks in local memory; see ``Placer.find_local``."""
+        searches = self._searches(hashes, own_tokens)
+        has_hit = partial(self._has_hit, searches, tokens_max, request_tokens)
+        plans = self._placer.find_local(searches, has_hit, **options)
+        return _presence(searches), plans
+
+    def _searches(self, hashes: Sequence[bytes], own_tokens: int) -> list[Search]:
+        searches = []
+        for group in self._layers.groups:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            blocks, own = range(len(chain.names)), own_tokens // self._layers.name_tokens(group)
+            searches.append(Search(chain, blocks, known, own, has_gaps=self._has_gaps(group)))
+        return searches
+
+    def _has_gaps(self, group: LayerGroup) -> bool:
+        # If hashes are finer than blocks, most of them have no stored value.
+        is_finer = self._layers.name_tokens(group) < group.block_tokens
+        return is_finer or group.kind is not LayerKind.FULL
+
+    def _has_hit(self, searches: Sequence[Search], tokens_max: int, request_tokens: int) -> bool:
+        return self._layers.longest_hit(_presence(searches), tokens_max, request_tokens) > 0
+
+    def mark_hit(self, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
+        """Marks the blocks that a hit needs as used. Returns the keys outside of local memory."""
+        keys: list[bytes] = []
+        for group in self._layers.groups:
+            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            keys += self._placer.mark(chain, known, self._layers.needed(group, 0, tokens).names)
+        return keys
 
     def needing_no_save(self, there: Presence) -> Presence:
         """Returns ``there`` with the blocks that must be saved again on this host marked as
@@ -293,7 +319,11 @@ class RequestBlocks:
     def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
         chain, names = self._keys.chain(group, hashes), list(blocks)
-        self._placer.place(chain, self._known[group.number], names)
+        self._placer.place(chain, self._known[group.number], names, has_gaps=self._has_gaps(group))
         if not self._placer.by_host:
             self.note_saved(group, dict.fromkeys(names, HASHED))
         return self.runs(group, hashes, blocks)
+
+
+def _presence(searches: Iterable[Search]) -> Presence:
+    return [search.into.there(search.blocks) for search in searches]

@@ -17,10 +17,12 @@ RDMA_COUNTS = {
 }
 COUNTS = {
     "lookups": "Lookups of a request's blocks in the store",
+    "lookups_local": "Lookups that needed only the shared memory of the local nodes",
     "lookups_unavailable": "Lookups that got no complete response from the store",
     "lookup_seconds": "Time spent in lookups",
     "hit_blocks": "Blocks that lookups found from the sequence's start, once for each request",
     "missed_blocks": "Blocks that lookups did not find, counted once for each request",
+    "unsearched_blocks": "Those of the missed blocks for which no other host or disk was searched",
     "declined_blocks": "Blocks that were found but recomputed, because that is faster than loading",
     "loaded_blocks": "Blocks that were loaded, counted once for each worker",
     "loaded_bytes": "Bytes of the blocks that were loaded",

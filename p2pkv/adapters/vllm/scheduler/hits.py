@@ -72,6 +72,10 @@ class Found:
     """Like ``tokens``, but counting only blocks in the store."""
     stored_prefix: int = 0
     """Like ``full_prefix``, but counting only blocks in the store."""
+    local_tokens: int | None = None
+    """Like ``stored_tokens``, from the shared indexes alone. None if they were not used."""
+    is_local: bool = False
+    """True if the lookup has read only the shared indexes."""
     there: Presence = ()
     """What was found, and need not be saved."""
     saved_tokens: int = 0

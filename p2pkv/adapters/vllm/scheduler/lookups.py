@@ -1,4 +1,8 @@
-"""Runs lookups in the background. A scheduler step waits at most ``lookup_wait_s`` for them.
+"""Runs the lookups of vLLM's requests.
+
+A lookup first reads the local nodes' shared indexes on the caller's thread, which never blocks. If
+that does not settle it, it searches the cluster in the background. A scheduler step waits at most
+``lookup_wait_s`` for those searches.
 
 If a request's result is not ready by then, the connector defers the request to a later step. vLLM
 then tries the next request, and so on through its whole queue. To limit that work, a step starts no
@@ -9,7 +13,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
@@ -17,6 +22,7 @@ from p2pkv.adapters.placement.finding import NotAwaited
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
+from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.hits import Found, Question, RequestLookups
 from p2pkv.adapters.vllm.tally import Tally
@@ -26,6 +32,9 @@ LOOKUPS_MAX = 64
 """A step has at most this many lookups, since they share the GIL with the engine."""
 TOKENS_MAX = 16384
 """A step starts no further lookup once its lookups cover this many tokens."""
+INLINE_KEYS_MAX = 1 << 16
+"""The engine's threads look up about this many keys per step, which covers one prompt of 131,072
+tokens with eight shards. Further lookups read the indexes in the background."""
 LAUNCH_S = 0.015
 """The approximate time for which the engine needs the GIL to launch a step. Non-urgent lookups are
 delayed this long, so that they run while the engine waits for the step."""
@@ -55,11 +64,13 @@ class Lookups:
         self._ended = threading.Condition()
         self._running: set[Found] = set()
         self._of_step: set[Found] = set()
+        self._inline_keys = 0
         self._deferred_tokens = 0
         """The total tokens of the requests that this step has deferred for their lookups."""
 
     def end_step(self) -> None:
         self._wait_left_s, self._deferred_tokens, self._of_step = self._wait_s, 0, set()
+        self._inline_keys = 0
 
     @property
     def has_room(self) -> bool:
@@ -119,21 +130,43 @@ class Lookups:
         blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
         record.under_way, record.blocks = found, record.blocks or blocks
-        self._running.add(found)
         self._of_step.add(found)
-        began = time.perf_counter() + (0 if is_due else self._launch_s)
+        began = time.perf_counter()
+        reads_indexes = self._placer.reads_indexes(question.compute_s)
+        is_inline = reads_indexes and self._fits_inline(question, is_due)
+        with suppress(P2PKVError):  # The search gets the same error, and reports a miss.
+            if is_inline and self._look_up_locally(found):
+                self._count(found, began)
+                return
+        self._running.add(found)
+        began += 0 if is_due else self._launch_s
 
         def run() -> None:
             if (pause_s := began - time.perf_counter()) > 0:
                 time.sleep(pause_s)
             try:
-                self._look_up(found)
+                if is_inline or not (reads_indexes and self._look_up_locally(found)):
+                    self._search(found)
             except P2PKVError:
                 found.complete = found.saves_own = False
             finally:
                 self._end(found, began)
 
         self._cache.submit_lookup(Job(run, lambda why: self._end(found, began)), ahead=not is_due)
+
+    def _fits_inline(self, question: Question, is_due: bool) -> bool:
+        """Returns True if the step's budget allows this lookup on the caller's thread, and charges
+        it. A long prompt takes the engine's time only if the engine waits for it."""
+        layers = question.layers
+        keys = sum(
+            question.tokens_max // group.block_tokens * question.keys.shards(group)
+            for group in layers.full or layers.groups
+        )
+        total = self._inline_keys + max(keys, INLINE_KEYS_MAX // LOOKUPS_MAX)
+        if total > INLINE_KEYS_MAX or not (is_due or question.tokens_max <= TOKENS_MAX):
+            return False
+        self._inline_keys = total
+        return True
 
     def _last(self, record: RequestLookups) -> Found | None:
         """Returns the request's newest result."""
@@ -157,13 +190,21 @@ class Lookups:
         # The keys of any one block tell how many keys and tokens each block counts for.
         sample = keys.of(first, hashes, 0, 1) * (keys.layers.block_tokens // first.block_tokens)
         hits, misses = self._cache.count(found.outcomes, request=request, keys_of_one=sample)
-        self._tally.add(hit_blocks=hits, missed_blocks=misses)
+        unsearched = misses if found.is_local else 0
+        self._tally.add(hit_blocks=hits, missed_blocks=misses, unsearched_blocks=unsearched)
 
     def blocks(self, record: RequestLookups, keys: SequenceKeys) -> RequestBlocks:
         """Returns where the request's blocks are stored, even if it was never looked up."""
         if record.blocks is None:
             record.blocks = RequestBlocks(self._placer, keys)
         return record.blocks
+
+    def shared_tokens(self, keys: SequenceKeys, hashes: Sequence[bytes], tokens: int) -> int:
+        """Returns how many of the first ``tokens`` are a shared prefix on another host."""
+        layers, group = keys.layers, keys.layers.groups[0]
+        step = layers.name_tokens(group)
+        shared = step * self._placer.shared_blocks(keys.chain(group, hashes), tokens // step)
+        return shared - shared % layers.hit_tokens
 
     def forget_all(self, records: Iterable[RequestLookups]) -> None:
         for record in records:
@@ -174,9 +215,30 @@ class Lookups:
     def finished(self, request: str) -> None:
         self._cache.finished(request)
 
-    # -- on the threads of the cache
+    # -- on any thread
 
-    def _look_up(self, found: Found) -> None:
+    def _look_up_locally(self, found: Found) -> bool:
+        """Reads the shared indexes. Returns True if that has completed the lookup."""
+        question, layers = found.question, found.question.layers
+        there, plans = found.blocks.find_local(
+            question.hashes,
+            question.own_tokens,
+            question.tokens_max,
+            question.request_tokens,
+            recalls=not question.asks_all,
+            marks=layers.plain,
+        )
+        if not plans:
+            return False
+        tokens = found.local_tokens = question.longest_hit(there)
+        loads = tokens > question.own_tokens
+        last = question.hashes[tokens // layers.hash_tokens - 1] if loads else b""
+        found.is_local = self._placer.skips_search(plans, question.tokens_max - tokens, last)
+        if found.is_local:
+            self._conclude(found, there, set())
+        return found.is_local
+
+    def _search(self, found: Found) -> None:
         question, blocks, layers = found.question, found.blocks, found.question.layers
         on_disk: set[bytes] = set()
         # A hybrid model's hit needs few of the queried blocks, so its lookup neither marks blocks
@@ -192,6 +254,13 @@ class Lookups:
             within=question.within_s if layers.plain else None,
             left_on_disk=on_disk,
         )
+        self._conclude(found, there, on_disk)
+        if (local := found.local_tokens) is not None:
+            has_found = found.tokens > max(local, question.own_tokens) or found.is_announced
+            self._placer.remote_search.searched(question.tokens_max - local, has_found=has_found)
+
+    def _conclude(self, found: Found, there: Presence, on_disk: set[bytes]) -> None:
+        question, blocks, layers = found.question, found.blocks, found.question.layers
         found.measure(there)
         found.there, found.saved_tokens = blocks.needing_no_save(there), found.stored_tokens
         if found.there is not there:
@@ -210,10 +279,18 @@ class Lookups:
         if keys := _to_prefetch(found, on_disk):
             self._cache.submit_prefetch(keys)
 
-    def _end(self, found: Found, began: float) -> None:
+    def _count(self, found: Found, began: float) -> None:
         seconds, unavailable = max(0.0, time.perf_counter() - began), int(not found.complete)
         self._cache.savings.spent(seconds)
-        self._tally.add(lookups=1, lookups_unavailable=unavailable, lookup_seconds=seconds)
+        self._tally.add(
+            lookups=1,
+            lookups_local=int(found.is_local),
+            lookups_unavailable=unavailable,
+            lookup_seconds=seconds,
+        )
+
+    def _end(self, found: Found, began: float) -> None:
+        self._count(found, began)
         with self._ended:
             self._running.remove(found)
             self._ended.notify()
@@ -228,7 +305,9 @@ def _to_prefetch(found: Found, on_disk: set[bytes]) -> list[bytes]:
     question, layers = found.question, found.question.layers
     if layers.plain and not on_disk:
         return []
-    if layers.plain and not question.hinted_tokens:
+    if not (layers.plain or question.hinted_tokens):
+        return found.blocks.mark_hit(question.hashes, found.tokens)
+    if not question.hinted_tokens:
         own = question.own_tokens - question.own_tokens % layers.block_tokens
         keys = found.blocks.keys_of_hit(question.hashes, found.tokens, own)
     else:

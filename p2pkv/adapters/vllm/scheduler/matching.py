@@ -53,8 +53,15 @@ class Matcher:
         self._writes, self._refused = writes, refused
 
     def look_ahead(self, tracked: Tracked, now: int, own: int = 0, *, is_due: bool = False) -> None:
-        """Starts a request's first lookup in the background, without waiting for the result."""
+        """Starts a request's first lookup without waiting for the result.
+
+        ``is_due`` means that the request has just arrived, and that ``own`` is an estimate.
+        """
         if tracked.lookups.blocks is None and (chain := self._names.of(tracked.request)):
+            if is_due and not self._layers.plain:
+                # vLLM may have evicted the window or state that its cached blocks need. That is
+                # unlikely at the end of a shared prefix, whose node should be spared the query.
+                own = self._lookups.shared_tokens(self.keys, chain, own)
             question = self._question(tracked, chain, own)
             self._lookups.begin(tracked.lookups, question, now, is_due=is_due)
 

@@ -1,0 +1,56 @@
+"""Decides whether a lookup must search beyond the memory of the local nodes. Does no I/O.
+
+Nearly every prompt ends in tokens that nobody has computed, its *tail*. Searching other hosts for
+them takes a thread and several messages, and often delays the request by a step. Behind a sticky
+router, that search finds nothing. So it is skipped for a short tail, for as long as a sample of
+such searches keeps finding nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from p2pkv.adapters.cache.bounds import REMEMBERED_MAX
+
+SHORT_TOKENS = 512
+"""A skipped search costs a request at most this many tokens."""
+EMPTY_SEARCHES = 16
+"""Skipping begins after this many consecutive searches for short tails have found nothing. From
+then on, one in this many is still searched."""
+
+
+class RemoteSearchPolicy:
+    """Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._empty = self._skipped = 0
+        self._saved: OrderedDict[bytes, None] = OrderedDict()
+
+    def skips(self, tail_tokens: int) -> bool:
+        """Returns True if a lookup that lacks this many tokens needs no search."""
+        if tail_tokens <= 0:
+            return True
+        with self._lock:
+            if tail_tokens > SHORT_TOKENS or self._empty < EMPTY_SEARCHES:
+                return False
+            self._skipped = (self._skipped + 1) % EMPTY_SEARCHES
+            return bool(self._skipped)
+
+    def searched(self, tail_tokens: int, *, has_found: bool) -> None:
+        """Records whether a search has found any part of a tail, on another host or on a disk."""
+        if 0 < tail_tokens <= SHORT_TOKENS:
+            with self._lock:
+                self._empty = 0 if has_found else self._empty + 1
+
+    def note_saved(self, names: Iterable[bytes]) -> None:
+        """Records blocks that this engine saves, and at which a later hit is likely to end."""
+        with self._lock:
+            self._saved.update(dict.fromkeys(names))
+            while len(self._saved) > REMEMBERED_MAX:
+                self._saved.popitem(last=False)
+
+    def has_saved(self, name: bytes) -> bool:
+        return name in self._saved
