@@ -52,6 +52,7 @@ def test_a_batch_loses_its_tail_first(kv):
 def test_a_read_is_a_miss_with_too_little_memory_and_a_lookup_is_nothing(kv, shared):
     put(kv, some := keys(0.7))
     kv.reader().exists(some) if shared else kv.find(*some)
+    assert set(kv.reader().blocks([([key], [b""]) for key in some], True)) == {1}
     kv.reader().get(some, MIB) if shared else kv.find(*some, use=True)
     assert rates(kv, 0.625, 0.75, 4) == [0, 0.5, 0.5]
 

@@ -207,4 +207,4 @@ def _drawn(run: bytes, weights: Mapping[Member, float]) -> Member | None:
         chance = ((xxh3_64_intdigest(run + member.node.encode()) >> 12) + 0.5) / (1 << 52)
         return math.log(chance) / weights[member]
 
-    return max(weights, key=score, default=None)
+    return max(weights, key=score) if len(weights) > 1 else next(iter(weights), None)

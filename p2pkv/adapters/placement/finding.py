@@ -112,8 +112,9 @@ class BlockFinder:
         plans = [SearchPlan(search, self._own) for search in searches]
         self.plans += plans
         while queries := [query for plan in plans for query in plan.on_this_host(in_full=True)]:
-            if any(ASK in states for states in self._read_indexes(queries)):
-                return False
+            states = b"".join(self._read_indexes(queries))
+            if ASK in states or THERE not in states:
+                return ASK not in states
         return True
 
     def read_entries(self, searches: Sequence[Search]) -> None:

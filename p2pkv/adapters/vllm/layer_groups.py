@@ -229,6 +229,8 @@ class LayerGroups:
 
         ``request_tokens``, the request's length, determines which draft window is needed.
         """
+        if self.names_are_blocks:
+            return min(_leading(there[0]), max(0, limit) // self.block_tokens) * self.block_tokens
         if self.groups[0].kind is LayerKind.FULL:
             limit = min(limit, self.full_prefix(there) + self.block_tokens - 1)
         rows = [
