@@ -24,8 +24,9 @@ from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES, SHORT_TOKENS
 from p2pkv.adapters.sglang.counters import SGLangCounters
-from p2pkv.adapters.sglang.locator import BATCH_PAGES, PageLocator
+from p2pkv.adapters.sglang.locator import PageLocator
 from p2pkv.adapters.sglang.lookups import PageLookups
+from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys

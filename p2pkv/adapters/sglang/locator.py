@@ -28,6 +28,7 @@ from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.offers import RankOffers
+from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
 from p2pkv.operations.prompts import PromptSpan
@@ -36,8 +37,6 @@ from p2pkv.protocol.wire import Touching, TouchSpan
 RUN_TOKENS = 1024
 """The approximate tokens per *run*: consecutive pages that share a hash tag, and so a node.
 Changing it changes the keys of pages placed by host."""
-BATCH_PAGES = 128
-"""SGLang looks a prompt up in batches of this many pages, so more may follow a full batch."""
 REMEMBERED_MAX = 1 << 15
 """The capacity of the cache of recently used keys. Loading any other value needs a lookup first."""
 
@@ -209,7 +208,7 @@ class PageLocator:
         plans = self._placer.find_local(searches, lambda: False, recalls=False, marks=False)
         local = hit()
         tail = (len(pages) - local) * self.page_tokens
-        if tail and len(pages) == BATCH_PAGES:
+        if tail and len(pages) == BATCH_PAGES:  # The prompt may continue in the next batch.
             tail = sys.maxsize
         if self._placer.skips_search(plans, tail, page_hash(pages[local - 1]) if local else b""):
             self._counters.count_unsearched(len(pages) - local)
