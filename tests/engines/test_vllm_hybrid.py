@@ -21,6 +21,7 @@ from vllm_forks import (
 from vllm_models import NEMOTRON, QWEN, SLIDING
 from vllm_traffic import differences, first_turns, next_turns, serve
 
+from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 
 pytestmark = pytest.mark.timeout(900)
@@ -174,3 +175,33 @@ def test_settings_without_trustworthy_states_are_refused(etcd, tmp_path, argumen
     model = vllm_models.tiny(tmp_path, "NemotronH", **NEMOTRON)
     with Cluster(1, etcd=etcd) as cluster, pytest.raises(Failed, match=advice):
         Engine(model, connector(cluster), **arguments)
+
+
+def search_only_the_index(llm):
+    """Lets the engine skip searches, as it does behind a sticky router. A search finds nothing."""
+    lookups = core_of(llm).scheduler.connector._scheduler._lookups
+    for _ in range(EMPTY_SEARCHES):
+        lookups._placer.remote_search.searched(1, has_found=False)
+    lookups._search = lambda found: None
+
+
+@pytest.mark.parametrize("name", ["Llama", "gpt-oss", "Nemotron-H", "Gemma 4, two block sizes"])
+def test_local_hits_need_only_the_shared_index(etcd, tmp_path, name):
+    family = FAMILIES.get(name) or Family(name, {}, {}, set())
+    model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
+    arguments = {"max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20} | family.arguments
+    first = first_turns(1, family.shared_tokens, 3)
+    cache = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 1}
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        Engine(model, connector(cluster, cache=cache), **arguments) as engine,
+        Engine(model, None, **arguments) as plain,
+    ):
+        second = next_turns(2, first, one_by_one(engine, first))
+        engine.do(search_only_the_index)
+        answers, again = one_by_one(engine, second), one_by_one(engine, second)
+        right = one_by_one(plain, second)
+    for loaded in (answers, again):
+        assert differences(loaded, right, family.tolerance) == []
+        assert min(answer.cached for answer in loaded) > family.shared_tokens * 0.8
+    assert sum(a.cached for a in again) > sum(a.cached for a in answers)

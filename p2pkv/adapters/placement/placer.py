@@ -93,7 +93,7 @@ class Placer:
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
         self.toucher = Toucher(cache)
-        self.remote_search = RemoteSearchPolicy()
+        self.remote_search = RemoteSearchPolicy(may_skip=cache.config.compute_bytes_per_s != 0)
         self._recent = RecentRuns()
         self._successors = Successors()
         self._replacing_since: int | None = None
@@ -139,10 +139,9 @@ class Placer:
     def reads_indexes(self, compute_s: float | None) -> bool:
         """Returns True if a lookup with this ``compute_s`` should begin with ``find_local``.
 
-        It should not if every stored block is wanted, whatever the search costs.
+        It should not if there is no limit, as for a handover or a retention hint.
         """
-        wants_all = compute_s == math.inf or self._cache.config.compute_bytes_per_s == 0
-        return self.by_host and not wants_all and bool(self._cache.client.router.published)
+        return self.by_host and compute_s != math.inf and bool(self._cache.client.router.published)
 
     def find_local(
         self, searches: Sequence[Search], has_hit: Callable[[], bool], *, recalls: bool, marks: bool

@@ -22,9 +22,10 @@ then on, one in this many is still searched."""
 
 
 class RemoteSearchPolicy:
-    """Thread-safe."""
+    """Thread-safe. Without ``may_skip``, every tail is searched."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_skip: bool) -> None:
+        self._short = SHORT_TOKENS if may_skip else 0
         self._lock = threading.Lock()
         self._empty = self._skipped = 0
         self._saved: OrderedDict[bytes, None] = OrderedDict()
@@ -34,14 +35,14 @@ class RemoteSearchPolicy:
         if tail_tokens <= 0:
             return True
         with self._lock:
-            if tail_tokens > SHORT_TOKENS or self._empty < EMPTY_SEARCHES:
+            if tail_tokens > self._short or self._empty < EMPTY_SEARCHES:
                 return False
             self._skipped = (self._skipped + 1) % EMPTY_SEARCHES
             return bool(self._skipped)
 
     def searched(self, tail_tokens: int, *, has_found: bool) -> None:
         """Records whether a search has found any part of a tail, on another host or on a disk."""
-        if 0 < tail_tokens <= SHORT_TOKENS:
+        if 0 < tail_tokens <= self._short:
             with self._lock:
                 self._empty = 0 if has_found else self._empty + 1
 

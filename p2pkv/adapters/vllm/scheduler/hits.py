@@ -110,6 +110,10 @@ class Found:
                 self.full_prefix = full_prefix
 
     @property
+    def has_unsearched_tail(self) -> bool:
+        return self.is_local and self.stored_tokens < self.question.tokens_max
+
+    @property
     def is_early(self) -> bool:
         """Returns True if the producer has yet to save some of the promised blocks."""
         block_tokens = self.question.layers.block_tokens

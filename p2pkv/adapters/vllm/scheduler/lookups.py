@@ -190,7 +190,7 @@ class Lookups:
         # The keys of any one block tell how many keys and tokens each block counts for.
         sample = keys.of(first, hashes, 0, 1) * (keys.layers.block_tokens // first.block_tokens)
         hits, misses = self._cache.count(found.outcomes, request=request, keys_of_one=sample)
-        unsearched = misses if found.is_local else 0
+        unsearched = misses if found.has_unsearched_tail else 0
         self._tally.add(hit_blocks=hits, missed_blocks=misses, unsearched_blocks=unsearched)
 
     def blocks(self, record: RequestLookups, keys: SequenceKeys) -> RequestBlocks:
