@@ -94,11 +94,12 @@ class ClientAccess:
         do that on one thread only."""
         return bool(self._client.router.published) and not self._client._ops.verifies_all
 
-    def copy_from_index(self, keys: Sequence[Key], targets: list[Any], threads: int) -> list[Any]:
+    def copy_from_index(self, keys: list[bytes], targets: list[Any], threads: int) -> list[Any]:
         """Copies values from this host's nodes. Returns the size of each, or None."""
         ops = self._client._ops
         assert ops.router.published is not None
-        return ops.router.published.copy(ops.stored_keys(keys), targets, ops.memory.pools, threads)
+        stored = ops.stored_keys(keys) if ops.router.tenant else keys  # Native code checks them.
+        return ops.router.published.copy(stored, targets, ops.memory.pools, threads)
 
     # -- connections
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -9,6 +10,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from clusters import Cluster
@@ -16,6 +18,7 @@ from support import figure
 from vllmside import FINGERPRINT, Memory
 
 from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
@@ -65,7 +68,6 @@ class Rank:
 
     def start(self, *transfers: Transfer) -> None:
         self.worker.start_loads(StepPlan(FINGERPRINT, list(transfers), []))
-        assert self.cache.load_pool.dispatcher.idle(TIMEOUT_S)
 
     def timings(self) -> list[tuple[float, int]]:
         """Waits for all loads, and returns the seconds and the local blocks of each."""
@@ -101,7 +103,71 @@ def test_a_local_hit_passes_remote_ones(cluster: Cluster, rank: Rank) -> None:
     assert rank.timings() == [(0, BLOCKS), (0, 0), (0, 0)]
 
 
-def test_so_does_one_that_another_adapter_submits(cluster: Cluster, rank: Rank) -> None:
+def joined(transfers: list[Transfer]) -> Transfer:
+    runs = [run for transfer in transfers for run in transfer.runs]
+    return transfers[0]._replace(runs=runs, length=len(runs) * BLOCKS)
+
+
+@pytest.mark.parametrize("node", ["here", "there"])
+def test_the_engines_thread_queues_a_long_load_after_few_lookups_with_its_node_stopped(
+    cluster: Cluster, rank: Rank, monkeypatch: pytest.MonkeyPatch, node: str
+) -> None:
+    load, jobs = joined([rank.stored(node)] * 400), []
+    pool = rank.cache.load_pool.pool_for(is_local=node == "here")
+    monkeypatch.setattr(pool, "submit", lambda job: not jobs.append(job))
+    look_up = mock.Mock(wraps=rank.cache.host.has_in_memory)
+    monkeypatch.setattr(rank.cache.host, "has_in_memory", look_up)
+    cluster[node].pause()
+    try:
+        rank.start(load)
+    finally:
+        cluster[node].resume()
+    assert len(jobs) == 1
+    assert [len(call.args[0]) for call in look_up.mock_calls] == [loads.SAMPLED_RUNS]
+
+
+def test_remote_blocks_that_the_sample_misses_hold_no_local_thread(
+    cluster: Cluster, rank: Rank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loads, "SAMPLED_RUNS", 2)
+    nodes, local = ("here", "there", "here"), rank.stored("here")
+    mixed = [joined(list(map(rank.stored, nodes))) for _ in range(CONFIG.threads)]
+    with stuck_remote_loads(cluster, rank):
+        rank.start(*mixed, local)
+        assert wait_for(rank.worker.take_finished, "a load has ended") == {local.request: []}
+    assert rank.timings().count((0, 2 * BLOCKS)) == len(mixed)
+    finished = rank.worker.take_finished()
+    assert [finished[load.request] for load in mixed] == [[]] * len(mixed)
+
+
+def test_a_local_load_has_a_deadline_too(rank: Rank) -> None:
+    late, release = rank.stored("here", within_s=100.0), threading.Event()
+    for _ in range(CONFIG.threads):
+        rank.cache.load_pool.pool_for(is_local=True).submit(Job(release.wait, print))
+    rank.start(late)
+    rank.now = 101.0
+    finished = rank.worker.take_finished()
+    release.set()
+    assert rank.worker.settle(TIMEOUT_S)
+    assert (finished, rank.memory.blocks) == ({late.request: late.blocks}, {})
+
+
+def test_the_wait_for_the_engines_gpu_work_counts_toward_no_deadline(rank: Rank) -> None:
+    burst = [rank.stored("here", within_s=100.0) for _ in range(CONFIG.threads + 1)]
+    waiting, release = threading.Event(), threading.Event()
+    rank.memory.now = object
+    rank.memory.wait_for = lambda marker: (waiting.set(), release.wait(TIMEOUT_S))
+    rank.worker.order_loads()
+    rank.start(*burst)
+    assert waiting.wait(TIMEOUT_S)
+    rank.now = 101.0
+    assert (rank.worker.take_finished(), rank.memory.blocks) == ({}, {})
+    release.set()
+    assert rank.timings() == [(0, BLOCKS)] * len(burst)
+    assert "load_seconds" not in rank.tally.take()
+
+
+def test_another_adapters_local_hit_passes_remote_ones(cluster: Cluster, rank: Rank) -> None:
     keys, done = rank.keys[rank.stored("here").request], SimpleQueue[Any]()
     with stuck_remote_loads(cluster, rank):
         assert rank.cache.submit_load(keys, [bytearray(8) for _ in keys], done.put)

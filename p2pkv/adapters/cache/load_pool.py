@@ -16,25 +16,21 @@ class LoadPool(JobPool):
     def __init__(self, threads: int, limits: BacklogLimits) -> None:
         super().__init__("p2pkv-loads", threads, limits)
         self._local = JobPool("p2pkv-local-loads", threads, limits)
-        self.dispatcher = JobPool("p2pkv-dispatch", 1, limits)
-        """Assigns loads to pools, for callers that cannot afford the locality check. It has a
-        single thread, so that all ranks of an engine queue their loads in the same order.
-        """
 
     def pool_for(self, *, is_local: bool) -> JobPool:
         """Returns the pool of a load. It is local if all its values are in this host's memory."""
         return self._local if is_local else self
 
     def idle(self, timeout_s: float) -> bool:
-        return _all_within(timeout_s, self.dispatcher.idle, self._local.idle, super().idle)
+        # The local pool comes first, since it may pass a load on to the other.
+        return _all_within(timeout_s, self._local.idle, super().idle)
 
     def close(self, timeout_s: float) -> bool:
-        return _all_within(timeout_s, self.dispatcher.close, super().close, self._local.close)
+        return _all_within(timeout_s, super().close, self._local.close)
 
     def figures(self) -> dict[str, int]:
         figures = Counter(super().figures())
         figures.update(self._local.figures())
-        figures.update(self.dispatcher.figures() | {"done_total": 0})  # It completes no load.
         return dict(figures)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from operator import and_
+from typing import cast
 
 from p2pkv import ring
 from p2pkv.adapters.nodes.health import NodeHealth
@@ -67,7 +68,7 @@ class ThisHost:
         if table is None or len(buckets) in (0, table.bucket_count):
             return [bool(buckets)] * len(keys)
         of_keys = ring.buckets_of(self._stored(keys), table.bucket_count)
-        return [bucket in buckets for bucket in of_keys]
+        return list(map(buckets.__contains__, of_keys))
 
     def has_in_memory(self, keys: Sequence[Key]) -> list[bool]:
         """Works like ``has``, but returns False for values that are on a disk or gone.
@@ -80,8 +81,11 @@ class ThisHost:
             return are_here
         if self._health.failing & self.nodes:  # A node that may not serve closes its index.
             return are_here
-        return list(map(and_, are_here, published.in_memory(self._stored(keys))))
+        in_memory = published.in_memory(self._stored(keys))
+        return in_memory if all(are_here) else list(map(and_, are_here, in_memory))
 
     def _stored(self, keys: Sequence[Key]) -> list[bytes]:
         tenant = self._router.tenant
+        if not tenant and set(map(type, keys)) == {bytes}:
+            return cast("list[bytes]", list(keys))
         return [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]

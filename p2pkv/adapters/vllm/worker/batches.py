@@ -6,6 +6,8 @@ import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import cache as memoized
+from functools import partial
 from itertools import groupby, product
 from operator import attrgetter
 from queue import SimpleQueue
@@ -94,8 +96,7 @@ class WorkerKeys:
 
     def __init__(self, fingerprint: Fingerprint, blocks_per_run: int) -> None:
         self.fingerprint = fingerprint
-        self._blocks_per_run = blocks_per_run
-        self._of_shard: dict[int, BlockKeys] = {}
+        self._keys = memoized(partial(BlockKeys, fingerprint, blocks_per_group=blocks_per_run))
 
     def of(self, run: Run, memory: GroupMemory) -> list[bytes]:
         """Returns the keys of this worker's shards of a run, ordered by block."""
@@ -109,11 +110,6 @@ class WorkerKeys:
 
     def of_shards(self, shards: Iterable[int]) -> list[BlockKeys]:
         return list(map(self._keys, shards))
-
-    def _keys(self, shard: int) -> BlockKeys:
-        if shard not in self._of_shard:
-            self._of_shard[shard] = BlockKeys(self.fingerprint, shard, self._blocks_per_run)
-        return self._of_shard[shard]
 
 
 class Batcher:
@@ -147,6 +143,18 @@ class Batcher:
                     blocks += run.blocks
                     names += keys.of(run, self.groups[at])
                 yield at, blocks, names
+
+    def sample(self, keys: WorkerKeys, runs: Sequence[Run], count: int) -> list[bytes]:
+        """Returns this worker's keys of the last block, which a node evicts first, in up to
+        ``count`` evenly spaced runs. These include the first run and the last."""
+        if len(runs) > count:
+            runs = [runs[n * (len(runs) - 1) // (count - 1)] for n in range(count)]
+        names: list[bytes] = []
+        for run in runs:
+            for at in self.parts[run.group]:
+                shards = keys.held(run, self.groups[at])
+                names += of_run(shards, run.first, run.hashes[-1:], run.home)
+        return names
 
     def batches(
         self,

@@ -1,12 +1,14 @@
 """Loads blocks from the store into a vLLM worker's KV cache, on background threads.
 
-A dispatcher thread first waits for the engine's earlier GPU work, if that may still use the target
-blocks. It then queues the load in one of two thread pools. One is for loads whose values are all in
-a local node's memory, and the other for loads that need the network or a disk.
+There are two thread pools. One is for loads whose values are all in a local node's memory, and the
+other for loads that need the network or a disk. The engine's thread chooses the pool by looking up
+a few blocks in the shared index, which never blocks. If that sample has missed a slow block, the
+local pool passes the load on before it copies anything.
 """
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -17,7 +19,7 @@ from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.job_pool import Job, JobPool
+from p2pkv.adapters.cache.job_pool import FULL, Job
 from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
@@ -43,18 +45,42 @@ from p2pkv.tensors.local_values import LocalValues
 log = logs.logger(LOG)
 
 LATE = "it had waited for as long as its blocks take to compute"
+SAMPLED_RUNS = 8
+"""The engine's thread looks up one block in at most this many runs of a load."""
+
+
+class EarlierWork:
+    """The engine's GPU work that may still use the target blocks of a step's loads. Thread-safe."""
+
+    def __init__(self, marker: Any) -> None:
+        self._marker, self._lock = marker, threading.Lock()
+        self.ready_at = time.perf_counter()
+        """When the loads were queued, plus the wait for this work, which counts toward neither
+        their time nor their deadlines. It is infinite during that wait."""
+
+    def wait(self, batcher: Batcher) -> None:
+        with self._lock:
+            if self._marker is None:
+                return
+            queued_s, self.ready_at = time.perf_counter() - self.ready_at, math.inf
+            try:
+                batcher.largest.wait_for(self._marker)
+                self._marker = None
+            finally:
+                self.ready_at = time.perf_counter() - queued_s
 
 
 @dataclass(eq=False)
 class QueuedLoad:
-    """A load that no longer waits for the engine's GPU work. Times are ``perf_counter`` values."""
+    """A queued or running load. Times are ``perf_counter`` values."""
 
+    keys: WorkerKeys
     transfer: Transfer
-    parts: list[LoadPart]
+    after: EarlierWork
     local_share: float
-    """The fraction of its values that were in a local node's memory when it was queued."""
-    queued_at: float
-    deadline: float | None
+    """The fraction of its values in a local node's memory. It is estimated from a sample until a
+    thread takes the load."""
+    parts: list[LoadPart] = field(default_factory=list)
     uploads: ExitStack = field(default_factory=ExitStack)
     """Closing this waits for the copies that the load has started."""
     failure: NotLoaded | None = None
@@ -65,8 +91,12 @@ class QueuedLoad:
         return self.local_share < 1
 
     @property
+    def deadline(self) -> float | None:
+        return self.after.ready_at + self.transfer.within_s if self.transfer.within_s else None
+
+    @property
     def is_late(self) -> bool:
-        return self.deadline is not None and time.perf_counter() >= self.deadline
+        return (deadline := self.deadline) is not None and time.perf_counter() >= deadline
 
     @property
     def left_s(self) -> float | None:
@@ -107,17 +137,18 @@ class Loader:
         if self._cache.host.label:  # A new node's label is known only from its stats.
             self._cache.survey_soon()
         self._hosts = plan.hosts
+        after = EarlierWork(marker)
         for transfer in plan.loads:
-            job = Job(
-                partial(self._dispatch, keys, transfer, marker), partial(self._drop, transfer)
-            )
-            _submit(self._cache.load_pool.dispatcher, job)
+            sample = self._batcher.sample(keys, transfer.runs, SAMPLED_RUNS)
+            self._queue(QueuedLoad(keys, transfer, after, self._local_share(sample)))
 
     def take_finished(self) -> dict[str, Sequence[int]]:
         """Returns the requests whose load has finished since the last call, each with the blocks
         that were not loaded."""
         if self._queued:
             self._drop_late_loads()
+        if not self._finished:
+            return {}
         with self._lock:
             finished, self._finished = self._finished, {}
         return finished
@@ -129,34 +160,24 @@ class Loader:
 
     def take_timings(self) -> list[tuple[int, int, float, int]]:
         """Returns the entries for ``SavesDone.loads`` since the last call."""
+        if not self._timings:
+            return []
         with self._lock:
             timings, self._timings = self._timings, []
         return timings
 
     # -- the queues
 
-    def _dispatch(self, keys: WorkerKeys, transfer: Transfer, marker: Any) -> None:
-        try:
-            parts = [LoadPart(*p) for p in self._batcher.by_part(keys, transfer.runs, loads=True)]
-            if marker is not None:  # This wait does not count toward the load's time or deadline.
-                with self._batcher.beside_engine():
-                    self._batcher.largest.wait_for(marker)
-            share, now = self._local_share(parts), time.perf_counter()
-        except BaseException:
-            self._report(transfer, 0, NotLoaded.ERROR)
-            raise
-        deadline = now + transfer.within_s if transfer.within_s else None
-        load = QueuedLoad(transfer, parts, share, now, deadline)
+    def _queue(self, load: QueuedLoad) -> None:
         with self._lock:
             self._queued.add(load)
-        job = Job(partial(self._run, load), partial(self._drop_queued, load))
-        _submit(self._cache.load_pool.pool_for(is_local=not load.is_slow), job)
+        job = Job(partial(self._run, load), partial(self._drop, load))
+        if not self._cache.load_pool.pool_for(is_local=not load.is_slow).submit(job):
+            job.drop(FULL)
 
-    def _local_share(self, parts: Sequence[LoadPart]) -> float:
-        are_local: list[bool] = []
-        for part in parts:
-            are_local += self._cache.host.has_in_memory(part.keys)
-        return sum(are_local) / len(are_local) if are_local else 1.0
+    def _local_share(self, keys: Sequence[bytes]) -> float:
+        are_local = self._cache.host.has_in_memory(keys)
+        return are_local.count(True) / len(are_local) if are_local else 1.0
 
     def _dequeue(self, load: QueuedLoad) -> bool:
         """Returns False if another thread has begun or dropped the load."""
@@ -167,37 +188,50 @@ class Loader:
 
     def _drop_late_loads(self) -> None:
         """Drops queued loads past their deadline, since the threads may be busy for much longer."""
-        now = time.perf_counter()
         with self._lock:
-            late = [load for load in self._queued if load.deadline and load.deadline <= now]
+            late = [load for load in self._queued if load.is_late]
         for load in late:
-            self._drop_queued(load, LATE)
+            self._drop(load, LATE)
 
-    def _drop_queued(self, load: QueuedLoad, why: str) -> None:
+    def _drop(self, load: QueuedLoad, why: str) -> None:
         if self._dequeue(load):
-            self._tally.add(load_seconds=time.perf_counter() - load.queued_at)
-            self._drop(load.transfer, why)
-
-    def _drop(self, transfer: Transfer, why: str) -> None:
-        self._notices.tell_dropped("load", why)
-        self._report(transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
+            self._tally.add(load_seconds=max(0.0, time.perf_counter() - load.after.ready_at))
+            self._notices.tell_dropped("load", why)
+            self._report(load.transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
 
     def _run(self, load: QueuedLoad) -> None:
         if load.is_late:
-            self._drop_queued(load, LATE)
-        elif self._dequeue(load):
-            loaded = 0
-            try:
+            self._drop(load, LATE)
+        if not self._dequeue(load):
+            return
+        loaded, is_in_wrong_pool, seemed_local = 0, False, not load.is_slow
+        try:
+            self._locate(load)
+            is_in_wrong_pool = seemed_local and load.is_slow
+            if not is_in_wrong_pool:
                 with self._batcher.beside_engine():
+                    load.after.wait(self._batcher)
                     loaded = self._load(load)
-            finally:
+        finally:
+            if is_in_wrong_pool:
+                self._queue(load)
+            else:
                 reason = NotLoaded.LATE if load.is_late else load.failure or NotLoaded.ERROR
                 self._report(load.transfer, loaded, reason)
 
+    def _locate(self, load: QueuedLoad) -> None:
+        """Builds a load's keys, and replaces its estimated ``local_share`` by the exact one."""
+        parts = self._batcher.by_part(load.keys, load.transfer.runs, loads=True)
+        load.parts = load.parts or [LoadPart(*part) for part in parts]
+        keys: list[bytes] = []
+        for part in load.parts:
+            keys += part.keys
+        load.local_share = self._local_share(keys)
+
     def _report(self, transfer: Transfer, loaded: int, reason: NotLoaded) -> None:
-        failed = self._batcher.blocks(transfer.runs)[loaded:]
-        self._tally.skip(reason, len(failed))
-        self._tally.add(load_failed_blocks=len(failed))
+        if failed := self._batcher.blocks(transfer.runs)[loaded:]:
+            self._tally.skip(reason, len(failed))
+            self._tally.add(load_failed_blocks=len(failed))
         with self._lock:
             self._finished[transfer.request] = failed
 
@@ -229,7 +263,7 @@ class Loader:
         """Updates the load metrics, and records the transfer time, without queueing, from which the
         scheduler estimates the load speed."""
         end, length = time.perf_counter(), load.transfer.length
-        seconds, with_queue_s = end - begin, end - load.queued_at
+        seconds, with_queue_s = end - begin, end - load.after.ready_at
         self._tally.add(loaded_blocks=blocks, loaded_bytes=size, load_seconds=with_queue_s)
         asked = sum(len(p.blocks) * self._groups[p.group].pages.block_bytes for p in load.parts)
         if size < asked:
@@ -290,6 +324,8 @@ class Loader:
         pages, tables = self._groups[part.group].pages, self._registered.tables[part.group]
         others = copy_local(self._cache, part, tables)
         self._count_whole(part, len(part.blocks) - len(others))
+        if not others:
+            return len(part.blocks)
         # Blocks that failed validation are retried too: the node may only have moved the value, or
         # a relayed copy may have expired.
         end = 0
@@ -412,8 +448,3 @@ class Loader:
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         load.failure = load.failure or NotLoaded.of(outcomes[whole])
         return whole // batch.pages.shards
-
-
-def _submit(pool: JobPool, job: Job) -> None:
-    if not pool.submit(job):
-        job.drop("too many were waiting")

@@ -34,4 +34,6 @@ def copy_local(cache: Cache, part: LoadPart, tables: Sequence[PieceTable]) -> li
         keys = part.keys[low * shards : (low + rows) * shards]
         targets = list(product(part.blocks[low : low + rows], tables))
         sizes += ClientAccess(cache.client).copy_from_index(keys, targets, threads)
+    if sizes.count(size) == len(sizes):
+        return []
     return sorted({at // shards for at, came in enumerate(sizes) if came != size})
