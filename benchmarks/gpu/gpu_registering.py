@@ -5,8 +5,7 @@
 
 One rank's registrar works through a node's memory on a mock GPU, on a clock that only the mock's
 costs and the registrar's pauses advance. The memory has no pages. All ranks of the host do the
-same, and are assumed to share one driver lock. In the row ``idle`` no engine computes, and in the
-row ``computing`` another engine of the host does so all the time.
+same, and are assumed to share one driver lock.
 
 The default rate is the slowest that others have reported. results.md has the likelier ones.
 
@@ -15,7 +14,7 @@ The default rate is the slowest that others have reported. results.md has the li
 * ``first_64_gib_s`` and ``whole_s`` say when that much is registered.
 
 The exit code is 1 if a call takes over 5 ms, memory stays unregistered, or the share exceeds a
-third on the idle host or 3 % on the other.
+third.
 """
 
 from __future__ import annotations
@@ -25,17 +24,16 @@ import json
 import sys
 from bisect import bisect_right
 from itertools import accumulate
-from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from p2pkv.tensors import cuda, gpu_arena, host_ranks, registrar
+from p2pkv.tensors import cuda, gpu_arena, registrar
 from p2pkv.testing.fakecuda import FakeCuda, costs
 from p2pkv.testing.fakecuda.memory import zeros
 
 HOLD_MAX_MS = 5.0
-SHARES_MAX = {"idle": 1 / 3, "computing": 0.03}
+SHARE_MAX = 1 / 3
 
 
 class EmptyNode:
@@ -49,7 +47,7 @@ class EmptyNode:
         """It is writable already."""
 
 
-def estimate(size: int, gpus: int, engines: str = "idle") -> dict[str, Any]:
+def estimate(size: int, gpus: int) -> dict[str, Any]:
     gpu, node, now, begins = FakeCuda(), EmptyNode(size), [0.0], []
 
     def hold(seconds: float) -> None:
@@ -61,18 +59,13 @@ def estimate(size: int, gpus: int, engines: str = "idle") -> dict[str, Any]:
         cuda.using(gpu),
         mock.patch.object(gpu_arena, "populate"),
         mock.patch.object(registrar, "gpus_of_host", return_value=gpus),
-        TemporaryDirectory() as own_host,
-        mock.patch.object(host_ranks, "SHM_DIRECTORY", own_host),
     ):
-        ranks, other = (host_ranks.HostRanks(lambda: 1e9 + now[0]) for _ in range(2))
         client = SimpleNamespace(_ops=None)
-        own: Any = registrar.ArenaRegistrar(client, 0, None, lambda: now[0], ranks)
+        own: Any = registrar.ArenaRegistrar(client, 0, None, lambda: now[0])
         own.mappings = lambda: [node]
 
         def wait(seconds: float) -> None:
             now[0] += seconds
-            if engines == "computing":
-                other.note_step()
 
         def has_ended() -> bool:
             return gpu_arena.covered_bytes() == size or now[0] > max(begins[-1:], default=0) + 60
@@ -83,7 +76,6 @@ def estimate(size: int, gpus: int, engines: str = "idle") -> dict[str, Any]:
     begins, held = begins[: len(holds)], [0.0, *accumulate(holds)]
     busiest = max(held[bisect_right(begins, at + 1)] - held[i] for i, at in enumerate(begins))
     return {
-        "engines": engines,
         "registered_gib": registered / (1 << 30),
         "longest_hold_ms": round(1000 * max(holds), 1),
         "held_share": round(gpus * busiest, 3),
@@ -102,14 +94,13 @@ def main(given: list[str] | None = None) -> int:
     if arguments.seconds_per_gb <= 0:
         parser.error(f"--seconds-per-gb is {arguments.seconds_per_gb}, but must be above 0")
     with mock.patch.object(costs, "REGISTER_BYTES_PER_S", 1e9 / arguments.seconds_per_gb):
-        rows = [estimate(arguments.gib << 30, arguments.gpus, engines) for engines in SHARES_MAX]
-    lines = ["  ".join(f"{name}={value}" for name, value in row.items()) for row in rows]
-    print(json.dumps(rows) if arguments.json else "\n".join(lines))
-    return not all(
+        row = estimate(arguments.gib << 30, arguments.gpus)
+    line = "  ".join(f"{name}={value}" for name, value in row.items())
+    print(json.dumps([row]) if arguments.json else line)
+    return not (
         row["longest_hold_ms"] <= HOLD_MAX_MS
-        and row["held_share"] <= SHARES_MAX[row["engines"]]
+        and row["held_share"] <= SHARE_MAX
         and row["registered_gib"] == arguments.gib
-        for row in rows
     )
 
 

@@ -10,7 +10,7 @@ succeeds.
 
 In a vLLM worker, copies do not trigger registration. Instead, ``registrar.py`` registers each
 mapping ahead of use, from its first byte on. For a node with hundreds of GiB, that is estimated to
-take minutes or hours. So the worker registers a ``LastingMapping``, which stays valid across node
+take several minutes. So the worker registers a ``LastingMapping``, which stays valid across node
 restarts as long as the node keeps the same pages.
 """
 

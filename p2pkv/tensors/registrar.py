@@ -4,8 +4,9 @@ A GPU can copy from a node's memory by DMA only once that memory is registered. 
 report that registration takes 0.02 to 0.1 s per GB. For part of that time it holds a driver lock
 that all GPUs of the host share. It is unknown whether the engines' kernel launches wait for this
 lock. So each step is short, and is followed by a pause (a *rest*) that leaves the lock free most of
-the time, even if a process on every GPU does the same. The pauses are much longer while a vLLM
-engine on the host is computing (``host_ranks.py``).
+the time, even if a process on every GPU does the same.
+
+This code has run only on a mock GPU.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.free_memory import headroom
 from p2pkv.tensors import gpu_arena, staging
 from p2pkv.tensors.device_calls import StepClient, reads_directly
-from p2pkv.tensors.host_ranks import HostRanks
 
 log = logging.getLogger(__name__)
 
@@ -33,17 +33,13 @@ POLL_S = 1.0
 """The thread checks this often for nodes that have started, or have allocated more pages."""
 STEP_BYTES = 16 << 20
 STEP_MAX_S = 0.05
-"""The cap on the step duration from which an idle host's pause is computed. A longer step has
+"""The cap on the step duration from which a pause is computed. A longer step has
 stalled, and must not lengthen the pause.
 """
 FIRST_STEPS = 16
 """``start`` runs this many steps itself, so that a small node is accessible immediately."""
 HELD_FRACTION = 0.3
-"""The ranks of an idle host together hold the driver's lock for this fraction of the time."""
-BUSY_HELD_FRACTION = 0.025
-"""The fraction of time for which the ranks hold the driver's lock while an engine is computing.
-Steps are indivisible, so an individual second can reach 3 %.
-"""
+"""The ranks of a host together hold the driver's lock for this fraction of the time."""
 BYTES_PER_TABLE_BYTE = 512
 """A GPU's page tables have 8 bytes for each registered page of 4 KiB."""
 NVIDIA_DEVICES = Path("/sys/bus/pci/drivers/nvidia")
@@ -58,16 +54,15 @@ def gpus_of_host() -> int:
 class StepPace:
     """Times one rank's steps, and computes the pause after the last step."""
 
-    def __init__(self, ranks: HostRanks, timer: Callable[[], float]) -> None:
-        self._ranks, self._timer, self._gpus = ranks, timer, gpus_of_host()
+    def __init__(self, timer: Callable[[], float]) -> None:
+        self._timer, self._gpus = timer, gpus_of_host()
         self._steps_s: deque[float] = deque(maxlen=9)
-        self._idle_until = self._busy_until = 0.0
+        self._rests_until = 0.0
 
     def run(self, step: Callable[[], None], *, is_urgent: bool = False) -> float:
-        """Runs a registration step, and returns the minimum pause after it, in seconds.
+        """Runs a registration step, and returns the pause after it, in seconds.
 
-        ``rest_s`` returns a longer pause while an engine is computing. With ``is_urgent``, the
-        pause is computed as if this rank were alone on an idle host.
+        With ``is_urgent``, the pause is computed as if this rank were alone on its host.
         """
         began = self._timer()
         step()
@@ -75,21 +70,14 @@ class StepPace:
         self._steps_s.append(ended - began)
         # Use the median, since a single step may have waited for the driver's lock or the GIL.
         usual_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
-        # Either count alone can be too low: several ranks may share a GPU, and ranks with a private
-        # /dev/shm are invisible.
-        ranks = 1 if is_urgent else max(self._gpus, self._ranks.count())
+        ranks = 1 if is_urgent else self._gpus
         rest_s = usual_s * (ranks / HELD_FRACTION - 1)
-        self._idle_until = self._busy_until = ended + rest_s
-        if not is_urgent:
-            self._busy_until = began + max(usual_s, ended - began) * ranks / BUSY_HELD_FRACTION
+        self._rests_until = ended + rest_s
         return rest_s
 
     def rest_s(self) -> float:
-        """Returns the remaining pause, which is longer while an engine on the host is computing."""
-        is_urgent = any(map(_blocks_successor, gpu_arena.unused()))
-        is_busy = self._ranks.any_computes() and not is_urgent
-        until = self._busy_until if is_busy else self._idle_until
-        return max(0.0, until - self._timer())
+        """Returns the remaining pause."""
+        return max(0.0, self._rests_until - self._timer())
 
     def repeat(self, step: Callable[[], float | None], stop: threading.Event) -> None:
         """Runs steps and their pauses until ``stop`` is set. A step returns None if it is idle."""
@@ -135,13 +123,10 @@ class ArenaRegistrar:
         device: int,
         bytes_max: int | None,
         timer: Callable[[], float] = time.monotonic,
-        ranks: HostRanks | None = None,
     ) -> None:
         self._ops, self._device = client._ops, device
         self._bytes_max = (1 << 62) if bytes_max is None else bytes_max
-        self._ranks = ranks or HostRanks()
-        self._ranks.join()
-        self.pace = StepPace(self._ranks, timer)
+        self.pace = StepPace(timer)
         self._stopped = threading.Event()
         self._relieved: threading.Event | None = None
         self._thread: threading.Thread | None = None
@@ -155,7 +140,7 @@ class ArenaRegistrar:
         staging.prepare_stages(self._device, self._ops.memory.rdma_register)
         self._relieved = gpu_arena.defer_ends()
         for _ in range(FIRST_STEPS):
-            if self._ranks.any_computes() or (rest_s := self.step()) is None:
+            if (rest_s := self.step()) is None:
                 break
             time.sleep(rest_s)
         self._thread = self._start_thread(self.step, self._stopped)
@@ -200,7 +185,7 @@ class ArenaRegistrar:
         return sum([bool(each.error) for each in made if each])
 
     def step(self) -> float | None:
-        """Registers or unregisters one chunk. Returns the minimum pause in seconds, or None.
+        """Registers or unregisters one chunk. Returns the pause in seconds, or None.
 
         None means that there is nothing to do now.
         """

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import count
-from tempfile import TemporaryDirectory
 from typing import Any
 from unittest import mock
 
@@ -20,7 +19,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.tensors import host_ranks, registrar
+from p2pkv.tensors import registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
@@ -109,8 +108,6 @@ def a_rank(
     with (
         FakeTorchGpu(gpu or FakeCuda(), DEVICE, readable=readable).installed() as shim,
         mock.patch.object(registrar, "gpus_of_host", return_value=1),
-        TemporaryDirectory() as own_host,  # The steps of other tests must not slow this one.
-        mock.patch.object(host_ranks, "SHM_DIRECTORY", own_host),
     ):
         rank = Rank(cache, shim, **options)
         try:

@@ -27,7 +27,7 @@ from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.errors import DeviceError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.tensors import gpu_arena, host_ranks, registrar
+from p2pkv.tensors import gpu_arena, registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
@@ -208,17 +208,6 @@ def test_a_refusal_keeps_what_is_registered_and_is_not_final(
         rank.save()
         rank.check_load()
         assert rank.staged_bytes() == 0
-
-
-def test_the_hosts_other_ranks_learn_of_a_workers_step(
-    cache: Cache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(host_ranks, "IDLE_AFTER_S", 3600)
-    with a_rank(cache) as rank:
-        other = host_ranks.HostRanks()
-        assert (other.count(), other.any_computes()) == (2, False)
-        rank.save()
-        assert other.any_computes()
 
 
 def test_launches_wait_while_the_stand_in_registers() -> None:

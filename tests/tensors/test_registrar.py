@@ -16,8 +16,7 @@ from p2pkv.protocol.arena_layout import BEHIND
 from p2pkv.store import kept_memory
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
-from p2pkv.tensors import cuda, gpu_arena, host_ranks, registrar, staging
-from p2pkv.tensors.host_ranks import HostRanks
+from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena
@@ -31,14 +30,13 @@ class Host:
 
     def __init__(self, gpu):
         self.gpu, self.cluster, self.boot = gpu, f"test-{secrets.token_hex(4)}", 0
-        self.mappings, self.unix_time = [], 1000
-        self.other_engine = HostRanks(lambda: self.unix_time)
+        self.mappings = []
         self.rank = self.new_rank()
 
     def new_rank(self):
         client = SimpleNamespace(_ops=SimpleNamespace(memory=SimpleNamespace(rdma_register=None)))
-        holds, ranks = self.gpu.library.costs.holds_s, HostRanks(lambda: self.unix_time)
-        rank = registrar.ArenaRegistrar(client, 0, MEMORY, lambda: sum(holds), ranks)
+        holds = self.gpu.library.costs.holds_s
+        rank = registrar.ArenaRegistrar(client, 0, MEMORY, lambda: sum(holds))
         rank.mappings = lambda: list(self.mappings)
         return rank
 
@@ -79,8 +77,7 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path, monkeypatch):
-    monkeypatch.setattr(host_ranks, "SHM_DIRECTORY", tmp_path)
+def host(monkeypatch):
     monkeypatch.setattr(registrar, "STEP_BYTES", STEP)
     monkeypatch.setattr(registrar, "POLL_S", 0.01)
     monkeypatch.setattr(registrar, "gpus_of_host", lambda: 2)
@@ -102,22 +99,14 @@ def host(tmp_path, monkeypatch):
 # -- the pace
 
 
-@pytest.mark.parametrize("ranks", [2, 5], ids=["a rank for each GPU", "engines share GPUs"])
-def test_a_rest_grows_and_shrinks_with_the_work_of_another_engine(host, ranks):
-    others = [host.new_rank() for _ in range(ranks - 1)]
+@pytest.mark.parametrize("gpus", [1, 8])
+def test_the_ranks_of_all_gpus_together_register_for_a_fixed_share_of_the_time(
+    host, monkeypatch, gpus
+):
+    monkeypatch.setattr(registrar, "gpus_of_host", lambda: gpus)
+    host.rank = host.new_rank()
     host.rank.step()
-    assert host.share() * (len(others) + 1) == pytest.approx(0.3)
-    host.other_engine.note_step()
-    assert 0.02 < host.share() * ranks <= 0.03
-    host.unix_time += 60
-    assert host.share() * ranks == pytest.approx(0.3)
-
-
-def test_an_engine_that_starts_beside_a_busy_one_makes_no_fast_first_steps(host):
-    host.other_engine.note_step()
-    host.rank.start()
-    wait_for(lambda: host.gpu.registered_bytes, "the thread has made a step")
-    assert host.gpu.registered_bytes == STEP
+    assert host.share() * gpus == pytest.approx(0.3)
 
 
 @pytest.mark.parametrize("case", ["no room", "room", "started already"])
@@ -128,18 +117,9 @@ def test_a_lost_node_is_unregistered_fast_only_if_the_next_cannot_start(host, mo
     if case == "started already":
         host.start_node()
         host.connect()
-    host.other_engine.note_step()
     host.rank.step()
     assert host.gpu.registered_bytes == MEMORY - STEP
-    assert (2 * host.share() > 0.03) == (case == "no room")
-
-
-def test_a_long_rest_ends_when_a_lost_node_cannot_start_again(host, monkeypatch):
-    monkeypatch.setattr(registrar, "headroom", lambda: 0)
-    host.other_engine.note_step()
-    host.rank.step()
-    host.stop_node(keeps=False)
-    assert 2 * host.share() == pytest.approx(0.3)
+    assert host.share() == pytest.approx(0.3 if case == "no room" else 0.15)
 
 
 # -- restarts
@@ -153,9 +133,8 @@ def test_the_former_registration_of_a_grown_node_is_not_in_the_way_of_any_start(
     host.connect()
     gpu_arena.of(host.mappings[0])
     os.pwrite(host.arena.fd, bytes(BEHIND.size), MEMORY)  # A value takes that place.
-    host.other_engine.note_step()
     host.rank.step()
-    assert 2 * host.share() <= 0.03
+    assert 2 * host.share() == pytest.approx(0.3)
     gpu_arena.forget()
     host.mappings.clear()
     assert gpu_arena.unused() == []
@@ -219,7 +198,7 @@ def test_kept_memory_gives_way_to_a_running_node_within_the_budget(host):
 
 
 def test_a_sleeping_engine_holds_kept_memory_until_that_is_freed(host):
-    host.rank.pace = registrar.StepPace(HostRanks(), time.monotonic)
+    host.rank.pace = registrar.StepPace(time.monotonic)
     host.rank.start()
     host.rank.stop()
     host.stop_node()

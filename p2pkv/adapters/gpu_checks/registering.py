@@ -51,7 +51,7 @@ def check_rate(rank: GpuRank) -> None:
 def check_launches(rank: GpuRank) -> None:
     """Measures how much memory registration delays kernel launches.
 
-    The processes of all GPUs register concurrently, at the rate that they use on an idle host.
+    The processes of all GPUs register concurrently, at the rate that an engine uses.
     """
     tensor, stop = rank.gpu.zeros((1,)), threading.Event()
     rank.gpu.launch(tensor)  # This loads the kernel.

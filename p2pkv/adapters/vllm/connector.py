@@ -589,7 +589,6 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """
         super().bind_connector_metadata(connector_metadata)
         if self._worker is not None:
-            self._worker.note_step()
             if connector_metadata.orders_loads:
                 self._worker.order_loads()
             # The next turn of a finished request may already be waiting for its output blocks.

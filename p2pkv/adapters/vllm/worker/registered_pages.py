@@ -21,7 +21,6 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker.pages import Extent, Pages, StagingBuffer, joined
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.tensors.host_ranks import HostRanks
 from p2pkv.tensors.registrar import ArenaRegistrar
 
 log = logs.logger(LOG)
@@ -56,7 +55,6 @@ class RegisteredPages:
         self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
         self._registrar: ArenaRegistrar | None = None
-        self._ranks = HostRanks() if any(pages.on_gpu for pages in groups) else None
         self._has_told_of_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
         """Each shard's memory layout, for the layer groups that a CPU engine transfers in place."""
@@ -94,7 +92,7 @@ class RegisteredPages:
                 self._addresses.append(self._client.register_buffer(memory))
             if self._addresses and (gpus := [p.device.index for p in self._groups if p.on_gpu]):
                 budget = self._options.gpu_registered_bytes_max
-                self._registrar = ArenaRegistrar(self._client, gpus[0], budget, ranks=self._ranks)
+                self._registrar = ArenaRegistrar(self._client, gpus[0], budget)
                 self._registrar.is_paused = self._awaits_use
                 with suppress(P2PKVError):  # The registrar's thread finds a node that comes later.
                     self._map_nodes(self._registrar)
@@ -132,10 +130,6 @@ class RegisteredPages:
         registrar, self._registrar = self._registrar, None
         if registrar is not None:
             registrar.stop()
-
-    def note_step(self) -> None:
-        if self._ranks is not None:
-            self._ranks.note_step()
 
     def refused_buffers(self) -> int:
         """Returns how many GPU buffers could not be registered with an RDMA NIC."""

@@ -105,11 +105,6 @@ class ConnectorWorker:
 
     # -- a step
 
-    def note_step(self) -> None:
-        """Signals to this host's ranks that the engine is busy, so that they throttle their CUDA
-        registration of node memory."""
-        self._registered.note_step()
-
     def order_loads(self) -> None:
         """Makes the loads that start from now on wait for the work that the engine has queued."""
         self._before_loads = self._largest.now()
@@ -121,7 +116,6 @@ class ConnectorWorker:
 
     def start_saves(self, plan: StepPlan) -> None:
         """Starts the planned saves, whose blocks are complete."""
-        self.note_step()  # The forward pass may have taken long.
         if plan.saves:
             self._saver.start(self._keys_for(plan), plan.saves)
         self._saver.cancel(plan.cancelled)
