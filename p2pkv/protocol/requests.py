@@ -36,6 +36,9 @@ TRANSFER_MAX_NS = 120 * SECOND_NS
 class Source(Protocol):
     """Supplies a put's values from outside host memory, such as from a GPU."""
 
+    untimed_ns: int
+    """The time spent in ``write`` that a blocking client does not count against the deadline."""
+
     def part(self, items: Sequence[int]) -> Source:
         """Returns the values at these indexes."""
 

@@ -56,6 +56,8 @@ class DeviceValues:
     ``by_rdma`` has a flag per value of ``buffers``: whether its GPU memory is registered for RDMA.
     """
 
+    untimed_ns = 0
+
     def __init__(
         self,
         buffers: DeviceBuffers,

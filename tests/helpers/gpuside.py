@@ -40,7 +40,13 @@ class Rank:
     """It saves one new prompt from the blocks SAVED, and loads it into the blocks LOADED."""
 
     def __init__(
-        self, cache: Cache, shim: FakeTorchGpu, *, awaits_use: bool = False, **options: Any
+        self,
+        cache: Cache,
+        shim: FakeTorchGpu,
+        *,
+        awaits_use: bool = False,
+        checks: bool = False,
+        **options: Any,
     ) -> None:
         self.cache, self.shim, self.gpu, self.tally = cache, shim, shim.gpu, Tally()
         layers = shim.layers(LAYERS, 2 * BLOCKS, SHARDS, PIECE)
@@ -48,7 +54,11 @@ class Rank:
         buffers = 2 * max(2, cache.config.threads, cache.config.load_batches)
         staging_bytes = buffers * BLOCK_BYTES * BLOCKS // BATCHES
         read = Options(**{"staging_bytes": staging_bytes} | options)
-        self.worker = ConnectorWorker(cache, self.pages, 0, read, self.tally, awaits_use=awaits_use)
+        self._check = FiniteCheck([layers[-1].view(2 * BLOCKS, -1)], torch.float16)
+        check = self._check if checks else None
+        self.worker = ConnectorWorker(
+            cache, self.pages, 0, read, self.tally, awaits_use=awaits_use, check=check
+        )
         prompt, self._run = next(_prompts), read.blocks_per_group
         self._chain = [b"%16d%16d" % (block, prompt) for block in range(BLOCKS)]
         self.keys = [BlockKeys(FINGERPRINT, n, self._run).of(self._chain) for n in range(SHARDS)]
@@ -66,8 +76,7 @@ class Rank:
 
     def spoil(self, block: int) -> None:
         """Turns the check for NaNs on, and gives only this block of the prompt one."""
-        check = FiniteCheck([self.pages._layers[-1].view(2 * BLOCKS, -1)], torch.float16)
-        self.worker._groups[0] = self.worker._groups[0]._replace(check=check)
+        self.worker._groups[0] = self.worker._groups[0]._replace(check=self._check)
         self.computed &= 0x3F
         self.computed[-1, block, 1, 1] = 0xFF
 

@@ -33,6 +33,7 @@ from p2pkv.adapters.vllm.worker import (
     loads,
     pages,
     saves,
+    warm_up,
     whole_loads,
     whole_saves,
     worker,
@@ -126,6 +127,13 @@ def a_failed_save_leaves_no_copy_under_way(cache: Cache) -> None:
         with without_slices():
             rank.save()
         assert not rank.gpu.library.copying
+
+
+def the_warm_up_keeps_what_the_engine_has_written(cache: Cache) -> None:
+    with a_rank(cache) as rank:
+        rank.step([0], [7] * LAYERS)
+        warm_up.warm_up(rank.worker._groups, rank.worker._load_buffers.on_gpu[0], 2)
+        assert rank.holds([0]).eq(7).all()
 
 
 # -- checks of the client
@@ -228,6 +236,7 @@ CHECKS = {
     **dict.fromkeys((worker, loads, saves, batches, pages, whole_loads, finite_check), OF_WORKER),
     **dict.fromkeys((cuda, staging), OF_STAGING),
     whole_saves: OF_WORKER,
+    warm_up: [the_warm_up_keeps_what_the_engine_has_written],
     direct_copies: OF_DIRECT_COPIES,
 }
 
@@ -250,7 +259,7 @@ def all_waits() -> Iterator[Any]:
 
 
 def test_all_checks_pass_with_all_waits(cache: Cache) -> None:
-    for check in (*OF_WORKER, *OF_STAGING, *OF_DIRECT_COPIES):
+    for check in (*OF_WORKER, *OF_STAGING, *OF_DIRECT_COPIES, *CHECKS[warm_up]):
         check(cache)
 
 

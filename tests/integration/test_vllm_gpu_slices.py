@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -24,10 +25,12 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan
 from p2pkv.adapters.vllm.worker import whole_saves
 from p2pkv.client_access import ClientAccess
+from p2pkv.drivers.blocking_driver import BlockingChannel
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, Touching
+from p2pkv.testing.fakecuda.torch_shim import _VIEWS, FakeTorchGpu
 
 MEMORY, ROWS = 64 << 20, BLOCKS // BATCHES
 VALUE_BYTES = BLOCK_BYTES // SHARDS
@@ -124,6 +127,14 @@ def test_with_two_copies_slices_begin_once_the_rate_is_known(etcd: EtcdCluster, 
             rank.save()
             assert sent == [*BATCH * BATCHES, ("ALLOC", BLOCKS), ("COMMIT", BLOCKS)]
             rank.check_load()
+            # Blocks that exist already cross no link, so they tell a new worker nothing of it.
+            rank.worker.release_memory(60)
+            rank.worker = Rank(cache, rank.shim).worker
+            rank.save()
+            cache.client.batch_delete([key for keys in rank.keys for key in keys])
+            sent.clear()
+            rank.save()
+            assert sent == BATCH * BATCHES
 
 
 def test_blocks_from_a_nan_on_are_not_allocated(cache: Cache, sent: Sent) -> None:
@@ -155,6 +166,55 @@ def test_a_slow_slice_commits_in_time_and_leaves_the_rest_to_batches(
         rank.save()
         assert sent == [("ALLOC", BLOCKS), ("ABORT", ROWS), ("COMMIT", 2 * ROWS), *BATCH]
         rank.check_load()
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("is_stalled", [False, True])
+def test_a_kernel_that_outlasts_the_timeout_fails_a_slice_only_if_the_node_stalls_too(
+    cluster: Cluster, sent: Sent, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
+) -> None:
+    timeout_s, node, look = 1.5, cluster["n0"], BlockingChannel.look
+
+    def wait_for_gpu() -> None:
+        node.pause()  # Otherwise the response to the COMMIT could win a race against the timeout.
+        time.sleep(timeout_s)
+
+    def look_and_resume(*arguments: Any) -> None:
+        look(*arguments)
+        if not is_stalled and sent and sent[-1][0] == "COMMIT":
+            node.resume()
+
+    with cache_of(cluster) as cache, a_rank(cache) as rank:
+        monkeypatch.setattr(cache, "patience", lambda size: timeout_s)
+        monkeypatch.setattr(BlockingChannel, "look", look_and_resume)
+        failures = mock.Mock(wraps=cache.calls.prober.failed)
+        monkeypatch.setattr(cache.calls.prober, "failed", failures)
+        rank.gpu.library.before_copies = wait_for_gpu
+        try:
+            rank.save()
+        finally:
+            node.resume()
+        assert (bool(rank.worker.take_saved().failed), failures.called) == (is_stalled, is_stalled)
+        if is_stalled:  # It is not waited for again, batch by batch.
+            assert [kind for kind, _ in sent].count("ALLOC") == 1
+        else:
+            rank.check_load()
+
+
+def test_no_kernel_is_launched_for_the_first_time_after_startup(cache: Cache) -> None:
+    launched, dispatch = set[str](), FakeTorchGpu.dispatch
+
+    def noting(shim: FakeTorchGpu, call: Any, *arguments: Any, **options: Any) -> Any:
+        launched.add(call.__name__)
+        return dispatch(shim, call, *arguments, **options)
+
+    with mock.patch.object(FakeTorchGpu, "dispatch", noting), a_rank(cache, checks=True) as rank:
+        at_startup = launched | _VIEWS
+        rank.spoil(BLOCKS - 1)
+        rank.save()
+        assert rank.load() == LOADED[-1:]
+        rank.pages.clear(LOADED, rank.worker._load_buffers.on_gpu[0].stream)
+        assert {"index_put_", "amax"} <= launched <= at_startup
 
 
 def test_a_failed_kernel_frees_the_slice(cluster: Cluster, cache: Cache, sent: Sent) -> None:

@@ -11,7 +11,8 @@ At startup:
    ``buffer_plan`` divides that memory once the block size is known.
 2. ``memory`` determines what this rank holds of each layer, and ``shards`` splits it by KV head
    where possible. Each shard of a block is one value in the store.
-3. ``registered_pages`` registers the GPU buffers, or a CPU engine's KV cache, with the client. On a
+3. On a GPU, ``warm_up`` launches each kernel once.
+4. ``registered_pages`` registers the GPU buffers, or a CPU engine's KV cache, with the client. On a
    GPU, it also registers the local nodes' memory with CUDA.
 
 ``worker`` receives the scheduler's list of loads and saves for each step. For each load:

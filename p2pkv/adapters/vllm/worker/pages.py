@@ -99,8 +99,8 @@ class Pages(Protocol):
     def piece_tables(self) -> list[PieceTable]:
         """Returns the pieces of each shard, in the order of the value's bytes."""
 
-    def clear(self, blocks: Sequence[int]) -> None:
-        """Fills blocks with zeros, and waits for that."""
+    def clear(self, blocks: Sequence[int], stream: Any = None) -> None:
+        """Fills blocks with zeros, and waits for that. A GPU needs a buffer's ``stream``."""
 
     def staging(self, rows: int) -> StagingBuffer: ...
 

@@ -322,8 +322,9 @@ class Saver:
             return [(False, batches)] if batches else []
         blocks = self._toucher.long_blocks(save)  # A long prompt is touched between its slices.
         if (table := self._cache.client.router.table) and table.backups:
-            blocks = min(blocks, self._quick_blocks)  # The commit waits for the link to a backup.
-        return self._slices.split(batches, blocks)
+            # The commit waits for the link to a backup.
+            return self._slices.split(batches, min(blocks, self._quick_blocks), self._behind_s / 2)
+        return self._slices.split(batches, blocks, None)
 
     def _several_parts(self, runs: Sequence[Run]) -> Counter[int]:
         """Returns the number of parts for each block of which this worker saves more than one."""

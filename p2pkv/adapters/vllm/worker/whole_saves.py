@@ -5,6 +5,7 @@ An ordinary save makes one put per staging buffer. This module instead allocates
 between two GPU staging buffers (*mirrors*), so that one batch is gathered while the other crosses
 the bus. A slice that is cancelled or slow commits the batches copied so far, and frees the rest of
 its allocation. Unless the save was cancelled, ordinary puts then store the remaining blocks.
+The timeout applies only to the node, so a kernel that waits for a busy GPU does not fail a slice.
 
 The node does not reuse an allocation until the client commits it, aborts it or disconnects, even
 after its deadline. All three happen only after the last DMA, so a late DMA cannot corrupt another
@@ -15,13 +16,16 @@ This code has run only on a mock GPU.
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
 from itertools import accumulate, chain, cycle, groupby, pairwise
-from typing import Any, NamedTuple
+from typing import Any
 
+from p2pkv import clock
 from p2pkv.adapters.cache.cache import Cache, store_slice
 from p2pkv.adapters.vllm.worker.batches import BlockBatch, Buffers
 from p2pkv.client_access import ClientAccess
@@ -44,14 +48,21 @@ class SliceSaver:
     def __init__(self, cache: Cache, buffers: Buffers, ttl_s: float | None) -> None:
         self._cache, self._buffers, self._ttl_s = cache, buffers, ttl_s
         self._access = ClientAccess(cache.client)
+        self._bytes_per_s = 0.0
+        """The rate of the last slice, without the values that the node had already."""
 
     def split(
-        self, batches: list[BlockBatch], blocks_max: int
+        self, batches: list[BlockBatch], blocks_max: int, within_s: float | None
     ) -> Iterator[tuple[bool, list[BlockBatch]]]:
-        """Groups the batches in order, and yields (is a slice, batches) for each group."""
+        """Groups the batches in order, and yields (is a slice, batches) for each group.
+
+        With ``within_s``, a slice is sized to take at most that long. A single batch is then a
+        slice too, since an ordinary put does not tell how much it has transferred.
+        """
         others: list[BlockBatch] = []
-        for some in self._runs(batches, blocks_max):
-            if len(some) < 2:
+        bytes_max = math.inf if within_s is None else within_s * self._bytes_per_s
+        for is_local, some in self._runs(batches, blocks_max, bytes_max):
+            if not is_local or (len(some) < 2 and within_s is None):
                 others += some
                 continue
             if others:
@@ -61,16 +72,18 @@ class SliceSaver:
         if others:
             yield False, others
 
-    def _runs(self, batches: list[BlockBatch], blocks_max: int) -> Iterator[list[BlockBatch]]:
+    def _runs(
+        self, batches: list[BlockBatch], blocks_max: int, bytes_max: float
+    ) -> Iterator[tuple[bool, list[BlockBatch]]]:
         shares = self._cache.survey.choice.sizes.values()
         for (pages, memory), group in groupby(batches, lambda b: (b.pages, self._memory_of(b))):
             alike = list(group)
-            size = int(min([memory.size, *shares]) / SLICE_PARTS) if memory else 0
+            size = int(min(min([memory.size, *shares]) / SLICE_PARTS, bytes_max)) if memory else 0
             blocks = min(blocks_max, size // pages.block_bytes, SLICE_KEYS_MAX // pages.shards)
             rows = max(len(batch.blocks) for batch in alike)
             count = max(1, min(SLICE_BATCHES_MAX, blocks // rows))
             for first in range(0, len(alike), count):
-                yield alike[first : first + count]
+                yield memory is not None, alike[first : first + count]
 
     def _memory_of(self, batch: BlockBatch) -> Any:
         """Returns a local node's shared memory if the whole batch goes there by DMA, or else
@@ -97,7 +110,8 @@ class SliceSaver:
         timeout_s = min(timeout_s, cache.patience(len(batches[0].blocks) * pages.block_bytes))
         with ExitStack() as held:
             mirrors = self._take_mirrors(held)
-            stop_at = time.perf_counter() + timeout_s / 2  # The other half is for the commit.
+            began = time.perf_counter()
+            stop_at = began + timeout_s / 2  # The node cannot evict an uncommitted slice.
 
             def must_stop() -> bool:
                 return is_cancelled() or time.perf_counter() > stop_at
@@ -110,6 +124,8 @@ class SliceSaver:
             outcomes = store_slice(
                 cache, keys, size, source, self._ttl_s, cost_s, timeout_s, in_final_batches
             )
+        if source.copied:
+            self._bytes_per_s = sum(source.copied) * size / (time.perf_counter() - began)
         return bisect_right(bounds, len(outcomes)) - 1, outcomes
 
     def _take_mirrors(self, held: ExitStack) -> list[Any]:
@@ -129,7 +145,8 @@ def _leading_final(outcomes: Sequence[Any]) -> int:
     return min([*kinds, kind].index(kind) for kind in (type(None), OutOfMemory))
 
 
-class _SliceSource(NamedTuple):
+@dataclass
+class _SliceSource:
     """A put's ``Source``, which copies a slice's values from the GPU directly into node memory."""
 
     batches: Sequence[BlockBatch]
@@ -138,16 +155,25 @@ class _SliceSource(NamedTuple):
     mirrors: Sequence[Any]
     must_stop: Callable[[], bool]
     positions: Sequence[int]
+    copied: list[int] = field(default_factory=list)
+    """The number of values that each ``write`` has copied. All parts share this list."""
+    untimed_ns: int = 0
 
     def part(self, items: Sequence[int]) -> _SliceSource:
         if len(items) == len(self.positions):
             return self
-        return self._replace(positions=[self.positions[i] for i in items])
+        return replace(self, positions=[self.positions[i] for i in items])
 
     def staged(self) -> Sequence[memoryview]:
         return ()
 
     def write(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> int:
+        began = clock.monotonic()
+        self.copied.append(self._copy(memory, made, offsets))
+        self.untimed_ns += clock.monotonic() - began
+        return self.copied[-1]
+
+    def _copy(self, memory: Any, made: Sequence[int], offsets: Sequence[int]) -> int:
         if not isinstance(memory, SharedArena):  # The bucket has moved to another host.
             return 0
         np, arena, pages = arrays.numpy(), gpu_arena.of(memory), self.batches[0].pages

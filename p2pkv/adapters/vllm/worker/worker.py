@@ -37,6 +37,7 @@ from p2pkv.adapters.vllm.worker.loads import Loader
 from p2pkv.adapters.vllm.worker.pages import Pages
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.adapters.vllm.worker.saves import Saver
+from p2pkv.adapters.vllm.worker.warm_up import warm_up
 
 log = logs.logger(LOG)
 
@@ -91,6 +92,11 @@ class ConnectorWorker:
         self._load_buffers = Buffers(cache, self._largest, for_loads, rows)
         self._save_buffers = Buffers(cache, self._largest, for_saves, rows)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
+        if buffers and buffers[0].stream is not None:
+            try:
+                warm_up(self._groups, buffers[0], rows)
+            except RuntimeError as e:  # The engine can still serve, as after a failed transfer.
+                log.warning("a copy kernel failed at startup, so loads and saves may too: %s", e)
         self._registered = RegisteredPages(
             cache, [group.pages for group in self._groups], buffers, options, awaits_use=awaits_use
         )
