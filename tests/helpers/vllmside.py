@@ -153,8 +153,10 @@ class Store:
         cost: float | None,
         timeout: float,
         stream: Any,
+        size: int,
     ) -> list[Any]:
         assert write_once
+        assert size == sum(map(len, rows))
         self._wait()
         if self.down:
             return [Unreachable()] * len(keys)

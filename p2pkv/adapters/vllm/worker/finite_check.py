@@ -20,6 +20,8 @@ class FiniteCheck:
         bits = None if self._pages.on_gpu else finite.nonfinite_bits(dtype)
         self._in_place = [(x, RowSearch([0], x.shape[1], bits)) for x in layers] if bits else []
         """On a CPU, these layers are scanned in place, without the GIL."""
+        self.is_in_place = bool(self._in_place)
+        """True if ``leading`` needs no buffer."""
 
     @classmethod
     def of(cls, layers: Sequence[tuple[Any, Any]], blocks: int, last: int) -> FiniteCheck | None:

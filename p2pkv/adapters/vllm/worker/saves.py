@@ -131,19 +131,17 @@ class Saver:
                 save.is_cancelled = True
                 self._drop(save, CANCELLED)
 
-    @property
-    def is_idle(self) -> bool:
-        """Returns True if every save has been reported."""
+    def take_done(self) -> SavesDone | None:
+        """Returns the saves that have finished since the last call, or None if there are none and
+        no backlog."""
         with self._lock:
-            return not (self._under_way or self._saved.counts)
-
-    def take_done(self) -> SavesDone:
-        """Returns the saves that have finished since the last call."""
-        with self._lock:
+            for oldest in self._under_way.values():
+                if not oldest.is_write_back:
+                    self._saved.is_behind |= self._is_late(oldest)
+                    break
+            if not (self._saved.counts or self._saved.is_behind):
+                return None
             saved, self._saved = self._saved, SavesDone({})
-            ordinary = (save for save in self._under_way.values() if not save.is_write_back)
-            if oldest := next(ordinary, None):
-                saved.is_behind |= self._is_late(oldest)
         return saved
 
     def _is_late(self, save: QueuedSave) -> bool:
@@ -259,12 +257,7 @@ class Saver:
         parts_left = self._several_parts(runs)
         with closing(self._puts(saves, batches)) as puts:
             for pages, blocks, outcomes in puts:
-                self._notices.tell_outcomes("save", outcomes)
-                failures = {
-                    blocks[i // pages.shards]: NotSaved.of(outcome)
-                    for i, outcome in enumerate(outcomes)
-                    if isinstance(outcome, P2PKVError) or not outcome
-                }
+                failures = self._failures(blocks, pages.shards, outcomes)
                 saves[0].failures.update(failures)
                 taken = set(blocks).difference(failures)
                 size += len(taken) * pages.block_bytes
@@ -281,6 +274,17 @@ class Saver:
         seconds = time.perf_counter() - begin
         self._tally.add(saved_blocks=saved, saved_bytes=size, save_seconds=seconds)
         self._quick_blocks = int(saved / seconds * self._behind_s / 2)
+
+    def _failures(self, blocks: list[int], shards: int, outcomes: list[Any]) -> dict[int, NotSaved]:
+        """Logs a put's errors, and returns the reason for each block that was not stored."""
+        if set(map(type, outcomes)) == {int} and all(outcomes):  # The usual put needs no loop.
+            return {}
+        self._notices.tell_outcomes("save", outcomes)
+        return {
+            blocks[i // shards]: NotSaved.of(outcome)
+            for i, outcome in enumerate(outcomes)
+            if isinstance(outcome, P2PKVError) or not outcome
+        }
 
     def _puts(
         self, saves: Sequence[QueuedSave], batches: list[BlockBatch]
@@ -307,6 +311,7 @@ class Saver:
                         names,
                         values,
                         ttl=self._options.ttl_s,
+                        size=len(blocks) * pages.block_bytes,
                         write_once=True,
                         cost=cost_s and cost_s / pages.shards,
                         stream=stream,
@@ -338,6 +343,8 @@ class Saver:
         """Returns how many of a group's blocks come before the first with a NaN or an infinity."""
         if (check := self._groups[number].check) is None:
             return len(blocks)
+        if not self._groups[number].pages.on_gpu and check.is_in_place:
+            return check.leading(blocks, None)
         buffer = self._buffers.take()
         try:
             good = check.leading(blocks, buffer)

@@ -15,7 +15,7 @@ from itertools import compress
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.placement.touches import Toucher, spans_of
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.worker.batches import Batcher, WorkerKeys
+from p2pkv.adapters.vllm.worker.batches import Batcher, GroupMemory, WorkerKeys
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 LONG_PARTS = 16
@@ -29,15 +29,16 @@ class SaveToucher:
     def __init__(self, cache: Cache, batcher: Batcher) -> None:
         self._cache, self._batcher, self._groups = cache, batcher, batcher.groups
         self._toucher = Toucher(cache)
+        self._shard_bytes = [
+            _mean_shard_bytes([self._groups[at] for at in own]) for own in batcher.parts
+        ]
 
     def long_blocks(self, save: Transfer) -> int:
         """Returns the number of blocks that fill 1/LONG_PARTS of the smallest node's memory."""
         if save.ageing is None or not save.runs or save.runs[0].group not in save.ageing.shards:
             return sys.maxsize
-        parts = [self._groups[at] for at in self._batcher.parts[save.runs[0].group]]
-        own_bytes = sum(part.pages.block_bytes / part.replicas for part in parts)
-        own_shards = sum(part.pages.shards / part.replicas for part in parts)
-        block_bytes = own_bytes / own_shards * len(save.ageing.shards[save.runs[0].group])
+        group = save.runs[0].group
+        block_bytes = self._shard_bytes[group] * len(save.ageing.shards[group])
         node_bytes = min(self._cache.survey.choice.sizes.values(), default=sys.maxsize)
         return max(1, int(node_bytes / LONG_PARTS / max(1, block_bytes)))
 
@@ -80,6 +81,12 @@ class SaveToucher:
                 prompts.append(list(_spans(keys, save, blocks)))
         if any(prompts):
             self._toucher.send(prompts, engine, timeout)
+
+
+def _mean_shard_bytes(parts: Sequence[GroupMemory]) -> float:
+    """Returns the mean size of a layer group's values, given this worker's parts of the group."""
+    shards = sum(part.pages.shards / part.replicas for part in parts)
+    return sum(part.pages.block_bytes / part.replicas for part in parts) / (shards or 1)
 
 
 def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator[TouchSpan]:

@@ -124,7 +124,8 @@ class ConnectorWorker:
         """Starts the planned saves, whose blocks are complete."""
         if plan.saves:
             self._saver.start(self._keys_for(plan), plan.saves)
-        self._saver.cancel(plan.cancelled)
+        if plan.cancelled:
+            self._saver.cancel(plan.cancelled)
 
     def start_early_saves(self, plan: StepPlan) -> StepPlan:
         """Starts the saves of blocks computed in earlier steps. Returns the plan without them."""
@@ -160,16 +161,16 @@ class ConnectorWorker:
 
     def take_saved(self) -> SavesDone | None:
         """Returns the saves that have finished since the last call, with the load timings."""
-        timings = self._loader.take_timings()
-        if not timings and self._saver.is_idle:
-            return None
         saved = self._saver.take_done()
-        saved.loads += timings
-        return saved if saved.counts or saved.loads or saved.is_behind else None
+        if timings := self._loader.take_timings():
+            saved = saved or SavesDone({})
+            saved.loads += timings
+        return saved
 
     def count_rdma(self) -> None:
         """Brings the tally's counts of RDMA up to date."""
-        self._tally.follow_rdma(self._cache.client.rdma_metrics())
+        if any((metrics := self._cache.client.rdma_metrics()).values()):
+            self._tally.follow_rdma(metrics)
         if refused := self._registered.refused_buffers():
             self._tally.follow_refusals(refused)
 
