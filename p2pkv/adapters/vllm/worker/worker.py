@@ -92,15 +92,16 @@ class ConnectorWorker:
         self._load_buffers = Buffers(cache, self._largest, for_loads, rows)
         self._save_buffers = Buffers(cache, self._largest, for_saves, rows)
         buffers = self._load_buffers.on_gpu + self._save_buffers.on_gpu
-        if buffers and buffers[0].stream is not None:
-            try:
-                warm_up(self._groups, buffers[0], rows)
-            except RuntimeError as e:  # The engine can still serve, as after a failed transfer.
-                log.warning("a copy kernel failed at startup, so loads and saves may too: %s", e)
         self._registered = RegisteredPages(
             cache, [group.pages for group in self._groups], buffers, options, awaits_use=awaits_use
         )
         batcher = Batcher(self._groups, self._registered, rows, tally)
+        if buffers and buffers[0].stream is not None:
+            try:
+                with batcher.beside_engine():
+                    warm_up(self._groups, buffers[0], rows)
+            except RuntimeError as e:  # The engine can still serve, as after a failed transfer.
+                log.warning("a copy kernel failed at startup, so loads and saves may too: %s", e)
         self._loader = Loader(cache, batcher, self._load_buffers, options, tally, rank)
         of_saves = self._save_buffers if for_saves else self._load_buffers
         self._saver = Saver(cache, batcher, of_saves, options, tally)
