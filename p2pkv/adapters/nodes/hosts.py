@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from operator import and_
-from typing import cast
+from typing import Any
 
 from p2pkv import ring
 from p2pkv.adapters.nodes.health import NodeHealth
@@ -84,8 +84,8 @@ class ThisHost:
         in_memory = published.in_memory(self._stored(keys))
         return in_memory if all(are_here) else list(map(and_, are_here, in_memory))
 
-    def _stored(self, keys: Sequence[Key]) -> list[bytes]:
+    def _stored(self, keys: Sequence[Any]) -> list[bytes]:
         tenant = self._router.tenant
         if not tenant and set(map(type, keys)) == {bytes}:
-            return cast("list[bytes]", list(keys))
+            return list(keys)
         return [tenant + (key.encode() if isinstance(key, str) else key) for key in keys]

@@ -96,12 +96,14 @@ class QueuedLoad:
 
     @property
     def is_late(self) -> bool:
-        return (deadline := self.deadline) is not None and time.perf_counter() >= deadline
+        within_s = self.transfer.within_s or math.inf
+        return time.perf_counter() >= self.after.ready_at + within_s
 
     @property
     def left_s(self) -> float | None:
         """Returns the seconds until the deadline, but never 0, which the client rejects."""
-        return None if self.deadline is None else max(0.001, self.deadline - time.perf_counter())
+        deadline = self.deadline
+        return None if deadline is None else max(0.001, deadline - time.perf_counter())
 
 
 class Loader:
