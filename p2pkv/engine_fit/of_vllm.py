@@ -152,7 +152,11 @@ _SCHEDULER: list[FitRule] = [
     Uses("vllm.v1.request:RequestStatus", "WAITING_FOR_REMOTE_KVS"),
     Uses("vllm.v1.worker.gpu_worker:Worker", "synchronize_device()"),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
-    Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "get_block_ids()"),
+    Uses(
+        f"{_CORE}.kv_cache_manager:KVCacheManager",
+        "allocate_slots(request, num_new_tokens, new_computed_blocks=)",
+    ),
+    Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "blocks get_block_ids()"),
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
     Uses(
         f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager",

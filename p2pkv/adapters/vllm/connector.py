@@ -229,6 +229,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             caches_prefixes=caches_prefixes,
             caching=Caching(placer.toucher, policy, reporter) if writes else None,
         )
+        patches.wrap_allocate_slots(kv_cache_manager, self._scheduler.must_wait)
         core.wrap_preprocess_add_request(partial(self._begin_lookup, layers))
         core.wrap_reset_prefix_cache(self._reset_prefix_cache)
         core.wrap_reset_caches(self._reset_for_pause)

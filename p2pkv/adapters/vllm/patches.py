@@ -10,9 +10,10 @@ Once p2pkv is installed, every vLLM engine imports this module, so its own impor
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
+from itertools import chain
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
@@ -146,6 +147,25 @@ def queue_event(pool: Any, event: Any) -> None:
 
 
 # -- the queue of free blocks
+
+
+def wrap_allocate_slots(manager: Any, must_wait: Callable[[Any, Iterable[Any]], bool]) -> None:
+    """Makes a waiting request's allocation fail while ``must_wait(request, cached_blocks)``.
+
+    vLLM then admits no further request in this step, as if its cache were full. A connector itself
+    can only make vLLM skip a request. vLLM would then search its prefix cache for every other
+    waiting request, and give them the blocks that were written back for the first.
+    """
+    allocate = manager.allocate_slots
+
+    @wraps(allocate)
+    def hooked(request: Any, *arguments: Any, **keywords: Any) -> Any:
+        hit = keywords.get("new_computed_blocks")  # vLLM passes none for a running request.
+        if hit is not None and must_wait(request, chain.from_iterable(hit.blocks)):
+            return None
+        return allocate(request, *arguments, **keywords)
+
+    manager.allocate_slots = hooked
 
 
 def move_free_block(pool: Any, block: Any, before: Any) -> None:

@@ -49,7 +49,6 @@ class Parts(NamedTuple):
     planner: SavePlanner
     saving: Saving[InStore]
     pace: Pace
-    requests: Callable[[], Iterable[Tracked]]
     blocks_of: Callable[[Tracked], RequestBlocks]
     shards: dict[int, list[int]]
     """The shards of a block on all ranks, by the number of the group of layers."""
@@ -82,7 +81,7 @@ class BlockAgeing:
         self._late = LateSaves(self._pool)
         late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
         self.write_backs = WriteBacks(
-            self._late, self.policy, self._saving, self._layers, parts.pace, parts.requests, late
+            self._late, self.policy, self._saving, self._layers, parts.pace, late
         )
         self._ended: dict[str, _Ended] = {}
 
@@ -125,7 +124,10 @@ class BlockAgeing:
             self._reporter.count_request(self.policy)
         if is_new and self._has_checkpoints:
             tracked.inclusive_blocks = self.policy.shared_tokens(names) // self._block
-        self.write_backs.requests_changed()
+        self.write_backs.admitted(tracked)
+
+    def preempted(self, tracked: Tracked) -> None:
+        self.write_backs.released(tracked)
 
     @property
     def _has_checkpoints(self) -> bool:
@@ -217,7 +219,7 @@ class BlockAgeing:
 
         Call it after the request's last save is planned, and before vLLM frees its blocks.
         """
-        tracked.holds_blocks = False
+        self.write_backs.released(tracked)
         stop = min(self._planner.savable_blocks(tracked), tracked.saved, tracked.computed)
         if tracked.has_gap or not stop:
             return

@@ -50,7 +50,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, islice
+from itertools import filterfalse, groupby, islice
 from typing import Any
 
 from p2pkv.adapters.exclusive.policy import AHEAD
@@ -261,12 +261,17 @@ class LateSaves:
         lead = self.ahead - self._headroom
         return len(self._passed) < min(lead, self._pool.get_num_free_blocks())
 
-    def would_lose(self, count: int) -> bool:
-        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one."""
-        blocks = (block.block_id for block in self._after_cursor(count + self._headroom))
+    def would_lose(self, count: int, reused: set[int]) -> bool:
+        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one, once a cache
+        hit has taken the ``reused`` blocks out of the free queue."""
+        reach = count + self._headroom
+        following = (block.block_id for block in self._after_cursor(reach + len(reused)))
+        self._cursor()
+        clean = len(self._passed) - len(self._passed.keys() & reused)
+        blocks = islice(filterfalse(reused.__contains__, following), max(0, reach - clean))
         if any(block in self._dirty and self._valid(block) for block in blocks):
             return True
-        return self._budget <= 0 and len(self._passed) < count
+        return self._budget <= 0 and clean < count
 
     def sweep(self, wanted: int, room: int, *, only_redundant: bool) -> list[Run]:
         """Advances the cursor, and returns the runs of at most ``room`` blocks to write back.

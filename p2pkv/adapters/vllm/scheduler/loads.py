@@ -79,17 +79,10 @@ class LoadsUnderWay:
     def __bool__(self) -> bool:
         return bool(self._loads)
 
-    def hold_up_all(self, requests: Iterable[Tracked]) -> bool:
-        """Returns True if the engine is idle until a load finishes: a load is in flight, and every
-        request that vLLM has tried to schedule is waiting for its own load."""
-        if not self._unreported:
-            return False
-        for tracked in requests:
-            if tracked.own_blocks is not None:
-                return False
-            if tracked.is_allocated and tracked.request.request_id not in self._unreported:
-                return False
-        return True
+    def hold_up_all(self, requests: set[str]) -> bool:
+        """Returns True if the engine is idle until a load finishes: a load is in flight, and all the
+        ``requests`` that vLLM has tried to schedule are waiting for their own loads."""
+        return bool(self._unreported) and self._unreported.issuperset(requests)
 
     def reported(self, names: Iterable[str]) -> None:
         """Notes that all workers have finished the loads of these requests."""

@@ -113,6 +113,8 @@ class ConnectorScheduler:
         self._blocked: Tracked | None = None
         """The request whose hit was reported in this step, but for which vLLM allocated no
         blocks."""
+        self._awaits_write_back = False
+        """True if that request waits for a write-back, which is no sign of a block shortage."""
         self._lookups = lookups
         self._options = options
         self._layers = layers
@@ -129,6 +131,8 @@ class ConnectorScheduler:
         self._saving: Saving[InStore] = Saving(held_blocks)
         self._tracked: dict[str, Tracked] = {}
         """The record of each request, from the first call that names it until ``finished``."""
+        self._tried: set[str] = set()
+        """The unfinished requests that vLLM has tried to schedule."""
         self._now = 0
         """The latest time that a caller has passed."""
         self._admitted: list[tuple[Tracked, int, int, Tables]] = []
@@ -149,7 +153,6 @@ class ConnectorScheduler:
             self._planner,
             self._saving,
             pace,
-            self._tracked.values,
             self._blocks_of,
             shards,
         )
@@ -234,7 +237,7 @@ class ConnectorScheduler:
     @property
     def only_loads(self) -> bool:
         """Returns True if the engine has nothing to do until a load finishes."""
-        return self._loads.hold_up_all(self._tracked.values())
+        return self._loads.hold_up_all(self._tried)
 
     @property
     def busy(self) -> bool:
@@ -288,14 +291,23 @@ class ConnectorScheduler:
         tracked, self._now = self._track(request), now
         self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
-        if self.ageing and self.ageing.write_backs.stops_queue:
-            return None
+        self._tried.add(request.request_id)
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
-        if tokens is not None and self.ageing and self.ageing.write_backs.must_wait(tracked):
-            tokens = None
         self._blocked = None if tokens is None else tracked
         return tokens
+
+    def must_wait(self, request: VllmRequest, hit: Iterable[Any]) -> bool:
+        """Returns True if vLLM must not allocate blocks for a request until a write-back ends.
+
+        ``hit`` has its blocks in vLLM's prefix cache. Only the request that ``matched`` has just
+        accepted can wait, and so never one that is running or was loaded.
+        """
+        tracked = self._blocked
+        if not (self.ageing and tracked and tracked.request is request):
+            return False
+        self._awaits_write_back = self.ageing.write_backs.must_wait(tracked, hit)
+        return self._awaits_write_back
 
     def _hashes(self, tokens: int) -> int:
         return tokens // self._layers.hash_tokens
@@ -327,7 +339,6 @@ class ConnectorScheduler:
         if own is None:
             return
         start = own * self._block
-        tracked.holds_blocks = True
         self._admitted.append((tracked, own, start + external_tokens, tables))
         if is_new:
             tracked.reused_tokens = max(start, found.full_prefix if found else 0)
@@ -407,14 +418,15 @@ class ConnectorScheduler:
         ``states`` at its end. The ``preempted`` requests have lost their blocks before it.
         """
         loads, self._unsent = self._unsent, []
-        blocked, self._blocked = self._blocked, None
+        lacks_blocks = bool(preempted or (self._blocked and not self._awaits_write_back))
+        blocked, self._blocked, self._awaits_write_back = self._blocked, None, False
         self._check_admitted(scheduled)
         for name in preempted:
             self._held_blocks.keep_window(name, {})
-            if tracked := self._tracked.get(name):
-                tracked.holds_blocks = name in scheduled
+            if self.ageing and name not in scheduled and (tracked := self._tracked.get(name)):
+                self.ageing.preempted(tracked)
         # A prefill engine exists to save blocks, so a block shortage does not throttle its saves.
-        self._planner.begin_step(lacks_blocks=bool(blocked or preempted) and not self._hands_over)
+        self._planner.begin_step(lacks_blocks=lacks_blocks and not self._hands_over)
         if self._writes:
             for name, offered in (states or {}).items():
                 if tracked := self._tracked.get(name):
@@ -604,6 +616,7 @@ class ConnectorScheduler:
         """
         name = request.request_id
         tracked = self._tracked.pop(name, None)
+        self._tried.discard(name)
         if tracked is not None:
             self._waiting.remove(tracked)
             if self._writes:

@@ -108,8 +108,6 @@ class Tracked:
     # -- from the time when it first gets blocks
     is_allocated: bool = False
     """True once vLLM has allocated blocks for the request."""
-    holds_blocks: bool = False
-    """Like ``is_allocated``, but False while the request is preempted."""
     reused_tokens: int = 0
     """The tokens of its prompt that the engine or the store had when it was first admitted."""
     has_returned: bool = False

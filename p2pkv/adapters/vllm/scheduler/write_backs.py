@@ -3,12 +3,12 @@
 Write-backs are needed under exclusive caching, where the store first evicts the blocks that vLLM
 also has. ``late_saves.py`` selects the blocks. A write-back pins its blocks in vLLM's cache, so it
 may use only blocks that requests can spare. A write-back may delay the admission of a waiting
-request, but a running request never waits for one.
+request, and so of those behind it, but a running request never waits for one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple
@@ -30,9 +30,6 @@ from p2pkv.clock import SECOND_NS
 
 ANSWER_BLOCKS = 1
 """Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
-SMALL_PARTS = 16
-"""A request that needs at most 1/SMALL_PARTS of ``LateSaves.ahead`` blocks may overtake requests
-that wait for a write-back."""
 STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
 FLUSH_BATCHES_MIN = 16
@@ -58,11 +55,8 @@ class _InFlight:
 
 
 class WriteBacks:
-    """Starts, limits and cancels write-backs.
-
-    ``requests`` returns all of the engine's requests. ``ageing`` is the template for each
-    write-back's recency update.
-    """
+    """Starts, limits and cancels write-backs. ``ageing`` is the template for their recency
+    updates."""
 
     def __init__(
         self,
@@ -71,21 +65,19 @@ class WriteBacks:
         saving: Saving[Any],
         layers: LayerGroups,
         pace: Pace,
-        requests: Callable[[], Iterable[Tracked]],
         ageing: Ageing,
     ) -> None:
         self._late, self._policy, self._saving = late, policy, saving
         self._held_blocks, self._layers, self._pace = saving.held_blocks, layers, pace
-        self._requests, self._ageing = requests, ageing
+        self._ageing = ageing
+        self._running: set[Tracked] = set()
+        """The requests that hold blocks, including those that wait for their loads."""
         self._in_flight: dict[int, _InFlight] = {}
         self._needs: _Need | None = None
         self._wanted = 0
-        """The requests that wait in this step need about this many blocks."""
+        """The request that waits in this step needs about this many blocks."""
         self._kept = 0
         """The blocks pinned for the write-backs of requests that finished in this step."""
-        self.stops_queue = False
-        """True if a request waits for write-backs to unpin blocks. No later request is then
-        admitted in this step."""
         self._was_exclusive = False
         self._timed_since: int | None = None
         """The start of the last step, unless that was a prefill."""
@@ -93,20 +85,25 @@ class WriteBacks:
     def _blocks(self, tokens: int) -> int:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
 
-    def requests_changed(self) -> None:
+    def admitted(self, tracked: Tracked) -> None:
+        self._running.add(tracked)
+        self._needs = None
+
+    def released(self, tracked: Tracked) -> None:
+        """Notes that a request has finished or was preempted."""
+        self._running.discard(tracked)
         self._needs = None
 
     @property
     def _need(self) -> _Need:
-        """Returns the blocks that running requests will soon allocate. It scans all requests, so it
-        is computed lazily."""
+        """Returns the blocks that running requests will soon allocate. It scans them all, so it is
+        computed lazily."""
         if self._needs is None:
-            running = [tracked for tracked in self._requests() if tracked.holds_blocks]
             size, unfilled = self._layers.block_tokens, 0
-            for tracked in running:
+            for tracked in self._running:
                 allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
                 unfilled += max(0, tracked.request.num_tokens // size - allocated) * size
-            answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(running)
+            answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(self._running)
             self._needs = _Need(self._blocks(unfilled), answers)
         return self._needs
 
@@ -141,7 +138,6 @@ class WriteBacks:
         Returns the job number for ``start_kept``, or None if nothing was pinned. If the limit on
         pinned blocks does not allow all of them, only the leading blocks are pinned.
         """
-        self.requests_changed()
         if self._kept >= STEP_BLOCKS_MAX or not (is_urgent or self._spare < self._late.ahead):
             return None
         if not (kept := list(blocks[: max(0, self._room(len(blocks)))])):
@@ -162,43 +158,40 @@ class WriteBacks:
 
     # -- in each step
 
-    def must_wait(self, tracked: Tracked) -> bool:
+    def must_wait(self, tracked: Tracked, hit: Iterable[Any]) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
         It waits if write-backs pin enough blocks that admitting it would make vLLM preempt a
         running request. It also waits if admitting it would evict dirty blocks, unless write-backs
-        have proved too slow.
+        have proved too slow. ``hit`` has the blocks that it reuses from vLLM's prefix cache.
         """
         late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
-        # A request that does not fit is not deferred. vLLM then stops at it, whereas it would let
-        # later requests overtake a deferred one.
         if not (self._in_flight or late.has_dirty) or blocks > free:
             return False
-        if self._saving.write_back_blocks and self._spare < self._blocks(tokens):
-            self.stops_queue = True
+        # The rest of the hit, such as a system prompt that is in use, takes no free block.
+        reused = {block.block_id for block in hit if block.prev_free_block is not None}
+        if self._saving.write_back_blocks and self._spare < blocks + len(reused):
             return True
         if not self._policy.trusts_write_backs:
             return False
         if not self._in_flight and self._room() <= 0:
             return False
-        # A request that overtook a waiting request would use the blocks written back for it.
-        is_behind = self._wanted and blocks > late.ahead // SMALL_PARTS
-        if not (is_behind or late.would_lose(blocks + self._need.prefills)):
+        if not late.would_lose(blocks + self._need.prefills, reused):
             return False
-        self._wanted = max(blocks, self._wanted, min(self._wanted + blocks, late.ahead))
+        self._wanted = blocks + len(reused)
         return True
 
     def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
         late, wanted, is_exclusive = self._late, self._wanted, self._policy.is_exclusive
-        self._wanted, self._kept, self.stops_queue = 0, 0, False
+        self._wanted = self._kept = 0
         since, self._timed_since = self._timed_since, None if is_prefill else now
         step_s = 0 if since is None else min(STEP_MAX_S, (now - since) / SECOND_NS)
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
         self._was_exclusive = is_exclusive
-        self.requests_changed()
+        self._needs = None
         is_active = (is_exclusive or late.has_dirty) and not late.swept
         is_due = is_active and bool(wanted or late.is_due)
         for job, write_back in self._in_flight.items():
@@ -210,7 +203,7 @@ class WriteBacks:
                 job = self._saving.hold_for_write_back(list(late.swept), late.give_back)
                 self._start(job, late.swept)
         late.end_step()
-        self.requests_changed()
+        self._needs = None
 
     def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
         write_back.elapsed_s += step_s
