@@ -154,7 +154,7 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
     Uses(
         f"{_CORE}.kv_cache_manager:KVCacheManager",
-        "allocate_slots(request, num_new_tokens, new_computed_blocks=)",
+        "allocate_slots(request=, new_computed_blocks=, ...)",
     ),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "blocks get_block_ids()"),
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),

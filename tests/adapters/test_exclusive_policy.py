@@ -28,6 +28,7 @@ class Host:
     def __init__(self, store=CACHE):
         self.policy, self.store = Policy(CACHE * PROMPT, BLOCK), store
         self.policy.store = StoreState.FULL
+        self.policy.capacity = lambda: store / CACHE
         self.capacity_for, self.states, self.new = {}, [], count(10**6)
 
     def ask(self, prompts):
@@ -53,6 +54,39 @@ class Host:
     @property
     def changes(self):
         return [state for state, _ in groupby(self.states)]
+
+
+class SharedNode(Host):
+    """Models write-backs and the node's evictions, so that a change of mode has its real cost.
+
+    Other clients leave room for ``store`` of the node's 44 prompts.
+    """
+
+    def __init__(self, store):
+        super().__init__(44)
+        self.store, self.gpu, self.is_redundant = store, {}, {}
+
+    def ask(self, prompts):
+        hits = []
+        for prompt in prompts:
+            is_own = prompt in self.gpu
+            hits.append(is_own or prompt in self.is_redundant)
+            self.run(prompt, Hit(PROMPT * is_own, PROMPT * hits[-1]))
+            self.gpu.pop(prompt, None)
+            self.gpu[prompt] = is_exclusive = self.policy.is_exclusive
+            self.save(prompt, is_exclusive)
+            if len(self.gpu) > CACHE:
+                oldest = next(iter(self.gpu))
+                if self.gpu.pop(oldest) or is_exclusive:
+                    self.save(oldest, False)
+        return sum(hits) / len(hits)
+
+    def save(self, prompt, is_redundant):
+        stored = self.is_redundant
+        stored.pop(prompt, None)
+        stored[prompt] = is_redundant
+        while len(stored) > self.store:
+            del stored[max(stored, key=stored.get)]
 
 
 def rounds(prompts, times):
@@ -91,6 +125,47 @@ def test_it_turns_off_when_the_load_drops_and_on_when_it_returns(prompts):
     assert host.policy.state is State.NO_MISSES
     host.ask(rounds(32, 2))
     assert host.changes == [State.NO_MISSES, State.EXCLUSIVE] * 2
+
+
+@pytest.mark.parametrize("memory", [2.75, 0.5], ids=["in_memory", "on_disk"])
+def test_it_turns_off_within_ten_caches_after_each_burst_of_another_client(memory):
+    host = SharedNode(44)
+    host.policy.capacity = lambda: memory
+    for _ in range(3):
+        host.ask(rounds(20, 5))
+        host.is_redundant.clear()
+        host.ask(range(20))
+        assert host.policy.is_exclusive
+        host.ask(rounds(20, 10 * CACHE // 20))
+        assert host.policy.state is State.NO_MISSES
+    assert host.ask(rounds(20, 20)) == 1
+    assert host.changes == [State.NO_MISSES, *[State.EXCLUSIVE, State.NO_MISSES] * 3]
+
+
+def steady_shortage(store, prompts, order, caches):
+    """Returns the hit rate that trials cost, and the host."""
+    asked = list(islice(cycle(range(prompts)), caches * CACHE))
+    if order == "random":
+        random.Random(0).shuffle(asked)
+    host, without_trials = SharedNode(store), SharedNode(store)
+    without_trials.policy._horizon_age = -float("inf")
+    return without_trials.ask(asked) - host.ask(asked), host
+
+
+@pytest.mark.parametrize("order", ["cyclic", "random"])
+@pytest.mark.parametrize(("store", "prompts"), [(8, 22), (16, 24), (24, 38)])
+def test_trials_cost_a_steady_shortage_under_one_point_of_hits(store, prompts, order):
+    loss, host = steady_shortage(store, prompts, order, caches=300)
+    assert host.changes.count(State.EXCLUSIVE) > 1
+    assert loss < 0.01
+
+
+def test_it_turns_off_after_a_shortage_that_has_outlasted_a_trial():
+    _, host = steady_shortage(16, 24, "random", caches=30)
+    assert host.changes == [State.NO_MISSES, State.EXCLUSIVE] * 2
+    host.store = 44
+    host.ask(rounds(24, 100))
+    assert host.policy.state is State.NO_MISSES
 
 
 def test_a_full_store_is_no_evidence_while_all_returning_prompts_hit():

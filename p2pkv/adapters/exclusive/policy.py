@@ -22,12 +22,17 @@ The counts grow only while a local node is full. Exclusive caching starts once b
 tenth of the engine's cache size, and stops when either falls to zero. Whatever the counts, it stays
 off in the other cases that ``State`` lists, such as a large store or a backoff after failed
 write-backs.
+
+A horizon below the store's capacity may be due to other clients, and exclusive caching cannot
+observe that their load has ended. Hits within that capacity therefore do not sustain it for long.
+Without other evidence, the engine returns to inclusive caching as a *trial*. If the misses return,
+such hits count for long enough to amortize the cost of the trial.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse
@@ -38,6 +43,10 @@ GAIN_MIN = 0.01
 """Each prompt reduces demand by this fraction of its tokens. So this is the smallest hit rate gain
 that justifies the cost of write-backs.
 """
+DRAIN = THRESHOLD / GAIN_MIN
+"""Demand empties within this multiple of the engine's cache size in prompt tokens."""
+TRIAL_COST = 0.005
+"""Trials of inclusive caching are spaced so that their misses are this fraction of all tokens."""
 DISTANCE_MIN = 0.5
 """A miss is not treated as a capacity miss if its reuse distance is below this fraction of the
 engine's cache size.
@@ -109,6 +118,8 @@ class Policy:
         self.disabled_by = disabled_by
         """Why this engine never uses exclusive caching, or an empty string."""
         self.store = StoreState.UNAVAILABLE
+        self.capacity: Callable[[], float] = lambda: REACH
+        """Returns the local nodes' memory, as a multiple of the engine's cache."""
         self._cache, self._block_tokens = cache_tokens, block_tokens
         self._history = History(cache_tokens, block_tokens)
         self._backoff = self._backoff_left = 0
@@ -151,6 +162,14 @@ class Policy:
         self._horizon = REACH * self._cache
         self._demand = self._balance = 0.0
         self._has_demand = self._has_gain = False
+        self._farthest_hit = 0
+        """Inclusive caching has hit within this distance. With a disk, it exceeds ``capacity``."""
+        self._horizon_age = 0.0
+        """The prompt tokens since the last miss that exclusive caching would have avoided. The
+        misses of a trial make it negative."""
+        self._trial_left = 0
+        """Misses are charged to the last trial until this many more tokens have been loaded or
+        computed, which is enough to replace the store's contents."""
 
     def admitted(self, names: Sequence[bytes], hit: Hit | None) -> None:
         """Reports that a request starts, or resumes. ``hit`` is None if its lookup failed."""
@@ -159,6 +178,9 @@ class Policy:
         tokens, samples = len(names) * self._block_tokens, self._history.sample(names)
         self._demand -= GAIN_MIN * tokens
         self._backoff_left -= tokens
+        self._horizon_age += tokens
+        self._trial_left -= tokens - (hit.own if hit else 0)
+        was_exclusive = self.is_exclusive
         if hit is not None and self.store is StoreState.FULL:
             self._weigh(list(self._history.reuses(samples)), hit, tokens)
         threshold = THRESHOLD * self._cache
@@ -166,6 +188,8 @@ class Policy:
         self._balance = min(max(-self._cache, self._balance), self._cache)
         self._has_demand = self._demand > 0 if self._has_demand else self._demand >= threshold
         self._has_gain = self._balance > 0 if self._has_gain else self._balance >= threshold
+        if was_exclusive and not (self._has_demand and (self._has_gain or self._is_horizon_fresh)):
+            self._trial_left = REACH * self._cache
         self._history.use(samples, hit.found if hit else 0, self._stored)
 
     def shared_tokens(self, names: Sequence[bytes]) -> int:
@@ -174,7 +198,7 @@ class Policy:
         return self._history.shared_tokens(samples, tokens, self._horizon + self._cache)
 
     def finished(self, names: Sequence[bytes], stored_tokens: int) -> None:
-        """Reports that a request has finished, and that its first ``stored_tokens`` were cached."""
+        """Reports that a request has finished or was preempted, with ``stored_tokens`` cached."""
         if self.may_become_exclusive:
             self._history.use(self._history.sample(names), stored_tokens, self._stored)
 
@@ -192,6 +216,10 @@ class Policy:
     def _stored(self) -> CacheMode:
         return CacheMode.EXCLUSIVE if self.is_exclusive else CacheMode.INCLUSIVE
 
+    @property
+    def _is_horizon_fresh(self) -> bool:
+        return self._horizon_age < DRAIN * self._cache
+
     def _weigh(self, reuses: Sequence[Reuse], hit: Hit, prompt_tokens: int) -> None:
         known = max(hit.own, reuses[-1].end if reuses else 0)
         if hit.foreign > known:
@@ -199,18 +227,42 @@ class Policy:
             moved = hit.found if hit.foreign <= hit.found else prompt_tokens
             self._balance -= moved - hit.own
             return
-        is_exclusive, tokens = self.is_exclusive, self._history.sample_tokens
+        is_exclusive, gains = self.is_exclusive, []
         for end, distance, stored in reuses:
             if end <= hit.own:
                 continue
             is_hit, was_exclusive = end <= hit.found, stored is CacheMode.EXCLUSIVE
             if is_hit and not (was_exclusive or is_exclusive):
                 self._horizon = max(self._horizon, distance + 1)
+                self._farthest_hit = max(self._farthest_hit, distance + 1)
             elif not (is_hit or was_exclusive) and distance >= DISTANCE_MIN * self._cache:
                 self._horizon = min(self._horizon, distance)
-            missed_anyway = was_exclusive and not is_hit
-            if distance < self._horizon:
-                self._balance -= tokens if missed_anyway else 0
-            elif distance < self._horizon + self._cache or is_hit:
-                self._demand += tokens
-                self._balance += 0 if missed_anyway else tokens
+            if is_hit and distance >= self._horizon:
+                gains.append(distance)
+            elif not is_hit and distance < self._horizon + self._cache:
+                self._count_miss(distance, was_exclusive=was_exclusive)
+        if gains:
+            self._count_gains(gains)
+
+    def _count_miss(self, distance: int, *, was_exclusive: bool) -> None:
+        tokens = self._history.sample_tokens
+        if self._trial_left > 0:
+            age = min(0, self._horizon_age) - tokens / TRIAL_COST
+            # A trial displaces at most one cache of blocks, so further misses have another cause.
+            self._horizon_age = max(age, -self._cache / TRIAL_COST)
+        if distance < self._horizon:
+            self._balance -= tokens if was_exclusive else 0
+            return
+        self._demand += tokens
+        if not was_exclusive:
+            self._balance += tokens
+            self._horizon_age = min(0, self._horizon_age)
+
+    def _count_gains(self, distances: Sequence[int]) -> None:
+        """Counts hits beyond the horizon, or only those beyond the store's capacity once the
+        horizon is old. Demand switches first, since it takes ``DRAIN`` to empty."""
+        tokens = self._history.sample_tokens
+        capacity = max(self.capacity() * self._cache, self._farthest_hit)
+        certain = sum(distance >= capacity for distance in distances)
+        self._demand += tokens * (len(distances) if self._horizon_age < 0 else certain)
+        self._balance += tokens * (len(distances) if self._is_horizon_fresh else certain)

@@ -77,6 +77,7 @@ class BlockAgeing:
         self._saving, self._blocks_of, self._shards = parts.saving, parts.blocks_of, parts.shards
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
         self._toucher, self.policy, self._reporter = caching
+        self.policy.capacity = lambda: self._toucher.capacity
         self._pool = self._held_blocks.pool
         self._late = LateSaves(self._pool)
         late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
@@ -127,7 +128,12 @@ class BlockAgeing:
         self.write_backs.admitted(tracked)
 
     def preempted(self, tracked: Tracked) -> None:
+        """Reports a preempted request's saved blocks to the policy. They are not written back, so
+        it must count those that are missing when the request resumes."""
         self.write_backs.released(tracked)
+        if tracked.origin is not None and not (tracked.has_gap or tracked.is_for_others):
+            stop = min(tracked.saved, tracked.computed)
+            self.policy.finished(self._block_names(tracked), stop * self._block)
 
     @property
     def _has_checkpoints(self) -> bool:
