@@ -85,6 +85,8 @@ class BlockAgeing:
             self._late, self.policy, self._saving, self._layers, parts.pace, late
         )
         self._ended: dict[str, _Ended] = {}
+        self._was_reset = False
+        """True until the step after a reset, whose preemptions say nothing about capacity."""
 
     def forget(self) -> None:
         """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
@@ -93,6 +95,7 @@ class BlockAgeing:
         self._late.forget()
         self.write_backs.forget()
         self.policy.reset()
+        self._was_reset = True
 
     def take_dropped(self) -> int:
         return self._late.take_dropped()
@@ -131,7 +134,8 @@ class BlockAgeing:
         """Reports a preempted request's saved blocks to the policy. They are not written back, so
         it must count those that are missing when the request resumes."""
         self.write_backs.released(tracked)
-        if tracked.origin is not None and not (tracked.has_gap or tracked.is_for_others):
+        is_saved = tracked.origin is not None and not tracked.has_gap
+        if is_saved and not (tracked.is_for_others or self._was_reset):
             stop = min(tracked.saved, tracked.computed)
             self.policy.finished(self._block_names(tracked), stop * self._block)
 
@@ -328,6 +332,7 @@ class BlockAgeing:
         A dirty block counts as dropped if vLLM has reallocated it to one of the step's
         ``transfers``.
         """
+        self._was_reset = False
         if self._late.has_dirty:
             self._late.note_reused(chain.from_iterable(each.blocks for each in transfers))
         self.write_backs.step(now, is_prefill=max(tokens.values(), default=0) > self._block)
