@@ -8,6 +8,7 @@ import itertools
 import multiprocessing.connection
 import random
 import re
+import threading
 import time
 from collections import Counter
 from contextlib import contextmanager
@@ -445,6 +446,123 @@ def test_a_stalled_node_makes_caching_inclusive_and_stalls_no_request(etcd, old,
         finally:
             cluster["n0"].resume()
         assert state(engine) in ("backoff", "no_node")
+
+
+# -- the waiting queue
+
+
+def add(llm, prompt, tokens=1, priority=0):
+    """Returns the scheduler's request."""
+    name, asked = f"r{time.monotonic_ns()}", {"prompt_token_ids": prompt}
+    llm.llm_engine.add_request(name, asked, greedy(tokens), priority=priority)
+    return next(reversed(core_of(llm).scheduler.requests.values()))
+
+
+def step_until(llm, condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        llm.llm_engine.step()
+
+
+def drain(llm):
+    step_until(llm, lambda: not llm.llm_engine.has_unfinished_requests())
+    end_saves(llm)
+
+
+def pass_a_lookup_and_a_load(llm, stored):
+    from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+    from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+
+    with mock.patch.object(ConnectorWorker, "take_finished", return_value={}):
+        loading, sharing = add(llm, stored), add(llm, stored)
+        step_until(llm, lambda: "REMOTE_KVS" in loading.status.name)
+        with mock.patch.object(Lookups, "at_turn", return_value=None):
+            looked_up, last = add(llm, prompts_of(1)[0]), add(llm, [2, 3])
+            step_until(llm, last.is_finished)
+        assert sharing.status.name == looked_up.status.name == "WAITING"
+    drain(llm)
+
+
+class NotIterable(dict):
+    def __iter__(self):
+        raise AssertionError("a step visits all requests")
+
+    values = items = __iter__
+
+
+def queue_behind_a_write_back(llm, by_priority):
+    from p2pkv.adapters.vllm.connector import _our_connectors
+    from p2pkv.adapters.vllm.scheduler import write_backs
+    from p2pkv.adapters.vllm.worker.saves import Saver
+
+    scheduler, chance = core_of(llm).scheduler, random.Random(2)
+    manager, ours = scheduler.kv_cache_manager, next(_our_connectors(scheduler.connector))
+    may_end, save_late = threading.Event(), Saver._save_late
+    running = add(llm, [4, 5], tokens=2 * BLOCK + 8, priority=by_priority * 2)
+    step_until(llm, lambda: running.num_output_tokens)
+    with (
+        mock.patch.object(Saver, "_save_late", lambda *a: may_end.wait(120) and save_late(*a)),
+        mock.patch.object(write_backs, "is_slow", return_value=False),
+        mock.patch.object(manager, "get_computed_blocks", wraps=manager.get_computed_blocks) as spy,
+    ):
+        short = [add(llm, [6, 7], priority=1)] if by_priority else []
+        long = add(llm, random_tokens(chance, BLOCKS // 3 * BLOCK))
+        short += [add(llm, random_tokens(chance, 5), priority=by_priority) for _ in range(20)]
+        ours._scheduler._tracked = NotIterable(ours._scheduler._tracked)
+        try:
+            step_until(llm, running.is_finished)
+        finally:
+            may_end.set()
+        assert running.num_preemptions == 0
+        assert {request.status.name for request in (long, *short)} == {"WAITING"}
+        assert {call.args[0] for call in spy.call_args_list} == {long}
+        step_until(llm, lambda: any(request.is_finished() for request in short))
+        assert long.is_finished()
+    drain(llm)
+
+
+@pytest.mark.parametrize("policy", ["fcfs", "priority"])
+def test_only_a_write_back_stops_the_queue_and_running_requests_go_on(etcd, old, right, policy):
+    arguments = ENGINE | {"max_model_len": 2048, "scheduling_policy": policy}
+    with tight_store(etcd) as cluster:
+        transfer = connector(cluster, lookup_wait_s=60)
+        if policy == "priority":  # One engine covers both variations.
+            members = {"connectors": [transfer]}
+            transfer = transfer | {
+                "kv_connector": "MultiConnector",
+                "kv_connector_extra_config": members,
+            }
+        with Engine(old, transfer, **arguments) as engine:
+            settle(engine, right)
+            assert state(engine) == "exclusive"
+            engine.do(pass_a_lookup_and_a_load, prompts_of(0)[0])
+            engine.do(queue_behind_a_write_back, int(policy == "priority"))
+            assert engine.do(held_blocks) == 0
+
+
+def lose_blocks_by_preemption(llm, prompt):
+    """Preempts a new request, whose blocks both caches then evict."""
+    scheduler, request = core_of(llm).scheduler, add(llm, prompt, tokens=BLOCK - 8)
+    manager, ours = scheduler.kv_cache_manager, scheduler.connector
+    step_until(llm, lambda: request.num_output_tokens)
+    (blocks,) = manager.get_block_ids(request.request_id)
+    with mock.patch.object(manager, "allocate_slots", return_value=None):
+        step_until(llm, lambda: request.num_preemptions and not ours._scheduler.busy)
+    manager.evict_blocks(set(blocks))
+    for number in range(2 * PROMPT_BLOCKS):  # A full node evicts redundant blocks first.
+        ours._cache.client.put(f"{request.request_id}/{number}", bytes(BLOCK_BYTES))
+    ours._scheduler._tracked[request.request_id].lookups.forget_results()
+    drain(llm)
+
+
+def test_blocks_that_preemptions_lose_turn_exclusive_caching_off(etcd, old, right):
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        settle(engine, right)
+        assert state(engine) == "exclusive"
+        for prompt in prompts_of(1) + prompts_of(2)[:8]:
+            engine.do(lose_blocks_by_preemption, prompt)
+        assert state(engine) == "no_gain"
 
 
 # -- a stop and a sleep
