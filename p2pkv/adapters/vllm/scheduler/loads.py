@@ -80,7 +80,7 @@ class LoadsUnderWay:
         return bool(self._loads)
 
     def hold_up_all(self, requests: set[str]) -> bool:
-        """Returns True if the engine is idle until a load finishes: a load is in flight, and all the
+        """Returns True if the engine is idle until a load finishes: a load is in flight, and all
         ``requests`` that vLLM has tried to schedule are waiting for their own loads."""
         return bool(self._unreported) and self._unreported.issuperset(requests)
 

@@ -306,7 +306,9 @@ class ConnectorScheduler:
         tracked = self._blocked
         if not (self.ageing and tracked and tracked.request is request):
             return False
-        self._awaits_write_back = self.ageing.write_backs.must_wait(tracked, hit)
+        self._awaits_write_back = self.ageing.write_backs.must_wait(
+            tracked, hit, len(self._tracked)
+        )
         return self._awaits_write_back
 
     def _hashes(self, tokens: int) -> int:

@@ -75,7 +75,7 @@ class WriteBacks:
         self._in_flight: dict[int, _InFlight] = {}
         self._needs: _Need | None = None
         self._wanted = 0
-        """The request that waits in this step needs about this many blocks."""
+        """The requests that wait in this step need about this many blocks."""
         self._kept = 0
         """The blocks pinned for the write-backs of requests that finished in this step."""
         self._was_exclusive = False
@@ -158,12 +158,13 @@ class WriteBacks:
 
     # -- in each step
 
-    def must_wait(self, tracked: Tracked, hit: Iterable[Any]) -> bool:
+    def must_wait(self, tracked: Tracked, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
         It waits if write-backs pin enough blocks that admitting it would make vLLM preempt a
         running request. It also waits if admitting it would evict dirty blocks, unless write-backs
-        have proved too slow. ``hit`` has the blocks that it reuses from vLLM's prefix cache.
+        have proved too slow. ``hit`` has the blocks that it reuses from vLLM's prefix cache, and
+        ``requests`` is the number of unfinished requests.
         """
         late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
@@ -171,7 +172,8 @@ class WriteBacks:
             return False
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
         reused = {block.block_id for block in hit if block.prev_free_block is not None}
-        if self._saving.write_back_blocks and self._spare < blocks + len(reused):
+        taken, output = blocks + len(reused), ANSWER_BLOCKS * self._layers.blocks_per_block
+        if self._saving.write_back_blocks and self._spare < taken + output:
             return True
         if not self._policy.trusts_write_backs:
             return False
@@ -179,7 +181,8 @@ class WriteBacks:
             return False
         if not late.would_lose(blocks + self._need.prefills, reused):
             return False
-        self._wanted = blocks + len(reused)
+        # Assume that the requests behind it are alike, so that one sweep serves several of them.
+        self._wanted = max(taken, min(taken * (requests - len(self._running)), late.ahead))
         return True
 
     def step(self, now: int, *, is_prefill: bool) -> None:
