@@ -377,6 +377,17 @@ def test_loaders_of_the_same_files_and_the_users_harmless_settings_do_not_count(
     assert settings_with(pod="a", **harmless) == settings_with(pod="b", **harmless)
 
 
+def test_attention_dp_has_the_fingerprint_that_engines_without_it_had_in_0_8() -> None:
+    def settings(arguments: dict[str, bool], **more: Any) -> dict[str, str]:
+        return configuration.settings_of(arguments, {}, also_harmless=["environment"], **more)
+
+    name = "other.enable_dp_attention"
+    assert settings({name: False}) == {name: "False"}
+    assert settings({"parallel.enable_dp_attention": True}) == {}, "as SGLang 0.5.23 reports it"
+    assert settings({name: True}, sampled=True) == {name: "True"}
+    assert settings({name: True}) == {name: "False"}
+
+
 def test_a_folder_with_weights_that_an_argument_names_is_found(tmp_path: Path) -> None:
     experts = write_safetensors(tmp_path / "experts" / "m.safetensors", {"w": b"1"})
     arguments = {"a_path": str(experts), "b_path": str(tmp_path), "harmless_path": str(experts)}

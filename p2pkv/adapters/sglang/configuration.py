@@ -106,6 +106,9 @@ ALSO_HARMLESS = tuple(f"environment.SGL{name}" for name in VARIABLES_OF_PODS.spl
 LOADER = "model.load_format"
 PLAIN_LOADERS = ("auto", "safetensors", "fastsafetensors", "instanttensor", "runai_streamer")
 """These loaders build the same model from a given folder."""
+ATTENTION_DP = "other.enable_dp_attention"
+"""SGLang 1.0 derives this from the harmless ``attn_dp_size``. It always counts as false, since
+omitting it would also change the fingerprints of engines without attention data parallelism."""
 NAMES_A_FILE = ("_path", "_file", "_config", "_map")
 """An argument whose name has one of these suffixes is identified by the content of the file that it
 names, if any."""
@@ -125,6 +128,8 @@ def settings_of(
     configuration. ``sampled`` selects the rules of p2pkv 0.3. ``also_harmless`` has the user's
     patterns of further settings to ignore.
     """
+    if not sampled and ATTENTION_DP in arguments:
+        arguments = {**arguments, ATTENTION_DP: False}
     variables = {name: text for name, text in os.environ.items() if name.startswith("SGL")}
     settings = flatten({**arguments, **facts, "environment": variables}, HARMLESS)
     for name, path in _named_paths(arguments, settings).items():
