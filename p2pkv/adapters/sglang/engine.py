@@ -339,6 +339,8 @@ class Engine:
                 self._request_keys.name_media(media)
 
     def admits(self, request: internals.SGLangRequest) -> None:
+        with self._guarded():  # SGLang 1.0 creates its offload manager after our other patches.
+            self._scheduler.restrict_offloads(warns=self._tells)
         if self._listeners and not self._knows_host_pool:
             self._note_host_pool()
         if self._listeners and self._tells:
@@ -375,6 +377,7 @@ class Engine:
             log.warning("hits are not cut to the size of SGLang's host pool: %r", error)
             return
         if pool is None:
+            self.late_saves.end("this is a decode engine")
             return
         self.hit_tokens_max = pool.hit_max
         self.late_saves.begin(self._why_inclusive if self.passes_prefixes else NOT_BY_HOST)

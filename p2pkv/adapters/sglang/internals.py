@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
-from p2pkv.adapters.sglang import draining, hits, own_pages, positions
+from p2pkv.adapters.sglang import draining, hits, offloads, own_pages, positions
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
 from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.launches import Launches
@@ -282,8 +282,11 @@ class Scheduler:
     @property
     def has_offloads_queued(self) -> bool:
         """Returns True if a decode engine has offloads in flight, which outlive a flush."""
-        offloads = self._scheduler.decode_offload_manager
-        return offloads is not None and bool(offloads.ongoing_backup)
+        manager = self._scheduler.decode_offload_manager
+        return manager is not None and bool(manager.ongoing_backup)
+
+    def restrict_offloads(self, *, warns: bool) -> None:
+        offloads.restrict(self._scheduler, warns=warns)
 
     @property
     def passes_prefixes(self) -> bool:
@@ -380,8 +383,6 @@ class Scheduler:
         def admit(request: Any) -> None:
             if not hasattr(request, "p2pkv_admitted"):  # A retracted request is queued again.
                 request.p2pkv_admitted = True
-                # SGLang 1.0 creates this manager after the dispatcher, so it is wrapped only now.
-                _offload_only_what_may_be_cached(scheduler.decode_offload_manager)
                 observer.admits(SGLangRequest(request, scheduler))
 
         def join(request: Any) -> None:
@@ -413,17 +414,6 @@ class Scheduler:
         queue.install()
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)
-
-
-def _offload_only_what_may_be_cached(offloads: Any) -> None:
-    """Stops a decode engine from offloading requests that are excluded from the radix cache.
-
-    Offloads bypass that cache, so they would otherwise save unshareable pages.
-    """
-    if offloads is None or "offload_kv_cache" in vars(offloads):
-        return
-    offload = offloads.offload_kv_cache
-    offloads.offload_kv_cache = lambda req: not req.skip_radix_cache_insert and offload(req)
 
 
 def scheduler_on_stack() -> Any:

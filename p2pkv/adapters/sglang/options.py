@@ -15,6 +15,7 @@ from p2pkv.config import Duration, Positive
 from p2pkv.errors import ConfigError
 
 ZERO_COPY = "interface_v1"
+PASS_PREFIXES = "hicache_storage_pass_prefix_keys"
 BATCH_PAGES = 128
 """SGLang requests this many pages at a time, counted from the start of the transfer."""
 

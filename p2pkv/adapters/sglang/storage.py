@@ -38,7 +38,7 @@ from p2pkv.adapters.sglang.identity import (
 from p2pkv.adapters.sglang.late_saves import Backend
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.lookups import PageLookups
-from p2pkv.adapters.sglang.options import read
+from p2pkv.adapters.sglang.options import PASS_PREFIXES, read
 from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
 from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
@@ -139,7 +139,11 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if self._may_place and self._engine is not None and not self._engine.passes_prefixes:
             self._may_place = False
             tell = log.warning if self._options.placement else log.info
-            tell("pages are placed by hash, since SGLang's hicache_storage_pass_prefix_keys is off")
+            # The radix cache consumes this option, so only the backend for offloads ever sees it.
+            if self._config.extra_config.get(PASS_PREFIXES):
+                tell("offloaded pages are placed by hash, since SGLang passes no prefix for them")
+            else:
+                tell("pages are placed by hash, since SGLang's %s is off", PASS_PREFIXES)
         return self._may_place
 
     # -- the pools
