@@ -129,6 +129,8 @@ def pool(ratio, **changes):
     ("given", "said"),
     [
         (pool(2.0, is_buffer=False), "--hicache-host-memory-mode buffer_only --hicache-ratio 0.25"),
+        (pool(2.0, is_buffer=False, has_attention_dp=True, context=1 << 20), "-ratio 1.12, and"),
+        (pool(2.0, is_buffer=False, has_attention_dp=True), "buffer_only --hicache-ratio 0.37"),
         (pool(1.2), "--hicache-ratio 0.37, and give"),
         (pool(1.2, context=8192), "--hicache-ratio 0.25, and give"),
         (pool(0.25, chunk=400_000), "only if they all fit. Start it with --hicache-ratio 0.33"),

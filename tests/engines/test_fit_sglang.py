@@ -307,6 +307,7 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
         "model.weight_cache_mode",
         "exec.moe.enable_eplb",
         "parallel.tp_size",
+        "parallel.attn_dp_size",
         "parallel.nnodes",
         "parallel.enable_dsa_cache_layer_split",
         "parallel.enable_cp_decode_attn_tp",

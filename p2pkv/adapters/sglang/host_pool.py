@@ -12,7 +12,10 @@ from typing import NamedTuple
 
 ADVISED_RATIO = 0.25
 """The ratio of the host pool's size to the GPU pool's that the manual recommends."""
-ADVISED = f"--hicache-host-memory-mode buffer_only --hicache-ratio {ADVISED_RATIO}"
+BUFFER_ONLY = "--hicache-host-memory-mode buffer_only"
+ADVISED = f"{BUFFER_ONLY} --hicache-ratio {ADVISED_RATIO}"
+LOAD_SHARE = 0.9
+"""The share of a ``buffer_only`` pool that SGLang lets loads use."""
 OVERSIZE = 1.25
 """A ``buffer_only`` pool causes a warning if it exceeds the needed size by this factor."""
 
@@ -29,6 +32,8 @@ class HostPoolSizes(NamedTuple):
     """The maximum number of prompt tokens that one step computes."""
     is_buffer: bool
     """True in ``buffer_only`` mode, where the pool only stages pages and caches none."""
+    has_attention_dp: bool = False
+    """True if each data-parallel rank has its own pools, which a single prompt may well fill."""
 
     @property
     def hit_max(self) -> int | None:
@@ -43,7 +48,7 @@ def warning(pool: HostPoolSizes) -> str:
     to_the_node = "and give the memory that comes free to the node"
     if not pool.is_buffer:
         twice = "It keeps the newest pages, as the node does, so they take memory twice"
-        return f"{has}. {twice}. Start SGLang with {ADVISED}, {to_the_node}"
+        return f"{has}. {twice}. Start SGLang with {_advised_options(pool)}, {to_the_node}"
     if pool.size < (chunk := min(pool.chunk, pool.context, pool.gpu_size)):
         lost = f"SGLang computes up to {chunk} tokens at once, and saves them only if they all fit"
         return f"{has}. {lost}. Start it with --hicache-ratio {_ratio_for(chunk, pool)}"
@@ -54,7 +59,14 @@ def warning(pool: HostPoolSizes) -> str:
     return ""
 
 
-def _ratio_for(tokens: int, pool: HostPoolSizes) -> float:
+def _advised_options(pool: HostPoolSizes) -> str:
+    if not pool.has_attention_dp:
+        return ADVISED
+    for_whole_hits = _ratio_for(min(pool.context, pool.gpu_size) / LOAD_SHARE, pool)
+    return f"{BUFFER_ONLY} --hicache-ratio {max(ADVISED_RATIO, for_whole_hits)}"
+
+
+def _ratio_for(tokens: float, pool: HostPoolSizes) -> float:
     return math.ceil(100 * tokens / pool.gpu_size) / 100
 
 

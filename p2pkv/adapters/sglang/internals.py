@@ -313,6 +313,7 @@ class Scheduler:
             context=scheduler.model_config.context_len,
             chunk=scheduler.chunked_prefill_size or scheduler.max_total_num_tokens,
             is_buffer=self.lacks_host_cache,
+            has_attention_dp=server_arguments()["parallel.attn_dp_size"] > 1,
         )
 
     def models(self) -> list[Model]:
