@@ -232,10 +232,7 @@ _POSITIONS: list[FitRule] = [
 
 # The adapter completes in-flight transfers before a flush.
 _DRAINING: list[FitRule] = [
-    Uses(
-        f"{_SRT}.managers.io_struct",
-        "FlushCacheReqInput ReleaseMemoryOccupationReqInput ShutdownReq",
-    ),
+    Uses(f"{_SRT}.managers.io_struct", "FlushCacheReqInput ReleaseMemoryOccupationReqInput"),
     Contains(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", ("recv_req.flush_cache",)),
     Uses(f"{_SCHEDULER}:Scheduler", "enable_hierarchical_cache is_fully_idle(ignore_waiting=)"),
     Contains(f"{_SCHEDULER}:Scheduler.is_fully_idle", ("if self.enable_hierarchical_cache:",)),
@@ -258,6 +255,9 @@ _LATE_SAVES: list[FitRule] = [
     ),
     Contains(f"{_SRT}.mem_cache.common", ("tree_cache.checkpoint(", "tree_cache.on_release(")),
     Uses(f"{_SRT}.runtime_context", "get_memory()"),
+    Uses(f"{_SCHEDULER}:Scheduler", "device_module schedule_stream"),
+    Contains(_SCHEDULER, ("@DynamicGradMode()",)),
+    Contains(_SCHEDULER, ("scheduler.run_event_loop()", "scheduler.release_host_resources()")),
 ]
 
 # The adapter infers from these which ranks have the same pages.

@@ -17,31 +17,29 @@ from importlib import import_module
 from typing import Any
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 
 log = logs.logger("p2pkv.adapters.sglang")
 
-FLUSHING_REQUESTS = "FlushCacheReqInput", "ReleaseMemoryOccupationReqInput"
+SLEEP_REQUEST = "ReleaseMemoryOccupationReqInput"
+FLUSHING_REQUESTS = "FlushCacheReqInput", SLEEP_REQUEST
 DRAIN_GRACE_S = 10.0
 """After this time, the backend skips the transfers that have not started."""
 DRAIN_TIMEOUT_S = 60.0
 """After this time, SGLang is left to reject the flush. Its watchdog fires after 300 s."""
 DRAIN_POLL_S = 0.002
-WRITE_BACK_S = {"ReleaseMemoryOccupationReqInput": SLEEP_FLUSH_S, "ShutdownReq": DRAIN_GRACE_S}
-"""Before these requests, the pages that only the GPU has are written back for at most this long.
-SGLang kills a stopping scheduler after 15 s."""
+SHUTDOWN_FLUSH_S = 10.0
+"""The time limit for write-backs at shutdown. SGLang kills a stopping scheduler after 15 s."""
 
 
 def flushes(message: Any) -> bool:
     return type(message).__name__ in FLUSHING_REQUESTS or bool(getattr(message, "flush_cache", 0))
 
 
-def write_back_s(message: Any) -> float | None:
-    """Returns the time limit for write-backs before a control request, or None if none is
-    needed."""
-    seconds = WRITE_BACK_S.get(type(message).__name__)
-    tags = seconds and getattr(message, "tags", None)
-    return seconds if not tags or "kv_cache" in tags else None
+def releases_gpu_pool(message: Any) -> bool:
+    if type(message).__name__ != SLEEP_REQUEST:
+        return False
+    tags = getattr(message, "tags", None)
+    return not tags or "kv_cache" in tags
 
 
 def drain(

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
+from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import draining, hits, offloads, own_pages, positions
@@ -369,8 +370,8 @@ class Scheduler:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
             # Write back first: a sleep counts as a weight update, during which nothing is saved.
-            if (seconds := draining.write_back_s(message)) and self.late_saves.flush():
-                draining.drain(scheduler, queue.forget_lookup, observer.suspend, seconds)
+            if draining.releases_gpu_pool(message):
+                self._write_back(observer, SLEEP_FLUSH_S)
             if is_update := TOUCHES_WEIGHTS(kind):
                 observer.update_begins(bool(WRITES_WEIGHTS(kind)))
             if queue.is_wanted and draining.flushes(message):
@@ -415,6 +416,28 @@ class Scheduler:
         queue.install()
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)
+        at_shutdown = guarded(lambda _: self._write_back_at_shutdown(observer))
+        if self.is_serving:  # It is too late to wrap the event loop.
+            precede(scheduler, "release_host_resources", at_shutdown)
+        else:  # This also works under Ray, which releases nothing.
+            follow(scheduler, "run_event_loop", at_shutdown)
+
+    def _write_back(self, observer: SchedulerObserver, seconds: float) -> None:
+        """Saves the pages that only the GPU has, for at most this long."""
+        if self.late_saves.flush():
+            draining.drain(self._scheduler, self.queue.forget_lookup, observer.suspend, seconds)
+
+    def _write_back_at_shutdown(self, observer: SchedulerObserver) -> None:
+        """Writes back after the event loop has ended, on that loop's stream and in its grad mode.
+
+        SGLang's Rust server sends its shutdown request only to the first attention DP group, and
+        the others learn of it in that group's next step. Writing back on receipt would use up their
+        time.
+        """
+        scheduler = self._scheduler
+        grad_mode = import_module(SCHEDULER_MODULE).DynamicGradMode()
+        with scheduler.device_module.StreamContext(scheduler.schedule_stream), grad_mode:
+            self._write_back(observer, draining.SHUTDOWN_FLUSH_S)
 
 
 def scheduler_on_stack() -> Any:
