@@ -379,7 +379,9 @@ def test_loaders_of_the_same_files_and_the_users_harmless_settings_do_not_count(
 
 def test_attention_dp_has_the_fingerprint_that_engines_without_it_had_in_0_8() -> None:
     def settings(arguments: dict[str, bool], **more: Any) -> dict[str, str]:
-        return configuration.settings_of(arguments, {}, also_harmless=["environment"], **more)
+        facts = {configuration.TARGET: {"config": SimpleNamespace(context_len=512)}}
+        found = configuration.settings_of(arguments, facts, **more)
+        return {name: found[name] for name in found if "dp_attention" in name}
 
     name = "other.enable_dp_attention"
     assert settings({name: False}) == {name: "False"}
