@@ -27,6 +27,7 @@ from clusters import Cluster
 from sglang_pages import PAGE, backend, with_stand_ins
 from vllm_models import tiny
 
+from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.sglang.wrapping import precede
 from p2pkv.testing.waiting import wait_for
 
@@ -294,12 +295,13 @@ class Served:
     def stop_scheduler(self) -> None:
         """Sends what a server sends after SIGTERM, once its requests have ended."""
         from sglang.srt.managers.io_struct import ShutdownReq
+        from sglang.srt.managers.tokenizer_manager import collect_scheduler_processes
 
         manager = self.engine.tokenizer_manager
         manager._subprocess_watchdog.stop()
-        children = multiprocessing.active_children()
+        assert collect_scheduler_processes()
         manager._dispatch_to_scheduler(ShutdownReq())
-        assert multiprocessing.connection.wait([child.sentinel for child in children], 120)
+        wait_for(lambda: not collect_scheduler_processes(), "a scheduler does not exit", 120.0)
 
     def flush(self) -> bool:
         return bool(self.engine.flush_cache().success)
@@ -392,6 +394,26 @@ def rename(old: str, new: str) -> None:
                     delattr(kind, old)
 
 
+def shorten_idle_sleep() -> None:
+    """An idle scheduler would delay its peers by up to a second in each step."""
+    from sglang.srt.managers.scheduler_components.idle_sleeper import IdleSleeper
+
+    IdleSleeper.maybe_sleep = lambda sleeper: sleeper.poller.poll(100)
+
+
+def deliver_shutdown_to_first_rank_only() -> None:
+    """Does what SGLang's Rust server does under attention data parallelism."""
+    from sglang.srt.managers.io_struct import ShutdownReq
+    from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.runtime_context import get_parallel
+
+    def drop(arguments: Any) -> None:
+        if get_parallel().tp_rank > 0:
+            arguments[1][:] = [each for each in arguments[1] if not isinstance(each, ShutdownReq)]
+
+    precede(Scheduler, "process_input_requests", drop)
+
+
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     import sglang_kernels
 
@@ -406,6 +428,20 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         sglang_kernels.for_recurrent_layers()
     if "speculative_algorithm" in arguments:
         sglang_kernels.for_draft_models()
+    if arguments.get("speculative_algorithm") == "EAGLE":
+        sglang_kernels.for_mtp()
+    if "disaggregation_mode" in arguments:
+        sglang_kernels.never_pin()
+        shorten_idle_sleep()
+    if "attn_dp_size" in arguments:
+        sglang_kernels.for_attention_dp()
+        shorten_idle_sleep()
+    if arguments.get("hicache_storage_backend") == "file":
+        os.environ["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = str(log.with_name("pages"))
+    if arguments.pop("always_exclusive", False):
+        mock.patch.object(Policy, "is_exclusive", True).start()
+    if arguments.pop("shutdown_on_first_rank", False):
+        deliver_shutdown_to_first_rank_only()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)
     if ranks > 1:  # Otherwise each needs a NUMA node of its own.
         cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), ranks)

@@ -179,3 +179,43 @@ def for_draft_models():
         sgl_build_tree_kernel_efficient_cpu=build_chain,
         sgl_verify_tree_greedy_cpu=verify_chain,
     )
+
+
+def for_mtp():
+    """The test model has experts only in its MTP layer, where they come after the KV cache."""
+    torch.cuda.synchronize = lambda *_: None
+    experts = import_module("sglang.srt.models.deepseek_v2").DeepseekV2MoE
+    experts.forward = lambda _, hidden, *__, **___: torch.zeros_like(hidden)
+
+
+# -- attention data parallelism, whose batches may be padded or empty
+
+
+def attend_prefill(_, queries, outputs, keys, values, table, rows, __, starts, counts, *___, **how):
+    outputs.zero_()
+    spans = pairwise([0, *counts.cumsum(0).tolist()])
+    for row, start, (a, b) in zip(rows.tolist(), starts.tolist(), spans, strict=False):
+        if a == b or start < 0:
+            continue
+        slots = table[row, : start + b - a].long()
+        q, k, v = (x.transpose(0, 1) for x in (queries[a:b], keys[slots], values[slots]))
+        causal = torch.ones(b - a, len(slots), dtype=torch.bool).tril(start)
+        outputs[a:b] = functional.scaled_dot_product_attention(
+            q, k, v, causal, scale=how["scaling"], enable_gqa=how["enable_gqa"]
+        ).transpose(0, 1)
+    return outputs
+
+
+def attend_decode(backend, queries, outputs, keys, values, table, rows, lengths, *_, **how):
+    batch = table, rows, lengths, lengths - 1, torch.ones_like(lengths)
+    return attend_prefill(backend, queries, outputs, keys, values, *batch, **how)
+
+
+def for_attention_dp():
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend as Backend
+
+    never_pin()
+    Backend._run_sdpa_forward_extend = attend_prefill
+    Backend._run_sdpa_forward_decode = attend_decode
+    Backend.get_cpu_graph_seq_len_fill_value = lambda _: 1
+    Backend.get_cuda_graph_seq_len_fill_value = lambda _: 1
