@@ -4,7 +4,7 @@
 step time, and ``report`` computes rows and ratios. These four are pure. ``running`` executes the
 runs, with the engines of ``servers``, the p2pkv nodes of ``node`` and the stores of ``rivals``. For
 conversations it puts them on ``hosts`` behind a ``router``, to which ``chat`` talks. Only ``forks``
-imports vLLM, and ``forking`` is its loop.
+and the simulated ``gpu`` import vLLM, and ``forking`` is the loop of ``forks``.
 """
 
 NAME = "busy"

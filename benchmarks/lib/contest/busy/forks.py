@@ -13,7 +13,6 @@ import mmap
 import multiprocessing
 import os
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +28,7 @@ PRELOADED = (
     "vllm.entrypoints.cli.benchmark.main",
     "vllm.benchmarks.serve",
     "vllm.model_executor.models.transformers",
-    "vllm.v1.core.sched.scheduler",
-    "vllm.v1.worker.cpu_worker",
+    f"{__package__}.gpu",
 )
 RESULT_FIELDS = ("output_lens", "start_times", "latencies", "ttfts", "itls", "errors")
 
@@ -64,6 +62,8 @@ def serve(
     from vllm.entrypoints.cli.main import main
     from vllm.model_executor.models import registry
 
+    from .gpu import SimulatedGpu
+
     if host:
         Host(*host).enter()
     os.environ.update(variables)
@@ -74,49 +74,9 @@ def serve(
     forking = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: forking
     with open(counters_file, "r+b") as file:
-        _replace_layers(steps.StepCounters.from_buffer(mmap.mmap(file.fileno(), 0)))
+        SimulatedGpu(steps.StepCounters.from_buffer(mmap.mmap(file.fileno(), 0))).install()
     sys.argv = ["vllm", "serve", *arguments]
     main()
-
-
-def _replace_layers(counters: steps.StepCounters) -> None:
-    """Replaces the model's layers by the sleep, and has the steps counted."""
-    from vllm.v1.core.sched.scheduler import Scheduler
-    from vllm.v1.worker.cpu_worker import CPUWorker
-
-    schedule, update = Scheduler.schedule, Scheduler.update_from_output
-    load = CPUWorker.load_model
-    scheduled: list[int] = []  # On a CPU, vLLM has only one step under way.
-
-    def load_model(worker: Any, *arguments: Any, **keywords: Any) -> None:
-        load(worker, *arguments, **keywords)
-        type(worker.get_model()).forward = forward
-        counters.pid = os.getpid()
-
-    def begin_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
-        step = schedule(scheduler, *arguments, **keywords)
-        scheduled[:] = step.num_scheduled_tokens.values()
-        if scheduled and counters.steps % steps.SAMPLE_STEPS == 0:
-            (manager,) = scheduler.kv_cache_manager.coordinator.single_type_managers
-            held = set().union(*(map(id, table) for table in manager.req_to_blocks.values()))
-            counters.sample(scheduled, len(held) / len(manager.block_pool.blocks))
-        return step
-
-    def forward(model: Any, input_ids: Any, **_: Any) -> Any:
-        if scheduled and not counters.skips_sleep:
-            end = time.thread_time() + steps.PYTHON_S
-            while time.thread_time() < end:
-                sum(range(1000))
-            time.sleep(steps.sleep_s(steps.prefill_tokens(scheduled)))
-        return model.embed_input_ids(input_ids)
-
-    def end_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:
-        outputs = update(scheduler, *arguments, **keywords)
-        counters.step_ended(scheduled, bool(scheduler.running), time.perf_counter())
-        return outputs
-
-    Scheduler.schedule, Scheduler.update_from_output = begin_step, end_step
-    CPUWorker.load_model = load_model
 
 
 def bench(result_file: str, urls: list[str], setup: list[Any], seed: int) -> None:

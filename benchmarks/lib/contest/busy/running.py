@@ -40,7 +40,7 @@ from .workloads import (
 RUN_TIMEOUT_S = 900.0
 PREPARE_TIMEOUT_S = 120.0
 WARM_UP_TOKENS = 2048
-PATIENT = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 0}
+PATIENT = {"lookup_timeout_s": 30, "transfer_timeout_s": 30, "compute_bytes_per_s": 1024}
 """These settings are only for the engine that stores the prefixes, which is not measured."""
 Sent = tuple[list[list[Request]], list[dict[str, Any]]]
 """These are the requests of each load generator, and its result."""
@@ -146,6 +146,8 @@ def _prepare(run: Run, rival: rivals.Rival, engine: Engine) -> None:
             for number in range(rival.filler_bytes // (PREFIX_TOKENS * TOKEN_BYTES) + 1):
                 engine.ask(random_tokens(f"filler {engine.url} {number}", PREFIX_TOKENS))
     _warm_up(engine, until_it_saves=run.arm in OUR_ARMS)
+    if not engine.counters.overlaps:
+        raise StoreFailed("vLLM has turned asynchronous scheduling off; see its log with --logs")
 
 
 def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ctypes
+from bisect import bisect_left
 from collections.abc import Iterable
+from itertools import accumulate
 
 PYTHON_S = 0.005
 """Each step spends this much CPU time in Python, so that a store's threads compete with it."""
@@ -11,9 +13,12 @@ STEP_S = 0.025
 PREFILL_TOKEN_S = 70e-6
 SAMPLE_STEPS = 5
 """The blocks of running requests are counted in one of so many steps."""
+WAITING_MAX = 1023
+"""A longer queue counts as this long."""
 SLEEP_FORMULA = (
     f"A sleep stands for the GPU in all arms: {STEP_S * 1e3:.0f} ms for each step, and "
-    f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token."
+    f"{PREFILL_TOKEN_S * 1e6:.0f} µs for each prefill token. The engine prepares the next step "
+    "meanwhile."
 )
 FORMULA = (
     f"{SLEEP_FORMULA} Each step also spends {PYTHON_S * 1e3:.0f} ms in Python, beyond vLLM's own "
@@ -36,6 +41,7 @@ class StepCounters(ctypes.Structure):
     _fields_ = (
         ("pid", ctypes.c_int64),
         ("skips_sleep", ctypes.c_bool),
+        ("overlaps", ctypes.c_bool),
         ("steps", ctypes.c_int64),
         ("prefill_tokens", ctypes.c_int64),
         ("stall_s", ctypes.c_double),
@@ -43,12 +49,14 @@ class StepCounters(ctypes.Structure):
         ("waiting_since", ctypes.c_double),  # This is 0 while no request runs.
         ("sampled_s", ctypes.c_double),
         ("held_s", ctypes.c_double),
+        ("seconds_by_waiting", ctypes.c_double * (WAITING_MAX + 1)),
     )
 
     def reset(self) -> None:
         self.steps = self.prefill_tokens = 0
         self.stall_s = self.stall_ended = self.waiting_since = 0.0
         self.sampled_s = self.held_s = 0.0
+        self.seconds_by_waiting = ()
 
     def sample(self, scheduled: list[int], share: float) -> None:
         """Notes the fraction of the cache that requests hold in a step."""
@@ -60,8 +68,18 @@ class StepCounters(ctypes.Structure):
     def running_share(self) -> float:
         return self.held_s / self.sampled_s if self.sampled_s else 0.0
 
-    def step_ended(self, scheduled: list[int], has_running: bool, now: float) -> None:
-        """Counts a step. One that computes nothing does not end the running requests' wait."""
+    @property
+    def waiting_median(self) -> int:
+        """Returns the median number of waiting requests, over the GPU's time."""
+        seconds = list(accumulate(self.seconds_by_waiting))
+        return bisect_left(seconds, seconds[-1] / 2)
+
+    def step_ended(
+        self, scheduled: list[int], has_running: bool, now: float, waiting: int = 0
+    ) -> None:
+        """Counts a step whose output the engine has processed."""
+        if has_running and not scheduled:
+            return  # The GPU may already run the next step, whose end shows if this was a stall.
         prefilled = prefill_tokens(scheduled)
         stall_s = now - self.waiting_since - (sleep_s(prefilled) if scheduled else 0.0)
         if self.waiting_since and stall_s > self.stall_s:
@@ -69,6 +87,7 @@ class StepCounters(ctypes.Structure):
         if scheduled:
             self.steps += 1
             self.prefill_tokens += prefilled
+            self.seconds_by_waiting[min(waiting, WAITING_MAX)] += sleep_s(prefilled)
             self.waiting_since = now
         if not has_running:
             self.waiting_since = 0.0

@@ -88,7 +88,7 @@ TURNS_VARIANTS = {
 }
 WORKLOADS = {
     "prefixes": Workload(OFFLOADING, Setup()),
-    "decode": Workload(BASELINE, Setup(has_prefixes=False, cache_tokens=112_000)),
+    "decode": Workload(BASELINE, Setup(has_prefixes=False, cache_tokens=112_000), (OFFLOADING,)),
     "slow_link": Workload(BASELINE, Setup(has_slow_link=True)),
     "pauses": Workload(BASELINE, Setup(has_pauses=True)),
     "two_engines": Workload(OFFLOADING, _TWO),

@@ -11,5 +11,4 @@ class Counters(StepCounters):
     _fields_ = (
         ("wrong_pages", ctypes.c_int64),
         ("preemptions", ctypes.c_int64),
-        ("overlaps", ctypes.c_bool),
     )

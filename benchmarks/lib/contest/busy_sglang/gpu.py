@@ -104,7 +104,8 @@ class StandIn:
     def _step_ended(self, scheduler: Any, batch: Any, scheduled: list[int]) -> None:
         running = (*batch.reqs, *scheduler.running_batch.reqs)
         has_running = not all(request.finished() for request in running)
-        self._counters.step_ended(scheduled, has_running, time.perf_counter())
+        waiting = len(scheduler.waiting_queue)
+        self._counters.step_ended(scheduled, has_running, time.perf_counter(), waiting)
 
     def _queued(self, _: Any, *__: Any, is_retracted: bool = False, **___: Any) -> None:
         self._counters.preemptions += is_retracted
