@@ -24,8 +24,8 @@ It also has two other stores that engines share, which run only if --arms names 
 (vLLM's own), and mooncake, which needs root and `scripts/test-engines --install busy-contest`.
 
 The round sglang also runs alone, and does the same for the newest supported SGLang. Its arms are
-hicache (no store), p2pkv with the options of the manual's first command, and mooncake, which
---quick leaves out. All have the same host memory.
+hicache (no store), its variants hicache_lpm and hicache_write_back, p2pkv with the options of the
+manual's first command, and mooncake. All have the same host memory. --quick runs hicache and p2pkv.
 
     scripts/test-engines --install sglang-contest
     .venv-engines/layers/sglang-contest/bin/python benchmarks/engines.py --quick --rounds sglang
@@ -141,7 +141,8 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     add(
         "--against",
         metavar="COMMIT",
-        help=f"adds the arm {report.EARLIER}, with the connector of that commit or checkout",
+        help=f"adds the arm {report.EARLIER}, with the connector of that commit or checkout, and "
+        "in busy and sglang with its nodes",
     )
     add("--seed", type=int, default=0, help="random seed for the prompts")
     add("--logs", type=Path, metavar="FOLDER", help="keep the servers' logs in this new folder")

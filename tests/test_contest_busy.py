@@ -79,6 +79,35 @@ def test_a_stall_spans_empty_steps_and_leaves_out_the_sleep_and_idle_times():
     assert (counters.steps, counters.prefill_tokens) == (4, 8150)
 
 
+def test_host_work_during_an_overlapped_prefill_is_no_stall():
+    counters = StepCounters()
+    counters.step_ended([1], True, 10.0)
+    counters.step_ended([], True, 10.4)  # The engine reads this after it has launched the prefill.
+    counters.step_ended([1, 8000], True, 10.59)
+    assert counters.stall_s == pytest.approx(0.005)
+
+
+def test_the_median_queue_length_is_weighted_by_gpu_time():
+    counters = StepCounters()
+    counters.step_ended([80_000], True, 0.0, waiting=5000)
+    counters.reset()
+    for tokens, waiting in [(1, 0), (1, 3), (1, 5), (2000, 200), (1, 300)]:
+        counters.step_ended([tokens], True, 0.0, waiting)
+    assert counters.waiting_median == 200
+
+
+def test_an_earlier_commit_is_compared_with_the_rival_and_with_the_current_one():
+    speeds = {"p2pkv": 150, "p2pkv-before": 120, "lazy_offload": 100}
+    rows = [row("turns_queued", arm, tokens_per_s=speed) for arm, speed in speeds.items()]
+    ratios = [each for each in report.comparisons(rows) if "tokens_per_s" in each["what"]]
+    assert [(each["arm"], each["what"].split()[-1], *each["values"]) for each in ratios] == [
+        ("p2pkv", "lazy_offload", 1.5),
+        ("p2pkv", "p2pkv-before", 1.25),
+        ("p2pkv-before", "lazy_offload", 1.2),
+    ]
+    assert verdicts(rows)["waiting_median"] is False
+
+
 def test_figures_span_both_engines_and_a_short_answer_has_failed():
     request = Request([0] * 97, 3)
     results = [
@@ -101,16 +130,17 @@ def test_figures_span_both_engines_and_a_short_answer_has_failed():
 
 def test_throughput_is_judged_by_the_median_pair_and_stalls_by_the_worst():
     rows = []
-    for pair, (ours, theirs, stall_s) in enumerate([(90, 100, 1), (196, 200, 1.2), (50, 50, 1)]):
+    for pair, (ours, theirs, stall_s) in enumerate([(90, 100, 1), (199, 200, 1.2), (50, 50, 1)]):
         rows.append(row("decode", "p2pkv", pair, tokens_per_s=ours, stall_s=stall_s, itl_p99_s=1.2))
         rows.append(row("decode", "none", pair, tokens_per_s=theirs))
     assert verdicts(rows) == {
         "engine_cpu_s over that of none": True,
         "tokens_per_s over that of none": True,
+        "ttft_median_s over that of none": None,
         "itl_p99_s over that of none": False,
         "stall_s less that of none": False,
     }
-    assert "| 0.980 (0.900 to 1.000) | at least 0.97 | yes |" in report.tables(rows)
+    assert "| 0.995 (0.900 to 1.000) | at least 0.99 | yes |" in report.tables(rows)
 
 
 def test_hits_during_pauses_are_compared_with_those_of_p2pkv_itself():

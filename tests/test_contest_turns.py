@@ -33,9 +33,9 @@ def lengths_after(played):
 
 
 @pytest.mark.parametrize(("name", "share"), [("turns", 1.7), ("turns_few", 1.2), ("turns_many", 3)])
-def test_the_open_conversations_keep_their_share_of_the_caches(name, share, monkeypatch):
-    monkeypatch.setattr(turns, "MEASURED_TURNS", 2500)  # The later turns show which are open.
-    setup = WORKLOADS[name].setup
+def test_the_open_conversations_keep_their_share_of_the_caches(name, share):
+    # The later turns show which conversations are open.
+    setup = WORKLOADS[name].setup._replace(measured_turns=2500)
     plan, cache_tokens = turns.plan_of(setup, 0), 2 * setup.cache_tokens
     assert sum(len(turn.question) for turn in plan.opening) > 1.65 * cache_tokens
     played = [*plan.opening, *plan.settling, *plan.measured]
@@ -46,14 +46,27 @@ def test_the_open_conversations_keep_their_share_of_the_caches(name, share, monk
         shares.append(sum(tokens.get(session, 0) for session in returning) / cache_tokens)
     assert shares == pytest.approx([share] * len(shares), rel=0.15)
     assert statistics.fmean(shares) == pytest.approx(share, rel=0.05)
-    assert max(n for _, n in lengths_after(played)) + turns.SYSTEM_TOKENS <= MODEL_TOKENS_MAX
+    longest = max(n for _, n in lengths_after(played))
+    assert longest + setup.conversations.system_tokens <= MODEL_TOKENS_MAX
+
+
+def test_about_200_queued_turns_do_not_fit_into_the_cache():
+    setup = WORKLOADS["turns_queued"].setup
+    plan, system_tokens = turns.plan_of(setup, 0), len(turns.system_prompt(setup, 0))
+    lengths = list(lengths_after([*plan.opening, *plan.settling, *plan.measured]))
+    mean_tokens = statistics.fmean(n for _, n in lengths[-len(plan.measured) :])
+    running = (setup.cache_tokens - system_tokens) / mean_tokens
+    assert system_tokens == 4096
+    assert setup.clients_per_engine - running == pytest.approx(200, abs=30)
+    assert len({turn.session for turn in plan.measured}) > turns.clients_of(setup)
 
 
 def test_the_seed_decides_all_turns_and_running_requests_hold_under_a_third_of_a_cache():
     plan = turns.plan_of(TURNS, 0)
     assert plan != turns.plan_of(TURNS, 1)
     for name in ("turns_round_robin", "turns_large_store"):
-        assert turns.plan_of(WORKLOADS[name].setup, 0) == plan
+        setup = WORKLOADS[name].setup._replace(settling_turns=TURNS.settling_turns)
+        assert turns.plan_of(setup, 0) == plan
     lengths = list(lengths_after([*plan.opening, *plan.settling, *plan.measured]))
     mean_tokens = statistics.fmean(n for _, n in lengths[-len(plan.measured) :])
     assert 1 / 4 < TURNS.clients_per_engine * mean_tokens / TURNS.cache_tokens < 1 / 3

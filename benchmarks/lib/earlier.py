@@ -12,7 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import p2pkv
+
 ROOT = Path(__file__).resolve().parents[2]
+CURRENT = Path(p2pkv.__file__).parents[1]
+"""This folder has the ``p2pkv`` that the benchmark itself has imported."""
 
 
 @contextmanager

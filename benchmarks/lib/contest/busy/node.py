@@ -12,6 +12,7 @@ from typing import Any
 
 from lib.compare.processes import StoreFailed
 from lib.compare.servers import SHIPPED
+from lib.earlier import CURRENT, variables_for
 from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 
@@ -47,10 +48,16 @@ class Nodes:
     """Runs a node on each of the ``hosts``, which divide the memory, or else a single node.
 
     The single one is on the engines' host, or with a slow link in a network namespace of its own.
+    They run the p2pkv in ``package``.
     """
 
     def __init__(
-        self, stack: ExitStack, setup: Setup, logs: Path, hosts: Sequence[Host] = ()
+        self,
+        stack: ExitStack,
+        setup: Setup,
+        logs: Path,
+        hosts: Sequence[Host] = (),
+        package: Path = CURRENT,
     ) -> None:
         self._path = "tcp" if setup.has_slow_link or hosts else "auto"
         self._options: dict[str, Any] = {}
@@ -63,6 +70,9 @@ class Nodes:
             # The engines share the node's kernel, and would take it for that of their own host.
             self._options["host"] = "engines"
         places = [{"host": host.name, "prefix": host.prefix} for host in hosts] or [place]
+        variables = [f"{name}={value}" for name, value in variables_for(package).items()]
+        for own in places:
+            own["prefix"] = [*own.get("prefix", ()), "env", *variables]
         self._node_bytes = setup.memory_bytes // len(places)
         cluster = Cluster(0, host=etcd_host, memory_limit_bytes=self._node_bytes, **SHIPPED)
         self._cluster = stack.enter_context(cluster)

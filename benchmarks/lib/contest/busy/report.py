@@ -13,11 +13,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ..report import BASELINE, Row, percentile
+from ..report import BASELINE, EARLIER, Row, percentile
 from . import NAME
 from .steps import FORMULA, StepCounters
 from .workloads import (
     LAZY_OFFLOAD,
+    OFFLOADING,
     OUR_ARMS,
     SHARING_RIVALS,
     TURNS_VARIANTS,
@@ -36,6 +37,7 @@ SHOWN = {
     "engine_cpu_s": "{:.1f}",
     "node_cpu_s": "{:.1f}",
     "seconds": "{:.1f}",
+    "waiting_median": "{:.0f}",
     "preemptions": "{:.0f}",
     "failed": "{:.0f}",
 }
@@ -90,13 +92,17 @@ class Layout(NamedTuple):
 
 
 STALL = Comparison("stall_s", "less", "at most", 0.05, in_every_pair=True)
+NO_REGRESSION = Comparison("tokens_per_s", "over", "at least", 0.97, other_arm=EARLIER)
+"""The bound allows for the noise between two runs."""
 COMPARISONS = {
     "prefixes": [
         Comparison("found_share", "less", "at least", -0.01),
         Comparison("tokens_per_s", "over", "at least", 0.99),
     ],
     "decode": [
-        Comparison("tokens_per_s", "over", "at least", 0.97),
+        Comparison("tokens_per_s", "over", "at least", 0.99),
+        Comparison("tokens_per_s", "over", other_arm=OFFLOADING),
+        Comparison("ttft_median_s", "over"),
         Comparison("itl_p99_s", "over", "at most", 1.1),
         Comparison("engine_cpu_s", "over", "at most", 1.15),
     ],
@@ -114,7 +120,11 @@ COMPARISONS = {
     ],
     "turns_saturated": [
         Comparison("tokens_per_s", "over", "at least", 1.3),
-        Comparison("tokens_per_s", "over", "at least", 1.15, other_arm=LAZY_OFFLOAD),
+        Comparison("tokens_per_s", "over", "at least", 1.4, other_arm=LAZY_OFFLOAD),
+    ],
+    "turns_queued": [
+        Comparison("tokens_per_s", "over", "at least", 1.2),
+        Comparison("waiting_median", "itself", "at least", 160, in_every_pair=True),
     ],
     **{
         name: [
@@ -124,7 +134,11 @@ COMPARISONS = {
         for name in TURNS_VARIANTS
     },
 }
-COMPARISONS["turns_large_store"].append(Comparison("ttft_median_s", "over", "at most", 1.1))
+COMPARISONS["turns_large_store"] = [
+    Comparison("tokens_per_s", "over", "at least", 1.0),
+    Comparison("ttft_median_s", "over", "at most", 1.0),
+    Comparison("tokens_per_s", "over", other_arm=LAZY_OFFLOAD),
+]
 for _name, _workload in WORKLOADS.items():
     # Only p2pkv's node is slowed down or paused, so those workloads say nothing of other stores.
     if not (_workload.setup.has_slow_link or _workload.setup.has_pauses):
@@ -134,7 +148,7 @@ for _name, _workload in WORKLOADS.items():
 BUSY = Layout(
     NAME,
     {name: workload.rival for name, workload in WORKLOADS.items()},
-    {name: [*own, STALL] for name, own in COMPARISONS.items()},
+    {name: [*own, STALL, NO_REGRESSION] for name, own in COMPARISONS.items()},
     SHOWN,
     FORMULA,
 )
@@ -191,6 +205,7 @@ def figures_of(
         "preemptions": round(counts["num_preemptions"]),
         "steps": sum(own.steps for own in counters),
         "running_share": statistics.fmean(own.running_share for own in counters),
+        "waiting_median": statistics.fmean(own.waiting_median for own in counters),
         "prefill_tokens": prefilled,
         "metrics": {name: count for name, count in counts.items() if name.startswith("p2pkv_")},
     }
@@ -230,6 +245,8 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
         for wanted in layout.comparisons[workload]:
             figure, relation, bound, limit, own_workload, in_every_pair, other_arm = wanted
             rival = other_arm or layout.rivals[workload]
+            if rival == arm:
+                continue
             theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
             pairs = [(ours[pair][figure], theirs[pair][figure]) for pair in ours if pair in theirs]
             if not (values := [RELATIONS[relation](*pair) for pair in pairs]):

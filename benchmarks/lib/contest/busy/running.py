@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from lib.compare.processes import StoreFailed, cpu_seconds
-from lib.earlier import package_of
+from lib.earlier import CURRENT, package_of
 from p2pkv.errors import P2PKVError
 
 from ..arms import Connection
@@ -50,7 +50,7 @@ class Measure(NamedTuple):
     """How a round with busy engines makes the figures of a run."""
 
     layout: report.Layout
-    start_forks: Callable[[ExitStack, Path, Path | None], ForkServer]
+    start_forks: Callable[[ExitStack, Path, Path], ForkServer]
     figures_of: Callable[[Run, ForkServer, int, Path], Row]
     """This takes the run's seed and the folder for its logs."""
 
@@ -65,7 +65,7 @@ def measured(
     runs: Iterable[Run], measure: Measure, against: str | None, seed: int, folder: Path, say: Say
 ) -> Iterator[Row]:
     with ExitStack() as stack:
-        current = earlier = measure.start_forks(stack, folder / "forks", None)
+        current = earlier = measure.start_forks(stack, folder / "forks", CURRENT)
         if against:
             package = stack.enter_context(package_of(against))
             earlier = measure.start_forks(stack, folder / "forks-before", package)
@@ -91,7 +91,7 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         if setup.has_turns:
             router.check_needs()
             hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
-        nodes = Nodes(stack, setup, logs, hosts) if run.arm in OUR_ARMS else None
+        nodes = Nodes(stack, setup, logs, hosts, forks.package) if run.arm in OUR_ARMS else None
         rival, engines = rivals.start(stack, run.arm, setup, logs), []
         for number in range(setup.engines):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
@@ -193,7 +193,7 @@ def _begin_conversations(
 ) -> Callable[[], Sent]:
     """Plays the turns that are not measured. Returns the function that plays the others."""
     url = router.start_router(stack, [engine.url for engine in engines], setup.is_sticky, logs)
-    chat = Chat(url, turns.system_prompt(seed), turns.clients_of(setup))
+    chat = Chat(url, turns.system_prompt(setup, seed), turns.clients_of(setup))
     plan = turns.plan_of(setup, seed)
     for exchange in chat.play([*plan.opening, *plan.settling]):
         if exchange.error:

@@ -69,23 +69,24 @@ class Fork:
 
 
 class ForkServer:
-    """The process of a ``module`` like ``forks``. ``package`` may have the p2pkv of a commit."""
+    """The process of a ``module`` like ``forks``. It imports the p2pkv in ``package``."""
 
     def __init__(
         self,
         stack: ExitStack,
         folder: Path,
-        package: Path | None,
+        package: Path,
         module: str = f"{__package__}.forks",
         variables: Mapping[str, str] = {},
     ) -> None:
         folder.mkdir(parents=True)
+        self.package = package
         self.model, self._log = str(folder / "model"), folder / "forks.log"
         variables = {**os.environ, **ENVIRONMENT, **variables}
         variables |= {"TORCH_COMPILE_DISABLE": "1", "no_proxy": "127.0.0.1"}
         for name in UNWANTED_VARIABLES:
             variables.pop(name, None)
-        path = [str(package or ""), variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
+        path = [str(package), variables.get("PYTHONPATH", ""), str(BENCHMARKS)]
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         with self._log.open("w") as log:
             self._process = subprocess.Popen(

@@ -16,17 +16,8 @@ from typing import NamedTuple
 
 from .workloads import MODEL_TOKENS_MAX, VOCABULARY, Setup
 
-SYSTEM_TOKENS = 512
-"""All conversations begin with one system prompt of this length."""
-FIRST_QUESTION_TOKENS = (1000, 3000)
-QUESTION_TOKENS = (60, 240)
-TURNS = (8, 32)
-"""A conversation ends after so many turns, or earlier if it would outgrow the model's context."""
 OPENING_SHARE_MIN = 1.7
 """The opening has this multiple of the caches, so that it also fills the less busy engine's."""
-SETTLING_TURNS = 160
-"""Nearly every open conversation has a turn among these, so the opening no longer shows."""
-MEASURED_TURNS = 200
 
 
 class Turn(NamedTuple):
@@ -63,8 +54,8 @@ def clients_of(setup: Setup) -> int:
     return setup.clients_per_engine * setup.engines
 
 
-def system_prompt(seed: int) -> list[int]:
-    return _tokens(random.Random(f"system {seed}"), SYSTEM_TOKENS)
+def system_prompt(setup: Setup, seed: int) -> list[int]:
+    return _tokens(random.Random(f"system {seed}"), setup.conversations.system_tokens)
 
 
 def plan_of(setup: Setup, seed: int) -> Plan:
@@ -73,21 +64,22 @@ def plan_of(setup: Setup, seed: int) -> Plan:
     cache_tokens = setup.engines * setup.cache_tokens
     open_tokens = setup.open_share * cache_tokens
     conversations: list[_Conversation] = []
-    ended_tokens = FIRST_QUESTION_TOKENS[1]
+    ended_tokens = setup.conversations.first_question_tokens[1]
     ended = math.ceil((OPENING_SHARE_MIN * cache_tokens - open_tokens) / ended_tokens)
     opening = [Turn(f"ended-{n}", _tokens(chance, ended_tokens), 1) for n in range(ended)]
-    while _has_room(conversations, open_tokens):
+    while _has_room(conversations, setup):
         conversation = next(new)
         # Under a lasting load, a conversation is the more likely to be open the longer it lasts,
         # and is equally likely to be at any of its turns.
-        age = chance.randint(1, TURNS[1])
+        age = chance.randint(1, setup.conversations.turns[1])
         if age < len(conversation.turns_left):
             for _ in range(age):
                 conversation.next_turn()
             conversations.append(conversation)
             opening.append(Turn(conversation.session, _tokens(chance, conversation.tokens - 1), 1))
-    turns = _random_turns(conversations, new, open_tokens, clients_of(setup), chance)
-    return Plan(opening, list(islice(turns, SETTLING_TURNS)), list(islice(turns, MEASURED_TURNS)))
+    turns = _random_turns(conversations, new, setup, chance)
+    settling = list(islice(turns, setup.settling_turns))
+    return Plan(opening, settling, list(islice(turns, setup.measured_turns)))
 
 
 def _tokens(chance: random.Random, length: int) -> list[int]:
@@ -96,9 +88,11 @@ def _tokens(chance: random.Random, length: int) -> list[int]:
 
 def _conversation(session: str, setup: Setup, chance: random.Random) -> _Conversation:
     turns: deque[Turn] = deque()
-    tokens = SYSTEM_TOKENS
-    for number in range(chance.randint(*TURNS)):
-        question_tokens = chance.randint(*(QUESTION_TOKENS if number else FIRST_QUESTION_TOKENS))
+    sizes = setup.conversations
+    tokens = sizes.system_tokens
+    for number in range(chance.randint(*sizes.turns)):
+        limits = sizes.question_tokens if number else sizes.first_question_tokens
+        question_tokens = chance.randint(*limits)
         turn = Turn(session, _tokens(chance, question_tokens), chance.randint(*setup.answer_tokens))
         tokens += question_tokens + turn.answer_tokens
         if tokens > MODEL_TOKENS_MAX:
@@ -107,16 +101,17 @@ def _conversation(session: str, setup: Setup, chance: random.Random) -> _Convers
     return _Conversation(session, turns)
 
 
-def _has_room(conversations: list[_Conversation], open_tokens: float) -> bool:
-    """Returns True if even the longest first question would keep them within ``open_tokens``."""
-    return sum(each.tokens for each in conversations) + FIRST_QUESTION_TOKENS[1] <= open_tokens
+def _has_room(conversations: list[_Conversation], setup: Setup) -> bool:
+    """Returns True if even the longest first question would keep them within their share."""
+    room = setup.open_share * setup.engines * setup.cache_tokens
+    room -= sum(each.tokens for each in conversations)
+    return setup.conversations.first_question_tokens[1] <= room
 
 
 def _random_turns(
     conversations: list[_Conversation],
     new: Iterator[_Conversation],
-    open_tokens: float,
-    clients: int,
+    setup: Setup,
     chance: random.Random,
 ) -> Iterator[Turn]:
     """Yields turns of random conversations, and begins a new one whenever there is room for it.
@@ -124,12 +119,14 @@ def _random_turns(
     The hit rates depend steeply on the open conversations' tokens, so those are held constant
     rather than their number. The sessions of the latest turns still wait for their answers.
     """
-    under_way: deque[str] = deque(maxlen=clients - 1)
+    under_way: deque[str] = deque(maxlen=clients_of(setup) - 1)
     while True:
-        if _has_room(conversations, open_tokens):
+        busy = set(under_way)
+        idle = [each for each in conversations if each.session not in busy]
+        if not idle or _has_room(conversations, setup):
             conversations.append(chosen := next(new))
         else:
-            chosen = chance.choice([c for c in conversations if c.session not in under_way])
+            chosen = chance.choice(idle)
         under_way.append(chosen.session)
         yield chosen.next_turn()
         if not chosen.turns_left:

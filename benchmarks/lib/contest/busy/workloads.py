@@ -38,6 +38,17 @@ class Request(NamedTuple):
     answer_tokens: int
 
 
+class Conversations(NamedTuple):
+    """The sizes of a workload's conversations. A pair of numbers is a range."""
+
+    system_tokens: int = 512
+    """All conversations begin with one system prompt of this length."""
+    first_question_tokens: tuple[int, int] = (1000, 3000)
+    question_tokens: tuple[int, int] = (60, 240)
+    turns: tuple[int, int] = (8, 32)
+    """A conversation ends earlier if it would outgrow the model's context."""
+
+
 class Setup(NamedTuple):
     """All that a run depends on, apart from its arm and its seed."""
 
@@ -55,6 +66,10 @@ class Setup(NamedTuple):
     clients_per_engine: int = 5
     """Each client has one turn in flight, so five hold about 0.3 of an engine's cache."""
     answer_tokens: tuple[int, int] = (8, 32)
+    conversations: Conversations = Conversations()
+    settling_turns: int = 160
+    """Nearly every open conversation has a turn among these, so the opening no longer shows."""
+    measured_turns: int = 200
 
     @property
     def has_turns(self) -> bool:
@@ -80,11 +95,21 @@ _TURNS = Setup(
     open_share=1.7,
 )
 _SATURATED = _TURNS._replace(clients_per_engine=18, answer_tokens=(16, 64))
+_QUEUED = _SATURATED._replace(
+    engines=1,
+    clients_per_engine=320,
+    open_share=2.25,
+    conversations=Conversations(4096, (128, 384), (16, 48), (4, 10)),
+    settling_turns=400,
+    measured_turns=1000,
+)
+"""A conversation returns behind the whole queue, so hits need short ones and a larger store."""
 TURNS_VARIANTS = {
     "turns_few": _TURNS._replace(open_share=1.2),
     "turns_many": _TURNS._replace(open_share=3.0),
     "turns_round_robin": _TURNS._replace(is_sticky=False),
-    "turns_large_store": _TURNS._replace(memory_bytes=4 * _TURNS.memory_bytes),
+    # This store evicts no conversation, so only the engines' caches need to settle.
+    "turns_large_store": _TURNS._replace(memory_bytes=4 * _TURNS.memory_bytes, settling_turns=40),
 }
 WORKLOADS = {
     "prefixes": Workload(OFFLOADING, Setup()),
@@ -95,6 +120,7 @@ WORKLOADS = {
     "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
     "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE)),
     "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD,)),
+    "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
 QUICK_WORKLOADS = [name for name in WORKLOADS if not name.startswith("turns_")]

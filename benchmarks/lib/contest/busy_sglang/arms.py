@@ -15,7 +15,7 @@ from ..busy.workloads import TOKEN_BYTES
 from ..busy.workloads import Setup as NodeSetup
 from . import manual
 from .manual import BACKEND_CONFIG, Options
-from .workloads import GPU_BYTES, HICACHE, MOONCAKE, Setup
+from .workloads import GPU_BYTES, HICACHE_OPTIONS, MOONCAKE, Setup
 
 DEFAULT_RATIOS = {"cache": 2.0, "buffer_only": 1.2}
 """SGLang's host pool has so many times the size of its GPU's pool, by its mode."""
@@ -28,16 +28,18 @@ class Store(NamedTuple):
     """The store's own processes."""
 
 
-def start(stack: ExitStack, arm: str, setup: Setup, more: Options, logs: Path) -> Store:
+def start(
+    stack: ExitStack, arm: str, setup: Setup, more: Options, logs: Path, package: Path
+) -> Store:
     """``more`` has options of SGLang that replace those of the arm."""
     ours = manual.first_command()
     plain = {name: ours[name] for name in ("page_size", "enable_hierarchical_cache")}
-    if arm == HICACHE:
+    if arm in HICACHE_OPTIONS:
         others = {name: value for name, value in more.items() if "host_memory_mode" not in name}
-        return Store(plain | others | {"hicache_ratio": setup.pools}, [])
+        return Store(plain | HICACHE_OPTIONS[arm] | others | {"hicache_ratio": setup.pools}, [])
     if arm == MOONCAKE:
         return _mooncake(stack, plain | more, setup, logs)
-    return _p2pkv(stack, ours | more, setup, logs)
+    return _p2pkv(stack, ours | more, setup, logs, package)
 
 
 def store_bytes(options: Options, setup: Setup) -> int:
@@ -48,8 +50,8 @@ def store_bytes(options: Options, setup: Setup) -> int:
     return setup.memory_bytes - round(setup.engines * ratio * GPU_BYTES)
 
 
-def _p2pkv(stack: ExitStack, options: Options, setup: Setup, logs: Path) -> Store:
-    nodes = Nodes(stack, NodeSetup(memory_bytes=store_bytes(options, setup)), logs)
+def _p2pkv(stack: ExitStack, options: Options, setup: Setup, logs: Path, package: Path) -> Store:
+    nodes = Nodes(stack, NodeSetup(memory_bytes=store_bytes(options, setup)), logs, package=package)
     nodes.fill(options["page_size"] * TOKEN_BYTES)
     backend = options[BACKEND_CONFIG]
     backend = backend | {"p2pkv": backend.get("p2pkv", {}) | nodes.address}

@@ -59,9 +59,13 @@ class Clients:
 
     def _share_prefixes(self) -> None:
         turns = itertools.count()
-        ASYNC_REQUEST_FUNCS["sglang"] = lambda request_func_input, pbar: self._send(
-            request_func_input, next(turns)
-        )
+        chance = random.Random(self._seed)
+
+        async def send(request_func_input: Any, pbar: Any) -> Any:
+            length = chance.randint(*workloads.PREFIX_ANSWER_TOKENS)
+            return await self._send(replace(request_func_input, output_len=length), next(turns))
+
+        ASYNC_REQUEST_FUNCS["sglang"] = send
         arguments = self._arguments(
             "--dataset-name=generated-shared-prefix",
             "--tokenize-prompt",
@@ -69,7 +73,7 @@ class Clients:
             f"--gsp-prompts-per-group={workloads.PROMPTS_PER_PREFIX}",
             f"--gsp-system-prompt-len={workloads.PREFIX_TOKENS}",
             f"--gsp-question-len={workloads.QUESTION_TOKENS}",
-            f"--gsp-output-len={workloads.PREFIX_ANSWER_TOKENS}",
+            f"--gsp-output-len={max(workloads.PREFIX_ANSWER_TOKENS)}",
             f"--max-concurrency={self._setup.clients}",
             f"--seed={self._seed}",
             "--warmup-requests=0",

@@ -88,7 +88,7 @@ class Engine:
 
 def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
     with ExitStack() as stack:
-        store = arms.start(stack, run.arm, run.setup, more, logs)
+        store = arms.start(stack, run.arm, run.setup, more, logs, forks.package)
         engines = [
             Engine(stack, forks, store.options, logs / f"sglang-{number}.log")
             for number in range(run.setup.engines)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from ..busy.report import SHOWN, Comparison, Layout
+from ..busy.report import NO_REGRESSION, SHOWN, Comparison, Layout
 from ..busy.steps import SLEEP_FORMULA
 from ..busy.workloads import TOKEN_BYTES, Run
 from ..report import EARLIER
@@ -20,11 +20,19 @@ MODEL_TOKENS_MAX = 16_384
 GPU_TOKENS = 32_768
 GPU_BYTES = GPU_TOKENS * TOKEN_BYTES
 
-PREFIXES_PER_ENGINE, PREFIX_TOKENS, PROMPTS_PER_PREFIX, PREFIX_ANSWER_TOKENS = 25, 4000, 12, 8
+PREFIXES_PER_ENGINE, PREFIX_TOKENS, PROMPTS_PER_PREFIX = 25, 4000, 12
+PREFIX_ANSWER_TOKENS = (2, 14)
+"""With equal lengths, a batch would end all at once, and no prefill would interrupt a decode."""
 QUESTION_TOKENS = 64
 
 HICACHE, MOONCAKE = "hicache", "mooncake"
-ARMS = (HICACHE, "p2pkv", MOONCAKE)
+HICACHE_OPTIONS = {
+    HICACHE: {},
+    "hicache_lpm": {"schedule_policy": "lpm"},
+    "hicache_write_back": {"hicache_write_policy": "write_back"},
+}
+"""The arms without a store, and the options of SGLang in which they differ."""
+ARMS = (*HICACHE_OPTIONS, "p2pkv", MOONCAKE)
 QUICK_ARMS = (HICACHE, "p2pkv")
 PAIRS = 3
 
@@ -72,7 +80,7 @@ QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
 _FINDS_AS_MUCH = Comparison("found_share", "less", "at least", -0.03)
 COMPARISONS = {
     "prefixes": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.95)],
-    "turns": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.9)],
+    "turns": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.91)],
     "two_engines": [
         Comparison("found_share", "itself", "at least", 0.85),
         Comparison("tokens_per_s", "over", "at least", 1.5),
@@ -83,11 +91,13 @@ COMPARISONS = {
     ],
     **{name: [Comparison("tokens_per_s", "over")] for name in TURNS_VARIANTS},
 }
-_OVER_MOONCAKE = Comparison("tokens_per_s", "over", other_arm=MOONCAKE)
+_OVER_OTHERS = [
+    Comparison("tokens_per_s", "over", other_arm=arm) for arm in ARMS if arm not in QUICK_ARMS
+]
 LAYOUT = Layout(
     NAME,
     dict.fromkeys(WORKLOADS, HICACHE),
-    {name: [*own, _OVER_MOONCAKE] for name, own in COMPARISONS.items()},
+    {name: [*own, *_OVER_OTHERS, NO_REGRESSION] for name, own in COMPARISONS.items()},
     {"requests_per_s": "{:.1f}", **SHOWN, "wrong_pages": "{:.0f}"},
     SLEEP_FORMULA,
 )
