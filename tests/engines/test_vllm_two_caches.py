@@ -77,7 +77,7 @@ def test_an_ample_store_finds_all_that_comes_back_on_any_host(trace):
 def test_long_outputs_saturate_the_engine_and_every_arm_loads_right_blocks(trace, model):
     if version_of("vllm") < (0, 36):
         pytest.skip("the copies of lazy_offload are written for vLLM 0.36")
-    arms = ["inclusive", "lazy_offload", "p2pkv"]
+    arms = ["inclusive", "lazy_offload", *["lazy_tuned"] * (model == "full"), "p2pkv"]
     options = f"--row=1,{SMALL_ENGINE_GB},{AMPLE},0", f"--model={model}", f"--arms={','.join(arms)}"
     code, rows = play(trace, *options)
     assert code == 0

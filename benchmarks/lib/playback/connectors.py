@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from lib.playback.scale import BLOCK_BYTES
-from lib.playback.timing import Background, Link
+from lib.playback.timing import Background, Link, pools_in
 from p2pkv.adapters.cache.job_pool import Job
 
 
@@ -17,8 +17,11 @@ class P2PKVTransfers:
 
     def __init__(self, scheduler: Any, worker: Any, saves: Link, loads: Link) -> None:
         self._background = Background(scheduler._cache), Background(worker._cache)
-        worker._cache.store_pool.submit = worker._cache.store_pool.deletes.submit = saves.submit
-        worker._cache.load_pool.dispatcher.submit = loads.submit
+        for pool, link in (worker._cache.store_pool, saves), (worker._cache.load_pool, loads):
+            # In release 0.8, each load passes through a dispatcher, and must be delayed only once.
+            dispatcher = getattr(pool, "dispatcher", None)
+            for entry in [dispatcher] if dispatcher else [pool, *pools_in(pool)]:
+                entry.submit = link.submit
         # vLLM would take the counters in every step, and discard them.
         self._stats = scheduler.get_kv_connector_stats, worker.get_kv_connector_stats
         scheduler.get_kv_connector_stats = lambda: None

@@ -22,7 +22,14 @@ from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.request import Request, RequestStatus
 
-from lib.playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, CROWDED_SHARE, Conditions
+from lib.playback.scale import (
+    ANSWER_TOKENS,
+    BLOCK_BYTES,
+    BLOCK_TOKENS,
+    CROWDED_SHARE,
+    ENGINE_BLOCK_TOKENS,
+    Conditions,
+)
 from lib.playback.timing import VirtualTime
 from lib.playback.turns import Turn
 from lib.playback.worker import TOKEN
@@ -38,6 +45,10 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
 # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
 # In release 0.6, this constant is in the module of lookups.
 getattr(scheduler, "hits", scheduler.lookups).FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+# A step examines as many tokens of free blocks as in the real engine. Several modules import this.
+for _module in vars(scheduler).values():
+    if hasattr(_module, "STEP_BLOCKS_MAX"):
+        _module.STEP_BLOCKS_MAX //= TRACE_BLOCK_TOKENS // ENGINE_BLOCK_TOKENS
 # Lookups do not spend real time on waiting for the launch of their step.
 connector.LAUNCH_S = 1e-9
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
@@ -56,11 +67,22 @@ def hash_of(block: int) -> bytes:
 
 
 class Engine:
-    """An engine with a cache of ``blocks``, whose requests have up to ``longest`` blocks."""
+    """An engine with a cache of ``blocks``, whose requests have up to ``longest`` blocks.
+
+    Its ``max_num_batched_tokens`` has room for ``batch_steps`` steps.
+    """
 
     def __init__(
-        self, model: Path, blocks: int, longest: int, transfer: Any, conditions: Conditions
+        self,
+        model: Path,
+        blocks: int,
+        longest: int,
+        batch_steps: int,
+        transfer: Any,
+        conditions: Conditions,
     ) -> None:
+        step_tokens = conditions.step_blocks * BLOCK_TOKENS
+        tuning = {"max_num_scheduled_tokens": step_tokens} if batch_steps > 1 else {}
         gc.disable()  # The start makes many objects and no garbage.
         self._llm = vllm.LLM(
             model=str(model),
@@ -72,11 +94,12 @@ class Engine:
             dtype="float32",
             block_size=BLOCK_TOKENS,
             max_model_len=(longest + 1) * BLOCK_TOKENS,
-            max_num_seqs=min(REQUESTS_MAX, conditions.step_blocks * BLOCK_TOKENS),
-            max_num_batched_tokens=conditions.step_blocks * BLOCK_TOKENS,
+            max_num_seqs=min(REQUESTS_MAX, step_tokens),
+            max_num_batched_tokens=batch_steps * step_tokens,
             num_gpu_blocks_override=blocks + 1,  # vLLM keeps one block empty.
             kv_cache_memory_bytes=(blocks + 1) * BLOCK_BYTES,
             kv_transfer_config=transfer,
+            **tuning,
         )
         gc.enable()
         self._core = core = self._llm.llm_engine.engine_core.engine_core

@@ -13,9 +13,16 @@ from typing import Any
 from fleet import NODES
 from modelless import PATIENT
 
-import p2pkv
-from lib.earlier import variables_with
-from lib.playback.scale import BLOCK_BYTES, INCLUSIVE, LAZY_OFFLOAD, Case, Conditions
+from lib.earlier import CURRENT, variables_with
+from lib.playback.scale import (
+    BLOCK_BYTES,
+    INCLUSIVE,
+    LAZY_OFFLOAD,
+    LAZY_TUNED,
+    TUNED_BATCH_STEPS,
+    Case,
+    Conditions,
+)
 from lib.playback.timing import TIMEOUT_S
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.store.objects import extent_bytes
@@ -52,7 +59,7 @@ class EngineFailed(Exception):
 
 @cache
 def _forks() -> Any:
-    os.environ.update(VARIABLES | variables_with(Path(p2pkv.__file__).parents[1]))
+    os.environ.update(VARIABLES | variables_with(CURRENT))
     os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["lib.playback.engine"])
@@ -133,14 +140,15 @@ class Hosts:
         model: Path,
         logs: Path,
     ) -> None:
-        self._cluster = None if arm == LAZY_OFFLOAD else start_nodes(stack, case)
+        self._cluster = None if arm in (LAZY_OFFLOAD, LAZY_TUNED) else start_nodes(stack, case)
         options = (conditions.options or {}) | ({"late_saves": False} if arm == INCLUSIVE else {})
+        sizes = case.engine_blocks, longest, TUNED_BATCH_STEPS if arm == LAZY_TUNED else 1
         self.engines = []
         for name in (f"n{number}" for number in range(case.hosts)):
             log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{arm}_{name}.log"
             transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
             transfer |= self._connector(case, options | {"host": name})
-            engine = EngineProcess(log, model, case.engine_blocks, longest, transfer, conditions)
+            engine = EngineProcess(log, model, *sizes, transfer, conditions)
             self.engines.append(stack.enter_context(closing(engine)))
 
     def _connector(self, case: Case, given: dict[str, Any]) -> dict[str, Any]:

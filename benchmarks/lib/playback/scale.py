@@ -18,7 +18,13 @@ TOKEN_S = 0.025
 """Otherwise outputs have the trace's lengths, and each token takes this long."""
 CROWDED_SHARE = 0.9
 """The running requests of a crowded engine hold this fraction of its cache."""
-P2PKV, INCLUSIVE, LAZY_OFFLOAD = ARMS = "p2pkv", "inclusive", "lazy_offload"
+ENGINE_BLOCK_TOKENS = 16
+"""The real engine has vLLM's default block size."""
+TUNED_BATCH_STEPS = 4
+"""The tuned lazy offloading sets ``max_num_batched_tokens`` to this many steps, since that option
+also decides how far ahead of the evictions it saves."""
+ARMS = "p2pkv", "inclusive", "lazy_offload", "lazy_tuned"
+P2PKV, INCLUSIVE, LAZY_OFFLOAD, LAZY_TUNED = ARMS
 MODELS = "full", "window", "recurrent"
 
 

@@ -85,6 +85,12 @@ class Link:
                 job.run()
 
 
+def pools_in(owner: Any) -> list[JobPool]:
+    """Returns an object's pools and their own pools, which differ between releases."""
+    own = [pool for pool in vars(owner).values() if isinstance(pool, JobPool)]
+    return [*own, *(inner for pool in own for inner in pools_in(pool))]
+
+
 class Background:
     """Runs the jobs of a cache's pools on the engine's thread, when that settles them.
 
@@ -95,8 +101,7 @@ class Background:
     def __init__(self, cache: Any) -> None:
         self._threaded = [cache._lookups, cache.fetch_pool]
         self._jobs: deque[Job] = deque()
-        pools = [pool for pool in vars(cache).values() if isinstance(pool, JobPool)]
-        for pool in (*pools, cache.store_pool.deletes, cache.load_pool.pool_for(is_local=True)):
+        for pool in pools_in(cache):
             if pool not in self._threaded:
                 pool.submit = self._queue
 
