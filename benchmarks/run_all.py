@@ -28,18 +28,20 @@ STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp
 BUSY = "engines.py --json --pairs 3 --rounds busy --workloads"
 SECTIONS = {
     "turns": [
-        f"{BUSY} turns_saturated",
+        f"{BUSY} turns_saturated,turns_queued",
         f"{BUSY} turns --arms p2pkv,offloading,lazy_offload,mooncake,file_tier",
         f"{BUSY} turns_large_store --arms p2pkv,offloading",
     ],
     "two_caches": [
-        f"two_caches.py {AGENTIC} --arms p2pkv,inclusive,lazy_offload --json",
+        f"two_caches.py {AGENTIC} --arms p2pkv,inclusive,lazy_offload,lazy_tuned --json",
         f"two_caches.py {AGENTIC} --short-outputs --json",
     ],
     "busy": [f"{BUSY} two_engines --arms p2pkv,offloading,mooncake,file_tier", f"{BUSY} decode"],
     "sglang": [
         "engines.py --json --pairs 3 --rounds sglang --workloads prefixes,turns,two_engines "
-        "--arms p2pkv,hicache"
+        "--arms p2pkv,hicache,hicache_lpm",
+        "engines.py --json --pairs 3 --rounds sglang --workloads turns_tight "
+        "--arms p2pkv,hicache,hicache_write_back",
     ],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "

@@ -100,7 +100,7 @@ _QUEUED = _SATURATED._replace(
     clients_per_engine=320,
     open_share=2.25,
     conversations=Conversations(4096, (128, 384), (16, 48), (4, 10)),
-    settling_turns=400,
+    settling_turns=700,  # Exclusive caching turns on during the first pass through the queue.
     measured_turns=1000,
 )
 """A conversation returns behind the whole queue, so hits need short ones and a larger store."""
