@@ -17,11 +17,11 @@ class P2PKVTransfers:
 
     def __init__(self, scheduler: Any, worker: Any, saves: Link, loads: Link) -> None:
         self._background = Background(scheduler._cache), Background(worker._cache)
-        for pool, link in (worker._cache.store_pool, saves), (worker._cache.load_pool, loads):
-            # In release 0.8, each load passes through a dispatcher, and must be delayed only once.
-            dispatcher = getattr(pool, "dispatcher", None)
-            for entry in [dispatcher] if dispatcher else [pool, *pools_in(pool)]:
-                entry.submit = link.submit
+        for pool in worker._cache.store_pool, *pools_in(worker._cache.store_pool):
+            pool.submit = saves.submit
+        # A load is queued only when it is due, since its deadline follows the real clock.
+        loader, start = worker._worker._loader, worker._worker._loader.start
+        loader.start = lambda *step: loads.submit(Job(partial(start, *step), lambda why: None))
         # vLLM would take the counters in every step, and discard them.
         self._stats = scheduler.get_kv_connector_stats, worker.get_kv_connector_stats
         scheduler.get_kv_connector_stats = lambda: None

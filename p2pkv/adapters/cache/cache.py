@@ -375,6 +375,7 @@ class Cache:
         *,
         ttl: float | None = None,
         skip_present: bool = False,
+        size: int | None = None,
         **options: Any,
     ) -> list[Any]:
         """Stores values, each given as one buffer or as several.
@@ -386,10 +387,11 @@ class Cache:
 
         ``options`` are the same as for ``Client.put_from``. By default, ``cost`` is estimated from
         the engine's prefill speed, if that is known. A ``timeout`` can only shorten the cache's own
-        timeout for the put (see ``patience``).
+        timeout for the put (see ``patience``). ``size`` is the total bytes of all values, if the
+        caller knows it.
         """
         _check_pairs("values", values, keys)
-        size = sum(map(size_of, values))
+        size = sum(map(size_of, values)) if size is None else size
         if cost := self._cost_of(keys, size, options.get("cost")):
             options["cost"] = cost
         if skip_present:

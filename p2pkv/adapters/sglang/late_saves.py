@@ -95,6 +95,7 @@ class LateSaver:
         self.pool_tokens = self._scheduler.max_total_num_tokens
         self._stride = max(1, NAME_TOKENS // cache.page_size)
         self._policy = Policy(self.pool_tokens, self._stride * cache.page_size)
+        self._policy.capacity = lambda: self.backend.toucher.capacity if self.backend else 0
         self._forecast = EvictionForecast(self.pool_tokens)
 
     # -- for the backend
