@@ -365,6 +365,7 @@ class Scheduler:
         """
         scheduler, queue = self._scheduler, self.queue
         dispatch, prefetch = scheduler._request_dispatcher, scheduler._prefetch_kvcache
+        is_attached_late = self.is_serving
 
         def dispatch_and_tell(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
@@ -372,6 +373,8 @@ class Scheduler:
             # Write back first: a sleep counts as a weight update, during which nothing is saved.
             if draining.releases_gpu_pool(message):
                 self._write_back(observer, SLEEP_FLUSH_S)
+            elif is_attached_late and kind == "ShutdownReq":  # Under Ray, no later hook runs.
+                self._write_back(observer, draining.SHUTDOWN_FLUSH_S)
             if is_update := TOUCHES_WEIGHTS(kind):
                 observer.update_begins(bool(WRITES_WEIGHTS(kind)))
             if queue.is_wanted and draining.flushes(message):
@@ -417,7 +420,7 @@ class Scheduler:
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)
         at_shutdown = guarded(lambda _: self._write_back_at_shutdown(observer))
-        if self.is_serving:  # It is too late to wrap the event loop.
+        if is_attached_late:  # It is too late to wrap the event loop.
             precede(scheduler, "release_host_resources", at_shutdown)
         else:  # This also works under Ray, which releases nothing.
             follow(scheduler, "run_event_loop", at_shutdown)
