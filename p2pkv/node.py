@@ -661,7 +661,6 @@ class Node:
             self._sessions.note_transfers(self._listeners.transfers())
             self._sessions.reap(now)
             self._handlers.sharing.quarantine.reap(now)
-            self._handlers.allocating.local_quarantine.reap(now)
             self._listeners.data.drop_stalled(now)
             for recovery in self._store.recoveries:
                 recovery.log_outcome(now)
@@ -669,8 +668,6 @@ class Node:
             self._publish_serving_deadlines()
             if self._store.erase():
                 await asyncio.sleep(ERASING_PAUSE_S)
-            elif self._handlers.allocating.local_quarantine.held_bytes:
-                await asyncio.sleep(HOUSEKEEPING_S)  # The quarantine ignores longer pauses.
             else:
                 await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
 

@@ -21,7 +21,7 @@ from p2pkv.server.admission import Admission
 from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
 from p2pkv.server.core import ServerCore
-from p2pkv.server.quarantine import LOCAL_WAIT_NS, Quarantine
+from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.sessions import ALLOCS_MAX, Session, Sessions
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
@@ -44,8 +44,6 @@ class Allocating:
         """True if clients on other hosts can write to the arena, which needs UCX on the node."""
         self._admission = admission
         self._quarantine = quarantine
-        self.local_quarantine = Quarantine(journal.store, LOCAL_WAIT_NS)
-        """Holds the extents that a dead local client's GPU may still write to."""
         self._arrivals = arrivals
         self._core = core
         self._journal = journal

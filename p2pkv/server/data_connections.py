@@ -290,8 +290,6 @@ class DataServer:
     def _take(self, event: events.Event) -> None:
         if isinstance(event, events.LogsWait):
             self._handlers.journal.wake()
-        elif isinstance(event, events.Quarantined) and event.local:
-            self._handlers.allocating.local_quarantine.add(event.items, proven=True)
         elif isinstance(event, events.Quarantined):
             self._handlers.allocating.quarantine(event.items, bool(event.proven))
         elif event.connection in self._streams:  # A replication stream's only event is its end.

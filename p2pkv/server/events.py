@@ -87,13 +87,11 @@ class LogsWait(_Event, tag=6):
 
 
 class Quarantined(_Event, tag=7):
-    """Aborted extents that late writes may still reach. Python takes over their references."""
+    """Aborted extents that RDMA writes may still reach. Python takes over their references."""
 
     items: list[Object]
     proven: int
     """See ``Quarantine.add``."""
-    local: int
-    """True if the writer ran on this host."""
 
 
 class Unsynced(_Event, tag=8):

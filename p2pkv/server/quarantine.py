@@ -17,10 +17,6 @@ a new write. So such an extent is quarantined:
 
 The quarantined memory is bounded in both cases, because remote clients get no more extents while
 ``Quarantine.full`` is true.
-
-The extents of a local client that closes its connection are quarantined too, separately and for
-``LOCAL_WAIT_NS``. The kernel may close a killed process's socket before the GPU's driver has
-stopped its DMA. The length of that window has not been measured on a real GPU.
 """
 
 from __future__ import annotations
@@ -34,7 +30,6 @@ from p2pkv.store.store import Store
 
 ARENA_DIVISOR: Final = 8
 """The quarantine is full at ``1 / ARENA_DIVISOR`` of the arena. One batch may overshoot that."""
-LOCAL_WAIT_NS: Final = 2_000_000_000
 TICK_MAX_NS: Final = 200_000_000
 """The most time that one call of ``reap`` counts, so that a pause of the node is not counted."""
 
@@ -86,4 +81,4 @@ class Quarantine:
         return freed
 
 
-__all__ = ["ARENA_DIVISOR", "LOCAL_WAIT_NS", "TICK_MAX_NS", "Quarantine"]
+__all__ = ["ARENA_DIVISOR", "TICK_MAX_NS", "Quarantine"]

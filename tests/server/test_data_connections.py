@@ -416,11 +416,7 @@ async def test_shared_extents_outlive_allocation_and_session_and_go_with_the_con
         assert len(places) > 10
         assert not [p for p in places if p[0] < offset + MIB and offset < p[1]]
         assert node.store.stats().retiring == 1
-    quarantine = node.host.handlers.allocating.local_quarantine
-    await until(lambda: quarantine.held_bytes, "the extent is in quarantine")
-    for second in range(1, 100):
-        quarantine.reap(second * 10**9)
-    assert node.store.stats().retiring == 0
+    await until(lambda: node.store.stats().retiring == 0, "the extent is free")
 
 
 async def test_memory_is_not_shared_with_a_repeat_of_what_was_given_back(node: DataNode) -> None:

@@ -68,7 +68,6 @@ async def node(arena):
     async with DataNode(arena, arriving=Checksums.SENT) as node:
         node.store.take_pages(arena.size)
         yield node
-    end_local_quarantine(node)
     assert leaked_bytes(node.store) == quarantine_of(node).held_bytes
 
 
@@ -80,11 +79,6 @@ async def writer(node):
 
 def quarantine_of(node):
     return node.host.handlers.sharing.quarantine
-
-
-def end_local_quarantine(node):
-    for tick in range(1, 100):
-        node.host.handlers.allocating.local_quarantine.reap(tick * S)
 
 
 def used(node):
@@ -238,7 +232,7 @@ async def test_a_node_that_verifies_nothing_stores_the_checksum_as_given(arena):
 
 
 @pytest.mark.parametrize("how", ["late", "closed", "dropped"])
-async def test_only_extents_that_a_nic_or_gpu_may_still_reach_are_quarantined(node, writer, how):
+async def test_only_extents_that_rdma_may_still_reach_are_quarantined(node, writer, how):
     remote = await writer.fill({b"r": bytes(1000)}, remote=True)
     local = await writer.fill({b"l": b"v"})
     if how == "late":
@@ -249,9 +243,6 @@ async def test_only_extents_that_a_nic_or_gpu_may_still_reach_are_quarantined(no
         await writer.send(bytes(64))
     quarantine = quarantine_of(node)
     await until(lambda: quarantine.held_bytes, "the extent is in quarantine")
-    # A killed process's GPU may still be copying.
-    assert used(node) - quarantine.held_bytes == (extent_bytes(1) if how == "closed" else 0)
-    end_local_quarantine(node)
     assert used(node) == quarantine.held_bytes == extent_bytes(1000)
     assert quarantine.unproven_bytes == (used(node) if how == "dropped" else 0)
 

@@ -99,17 +99,15 @@ static void pass_request(Connection *c, const uint8_t *message) {
         c->state = P2PKV_AT_PAYLOAD;
 }
 
-static void pass_quarantined(Connection *c, struct p2pkv_items *objects, bool proven, bool local) {
+static void pass_quarantined(Connection *c, struct p2pkv_items *objects, bool proven) {
     if (objects->count == 0)
         return;
     /* These extents may fill the quarantine, whose size only Python tracks. So ALLOCs of RDMA
      * writers need Python's approval until Python sets the flag again. */
-    if (!local)
-        __atomic_store_n(&c->service->admits_remote, 0, __ATOMIC_RELAXED);
-    struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_QUARANTINED, 3);
+    __atomic_store_n(&c->service->admits_remote, 0, __ATOMIC_RELAXED);
+    struct p2pkv_packer *out = p2pkv_add_event(c, P2PKV_EVENT_QUARANTINED, 2);
     p2pkv_add_items(out, objects);
     p2pkv_add_uint(out, proven);
-    p2pkv_add_uint(out, local);
 }
 
 void p2pkv_answer_after_sync(Connection *c, uint64_t number, const struct p2pkv_packer *body,
@@ -320,7 +318,7 @@ static enum p2pkv_step take_extents(Connection *c, const struct p2pkv_session *s
     }
     struct p2pkv_items quarantined = {0};
     p2pkv_extents_abort(c->service, &c->request, &quarantined);
-    pass_quarantined(c, &quarantined, true, false);
+    pass_quarantined(c, &quarantined, true);
     return permitted && !commits ? answer_outcome(c, now) : P2PKV_STEP_PASSED;
 }
 
@@ -550,10 +548,9 @@ void p2pkv_connection_end(Connection *c) {
         p2pkv_abort_values(c->service->store, &c->request);
     if (c->state == P2PKV_AT_ALLOCATING)
         p2pkv_extents_cancel(c->service, &c->extents, &c->request);
-    struct p2pkv_items remote = {0}, local = {0};
-    p2pkv_extents_end(c->service, &c->extents, &remote, c->closed_by_peer ? &local : NULL);
-    pass_quarantined(c, &remote, c->closed_by_peer, false);
-    pass_quarantined(c, &local, true, true);
+    struct p2pkv_items quarantined = {0};
+    p2pkv_extents_end(c->service, &c->extents, &quarantined);
+    pass_quarantined(c, &quarantined, c->closed_by_peer);
     p2pkv_copies_end(c);
     p2pkv_unreserve(c->service->store, &c->reservation);
     p2pkv_unlock(c->service->store);

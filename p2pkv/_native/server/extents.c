@@ -191,12 +191,9 @@ void p2pkv_extents_expire(Service *service, const Extents *extents, uint64_t now
     }
 }
 
-void p2pkv_extents_end(Service *service, Extents *extents, struct p2pkv_items *remote,
-                       struct p2pkv_items *local) {
-    for (size_t i = 0; i < extents->count; i++) {
-        struct p2pkv_items *quarantined = extents->all[i].remote ? remote : local;
-        abort_one(service, extents->all[i].ref, quarantined != NULL, quarantined);
-    }
+void p2pkv_extents_end(Service *service, Extents *extents, struct p2pkv_items *quarantined) {
+    for (size_t i = 0; i < extents->count; i++)
+        abort_one(service, extents->all[i].ref, extents->all[i].remote, quarantined);
     charge(service, extents, -extents->bytes, -extents->count);
     free(extents->all);
     *extents = (Extents){0};

@@ -8,7 +8,7 @@
  * arrive late. Reusing the memory could then corrupt another value. So the connection holds a
  * reference to each extent from its ALLOC until the client lists it in a COMMIT or ABORT, or the
  * connection closes. If the allocation expires or its bucket is dropped, the commit fails, but the
- * memory is not freed early. Extents that a NIC or GPU may reach even after an ABORT or a close are
+ * memory is not freed early. Extents that RDMA writes may reach even after an ABORT or a close are
  * *quarantined*: server/quarantine.py delays their reuse.
  *
  * The caller holds the store's lock for all functions that take `service`. */
@@ -70,9 +70,8 @@ void p2pkv_extents_abort(struct p2pkv_service *service, struct p2pkv_request *re
  * referenced, because the client may still write to it. */
 void p2pkv_extents_expire(struct p2pkv_service *service, const struct p2pkv_extents *extents,
                           uint64_t now);
-/* Aborts all extents of a connection that has closed, and quarantines them in `remote` or `local`,
- * by their writer. If `local` is NULL, a local writer's extents are freed. */
+/* Aborts all extents of a connection that has closed. */
 void p2pkv_extents_end(struct p2pkv_service *service, struct p2pkv_extents *extents,
-                       struct p2pkv_items *remote, struct p2pkv_items *local);
+                       struct p2pkv_items *quarantined);
 
 #endif
