@@ -97,6 +97,7 @@ _TURNS = Setup(
 _SATURATED = _TURNS._replace(clients_per_engine=18, answer_tokens=(16, 64))
 _QUEUED = _SATURATED._replace(
     engines=1,
+    memory_bytes=round(2.25 * _TURNS_CACHE_TOKENS * TOKEN_BYTES),
     clients_per_engine=320,
     open_share=2.25,
     conversations=Conversations(4096, (128, 384), (16, 48), (4, 10)),
