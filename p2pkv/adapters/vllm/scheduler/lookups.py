@@ -126,14 +126,15 @@ class Lookups:
     def begin(
         self, record: RequestLookups, question: Question, now: int, *, is_due: bool = True
     ) -> None:
-        """Starts a request's lookup. With ``is_due``, it has priority over lookahead lookups."""
+        """Starts a request's lookup. Without ``is_due``, nothing waits for it yet, so it has a low
+        priority and takes none of the caller's time."""
         blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
         record.under_way, record.blocks = found, record.blocks or blocks
         self._of_step.add(found)
         began = time.perf_counter()
         reads_indexes = self._placer.reads_indexes(question.compute_s)
-        is_inline = reads_indexes and self._fits_inline(question, is_due)
+        is_inline = reads_indexes and is_due and self._fits_inline(question)
         with suppress(P2PKVError):  # The search gets the same error, and reports a miss.
             if is_inline and self._look_up_locally(found):
                 self._count(found, began)
@@ -154,16 +155,16 @@ class Lookups:
 
         self._cache.submit_lookup(Job(run, lambda why: self._end(found, began)), ahead=not is_due)
 
-    def _fits_inline(self, question: Question, is_due: bool) -> bool:
+    def _fits_inline(self, question: Question) -> bool:
         """Returns True if the step's budget allows this lookup on the caller's thread, and charges
-        it. A long prompt takes the engine's time only if the engine waits for it."""
+        it."""
         layers = question.layers
         keys = sum(
             question.tokens_max // group.block_tokens * question.keys.shards(group)
             for group in layers.full or layers.groups
         )
         total = self._inline_keys + max(keys, INLINE_KEYS_MAX // LOOKUPS_MAX)
-        if total > INLINE_KEYS_MAX or not (is_due or question.tokens_max <= TOKENS_MAX):
+        if total > INLINE_KEYS_MAX:
             return False
         self._inline_keys = total
         return True
