@@ -73,7 +73,8 @@ class WriteBacks:
         self._running: set[Tracked] = set()
         """The requests that hold blocks, including those that wait for their loads."""
         self._in_flight: dict[int, _InFlight] = {}
-        self._needs: _Need | None = None
+        self._prefilling: set[Tracked] = set()
+        """Those of them that may still have prompt blocks to allocate."""
         self._wanted = 0
         """The requests that wait in this step need about this many blocks."""
         self._kept = 0
@@ -87,25 +88,25 @@ class WriteBacks:
 
     def admitted(self, tracked: Tracked) -> None:
         self._running.add(tracked)
-        self._needs = None
+        self._prefilling.add(tracked)
 
     def released(self, tracked: Tracked) -> None:
         """Notes that a request has finished or was preempted."""
         self._running.discard(tracked)
-        self._needs = None
+        self._prefilling.discard(tracked)
 
     @property
     def _need(self) -> _Need:
-        """Returns the blocks that running requests will soon allocate. It scans them all, so it is
-        computed lazily."""
-        if self._needs is None:
-            size, unfilled = self._layers.block_tokens, 0
-            for tracked in self._running:
-                allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
-                unfilled += max(0, tracked.request.num_tokens // size - allocated) * size
-            answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(self._running)
-            self._needs = _Need(self._blocks(unfilled), answers)
-        return self._needs
+        """Returns the blocks that running requests will soon allocate."""
+        size, unfilled = self._layers.block_tokens, 0
+        for tracked in list(self._prefilling):
+            whole = tracked.request.num_tokens // size
+            allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
+            unfilled += max(0, whole - allocated) * size
+            if tracked.computed >= whole:
+                self._prefilling.remove(tracked)
+        answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(self._running)
+        return _Need(self._blocks(unfilled), answers)
 
     @property
     def _spare(self) -> int:
@@ -194,7 +195,6 @@ class WriteBacks:
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
         self._was_exclusive = is_exclusive
-        self._needs = None
         is_active = (is_exclusive or late.has_dirty) and not late.swept
         is_due = is_active and bool(wanted or late.is_due)
         for job, write_back in self._in_flight.items():
@@ -206,7 +206,6 @@ class WriteBacks:
                 job = self._saving.hold_for_write_back(list(late.swept), late.give_back)
                 self._start(job, late.swept)
         late.end_step()
-        self._needs = None
 
     def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
         write_back.elapsed_s += step_s
