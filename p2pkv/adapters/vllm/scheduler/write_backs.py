@@ -113,12 +113,17 @@ class WriteBacks:
         """Returns the free blocks that running requests will not need soon."""
         return self._held_blocks.free - sum(self._need)
 
+    @property
+    def _allowed(self) -> int:
+        """Returns how many more blocks write-backs may hold without reaching ``saving_share_max``,
+        which would stop ordinary saves too."""
+        held = self._held_blocks
+        return held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
+
     def _room(self, freed: int = 0) -> int:
         """Returns how many more blocks write-backs may hold, counting ``freed`` ones as free."""
-        held = self._held_blocks
-        # Stay below saving_share_max, since reaching it would stop ordinary saves too.
-        allowed = held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
-        return min(self._spare + freed, allowed)
+        # Admissions leave exactly the reserve for outputs, and running requests then use some.
+        return min(self._spare + self._need.answers // 4 + freed, self._allowed)
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
         before, companions = newer[-1] if newer else None, companions_of(selection)
@@ -178,7 +183,8 @@ class WriteBacks:
             return True
         if not self._policy.trusts_write_backs:
             return False
-        if not self._in_flight and self._room() <= 0:
+        # Room for a write-back appears when requests finish, but only if no new one takes it.
+        if not self._in_flight and (self._allowed if self._running else self._room()) <= 0:
             return False
         if not late.would_lose(blocks + self._need.prefills, reused):
             return False
