@@ -3,10 +3,17 @@
 import random
 
 import pytest
+from vllmside import BLOCK, PLAIN, request
 
-from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.exclusive.policy import Policy, StoreState
+from p2pkv.adapters.vllm.metadata import Ageing, Run
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.late_saves import STEP_BLOCKS_MAX, LateSaves
+from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
+from p2pkv.protocol.wire import Touching
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # from importing vLLM
 
@@ -56,6 +63,23 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
     assert len(swept) > 2 * STEP_BLOCKS_MAX
     assert swept == order[: len(swept)]
     assert cache.queue() == order
+
+
+def test_new_requests_leave_room_for_a_write_back_while_many_short_ones_run():
+    cache, policy = Cache(200), Policy(200 * BLOCK, BLOCK)
+    saving, policy.store = Saving(cache.held), StoreState.FULL
+    ageing = Ageing(Touching.SAVED_LATE, 1, {})
+    write_backs = WriteBacks(cache.late, policy, saving, PLAIN, Pace(), ageing)
+    running = {Tracked(request(4 * BLOCK), computed=4): cache.compute(4) for _ in range(50)}
+    for tracked in running:
+        write_backs.admitted(tracked)
+    while not saving.planned:
+        tracked, blocks = running.popitem()
+        write_backs.released(tracked)
+        cache.finish(blocks)
+        assert write_backs.must_wait(Tracked(request(4 * BLOCK)), (), 200)
+        write_backs.step(0, is_prefill=False)
+    assert len(running) > 40
 
 
 def test_a_flush_leaves_out_the_older_copy_of_a_block():
