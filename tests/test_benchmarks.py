@@ -409,7 +409,7 @@ def test_the_benchmark_of_calls_runs_with_threads_and_tasks(tmp_path: Path) -> N
 
 def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:
     results, readme = readme_picture.RESULTS.read_text(), BENCHMARKS.parent / "README.md"
-    (ratio,) = re.findall(r"50 prefixes, two engines.*\n.*\*\*([\d.]+)\*\*", results)
+    (ratio,) = re.findall(r"50 prefixes, two engines.*\n.*\n.*lpm.*\*\*([\d.]+)\*\*", results)
     assert f"share prefixes reach {ratio} times" in " ".join(readme.read_text().split())
 
 

@@ -13,7 +13,7 @@ ROOT = Path(__file__).absolute().parents[2]
 RESULTS, PICTURE = ROOT / "benchmarks/results.md", ROOT / "docs/images/busy-engine.svg"
 LABELS = {
     "conversations on saturated engines": "Conversations, saturated",
-    "conversations of ten clients": "Conversations, sticky routing",
+    "200 waiting requests": "Conversations, long queue",
     "shared prefixes, two engines, round robin": "Shared prefixes, round robin",
     "stores of four times the cache": "Conversations, ample memory",
     "nothing to reuse, one engine, outputs of 512 tokens": "One engine, nothing to reuse",
@@ -22,7 +22,6 @@ LABELS = {
 STORES = {
     "none": "no store",
     "vLLM's `lazy_offload`": "vLLM's lazy_offload",
-    "vLLM's file tier": "vLLM's file tier, with more room",
 }
 WIDTH, MARGIN, BARS_LEFT, BARS_WIDTH, ROWS_TOP, BAR_HEIGHT, GAP = 720, 20, 245, 400, 72, 22, 14
 BLUE, GREY, INK = "#0b57d0", "#d0d4d9", "#202124"
