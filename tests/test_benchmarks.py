@@ -356,6 +356,12 @@ def test_the_readme_names_each_script() -> None:
     assert not [script for script in scripts if f"`{script}`" not in page]
 
 
+def test_servers_that_start_together_get_different_ports() -> None:
+    from lib.compare.processes import free_port
+
+    assert all(len({free_port() for _ in range(64)}) == 64 for _ in range(50))
+
+
 # -- growth
 
 
