@@ -39,7 +39,8 @@ ORDER_WITHIN = {
     "adapters.hints": "hints < retention",
     "adapters.nodes": "health | neighbours | node_choice < hosts < survey",
     "adapters.placement": """
-        directory | offers | relay_buffers | touches < chains < entry_writer | homes
+        directory | local_index | offers | relay_buffers | remote_search | touches
+        < chains < entry_writer | homes
         < search_plan | relay
         < finding | recent < placer
     """,

@@ -181,7 +181,7 @@ def search_only_the_index(llm):
     """Lets the engine skip searches, as it does behind a sticky router. A search finds nothing."""
     lookups = core_of(llm).scheduler.connector._scheduler._lookups
     for _ in range(EMPTY_SEARCHES):
-        lookups._placer.remote_search.searched(1, has_found=False)
+        lookups._placer.note_search(1, has_found=False)
     lookups._search = lambda found: None
 
 

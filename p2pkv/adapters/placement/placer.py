@@ -93,7 +93,7 @@ class Placer:
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
         self.toucher = Toucher(cache)
-        self.remote_search = RemoteSearchPolicy(may_skip=cache.config.compute_bytes_per_s != 0)
+        self._remote_search = RemoteSearchPolicy(may_skip=cache.config.compute_bytes_per_s != 0)
         self._recent = RecentRuns()
         self._successors = Successors()
         self._replacing_since: int | None = None
@@ -162,10 +162,11 @@ class Placer:
         """
         # Exclusive caching learns from the directory if another engine has saved a hit.
         may_be_exclusive = self.toucher.cache_bytes and self.toucher.store is not StoreState.LARGE
-        if last and may_be_exclusive and not self.remote_search.has_saved(last):
-            return False
-        if not (plans and self.remote_search.skips(tail_tokens)):
-            return False
+        with self._lock:
+            if last and may_be_exclusive and not self._remote_search.has_saved(last):
+                return False
+            if not (plans and self._remote_search.skips(tail_tokens)):
+                return False
         due = []
         for plan in plans:
             if run := self._run_to_check(plan, only_whole=True):
@@ -174,6 +175,11 @@ class Placer:
         if due:
             self._cache.submit_lookup(Job(partial(self._refresh, due), lambda _: None), ahead=True)
         return True
+
+    def note_search(self, tail_tokens: int, *, has_found: bool) -> None:
+        """Records whether ``find`` has added to the hit of ``find_local``."""
+        with self._lock:
+            self._remote_search.searched(tail_tokens, has_found=has_found)
 
     def _refresh(self, searches: Sequence[Search]) -> None:
         """Protects or rewrites the directory entries that a search would have read."""
@@ -375,8 +381,8 @@ class Placer:
         if not (self.by_host and positions):
             return
         self._cache.survey_soon()
-        # A chat template may change a prompt's last block in the next turn.
-        self.remote_search.note_saved(chain.names[at] for at in positions[-2:])
+        with self._lock:  # A chat template may change a prompt's last block in the next turn.
+            self._remote_search.note_saved(chain.names[at] for at in positions[-2:])
         marked = set()
         is_announced, known.announcing = known.announcing == positions[0], None
         if is_announced and self._is_usable(chain, known, positions[0]):

@@ -8,7 +8,6 @@ such searches keeps finding nothing.
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 
@@ -22,11 +21,10 @@ then on, one in this many is still searched."""
 
 
 class RemoteSearchPolicy:
-    """Thread-safe. Without ``may_skip``, every tail is searched."""
+    """Not thread-safe. Without ``may_skip``, every tail is searched."""
 
     def __init__(self, *, may_skip: bool) -> None:
         self._short = SHORT_TOKENS if may_skip else 0
-        self._lock = threading.Lock()
         self._empty = self._skipped = 0
         self._saved: OrderedDict[bytes, None] = OrderedDict()
 
@@ -34,24 +32,21 @@ class RemoteSearchPolicy:
         """Returns True if a lookup that lacks this many tokens needs no search."""
         if tail_tokens <= 0:
             return True
-        with self._lock:
-            if tail_tokens > self._short or self._empty < EMPTY_SEARCHES:
-                return False
-            self._skipped = (self._skipped + 1) % EMPTY_SEARCHES
-            return bool(self._skipped)
+        if tail_tokens > self._short or self._empty < EMPTY_SEARCHES:
+            return False
+        self._skipped = (self._skipped + 1) % EMPTY_SEARCHES
+        return bool(self._skipped)
 
     def searched(self, tail_tokens: int, *, has_found: bool) -> None:
         """Records whether a search has found any part of a tail, on another host or on a disk."""
         if 0 < tail_tokens <= self._short:
-            with self._lock:
-                self._empty = 0 if has_found else self._empty + 1
+            self._empty = 0 if has_found else self._empty + 1
 
     def note_saved(self, names: Iterable[bytes]) -> None:
         """Records blocks that this engine saves, and at which a later hit is likely to end."""
-        with self._lock:
-            self._saved.update(dict.fromkeys(names))
-            while len(self._saved) > REMEMBERED_MAX:
-                self._saved.popitem(last=False)
+        self._saved.update(dict.fromkeys(names))
+        while len(self._saved) > REMEMBERED_MAX:
+            self._saved.popitem(last=False)
 
     def has_saved(self, name: bytes) -> bool:
         return name in self._saved

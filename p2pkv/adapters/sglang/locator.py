@@ -215,7 +215,7 @@ class PageLocator:
             return
         search()
         if plans:
-            self._placer.remote_search.searched(tail, has_found=hit() > local)
+            self._placer.note_search(tail, has_found=hit() > local)
 
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)

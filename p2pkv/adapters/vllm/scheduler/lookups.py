@@ -258,7 +258,7 @@ class Lookups:
         self._conclude(found, there, on_disk)
         if (local := found.local_tokens) is not None:
             has_found = found.tokens > max(local, question.own_tokens) or found.is_announced
-            self._placer.remote_search.searched(question.tokens_max - local, has_found=has_found)
+            self._placer.note_search(question.tokens_max - local, has_found=has_found)
 
     def _conclude(self, found: Found, there: Presence, on_disk: set[bytes]) -> None:
         question, blocks, layers = found.question, found.blocks, found.question.layers
