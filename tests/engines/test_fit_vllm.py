@@ -269,14 +269,25 @@ def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
         from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
         from vllm.v1.kv_hints import KvHintsEnvelope
 
+        from p2pkv.adapters.placement import finding
+
+        def marked():
+            for call in spy.mock_calls:
+                yield from call.args[0] if call.kwargs.get("prefetch") else ()
+            for call in index.mock_calls:  # Blocks in local memory need no message.
+                for prefixes, names in call.args[1] if call.kwargs["marks"] else ():
+                    yield from (head + name.hex().encode() for head in prefixes for name in names)
+
         cache, given = adapter_of(llm)._cache, msgspec.convert(hints, KvHintsEnvelope)
-        with mock.patch.object(cache, "present", wraps=cache.present) as spy:
+        with (
+            mock.patch.object(cache, "present", wraps=cache.present) as spy,
+            mock.patch.object(finding, "states_of", wraps=finding.states_of) as index,
+        ):
             llm.llm_engine.add_request("waits", prompt(), vllm_forks.greedy(1), kv_hints=given)
             (request,) = core_of(llm).scheduler.requests.values()
             while llm.llm_engine.has_unfinished_requests():
                 llm.llm_engine.step()
-            marking = lambda: [c.args[0] for c in spy.mock_calls if c.kwargs.get("prefetch")]  # noqa: E731
-            wait_for(lambda: wanted <= set().union(*marking()), "the keys are prefetched")
+            wait_for(lambda: wanted <= set(marked()), "the keys are prefetched")
         vllm_forks.end_saves(llm)
         return list(map(maybe_convert_block_hash, request.block_hashes))
 

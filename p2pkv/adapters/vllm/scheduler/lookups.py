@@ -133,7 +133,10 @@ class Lookups:
         record.under_way, record.blocks = found, record.blocks or blocks
         self._of_step.add(found)
         began = time.perf_counter()
-        reads_indexes = self._placer.reads_indexes(question.compute_s)
+        # A fetch hint asks for the blocks on disk, so its search is never skipped.
+        reads_indexes = (
+            self._placer.reads_indexes(question.compute_s) and not question.hinted_tokens
+        )
         is_inline = reads_indexes and is_due and self._fits_inline(question)
         with suppress(P2PKVError):  # The search gets the same error, and reports a miss.
             if is_inline and self._look_up_locally(found):
