@@ -64,10 +64,11 @@ class Engine:
         parts = Options.read({}), self.keys, BlockNames(BLOCK), cache.pace
         self.matcher = Matcher(self.lookups, None, *parts, writes=True, refused=None)
 
-    def begin(self, names, own=0, **fields):
+    def begin(self, names, own=0, hinted=0, **fields):
         """Returns the lookup of a request that has just arrived."""
         tokens = len(names) * BLOCK + 1
         tracked = Tracked(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
+        tracked.hinted_tokens = hinted * BLOCK
         self.matcher.look_ahead(tracked, clock.monotonic(), own * BLOCK, is_due=True)
         return tracked.lookups.under_way
 
@@ -186,7 +187,7 @@ def test_only_a_trusted_tenant_reads_the_index_and_finds_only_its_own(cluster, e
 
 
 @pytest.mark.parametrize("model", MODELS)
-@pytest.mark.parametrize("case", ["long", "handover", "rate", "tcp", "new"])
+@pytest.mark.parametrize("case", ["long", "handover", "hint", "rate", "tcp", "new"])
 def test_these_lookups_always_search_for_the_rest(engine, model, case):
     a = engine("a", model, **{"rate": {"rate": 0}, "tcp": {"path": "tcp"}}.get(case, {}))
     names = prompt(10 + SHORT_TOKENS // BLOCK + (case == "long"))
@@ -195,7 +196,8 @@ def test_these_lookups_always_search_for_the_rest(engine, model, case):
     a.save(names[:10])
     engine("b", model).save(names)
     params = {BLOCKS_PARAM: len(names)} if case == "handover" else None
-    assert a.hit(names, kv_transfer_params=params) == (len(names), False)
+    hinted = len(names) if case == "hint" else 0
+    assert a.hit(names, hinted=hinted, kv_transfer_params=params) == (len(names), False)
 
 
 def test_searches_resume_once_a_sampled_one_has_found_a_tail(engine):

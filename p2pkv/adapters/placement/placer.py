@@ -12,12 +12,12 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import compress, groupby
 from typing import Any, Literal
 
 from p2pkv import clock
+from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import NotAsked
@@ -47,6 +47,8 @@ from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.prompts import PromptSpan
 from p2pkv.operations.routing import THERE, RoutingTable
 from p2pkv.types import Member
+
+log = logs.logger(__name__)
 
 PlacementOption = Literal["host", "hash"] | None
 
@@ -184,8 +186,11 @@ class Placer:
     def _refresh(self, searches: Sequence[Search]) -> None:
         """Protects or rewrites the directory entries that a search would have read."""
         finder = BlockFinder(self._cache, self._own_homes(), {}, self._run_to_check)
-        with suppress(P2PKVError):
+        try:
             finder.read_entries(searches)
+        except P2PKVError as e:  # A later lookup tries again.
+            log.debug("directory entries were not refreshed: %s", e)
+        else:
             self._repair(finder.plans)
 
     def _repair(self, plans: Iterable[SearchPlan]) -> None:
