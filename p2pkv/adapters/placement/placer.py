@@ -27,15 +27,11 @@ from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.entry_writer import EntryWriter, NewEntries
 from p2pkv.adapters.placement.finding import BlockFinder
+from p2pkv.adapters.placement.home_choice import HomeChooser
 from p2pkv.adapters.placement.homes import (
-    HOMES,
     INTERIM_HOMES,
-    OVERFLOW_HOMES,
     OwnHomes,
-    Successors,
     bucket_of_home,
-    home_in,
-    home_on,
 )
 from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.offers import OfferSender
@@ -45,8 +41,7 @@ from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.errors import P2PKVError, Unreachable
 from p2pkv.operations.prompts import PromptSpan
-from p2pkv.operations.routing import THERE, RoutingTable
-from p2pkv.types import Member
+from p2pkv.operations.routing import THERE
 
 log = logs.logger(__name__)
 
@@ -91,13 +86,12 @@ class Placer:
     ) -> None:
         self._cache = cache
         self.by_host = by_host
-        self._overflows = overflows
+        self._homes = HomeChooser(cache, by_host=by_host, overflows=overflows)
         self._repairs = repairs
         self.offers = OfferSender(cache, by_host=by_host)
         self.toucher = Toucher(cache)
         self._remote_search = RemoteSearchPolicy(may_skip=cache.config.compute_bytes_per_s != 0)
         self._recent = RecentRuns()
-        self._successors = Successors()
         self._replacing_since: int | None = None
         self._revision = 0
         self._entries = EntryWriter(cache, self.toucher.engine, ttl_s, lost_entries)
@@ -185,7 +179,7 @@ class Placer:
 
     def _refresh(self, searches: Sequence[Search]) -> None:
         """Protects or rewrites the directory entries that a search would have read."""
-        finder = BlockFinder(self._cache, self._own_homes(), {}, self._run_to_check)
+        finder = BlockFinder(self._cache, self._homes.own_homes(), {}, self._run_to_check)
         try:
             finder.read_entries(searches)
         except P2PKVError as e:  # A later lookup tries again.
@@ -226,7 +220,7 @@ class Placer:
             # stop the search for a longer hit.
             is_led = self.by_host and not all(search.has_gaps for search in searches)
             searches = [s if s.has_gaps and is_led else self._without_recent(s) for s in searches]
-        return self._own_homes(), searches
+        return self._homes.own_homes(), searches
 
     def shared_blocks(self, chain: Chain, own: int) -> int:
         """See ``RecentRuns.shared_blocks``."""
@@ -258,17 +252,6 @@ class Placer:
         """Clears the cache of recent lookup results, because those blocks may have been lost."""
         self._recent = RecentRuns()
 
-    def _own_homes(self) -> OwnHomes:
-        if not self.by_host or (table := self._cache.client.router.table) is None:
-            return OwnHomes()
-        survey, nodes = self._cache.survey, self._cache.host.nodes - self._cache.calls.health.away
-        return OwnHomes(table, nodes & survey.primaries(table), survey.choice)
-
-    def _usable(self, table: RoutingTable) -> frozenset[Member]:
-        """Returns the nodes that take saves."""
-        survey, failing = self._cache.survey, self._cache.calls.health.failing
-        return (survey.primaries(table) - failing).intersection(survey.choice.sizes)
-
     def can_replace(self, errors: Iterable[P2PKVError]) -> bool:
         """Returns True if blocks whose lookup failed with these errors should be saved again.
 
@@ -280,7 +263,9 @@ class Placer:
         if not kinds:
             return True
         table = self._cache.client.router.table
-        return kinds == {NotAsked} and self.by_host and bool(table and self._usable(table))
+        return (
+            kinds == {NotAsked} and self.by_host and bool(table and self._homes.usable_nodes(table))
+        )
 
     def waits_for_own_node(self, chain: Chain, known: Whereabouts) -> bool:
         """Returns True to skip saving a prompt that is stored on the unavailable local node.
@@ -314,7 +299,7 @@ class Placer:
         """
         if max(known.found.values(), default=HASHED) < INTERIM_HOME_MIN:
             return []
-        if not self._staying_nodes().difference(self._cache.survey.choice.overflowing):
+        if not self._homes.staying_nodes().difference(self._cache.survey.choice.overflowing):
             return []
         return [at for at, home in known.found.items() if home in INTERIM_HOMES]
 
@@ -331,7 +316,7 @@ class Placer:
                 start, end = end, end + len(list(alike))
                 part = of_run[start:end]
                 if home == NOWHERE:
-                    home = self._own_homes().first(chain, part[0])
+                    home = self._homes.own_homes().first(chain, part[0])
                 yield part, home
 
     def keys(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
@@ -352,10 +337,10 @@ class Placer:
         """
         found = sorted(at for at in list(known.found) if at < len(chain.names))
         starts = (part[0] for part, _ in self.spans(chain, known, found))
-        vital = [at for at in starts if self._comes_to_node(chain, known, at)]
+        vital = [at for at in starts if self._homes.comes_to_node(chain, known, at)]
         positions = sorted(at for at in known.entries.union(vital) if at < len(chain.names))
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in positions}
-        doubled = [key for at, key in keys.items() if self._comes_to_node(chain, known, at)]
+        doubled = [key for at, key in keys.items() if self._homes.comes_to_node(chain, known, at)]
         table = self._cache.client.router.table
         return [*keys.values(), *(spare_keys(doubled, table) if table else ())]
 
@@ -390,12 +375,12 @@ class Placer:
             self._remote_search.note_saved(chain.names[at] for at in positions[-2:])
         marked = set()
         is_announced, known.announcing = known.announcing == positions[0], None
-        if is_announced and self._is_usable(chain, known, positions[0]):
+        if is_announced and self._homes.is_usable(chain, known, positions[0]):
             positions = positions[1:]  # That block has its home and its entry.
         for part in _by_run(positions, chain.run):
             first, entry, home = known.writing or (b"", 0, HASHED)
             if first != chain.first(part[0]) or part[0] <= entry:
-                home = self._choose(chain, known, part[0], has_gaps)
+                home = self._homes.choose(chain, known, part[0], has_gaps)
                 known.writing = chain.first(part[0]), part[0], home
                 marked.add(part[0])
             known.saved.update(dict.fromkeys(part, home))
@@ -411,24 +396,9 @@ class Placer:
     def announce(self, chain: Chain, known: Whereabouts, position: int) -> None:
         """Announces in the directory that this block and its successors will be saved later."""
         if self.by_host and position not in known.found:
-            home = known.saved[position] = self._choose(chain, known, position)
+            home = known.saved[position] = self._homes.choose(chain, known, position)
             known.writing, known.announcing = (chain.first(position), position, home), position
             self._publish(chain, known, {position}, announces=True)
-
-    def _is_usable(self, chain: Chain, known: Whereabouts, position: int) -> bool:
-        """Returns False if the node that was chosen for a block has failed since."""
-        table = self._cache.client.router.table
-        return table is not None and self._node_of(chain, known, position) in self._usable(table)
-
-    def _node_of(self, chain: Chain, known: Whereabouts, position: int) -> Member | None:
-        table, (home,) = self._cache.client.router.table, known.homes([position])
-        if table is None or home in (NOWHERE, HASHED):
-            return None
-        return table.owner(bucket_of_home(chain.stem(position), home, table))
-
-    def _comes_to_node(self, chain: Chain, known: Whereabouts, position: int) -> bool:
-        before, here = (self._node_of(chain, known, at) for at in (position - 1, position))
-        return here not in (before, None)
 
     def _publish(
         self, chain: Chain, known: Whereabouts, blocks: set[int], *, announces: bool = False
@@ -436,43 +406,8 @@ class Placer:
         stale = set(blocks) if known.was_saved_before else blocks & known.entries
         known.entries.update(blocks)
         keys = {at: chain.entry_keys(range(at, at + 1))[0] for at in blocks}
-        vital = {at for at in blocks if self._comes_to_node(chain, known, at)}
+        vital = {at for at in blocks if self._homes.comes_to_node(chain, known, at)}
         self._entries.submit(NewEntries(keys, stale, vital, known, chain.run, announces))
-
-    def _choose(
-        self, chain: Chain, known: Whereabouts, position: int, has_gaps: bool = False
-    ) -> int:
-        cache, table = self._cache, self._cache.client.router.table
-        if table is None or not self._overflows:
-            return self._own_homes().first(chain, position)
-        stem, local = chain.stem(position), cache.host.nodes
-        (home_before,) = known.homes([position - 1])
-        bucket, last = None, None
-        if home_before not in (NOWHERE, HASHED):
-            bucket = bucket_of_home(chain.stem(position - 1), home_before, table)
-            last = table.owner(bucket)
-        node = cache.survey.choice.node_for(chain.first(position), local, self._usable(table), last)
-        if node is None:
-            return HASHED
-        cache.survey.written.add(node)
-        homes = HOMES if node in local else self._homes_elsewhere()
-        follows = node == last and not (has_gaps and position % chain.run == 0)
-        if follows and bucket is not None and self._may_follow(chain.stem(position - 1), stem):
-            return home_in(bucket, stem, table, homes)
-        return home_on(node, stem, table, homes)
-
-    def _homes_elsewhere(self) -> range:
-        has_had_node = self._cache.survey.own_zone is not None
-        return INTERIM_HOMES if has_had_node and not self._staying_nodes() else OVERFLOW_HOMES
-
-    def _staying_nodes(self) -> frozenset[Member]:
-        """Returns the nodes of this host that respond, and neither drain nor stop."""
-        cache, table = self._cache, self._cache.client.router.table
-        return cache.host.nodes & self._usable(table) if table else frozenset()
-
-    def _may_follow(self, previous: bytes, run: bytes) -> bool:
-        with self._lock:
-            return previous == run or self._successors.may_follow(previous, run)
 
 
 def _by_run(positions: Sequence[int], run: int) -> Iterator[list[int]]:
