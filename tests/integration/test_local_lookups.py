@@ -230,6 +230,25 @@ def test_inline_lookups_restore_directory_entries(engine):
     assert b.hit(names) == (40, False)
 
 
+def test_a_stopped_remote_node_delays_only_the_directory_refresh(cluster, engine):
+    a, prompts = engine("a"), [prompt(8) for _ in range(24)]
+    for names in prompts:
+        a.save(names)
+    a.cache.client.delete_range(ENTRY_PREFIX)
+    cluster["b"].pause()
+    try:
+        for names in prompts:
+            found = a.begin(names)
+            a.lookups.end_step()
+            assert (found.is_local, found.tokens) == (True, 8 * BLOCK)
+        assert not a.cache._prefetches.idle(0.2), "a refresh waits for the stopped node"
+    finally:
+        cluster["b"].resume()
+    a.settle()
+    b = engine("b")
+    assert {b.hit(names) for names in prompts} == {(8, False)}
+
+
 def test_exclusive_caching_learns_of_a_conversation_from_another_local_engine(engine):
     a, other, own, moved = engine(), engine(), prompt(4), prompt(4)
     a.placer.toucher.cache_bytes, a.placer.toucher.store = MIB, StoreState.FULL
