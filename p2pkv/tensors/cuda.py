@@ -12,6 +12,7 @@ to other processes.
 from __future__ import annotations
 
 import ctypes
+import os
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -23,6 +24,8 @@ from p2pkv.protocol.buffers import address_of
 
 LEGACY_STREAM = 1
 PER_THREAD_STREAM = 2
+_LIBRARY = "libcuda.so.1"
+_NON_BLOCKING = 1
 _DEVICE_ORDINAL = 9
 _PORTABLE = 1
 _MAPPED = 2
@@ -80,6 +83,10 @@ class GpuDriver(Protocol):
         """Starts copying to a GPU, before any later work on the stream. See ``gather``."""
         ...
 
+    def copy_stream(self, device: int, to_device: bool) -> int:
+        """Returns a stream for copies in one direction, which synchronizes with no other stream."""
+        ...
+
     def mark(self, device: int, stream: int) -> Callable[[], None]:
         """Records an event on the stream. Returns a function that waits for it; call that once."""
         ...
@@ -111,7 +118,7 @@ class CudaDriver:
     ``library`` is the name of the driver's library, or a library that is loaded already.
     """
 
-    def __init__(self, library: Any = "libcuda.so.1") -> None:
+    def __init__(self, library: Any = _LIBRARY) -> None:
         try:
             self._cuda = ctypes.CDLL(library) if isinstance(library, str) else library
         except OSError as e:
@@ -119,6 +126,7 @@ class CudaDriver:
         self._contexts: dict[int, int] = {}
         self._beside_legacy: dict[int, int] = {}
         """Per GPU, the stream that replaces the legacy default stream for batched copies."""
+        self._copy_streams: dict[tuple[int, bool], int] = {}
         self._uses_host_addresses: dict[int, bool] = {}
         self.batches = hasattr(self._cuda, "cuMemcpyBatchAsync")
         """True if the driver starts many copies in one call, as it does since CUDA 12.8."""
@@ -203,10 +211,19 @@ class CudaDriver:
         legacy stream, and later work on the legacy stream waits for it.
         """
         if device not in self._beside_legacy:
-            stream = ctypes.c_void_p()
-            self._call("cuStreamCreate", ctypes.byref(stream), ctypes.c_uint(0))
-            self._beside_legacy[device] = stream.value or 0
+            self._beside_legacy[device] = self._new_stream(0)
         return self._beside_legacy[device]
+
+    def copy_stream(self, device: int, to_device: bool) -> int:
+        if (device, to_device) not in self._copy_streams:
+            with self.beside_captures(), self.on(device):
+                self._copy_streams.setdefault((device, to_device), self._new_stream(_NON_BLOCKING))
+        return self._copy_streams[device, to_device]
+
+    def _new_stream(self, flags: int) -> int:
+        stream = ctypes.c_void_p()
+        self._call("cuStreamCreate", ctypes.byref(stream), ctypes.c_uint(flags))
+        return stream.value or 0
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
         event = ctypes.c_void_p()
@@ -359,6 +376,18 @@ def driver() -> GpuDriver:
     if _driver is None:
         _driver = CudaDriver()
     return _driver
+
+
+def is_initialized() -> bool:
+    """Returns True if this process uses CUDA. Neither loads nor initializes the driver."""
+    if _driver is not None:
+        return True
+    try:
+        library = ctypes.CDLL(_LIBRARY, os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    # Importing a framework may load the library. This call fails until someone has called cuInit.
+    return not library.cuDeviceGetCount(ctypes.byref(ctypes.c_int()))
 
 
 @contextmanager

@@ -29,6 +29,9 @@ from p2pkv.tensors.cuda import Runs, Stream
 ON_HOST: Final[Stream] = (HOST, 0)
 """Stands for the stream of the pieces that are in host memory."""
 
+COPY_STREAM: Final = object()
+"""As a call's ``stream``, selects each GPU's ``copy_stream``. The caller must have synchronized."""
+
 _NUMBER_MAX: Final = 1 << 62
 """Addresses and lengths are below this, so that their sums fit the arrays' integers."""
 
@@ -259,7 +262,7 @@ def of_parts(
         if writing and not pool.writable:
             raise InvalidArgument("buffer: must be writable")
         if (kind := (pool.device, type(pool.keep))) not in current:
-            current[kind] = pool.device, _stream_of(pool, stream)
+            current[kind] = pool.device, _stream_of(pool, stream, writing)
         streams[i] = current[kind]
     views = {}
     for i in (found < 0).nonzero()[0].tolist():
@@ -317,8 +320,10 @@ def _pools_of(addresses: Any, lengths: Any, pools: Sequence[DevicePool], np: Any
     return found
 
 
-def _stream_of(pool: DevicePool, given: Any) -> int:
+def _stream_of(pool: DevicePool, given: Any, writing: bool) -> int:
     """Returns the handle of the ``given`` stream, or by default of the pool's current stream."""
+    if given is COPY_STREAM:
+        return cuda.driver().copy_stream(pool.device, writing)
     if given is not None:
         number = getattr(given, "cuda_stream", getattr(given, "ptr", given))
         if not isinstance(number, Integral) or not 0 <= int(number) < _NUMBER_MAX:

@@ -29,7 +29,7 @@ from p2pkv.tensors.header import TensorHeader, decode
 
 STAGE_BYTES = 32 << 20
 STAGES_KEPT = 4
-"""The maximum number of free staging buffers that the process keeps for reuse."""
+"""The process keeps this many free staging buffers for reuse, unless ``keep_stages`` raises it."""
 
 GROUP_KEYS = 16
 """This many tensors are fetched together if their sizes are not known in advance."""
@@ -38,6 +38,7 @@ DEVICE_RUNS_MAX = 256
 """A GPU tensor with more contiguous ranges than this is first made contiguous by torch or cupy."""
 
 _stages: list[memoryview] = []
+_kept = STAGES_KEPT
 _registrations: dict[int, tuple[memoryview, dict[RegisterForRdma, RdmaRegistration]]] = {}
 """The RDMA registrations of staging buffers, by buffer id. They avoid a bounce buffer.
 
@@ -57,7 +58,8 @@ def _take_stage(device: int, register: RegisterForRdma | None) -> memoryview:
     return stage
 
 
-def _give_back(stages: Sequence[memoryview], kept: int = STAGES_KEPT) -> None:
+def _give_back(stages: Sequence[memoryview], kept: int | None = None) -> None:
+    kept = _kept if kept is None else kept
     with _lock:
         _stages.extend(stages)
         _stages[:], surplus = _stages[:kept], _stages[kept:]
@@ -77,8 +79,16 @@ def prepare_stages(device: int, register: RegisterForRdma | None) -> None:
     _give_back([_take_stage(device, register) for _ in range(STAGES_KEPT)])
 
 
+def keep_stages(calls: int) -> None:
+    """Keeps the buffers of this many concurrent calls, since freeing one may wait for kernels."""
+    global _kept
+    _kept = max(_kept, 2 * calls)
+
+
 def forget_stages() -> None:
-    """Frees the pinned memory of the unused stages."""
+    """Frees the pinned memory of the unused stages, and undoes ``keep_stages``."""
+    global _kept
+    _kept = STAGES_KEPT
     _give_back((), kept=0)
 
 

@@ -6,14 +6,16 @@ from __future__ import annotations
 import ast
 import inspect
 import json
-import mmap
 import os
 import re
+import signal
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from importlib.metadata import version
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,7 +26,6 @@ from p2pkv.adapters import mooncake
 from p2pkv.commands.mooncake import SHIM
 from p2pkv.engine_versions import SUPPORTED, folder_of
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(600)]
@@ -96,9 +97,9 @@ def test_the_shim_has_all_that_an_engine_imports_and_calls(engine: str) -> None:
 # -- the engines' classes
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(1, etcd=etcd) as cluster:
+    with Cluster(1, etcd=etcd, prefault=True, memory_limit_bytes=32 << 20) as cluster:
         yield cluster
 
 
@@ -111,7 +112,6 @@ def kv(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, importable: None) -> I
     monkeypatch.setenv("P2PKV_LOOKUP_TIMEOUT_S", "10")
     monkeypatch.setenv("P2PKV_TRANSFER_TIMEOUT_S", "10")
     with cluster.client(timeout=60.0) as client:
-        client.delete_range("")
         yield client
     for name in ("mooncake", "mooncake.store"):
         sys.modules.pop(name, None)
@@ -132,7 +132,7 @@ SETTINGS = {
 
 
 @pytest.fixture
-def vllm(kv: Client, tmp_path: Path) -> Iterator[Any]:
+def vllm(kv: Client, tmp_path: Path, worker: str) -> Iterator[Any]:
     """An engine with vLLM's MooncakeStoreConnector. It inherits this process's ``sys.path``."""
     import vllm_forks
     import vllm_models
@@ -145,35 +145,112 @@ def vllm(kv: Client, tmp_path: Path) -> Iterator[Any]:
         variables["VLLM_RPC_BASE_PATH"] = sockets
         with vllm_forks.Engine(
             vllm_models.tiny(tmp_path / "model"),
-            {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"},
+            {
+                "kv_connector": "MooncakeStoreConnector",
+                "kv_role": "kv_both",
+                "kv_load_failure_policy": "recompute",
+            },
             variables=variables,
-            worker_cls="vllm_stand_ins.WorkerWithoutKernels",
+            worker_cls=f"vllm_stand_ins.{worker}",
         ) as engine:
             yield engine
 
 
 @pytest.mark.vllm
-def test_vllm_saves_finds_and_loads_blocks_and_is_refused_a_gpu(kv: Client, vllm: Any) -> None:
-    from vllm_forks import BLOCK, WHOLE, Failed, prompt
+@pytest.mark.parametrize("worker", ["WorkerWithoutKernels", "WorkerOnMockGpu"])
+def test_vllm_saves_finds_and_loads_blocks(
+    cluster: Cluster, kv: Client, vllm: Any, worker: str
+) -> None:
+    from dying_nodes import kill_during
+    from vllm_forks import BLOCK, WHOLE, prompt
 
     def wipe_cache(llm: Any) -> None:
         for layer in llm.llm_engine.model_executor.driver_worker.model_runner.kv_caches:
             layer.zero_()
 
-    def register_memory_of_a_gpu(_: Any) -> None:
+    def state_of_gpu(llm: Any) -> Any:
+        gpu = llm.llm_engine.model_executor.driver_worker.gpu
+        return gpu.faults, gpu.contexts, gpu.library.copying
+
+    def kill_node_during_load(_: Any, pid: int) -> None:
         from vllm.distributed.kv_transfer import get_kv_transfer_group
 
         store = get_kv_transfer_group().connector_worker.store
-        with mmap.mmap(-1, 4096, prot=0) as reserved:  # A GPU's driver reserves addresses so.
-            store.register_buffer(address_of(memoryview(reserved)), 4096)
+        kill_during(store, "batch_get_into_multi_buffers", pid)
 
     computed = vllm.ask(prompt())
     assert computed.cached == 0
     wait_for(lambda: len(stored(kv)) == WHOLE // BLOCK, "the blocks are not saved")
     vllm.do(wipe_cache)
     assert vllm.ask(prompt()) == (computed.tokens, WHOLE)
-    with pytest.raises(Failed, match=r"ConfigError.*P2PKVConnector"):
-        vllm.do(register_memory_of_a_gpu)
+    if worker == "WorkerOnMockGpu":
+        vllm.do(wipe_cache)
+        vllm.do(kill_node_during_load, cluster["n0"].pid)
+        assert vllm.ask(prompt()).tokens == computed.tokens
+        assert cluster["n0"].wait() == -signal.SIGKILL
+        assert "Failed to get" in vllm.log()
+        assert vllm.do(state_of_gpu) == ([], {3}, {})
+
+
+@pytest.mark.sglang
+def test_sglangs_linker_loads_into_a_gpu_and_reports_a_dead_node(
+    cluster: Cluster, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not version("sglang").startswith("1."):
+        pytest.skip("this test drives the linker of SGLang 1")
+    import torch
+    from dying_nodes import kill_during
+    from sglang.srt.mem_cache.cache_init_params import CacheInitParams
+    from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
+    from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
+    from sglang.srt.mem_cache.storage.mooncake_store import mooncake_direct_linker as module
+    from sglang.srt.runtime_context import SpawnRanks, get_context, publish
+
+    from p2pkv.testing.fakecuda import FakeCuda
+    from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+
+    layers, pages, page, gpu = 10, 6, 16, FakeCuda()
+    latent = torch.randint(1, 255, (layers, 2 * pages * page, 1, 656), dtype=torch.uint8)
+    index = torch.randint(1, 255, (layers, 2 * pages, 132 * page), dtype=torch.uint8)
+    source, target = (
+        [PoolTransfer(PoolName.KV, device_indices=slots, keys=list(map(str, range(pages))))]
+        for slots in torch.arange(2 * pages * page).chunk(2)
+    )
+
+    def load() -> bool:
+        assert linker.lookup("request", target)[-1] == pages
+        assert linker.load("request", target)
+        return bool(linker.finish_layer_wise_loading(linker.start_layer_wise_loading()))
+
+    with ExitStack() as stack:
+        arguments = stack.enter_context(get_context().override_server_args(device="cpu"))
+        publish(arguments, role="scheduler", ranks=SpawnRanks(0))
+        shim = stack.enter_context(FakeTorchGpu(gpu, 3).installed())
+        # These are the buffers of DeepSeek V3.2's pool, which SGLang allocates only on a GPU.
+        pool = SimpleNamespace(
+            page_size=page,
+            layer_num=layers,
+            kv_buffer=shim.aliases(latent.unbind()),
+            index_k_with_scale_buffer=shim.aliases(index.unbind()),
+        )
+        group = linker_pool_assembler._build_dsa_device_pool_group(pool, page)
+        monkeypatch.setattr(module, "resolve_hybrid_device_pool_group", lambda **_: group)
+        monkeypatch.setattr(module, "freeze_gc", lambda _: None)
+        params = CacheInitParams(False, None, SimpleNamespace(get_kvcache=lambda: pool), page)
+        linker = module.MooncakeDirectLinker(
+            arguments, params, components=set(), extra_config={**SETTINGS, "check_server": False}
+        )
+        stack.callback(linker.storage.store.close)
+        stack.callback(linker.close)
+        assert linker.offload(source)
+        wait_for(linker.num_completed_offloads, "the pages are not saved")
+        assert linker.pop_completed_offload()
+        assert load()
+        assert all(torch.equal(*cache.chunk(2, dim=1)) for cache in (latent, index))
+        kill_during(linker.storage.store, "batch_get_into_multi_buffer_ranges", cluster["n0"].pid)
+        assert not load()
+        assert cluster["n0"].wait() == -signal.SIGKILL
+        assert (gpu.faults, gpu.contexts, gpu.library.copying) == ([], {3}, {})
 
 
 @pytest.mark.sglang

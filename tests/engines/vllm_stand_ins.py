@@ -154,6 +154,26 @@ class WorkerWithoutKernels(CPUWorker):
         return [self._sampled[name]]
 
 
+class WorkerOnMockGpu(WorkerWithoutKernels):
+    """Gives Mooncake's connector the KV cache at mock GPU addresses, which the CPU cannot read."""
+
+    def init_device(self):
+        from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+        from p2pkv.tensors import cuda
+        from p2pkv.testing.fakecuda import FakeCuda
+        from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+
+        self.gpu = cuda._driver = FakeCuda()
+        shim = FakeTorchGpu(self.gpu, 3)
+        kind = KVConnectorFactory.get_connector_class(self.vllm_config.kv_transfer_config)
+        register = kind.register_kv_caches
+        kind.register_kv_caches = lambda connector, caches: register(
+            connector, dict(zip(caches, shim.aliases(list(caches.values())), strict=True))
+        )
+        super().init_device()
+
+
 def _attend(cache, manager, table, numbers, end):
     """Writes the numbers of the new tokens for every head, and returns all that the last sees."""
 

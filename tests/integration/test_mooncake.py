@@ -35,10 +35,8 @@ from p2pkv.adapters.mooncake import (
     ReplicateConfig,
     SoftPinAction,
 )
-from p2pkv.adapters.mooncake.pointers import VLLM_WORKER
 from p2pkv.config import CacheConfig
 from p2pkv.drivers.blocking_driver import BlockingChannel
-from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
@@ -870,15 +868,9 @@ def test_batch_replica_clear(store: MooncakeDistributedStore) -> None:
     assert sorted(store.batch_replica_clear(keys)) == sorted(set(keys) - set(theirs))
 
 
-def test_memory_of_a_gpu_ends_the_start_of_vllm(
-    store: MooncakeDistributedStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with mmap.mmap(-1, 4096, prot=0) as reserved:  # as a GPU's driver reserves addresses
-        address = address_of(memoryview(reserved))
-        assert store.register_buffer(address, 4096) == INVALID
-        monkeypatch.setitem(sys.modules, VLLM_WORKER, sys)
-        with pytest.raises(ConfigError, match="P2PKVConnector"):
-            store.register_buffer(address, 4096)
+def test_unreadable_and_empty_memory_is_rejected(store: MooncakeDistributedStore) -> None:
+    with mmap.mmap(-1, 4096, prot=0) as reserved:
+        assert store.register_buffer(address_of(memoryview(reserved)), 4096) == INVALID
     assert store.register_buffer(Pool(store, 100).ptr, 0) == INVALID
 
 

@@ -18,6 +18,7 @@ from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.operations.arguments import PinRules
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
+from p2pkv.tensors.device_buffers import COPY_STREAM
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -50,6 +51,7 @@ class Base:
     def __init__(self) -> None:
         self._cache: Cache | None = None
         self._prefix = b""
+        self._is_read_only = False
         self._limits = Limits()
         self._key_bytes_max = self._limits.key_bytes_max
         self._memory = CallerMemory()
@@ -180,7 +182,7 @@ class Base:
     def _storing(self, config: ReplicateConfig | None, if_absent: bool) -> Call:
         """Returns the call that stores values."""
         return lambda cache, names, values: cache.store(
-            names, values, if_absent=if_absent, **self._options(config)
+            names, values, if_absent=if_absent, stream=COPY_STREAM, **self._options(config)
         )
 
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:

@@ -6,11 +6,20 @@ import ctypes
 import mmap
 import threading
 from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from numbers import Integral
 from typing import Any
 
+from p2pkv.adapters.mooncake.gpu_memory import GpuMemory
+from p2pkv.client import Client
 from p2pkv.errors import InvalidArgument
+from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import RegisteredMemory, check_mapped, is_place
 from p2pkv.protocol.buffers import address_of
+from p2pkv.tensors import cuda
+
+Memory = memoryview | list[Any] | tuple[int, PieceTable]
+"""A value's memory as the client takes it: views of host memory, and addresses on GPUs."""
 
 
 class CallerMemory(RegisteredMemory):
@@ -23,6 +32,26 @@ class CallerMemory(RegisteredMemory):
     def __init__(self) -> None:
         super().__init__()
         self._own: tuple[range, ...] = ()
+        self._gpu: GpuMemory | None = None
+
+    def register_address(self, address: int, size: int, client: Client) -> None:
+        """Registers host or GPU memory, whichever is at this address. Raises P2PKVError."""
+        if not _is_unreadable(address, size):
+            self.register(address, size)
+        elif cuda.is_initialized():
+            with self._lock:
+                self._gpu = self._gpu or GpuMemory(client)
+            self._gpu.register(int(address), int(size))
+        else:
+            raise InvalidArgument(
+                f"{size} bytes at {address:#x}: neither readable host memory nor memory of an "
+                "NVIDIA GPU; with other GPUs, use p2pkv's own connector for your engine"
+            )
+
+    def close_registrations(self) -> None:
+        super().close_registrations()
+        if self._gpu:
+            self._gpu.close()
 
     def register_own(self, address: int, size: int) -> None:
         """Permanently registers a block of the store's pool. Not thread-safe."""
@@ -39,8 +68,47 @@ class CallerMemory(RegisteredMemory):
         return int(memory) if self._is_own(memory, length) else super().register(memory, length)
 
     def unregister(self, memory: Any) -> None:
-        if not self._is_own(memory, 1):
+        if self._gpu and isinstance(memory, Integral) and self._gpu.buffer_at(int(memory)):
+            self._gpu.unregister(int(memory))
+        elif not self._is_own(memory, 1):
             super().unregister(memory)
+
+    def at(self, address: int, length: int) -> memoryview | list[Any]:
+        """Returns the host or GPU memory at an address. Raises InvalidArgument."""
+        if self._gpu and (pieces := self._gpu.pieces(int(address), int(length))):
+            return pieces
+        return self.view(address, length)
+
+    def at_each(self, addresses: Sequence[int], lengths: Sequence[int]) -> Memory:
+        """Returns the memory of a value that has several ranges. Raises InvalidArgument."""
+        if len(addresses) != len(lengths):
+            raise InvalidArgument(f"{len(addresses)} addresses for {len(lengths)} sizes")
+        if self._gpu and len(addresses) and (table := self._gpu.table(addresses, lengths)):
+            return 0, table
+        places = list(zip(addresses, lengths, strict=True))
+        if views := self.views(places, False):
+            return list(views)
+        parts: list[Any] = []
+        for place in places:
+            found = self.at(*place)
+            parts += found if isinstance(found, list) else [found]
+        return parts
+
+    def read(
+        self, ranges: Sequence[memoryview | list[Any]], use: Callable[[int, memoryview], None]
+    ) -> None:
+        """Calls ``use`` with the index and the bytes of each result of ``at``. Raises P2PKVError.
+
+        The bytes are valid only during that call. GPU ranges are copied in batches.
+        """
+        on_gpu = []
+        for i, memory in enumerate(ranges):
+            if isinstance(memory, memoryview):
+                use(i, memory)
+            else:
+                on_gpu.append(i)
+        if self._gpu and on_gpu:
+            self._gpu.read([ranges[i] for i in on_gpu], lambda n, data: use(on_gpu[n], data))
 
     def view(self, address: int, length: int) -> memoryview:
         """Returns the memory at an address. Raises InvalidArgument unless it is all registered."""
@@ -51,13 +119,15 @@ class CallerMemory(RegisteredMemory):
                 return joined
             raise
 
-    def view_in_buffer(self, pointer: int, offset: int, length: int) -> memoryview:
+    def in_buffer(self, pointer: int, offset: int, length: int) -> Memory:
         """Returns the memory at an offset from a pointer, within the buffer that the pointer is in.
 
         Raises InvalidArgument for a range outside that buffer, even if its neighbour is registered.
         """
         if min(offset, length) < 0:
             raise InvalidArgument(f"{length} bytes at offset {offset}: must not be negative")
+        if self._gpu and len(self._gpu.pieces(int(pointer), int(offset) + int(length))) == 1:
+            return [(int(pointer) + int(offset), int(length))]
         return super().view(int(pointer), int(offset) + int(length))[offset:]
 
     def _across(self, address: int, length: int) -> memoryview | None:
@@ -72,6 +142,16 @@ class CallerMemory(RegisteredMemory):
                 view = memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B")
                 return view.toreadonly() if readonly else view
         return None
+
+
+def _is_unreadable(address: Any, size: Any) -> bool:
+    """Returns True for memory that the CPU cannot read, such as a GPU's."""
+    try:
+        if is_place((address, size)) and min(address, size) > 0:
+            check_mapped(int(address), int(size))
+    except InvalidArgument:
+        return True
+    return False
 
 
 class BufferHandle(bytearray):

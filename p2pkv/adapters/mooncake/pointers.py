@@ -2,51 +2,34 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
-from itertools import starmap
 from numbers import Integral
 from typing import Any
 
+from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.adapters.mooncake.codes import codes, put_codes, sizes
+from p2pkv.adapters.mooncake.memory import Memory
 from p2pkv.adapters.mooncake.types import RangedReadSnapshot, ReplicateConfig
 from p2pkv.adapters.mooncake.values import ValueCalls
-from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.operations.registered_memory import check_mapped
+from p2pkv.errors import InvalidArgument, P2PKVError
+from p2pkv.tensors.device_buffers import COPY_STREAM
 
 Addresses = Sequence[int]
-
-VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker"
-"""The module of vLLM's Mooncake worker. It registers the KV cache even if that is on a GPU, and
-after an error code it just runs without caching. ``register_buffer`` therefore raises instead.
-"""
-MOVED_VLLM_WORKER = "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker"
-"""The name of vLLM's worker module since vLLM 0.35."""
-FOR_GPUS = (
-    "p2pkv takes host memory only by Mooncake's interface. For vLLM on a GPU set "
-    '"kv_connector": "P2PKVConnector", "kv_connector_module_path": "p2pkv.adapters.vllm"'
-)
 
 
 class PointerCalls(ValueCalls):
     """Pointer-based methods. An unregistered address fails with -600, for that key only."""
 
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
-        """Registers memory, so that addresses within it can be used.
+        """Registers host or GPU memory, so that addresses within it can be used.
 
-        Returns 0, or -600 if the memory cannot be read or overlaps registered memory. Under vLLM's
-        connector, GPU memory raises ConfigError, which aborts the engine's startup.
+        Returns 0, or -600 if the memory is neither, or overlaps registered memory. Calls do not
+        wait for the caller's CUDA streams, and all their copies have finished when they return.
         """
         try:
-            self._ready()
-            self._memory.register(buffer_ptr, size)
+            self._memory.register_address(buffer_ptr, size, self._ready().client)
         except P2PKVError as e:
-            if not _unreadable(buffer_ptr, size):
-                return self._refuse("register_buffer", e)
-            refusal = ConfigError(f"{e}: {FOR_GPUS}")
-            if VLLM_WORKER in sys.modules or MOVED_VLLM_WORKER in sys.modules:
-                raise refusal from None
-            return self._refuse("register_buffer", refusal)
+            return self._refuse("register_buffer", e)
         return 0
 
     def unregister_buffer(self, buffer_ptr: int) -> int:
@@ -142,7 +125,7 @@ class PointerCalls(ValueCalls):
             keys,
             (buffer_ptrs, room),
             self._target,
-            lambda cache, names, targets: cache.load(names, targets),
+            lambda cache, names, targets: cache.load(names, targets, stream=COPY_STREAM),
         )
         return sizes(outcomes)
 
@@ -171,19 +154,16 @@ class PointerCalls(ValueCalls):
 
     # -- addresses to memory
 
-    def _source(self, address: Any, size: Any) -> memoryview | list[memoryview]:
+    def _source(self, address: Any, size: Any) -> Memory:
         place = self._target(address, size)
-        self._check_size(len(place) if isinstance(place, memoryview) else sum(map(len, place)))
+        self._check_size(len(place) if isinstance(place, memoryview) else size_of(place))
         return place
 
-    def _target(self, address: Any, size: Any) -> memoryview | list[memoryview]:
+    def _target(self, address: Any, size: Any) -> Memory:
         """Returns the registered memory at one address, or at several. Raises InvalidArgument."""
         if isinstance(address, (int, Integral)):  # int first: it is the faster check
-            return self._memory.view(int(address), size)
-        if len(address) != len(size):
-            raise InvalidArgument(f"{len(address)} addresses for {len(size)} sizes")
-        places = list(zip(address, size, strict=True))
-        return list(self._memory.views(places, False) or starmap(self._memory.view, places))
+            return self._memory.at(int(address), size)
+        return self._memory.at_each(address, size)
 
     # -- ranges of values
 
@@ -214,7 +194,7 @@ class PointerCalls(ValueCalls):
             [r[3] for r in ranges],
             [r[4] for r in ranges],
             [r[5] for r in ranges],
-            self._memory.view_in_buffer,
+            self._memory.in_buffer,
         )
         for (buffer, key, i, *_), outcome in zip(ranges, outcomes, strict=True):
             results[buffer][key][i] = outcome
@@ -242,16 +222,16 @@ class PointerCalls(ValueCalls):
         self,
         what: str,
         keys: Sequence[str],
-        places: Sequence[tuple[int, ...]],
+        places: Sequence[tuple[Any, ...]],
         sources: Sequence[tuple[int, int]],
-        view: Callable[..., memoryview],
+        view: Callable[..., Memory],
     ) -> list[int]:
         """Copies (offset, size) ranges of values to the targets ``view(*place)``.
 
         Returns each range's byte count or negative error code.
         """
 
-        def prepare(place: tuple[int, ...], source: tuple[int, int]) -> tuple[Any, Any]:
+        def prepare(place: tuple[Any, ...], source: tuple[int, int]) -> tuple[Any, Any]:
             if min(source) < 0:
                 raise InvalidArgument(f"range {source}: must not be negative")
             return view(*place), source
@@ -262,7 +242,10 @@ class PointerCalls(ValueCalls):
             (places, sources),
             prepare,
             lambda cache, names, prepared: cache.load(
-                names, [target for target, _ in prepared], ranges=[r for _, r in prepared]
+                names,
+                [target for target, _ in prepared],
+                ranges=[r for _, r in prepared],
+                stream=COPY_STREAM,
             ),
         )
         return sizes(outcomes)
@@ -311,13 +294,3 @@ def _ranges(
                 continue
             for i, (to, start, size) in enumerate(zip(dst, src, room, strict=True)):
                 yield b, k, i, name, (pointer, to, size), (start, size)
-
-
-def _unreadable(address: Any, size: Any) -> bool:
-    """Returns True for an address that the host cannot read, such as one on a GPU."""
-    try:
-        if isinstance(address, int) and isinstance(size, int) and min(address, size) > 0:
-            check_mapped(address, size)
-    except InvalidArgument:
-        return True
-    return False

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.mooncake.base import NOTHING
 from p2pkv.adapters.mooncake.codes import ErrorCode, codes
 from p2pkv.adapters.mooncake.pointers import Addresses, PointerCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
@@ -15,6 +16,9 @@ from p2pkv.protocol.buffers import copy
 
 STAGED_BYTES_MAX = 1 << 30
 """The maximum total size of the values being written in all sessions of a store."""
+
+_Read = tuple[tuple[list[int], list[int]], tuple[int, int]]
+"""The addresses and sizes of a read's targets, and its offset and size in the value."""
 
 
 class PendingValue(NamedTuple):
@@ -81,13 +85,13 @@ class SessionCalls(PointerCalls):
             keys,
             (keys, all_buffer_ptrs, all_sizes, all_dst_offsets),
             self._pieces,
-            lambda _, names, pieces: [_fill(each) for each in pieces],
+            lambda _, names, pieces: self._fill(pieces),
         )
         return [o if isinstance(o, int) else codes([o])[0] for o in outcomes]
 
     def _pieces(
         self, key: str, pointers: Addresses, sizes: Sequence[int], offsets: Sequence[int]
-    ) -> list[tuple[memoryview, memoryview]]:
+    ) -> list[tuple[memoryview, Any]]:
         """Returns the target and source of each range.
 
         Raises InvalidArgument before any is copied.
@@ -101,13 +105,19 @@ class SessionCalls(PointerCalls):
             raise InvalidArgument(f"key {key!r}: is not being written")
         pieces = []
         for pointer, size, offset in zip(pointers, sizes, offsets, strict=True):
-            source = self._memory.view(pointer, size)
+            source = self._memory.at(pointer, size)
             if offset < 0 or offset + size > len(staged.value):
                 raise InvalidArgument(
                     f"{size} bytes at {offset}: the value has {len(staged.value)}"
                 )
             pieces.append((staged.value[offset : offset + size], source))
         return pieces
+
+    def _fill(self, values: list[list[tuple[memoryview, Any]]]) -> list[int]:
+        """Copies the ``_pieces`` of all values, and returns the bytes copied for each."""
+        flat = [piece for pieces in values for piece in pieces]
+        self._memory.read([source for _, source in flat], lambda i, data: copy(flat[i][0], data))
+        return [sum([len(target) for target, _ in pieces]) for pieces in values]
 
     def batch_put_session_end(self, keys: Sequence[str]) -> list[int]:
         """Stores the buffered values, and returns their codes. Sessions close even on failure."""
@@ -145,8 +155,13 @@ class SessionCalls(PointerCalls):
 
     def batch_get_session_start(self, keys: Sequence[str]) -> list[int]:
         """Starts reading values in ranges. Returns 0 for each key that exists, or its code."""
-        sizes = self._sizes("batch_get_session_start", keys)
-        found = codes(Miss() if size is None else size for size in sizes)
+
+        def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[Any]:
+            self._touch(cache, names)
+            return cache.present(names, prefetch=True)
+
+        outcomes = self._batch("batch_get_session_start", keys, NOTHING, None, look_up)
+        found = codes(Miss() if outcome is False else outcome for outcome in outcomes)
         with self._sessions_lock:
             self._reading.update(k for k, code in zip(keys, found, strict=True) if not code)
         return found
@@ -160,7 +175,7 @@ class SessionCalls(PointerCalls):
     ) -> list[int]:
         """Reads ranges of values, and returns the bytes or the code of each key.
 
-        A key that was evicted meanwhile returns -704, because sessions do not prevent eviction.
+        A key that was evicted meanwhile returns -704, since a session only delays eviction.
         """
         lists = (all_buffer_ptrs, all_sizes, all_src_offsets)
         outcomes = self._batch(
@@ -174,7 +189,7 @@ class SessionCalls(PointerCalls):
             [keys[i] for i, _, _ in flat],
             [place for _, place, _ in flat],
             [part for _, _, part in flat],
-            self._memory.view,
+            self._memory.at_each,
         )
         for (i, _, _), size in zip(flat, read, strict=True):
             if results[i] >= 0:
@@ -183,17 +198,14 @@ class SessionCalls(PointerCalls):
 
     def _parts_of(
         self, key: str, pointers: Addresses, sizes: Sequence[int], offsets: Sequence[int]
-    ) -> list[tuple[tuple[int, int], tuple[int, int]]]:
+    ) -> list[_Read]:
         if not len(pointers) == len(sizes) == len(offsets):
             raise InvalidArgument(
                 f"{len(pointers)} addresses, {len(sizes)} sizes, {len(offsets)} offsets"
             )
         if key not in self._reading:
             raise InvalidArgument(f"key {key!r}: is not being read")
-        return [
-            ((pointer, size), (offset, size))
-            for pointer, size, offset in zip(pointers, sizes, offsets, strict=True)
-        ]
+        return _joined(pointers, sizes, offsets)
 
     def batch_get_session_end(self, keys: Sequence[str]) -> int:
         """Closes the read sessions of these keys. Returns 0, even for keys without a session."""
@@ -212,10 +224,17 @@ def _prepared(_: Cache, names: list[bytes], prepared: list[Any]) -> list[Any]:
     return prepared
 
 
-def _fill(pieces: list[tuple[memoryview, memoryview]]) -> int:
-    for target, source in pieces:
-        copy(target, source)
-    return sum(len(target) for target, _ in pieces)
+def _joined(pointers: Addresses, sizes: Sequence[int], offsets: Sequence[int]) -> list[_Read]:
+    """Joins the ranges that are adjacent in the value, as layers are, into one read."""
+    runs: list[tuple[list[int], list[int], int]] = []
+    end = None
+    for offset, size, pointer in sorted(zip(offsets, sizes, pointers, strict=True)):
+        if offset != end:
+            runs.append(([], [], offset))
+        runs[-1][0].append(pointer)
+        runs[-1][1].append(size)
+        end = offset + size
+    return [((some, lengths), (start, sum(lengths))) for some, lengths, start in runs]
 
 
 def _alike(values: Sequence[PendingValue | None]) -> Iterator[list[int]]:

@@ -23,6 +23,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.operations.registered_memory import RegisteredMemory
+from p2pkv.transport.cluster_key import KeyFile
 
 log = logs.logger("p2pkv.adapters.mooncake")
 
@@ -113,17 +114,23 @@ class MooncakeDistributedStore(ReplicaCalls):
         self._node = config
         if options.segment_bytes:
             self._add_node(options.segment_bytes)
-        self._limits = config.limits
-        self._prefix = f"mc/{options.tenant}/".encode()
         cache = Cache(Client.from_config(config), cache_config, owned=True)
-        self._cache = cache
-        self._key_bytes_max = config.limits.key_bytes_max - len(cache.client.tenant_prefix)
-        self._memory.register_like(ClientAccess(cache.client).memory)
+        self._attach(cache, config, options.tenant)
         cache.connect(SETUP_TIMEOUT_S)
         if options.segment_bytes:
             self._await_buckets(cache.client)
         self._hostname = self._name_of_host(options.local_hostname)
         log.info("cluster %r is reached", config.cluster)
+
+    def _attach(self, cache: Cache, config: ClientConfig, tenant: str) -> None:
+        """Makes the calls use this cache, whose client has this configuration."""
+        self._limits = config.limits
+        self._prefix = f"mc/{tenant}/".encode()
+        self._cache = cache
+        tenant_file = KeyFile(config.key_file).tenant
+        self._is_read_only = tenant_file is not None and tenant_file.read_only
+        self._key_bytes_max = config.limits.key_bytes_max - len(cache.client.tenant_prefix)
+        self._memory.register_like(ClientAccess(cache.client).memory)
 
     def _await_buckets(self, client: Client) -> None:
         """Waits until the cluster serves requests. A new cluster first has to assign buckets."""

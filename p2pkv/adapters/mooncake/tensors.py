@@ -8,11 +8,13 @@ from typing import Any
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.base import NOTHING
 from p2pkv.adapters.mooncake.codes import codes, put_codes
+from p2pkv.adapters.mooncake.gpu_memory import tensor_at
 from p2pkv.adapters.mooncake.sessions import SessionCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
-from p2pkv.tensors import arrays
-from p2pkv.tensors.header import decode, measure
+from p2pkv.tensors import arrays, cuda
+from p2pkv.tensors.device_buffers import COPY_STREAM
+from p2pkv.tensors.header import HEADER_BYTES_MAX, decode, measure
 
 
 class MooncakeTensorCalls(SessionCalls):
@@ -147,15 +149,15 @@ class MooncakeTensorCalls(SessionCalls):
         """Runs ``get_tensor_into`` for many keys. Lists of unequal lengths give -600 for each."""
         framework = _framework()
 
-        def fetch(cache: Cache, names: list[bytes], targets: list[Any]) -> list[Any]:
-            loaded = cache.load(names, targets)
-            return [
-                _over(framework, name, target, size) if isinstance(size, int) else size
-                for name, target, size in zip(names, targets, loaded, strict=True)
-            ]
+        def fetch(cache: Cache, names: list[bytes], places: list[Any]) -> list[Any]:
+            targets = [self._memory.at(*place) for place in places]
+            outcomes = cache.load(names, targets, stream=COPY_STREAM)
+            loaded = {i: (places[i][0], n) for i, n in enumerate(outcomes) if isinstance(n, int)}
+            for i, head in zip(loaded, self._heads(list(loaded.values())), strict=True):
+                outcomes[i] = _over(framework, names[i], head, targets[i], outcomes[i])
+            return outcomes
 
-        columns = (buffer_ptrs, sizes)
-        outcomes = self._batch("get_tensor_into", keys, columns, self._memory.view, fetch)
+        outcomes = self._batch("get_tensor_into", keys, (buffer_ptrs, sizes), self._checked, fetch)
         if not len(keys) == len(buffer_ptrs) == len(sizes):
             return codes(outcomes)
         return [None if isinstance(o, P2PKVError) else o for o in outcomes]
@@ -188,26 +190,44 @@ class MooncakeTensorCalls(SessionCalls):
         sizes: Sequence[int],
         replace: bool,
     ) -> list[int]:
-        outcomes = self._batch(
-            what,
-            keys,
-            (buffer_ptrs, sizes),
-            self._encoded_tensor,
-            self._storing(None, not replace),
-        )
+        def put(cache: Cache, names: list[bytes], places: list[Any]) -> list[Any]:
+            outcomes = list(map(self._encoded_tensor, places, self._heads(places)))
+            if good := [i for i, o in enumerate(outcomes) if not isinstance(o, P2PKVError)]:
+                store = self._storing(None, not replace)
+                stored = store(cache, [names[i] for i in good], [outcomes[i] for i in good])
+                for i, outcome in zip(good, stored, strict=True):
+                    outcomes[i] = outcome
+            return outcomes
+
+        outcomes = self._batch(what, keys, (buffer_ptrs, sizes), self._checked, put)
         return put_codes(outcomes, not replace)
 
-    def _encoded_tensor(self, address: int, size: int) -> memoryview:
-        """Returns the bytes of the serialized tensor at this address. Raises InvalidArgument."""
-        view = self._memory.view(address, size)
+    def _checked(self, address: int, size: int) -> tuple[int, int]:
+        """Raises InvalidArgument unless the memory is registered."""
+        self._memory.at(address, size)
+        return address, size
+
+    def _heads(self, places: Sequence[tuple[int, int]]) -> list[bytes]:
+        """Returns enough of the first bytes of each (address, size) to hold a tensor's header."""
+        heads = [b""] * len(places)
+
+        def keep(i: int, data: memoryview) -> None:
+            heads[i] = bytes(data)
+
+        self._memory.read([self._memory.at(at, min(n, HEADER_BYTES_MAX)) for at, n in places], keep)
+        return heads
+
+    def _encoded_tensor(self, place: tuple[int, int], head: bytes) -> Any:
+        """Returns the memory of the serialized tensor at an (address, size), or InvalidArgument."""
+        address, size = place
         name = f"the {size} bytes at {address:#x}"
         try:
-            _, length = measure(view, name)
+            _, length = measure(head, name)
         except P2PKVError as e:
-            raise InvalidArgument(str(e)) from None
+            return InvalidArgument(str(e))
         if length > size:
-            raise InvalidArgument(f"{name}: the tensor there has {length} bytes")
-        return view[:length]
+            return InvalidArgument(f"{name}: the tensor there has {length} bytes")
+        return self._memory.at(address, length)
 
     # -- shards
 
@@ -326,11 +346,15 @@ def _storable(tensor: Any) -> Any:
     return tensor
 
 
-def _over(framework: str, name: bytes, target: memoryview, size: int) -> Any:
-    view = target[:size]
+def _over(framework: str, name: bytes, head: bytes, target: Any, size: int) -> Any:
+    """Returns a tensor over the value that was loaded into ``target``, or the error."""
     try:
-        header = decode(view, size, f"key {name!r}")
-        return arrays.host_array(framework, header, view[size - header.layout.nbytes :])
+        header = decode(head, size, f"key {name!r}")
+        start = size - header.layout.nbytes
+        if isinstance(target, memoryview):
+            return arrays.host_array(framework, header, target[start:size])
+        address, _ = target[0]
+        return tensor_at(address + start, header, cuda.driver().device_of(address))
     except P2PKVError as e:
         return e
 

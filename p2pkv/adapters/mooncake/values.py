@@ -10,6 +10,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake.base import NOTHING, Base
 from p2pkv.adapters.mooncake.codes import ErrorCode, NotSetUp, code_of, codes, put_codes, sizes
 from p2pkv.adapters.mooncake.memory import BufferHandle
+from p2pkv.adapters.mooncake.recency import touch
 from p2pkv.adapters.mooncake.types import ExistOptions, ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 
@@ -113,26 +114,36 @@ class ValueCalls(Base):
         """Returns 1 if the key exists and 0 if not, or -1 before ``setup`` and for a bad key.
 
         If the node is unresponsive, the result is 0, because some callers treat any nonzero result
-        as a hit.
+        as a hit. A key that is found becomes the last that its node evicts.
         """
         return self.batch_is_exist([key], options)[0]
 
     def batch_is_exist(self, keys: Sequence[str], options: ExistOptions | None = None) -> list[int]:
         """Runs ``is_exist`` for many keys."""
-        outcomes = self._batch(
-            "is_exist", keys, NOTHING, None, lambda cache, names, _: cache.exists(names)
-        )
+        return self._exist(keys, touches=True)
+
+    def _exist(self, keys: Sequence[str], *, touches: bool) -> list[int]:
+        def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[bool]:
+            if touches:
+                self._touch(cache, names)
+            return cache.exists(names)
+
+        outcomes = self._batch("is_exist", keys, NOTHING, None, look_up)
         return [-1 if isinstance(o, P2PKVError) else int(o) for o in outcomes]
 
+    def _touch(self, cache: Cache, names: list[bytes]) -> None:
+        if not self._is_read_only:  # Nodes would deny the request, and count that.
+            touch(cache, self._prefix, names)
+
     def probe_key(self, key: str) -> int:
-        """Same as ``is_exist``. Unlike Mooncake, p2pkv never takes a lease during a lookup."""
-        return self.is_exist(key)
+        """Works like ``is_exist``, but protects the key from eviction no more than a get does."""
+        return self.batch_probe_key([key])[0]
 
     def batch_probe_key(
         self, keys: Sequence[str], policy: str = "none", candidate_size: int = 1
     ) -> list[int]:
-        """Same as ``batch_is_exist``. The other arguments control leases, and are ignored."""
-        return self.batch_is_exist(keys)
+        """Runs ``probe_key`` for many keys, or ``is_exist`` if the policy asks for any leases."""
+        return self._exist(keys, touches=policy != "none")
 
     def get_size(self, key: str) -> int:
         """Returns the size of the value, or a negative code."""

@@ -63,6 +63,8 @@ class FakeLibcuda:
 
     def __init__(self, seed: int | None = None) -> None:
         self.log: list[str] = []
+        self.calls = 0
+        """The number of driver calls so far."""
         self.faults: list[str] = []
         """API misuse for which CUDA would return no error, collected so that tests can check it."""
         self.contexts: set[int] = set()
@@ -134,6 +136,7 @@ class FakeLibcuda:
         """
 
         def call(*arguments: int) -> int:
+            self.calls += 1
             try:
                 function(*arguments)
             except _Refusal as refusal:

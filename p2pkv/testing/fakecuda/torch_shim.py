@@ -130,6 +130,7 @@ class FakeTorchGpu:
         makers: dict[str, Any] = {
             name: partial(self._make, getattr(torch, name)) for name in ("empty", "zeros", "tensor")
         }
+        makers["as_tensor"] = partial(self._as_tensor, torch.as_tensor)
         staging.forget_stages()
         with (
             mock.patch.multiple(torch.cuda, **of_cuda),
@@ -163,6 +164,18 @@ class FakeTorchGpu:
     def tensor_at(self, address: int, size: int) -> Any:
         """Wraps a GPU address range as a uint8 tensor with its own storage object."""
         return _bytes_at(address, size).as_subclass(self._tensor_class)
+
+    def aliases(self, tensors: Sequence[Any]) -> list[Any]:
+        """Returns GPU tensors that have the layout of these CPU tensors, and share their bytes."""
+        storages, aliases = {}, []
+        for tensor in tensors:
+            place = tensor.untyped_storage().data_ptr(), tensor.untyped_storage().nbytes()
+            if place not in storages:
+                array = self.gpu.protected(_bytes_at(*place).numpy(), self._number)
+                storages[place] = self.tensor_at(array.address, array.nbytes)
+            flat = storages[place].view(tensor.dtype)
+            aliases.append(flat.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset()))
+        return aliases
 
     def layers(self, count: int, *shape: int) -> list[Any]:
         return self.layers_of([shape] * count)
@@ -198,6 +211,15 @@ class FakeTorchGpu:
             raise DeviceError("a tensor overruns its allocation")
         flat = _bytes_at(value.data_ptr() - allocation.shift, size).view(value.dtype)
         return flat.as_strided(value.shape, value.stride())
+
+    def _as_tensor(self, usual: Any, data: Any, *arguments: Any, **options: Any) -> Any:
+        """Also wraps the bytes that a CUDA array interface describes."""
+        if isinstance(data, torch.Tensor) or not hasattr(data, "__cuda_array_interface__"):
+            return usual(data, *arguments, **options)
+        interface = data.__cuda_array_interface__
+        if (interface["typestr"], options.get("device")) != ("|u1", self.device):
+            raise DeviceError("the mock wraps only bytes, on their own GPU")
+        return self.tensor_at(interface["data"][0], *interface["shape"])
 
     def _make(self, make: Any, *arguments: Any, **options: Any) -> Any:
         page_locked = options.pop("pin_memory", False)
