@@ -10,6 +10,8 @@ behind one of the engine's kernels. The prompt repeats the blocks that a small n
 * ``processor_s`` is measured: this process's minimum CPU time over the rounds, minus what
   the mock's copies and operators have taken. A real driver and torch add their own.
   ``processor_per_dma`` is that divided by the time of the DMA.
+* The way ``mooncake`` is one multi-buffer call of the Mooncake shim instead of the connector. It
+  copies each page separately, in ``driver_calls`` calls of the driver.
 * With ``--saves``, the stored blocks are also saved, and the results scaled to the prompt.
 * With ``--against``, that commit's connector is interleaved with this one on the same mock.
   ``processor_ratio`` has the median, minimum and maximum of the pairs.
@@ -23,21 +25,26 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
+import os
 import shutil
 import statistics
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from random import Random
 from typing import Any
+from unittest import mock
 
+import numpy as np
 import torch
 from lib.earlier import ROOT, output_with, package_of
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.mooncake import MooncakeDistributedStore
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
@@ -57,6 +64,7 @@ MODELS = {
 }
 """Each model has so many tokens in a block, and these bytes of it in its layers."""
 WAYS: dict[str, dict[str, Any]] = {"mirrored": {}, "staged": {"gpu_registered_bytes_max": 0}}
+SHIM = "mooncake"
 NODE_BYTES, CACHE_BYTES = 512 << 20, 40 << 30
 KERNEL_WAIT_S = 0.0005
 OF_DMA_MIN, PROCESSOR_PER_DMA_MAX = 0.8, 0.5
@@ -124,10 +132,51 @@ def estimate(
             assert not worker.take_saved().failed
             assert not any(worker.take_finished().values())
         worker.release_memory(60)
-    scale, dma_s = blocks / moved, moved * pages.block_bytes / BUS_BYTES_PER_S
+    return row_of(model, f"{way} save" if saves else way, blocks, moved, costs, spent)
+
+
+def estimate_shim(
+    cluster: Cluster, model: str, tokens: int, rounds: int, *, saves: bool
+) -> dict[str, Any]:
+    (block_tokens, pieces), gpu = MODELS[model], FakeCuda()
+    blocks = tokens // block_tokens
+    moved = min(blocks, STORED_BLOCKS) if saves else blocks
+    keys = [str(block % STORED_BLOCKS) for block in range(moved)]
+    library: Any = gpu.library
+    stand_in, spent, library.moves_bytes = StandInTime(), [], False
+    library._copy = stand_in.of(library._copy)
+    settings = {"P2PKV_CLUSTER": cluster.name, "P2PKV_TRANSFER_TIMEOUT_S": "60"}
+    settings["P2PKV_ETCD__ENDPOINTS"] = ",".join(cluster.etcd.endpoints)
+    with FakeTorchGpu(gpu).installed(), closing(MooncakeDistributedStore()) as store:
+        with mock.patch.dict(os.environ, settings):
+            assert store.setup_dummy(0, 0, "") == 0
+        stored = keys[:STORED_BLOCKS]
+        assert store.put_batch(stored, [bytes(sum(pieces))] * len(stored)) == 0
+        layers = [gpu.allocate(blocks * piece, 0) for piece in pieces]
+        for layer, piece in zip(layers, pieces, strict=True):
+            assert store.register_buffer(layer, blocks * piece) == 0
+        wait_for(lambda: store.get("0") and gpu.registered_bytes >= NODE_BYTES, "registering")
+        pages = (np.outer(Random(0).sample(range(blocks), moved), pieces) + layers).tolist()
+        call = store.batch_put_from_multi_buffers if saves else store.batch_get_into_multi_buffers
+        for _ in range(rounds):
+            if saves:
+                store.batch_remove(keys)
+            library.costs, library.calls = GpuCosts(), 0
+            stand_in.seconds, began = [], time.process_time()
+            assert min(call(keys, pages, [pieces] * moved)) >= 0
+            spent.append(time.process_time() - began - sum(stand_in.seconds))
+        store.remove_all()
+        row = row_of(model, f"{SHIM} save" if saves else SHIM, blocks, moved, library.costs, spent)
+        return row | {"driver_calls": library.calls}
+
+
+def row_of(
+    model: str, way: str, blocks: int, moved: int, costs: GpuCosts, spent: list[float]
+) -> dict[str, Any]:
+    scale, dma_s = blocks / moved, moved * sum(MODELS[model][1]) / BUS_BYTES_PER_S
     return {
         "model": model,
-        "way": f"{way} save" if saves else way,
+        "way": way,
         "kernels": round(scale * costs.kernels),
         "gpu_s": round(scale * costs.seconds, 3),
         "of_dma": round(dma_s / costs.seconds, 2),
@@ -148,10 +197,12 @@ def measure(tokens: int, ways: list[str], *, rounds: int, saves: bool) -> list[d
             cache.client.batch_delete(keys, timeout=60)
             cache.client.batch_put(dict.fromkeys(keys, bytes(sum(pieces))), timeout=60)
             wait_for(lambda: all(cache.client._ops.places(keys)), "the node's index is read")
-            for way in ways:
-                rows.append(estimate(cache, model, way, tokens, rounds, saves=False))
-                if saves:
-                    rows.append(estimate(cache, model, way, tokens, rounds, saves=True))
+            directions = (False, True) if saves else (False,)
+            for way in filter(WAYS.__contains__, ways):
+                rows += [estimate(cache, model, way, tokens, rounds, saves=s) for s in directions]
+            if SHIM in ways:
+                cache.client.batch_delete(keys, timeout=60)
+                rows += [estimate_shim(cluster, model, tokens, rounds, saves=s) for s in directions]
     return rows
 
 
@@ -177,7 +228,7 @@ def by_turns(commit: str, pairs: int, options: list[str]) -> list[dict[str, Any]
 def main(given: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--tokens", type=int, default=100_000)
-    parser.add_argument("--ways", nargs="+", choices=WAYS, default=list(WAYS))
+    parser.add_argument("--ways", nargs="+", choices=[*WAYS, SHIM])
     parser.add_argument("--staging-mib", type=int)
     parser.add_argument("--saves", action="store_true")
     parser.add_argument("--rounds", type=int, default=3)
@@ -187,7 +238,8 @@ def main(given: list[str] | None = None) -> int:
     arguments = parser.parse_args(given)
     tokens, ways, rounds, saves = (
         arguments.tokens,
-        arguments.ways,
+        # The shim of an earlier commit may reject GPU memory.
+        arguments.ways or (list(WAYS) if arguments.against else [*WAYS, SHIM]),
         arguments.rounds,
         arguments.saves,
     )

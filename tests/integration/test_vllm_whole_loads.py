@@ -267,3 +267,13 @@ def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs(
     estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
     rows = estimates["measure"](100_000, ["mirrored"], rounds=1, saves=False)
     assert min(row["of_dma"] for row in rows) >= estimates["OF_DMA_MIN"]
+
+
+@pytest.mark.long
+def test_the_mooncake_shim_loads_a_long_prompt_in_few_driver_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
+    rows = estimates["measure"](10_000, ["mooncake"], rounds=1, saves=False)
+    assert max(row["driver_calls"] for row in rows) < 32

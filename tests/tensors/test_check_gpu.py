@@ -85,6 +85,7 @@ def test_every_check_runs_on_both_gpus_and_is_in_the_file(tmp_path, capsys):
         "vLLM's blocks, mirrored, two page sizes",
         "vLLM's blocks, deterministic mode",
         "capture beside a load",
+        "Mooncake shim, 8 KiB pages",
         "contexts on other GPUs",
     }
     assert {name for name, row in found.items() if len(row["each"]) == 2} == on_both
@@ -115,6 +116,15 @@ def test_wrong_bytes_are_found(doctor, gpus):
 def test_wrong_blocks_of_the_connector_are_found(doctor):
     _, report = doctor(*map(CHECKS.get, OF_VLLM), gpus="Lazy")
     assert [failed(report)[name]["same_bytes"] for name in OF_VLLM] == [False, False]
+
+
+@pytest.mark.processes
+@pytest.mark.long
+@needs_torch
+@pytest.mark.parametrize("gpus", ["Lazy", "Spoiling"])
+def test_faults_below_the_mooncake_shim_are_found(doctor, gpus):
+    _, report = doctor(CHECKS["Mooncake shim"], gpus=gpus)
+    assert "Mooncake shim, 8 KiB pages" in failed(report)
 
 
 @pytest.mark.processes

@@ -71,6 +71,10 @@ class GpuFramework(Protocol):
     def place(self, tensor: Any) -> tuple[int, int, int]:
         """Returns the tensor's GPU and address, and the thread's stream."""
 
+    def address(self, tensor: Any) -> int:
+        """Returns an address of the tensor that the CPU cannot read, even on a simulated GPU."""
+        return self.place(tensor)[1]
+
     def wait_for_own_stream(self) -> None: ...
 
     def synchronize(self) -> None:

@@ -63,6 +63,7 @@ LOCAL = (
     GpuCheck("two page sizes", _in("connector_ways:check_two_page_sizes"), needs="torch"),
     GpuCheck("deterministic mode", _in("connector_ways:check_deterministic"), needs="torch"),
     GpuCheck("capture beside a load", _in("connector_ways:check_capture"), needs="torch"),
+    GpuCheck("Mooncake shim", _in("mooncake_calls:check_shim"), needs="torch"),
     CONTEXTS,
     GpuCheck("one client for all GPUs", _in("client_calls:check_threads"), on_each_gpu=False),
     # The timeouts are longer because vLLM compiles kernels on its first start.

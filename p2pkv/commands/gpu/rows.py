@@ -39,6 +39,7 @@ GOALS = (
     GpuGoal("round trip, direct", "*_ratio", 0.8),
     GpuGoal("cache of 64 KiB pages, direct", "*_ratio", 0.7),
     GpuGoal("cache of 64 KiB pages, rdma", "*_ratio", 0.7),
+    GpuGoal("Mooncake shim, 64 KiB pages", "*_ratio", 0.5),
     GpuGoal("vLLM's blocks, mirrored*", "load_ratio", 0.8),
     GpuGoal("vLLM's blocks, mirrored*", "save_ratio", 0.5),
     GpuGoal("vLLM's blocks, mirrored*", "products_ratio", 0.8),

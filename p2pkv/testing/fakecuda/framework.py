@@ -74,6 +74,9 @@ class FakeFramework:
     def place(self, tensor: FakeArray) -> tuple[int, int, int]:
         return self._fake.device_of(tensor.address), tensor.address, cuda.LEGACY_STREAM
 
+    def address(self, tensor: FakeArray) -> int:
+        return self._fake.protected(tensor.host, self._fake.thread.device).address
+
     def wait_for_own_stream(self) -> None:
         self._fake.mark(self._fake.thread.device, cuda.LEGACY_STREAM)()
 
