@@ -88,7 +88,8 @@ def numpy() -> Any:
 def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
     """Returns where a tensor's elements are. Raises InvalidArgument for a non-tensor.
 
-    With ``writing`` it also rejects a tensor that cannot be written.
+    With ``writing`` it also rejects a tensor that cannot be written, and marks a torch tensor as
+    modified in place, so that autograd raises an error instead of using the new contents.
     """
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(tensor, torch.Tensor):
@@ -153,6 +154,9 @@ def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
         # Subclasses and the tensors inside torch.func raise on access to properties that they lack.
         raise_if_interrupt(e)
         raise _without_storage(tensor) from e
+    # Inference tensors have no version counter, and torch before 2.1 cannot increment it.
+    if writing and not tensor.is_inference() and hasattr(torch.autograd.graph, "increment_version"):
+        torch.autograd.graph.increment_version(tensor)
     if device == HOST:
         return TensorMemory(dtype, layout, address, tensor)
     stream = torch.cuda.current_stream(tensor.device).cuda_stream

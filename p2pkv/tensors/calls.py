@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
-from p2pkv.operations.arguments import Key, encode_parts, key_list, pairs_of, put_options
+from p2pkv.operations.arguments import Key, encode_parts, key_list, listed, pairs_of, put_options
 from p2pkv.operations.batches import Make
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
@@ -44,12 +44,12 @@ class WantedTensors:
     def __init__(
         self,
         count: int,
-        outs: Sequence[Any] | None,
+        outs: Iterable[Any] | None,
         device: Any,
         like: Any,
         framework: str | None,
     ) -> None:
-        self.outs = outs
+        self.outs: list[Any] | None = None
         self.memories: list[TensorMemory] = []
         if outs is None:
             self.framework, self.device = arrays.place_of(device, like, framework)
@@ -57,6 +57,11 @@ class WantedTensors:
             return
         if device is not None or like is not None or framework is not None:
             raise InvalidArgument("out: is given, so device, like and framework must not be")
+        if not isinstance(outs, list):
+            if getattr(outs, "ndim", None) == 0:
+                raise InvalidArgument("outs: must be a sequence, not a tensor without dimensions")
+            outs = listed("outs", outs)
+        self.outs = outs
         if len(outs) != count:
             raise InvalidArgument(f"outs: {len(outs)} for {count} keys")
         self.memories = [arrays.memory_of(out, writing=True) for out in outs]
@@ -374,7 +379,7 @@ class TensorCalls:
         self,
         keys: Iterable[Key],
         *,
-        outs: Sequence[Any] | None = None,
+        outs: Iterable[Any] | None = None,
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
@@ -382,9 +387,10 @@ class TensorCalls:
     ) -> list[Any]:
         """Return the tensors in the order of the keys, with None for each missing key.
 
-        ``outs`` has one target tensor per key. Without it, all tensors are created as in
-        ``get_tensor``. GPU tensors that are staged through pinned memory are fetched in groups of
-        32 MiB, and ``timeout`` applies to each group.
+        ``outs`` has one target tensor per key, such as the rows of one tensor or a dict's values.
+        Without it, all tensors are created as in ``get_tensor``. GPU tensors that are staged
+        through pinned memory are fetched in groups of 32 MiB, and ``timeout`` applies to each
+        group.
         """
         if name := _host_framework(outs, device, like, framework):
             keys = list(key_list(keys))
@@ -395,7 +401,7 @@ class TensorCalls:
     def _get_tensors(
         self,
         keys: Iterable[Key],
-        outs: Sequence[Any] | None,
+        outs: Iterable[Any] | None,
         device: Any,
         like: Any,
         framework: str | None,
@@ -539,7 +545,7 @@ class AsyncTensorCalls:
         self,
         keys: Iterable[Key],
         *,
-        outs: Sequence[Any] | None = None,
+        outs: Iterable[Any] | None = None,
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
@@ -555,7 +561,7 @@ class AsyncTensorCalls:
     async def _get_tensors(
         self,
         keys: Iterable[Key],
-        outs: Sequence[Any] | None,
+        outs: Iterable[Any] | None,
         device: Any,
         like: Any,
         framework: str | None,

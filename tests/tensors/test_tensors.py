@@ -235,6 +235,39 @@ def test_out_may_be_a_view_and_what_lies_between_stays(kv: Any, view: str, scale
 
 
 @pytest.mark.processes
+def test_outs_may_be_any_iterable_of_tensors(one: Any) -> None:
+    rows = numbers((2, 4))
+    one.batch_put_tensor(zip("ab", rows, strict=True))
+    for outs_of in (lambda m: m, iter, lambda m: dict(enumerate(m)).values()):
+        matrix = np.zeros_like(rows)
+        one.batch_get_tensor(["a", "b"], outs=outs_of(matrix))
+        assert same(matrix, rows)
+    for wrong in (7, np.zeros(()), np.zeros(2), {"a": rows[0], "b": rows[1]}):
+        with pytest.raises(InvalidArgument):
+            one.batch_get_tensor(["a", "b"], outs=wrong)
+
+
+@pytest.mark.processes
+def test_autograd_notices_a_get_into_a_tensor_that_it_has_saved(one: Any) -> None:
+    torch = pytest.importorskip("torch")
+    weight, samples = torch.ones(2, requires_grad=True), torch.ones(2, 2)
+    loss = (weight * samples).sum()
+    one.put_tensor("sample", samples[0])
+    loss.backward()  # A put modifies nothing.
+    for get in (
+        lambda: one.get_tensor("sample", out=samples[:, 0]),
+        lambda: one.batch_get_tensor(["sample"] * 2, outs=samples),
+    ):
+        loss = (weight * samples).sum()
+        get()
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            loss.backward()
+    with torch.inference_mode():
+        out = torch.zeros(2)
+    assert one.get_tensor("sample", out=out).tolist() == [1, 1]
+
+
+@pytest.mark.processes
 def test_an_array_and_an_out_with_other_strides_fit_together(kv: Any) -> None:
     array = numbers((64, 100, 33))
     kv.put_tensor("order", array.transpose(1, 2, 0))
