@@ -24,9 +24,13 @@ closes the endpoint too, because UCX has no other way to stop a memory access.
 
 A transfer completes when UCX has released its memory. If UCX does not release an aborted transfer's
 memory within ``drain_timeout_s``, the transfer ends anyway and an error is logged. Unless it was
-cancelled, it then raises TransferTimeout with ``memory_in_use`` set. After a failed write, the
-contents of the peer's target memory are undefined. Pieces and batches arrive in any order, so await
-a write before you post one that depends on it.
+cancelled, it then raises TransferTimeout with ``memory_in_use`` set. In both cases the engine keeps
+the registered buffer alive, even if the program drops the engine, and ``UcxRegion.close`` raises
+Conflict until UCX has released it. Free memory that you registered by its address only after its
+region or its engine is closed.
+
+After a failed write, the contents of the peer's target memory are undefined. Pieces and batches
+arrive in any order, so await a write before you post one that depends on it.
 
 Without RDMA hardware, ``read`` is emulated: it is slow, and the peer's event loop must be running.
 ``engine.pull_works`` is then False, and the peer that holds the data should ``write`` it instead.
@@ -90,6 +94,10 @@ log = logging.getLogger(__name__)
 
 Region = UcxRegion
 """Released versions export the class under this name."""
+
+_open_engines: set[UcxEngine] = set()
+"""Keeps each engine's registered buffers alive until its UCX worker is destroyed. A NIC may still
+access them after a transfer was cancelled and the event loop has ended."""
 
 
 class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -175,6 +183,7 @@ class UcxEngine:
         self._fd = self._lib.p2pkv_ucx_engine_event_fd(self._ucx_worker)
         self._loop.add_reader(self._fd, self._progress)
         self._progress_soon()  # arms the descriptor
+        _open_engines.add(self)
 
     @classmethod
     async def open_on(cls, context: UcxContext) -> UcxEngine:
@@ -412,6 +421,7 @@ class UcxEngine:
             self._lib.p2pkv_ucx_mover_close(native)
         if self._owns_context:
             self._context.close()
+        _open_engines.discard(self)
 
     async def _drain(self) -> None:
         deadline = self._loop.time() + self.config.drain_timeout_s

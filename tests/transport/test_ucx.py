@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -507,6 +508,39 @@ async def test_cancelling_waits_until_ucx_has_let_go_of_the_memory(
     assert transfer.cancelled()
     assert not peer.connected
     ours.region.close()
+
+
+@pytest.mark.processes
+async def test_a_cancelled_transfer_keeps_the_memory_that_ucx_still_holds(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("CRITICAL", "p2pkv.ucx_transfer")  # A captured record would keep the engine.
+    theirs = await start()
+
+    async def cancel_and_drop_everything() -> tuple[Any, Any]:
+        config, loop = UcxConfig(**TCP, drain_timeout_s=0.01), asyncio.get_running_loop()
+        engine, memory = UcxEngine(config, loop), array("B", bytes(4 * MiB))
+        region, peer = engine.register(memory), engine.connect(theirs.address, "node-7")
+        remote = peer.attach(theirs.handle)
+        pieces = [(region.address, remote.key, remote.address, len(memory))]
+        await engine.write(peer, pieces, FOREVER_S)
+        theirs.signal(signal.SIGSTOP)
+        transfer = engine.write(peer, pieces)
+        # Over TCP, UCX releases memory at its next progress. A stuck NIC would not.
+        loop.remove_reader(engine._fd)
+        engine._progress = lambda *_: False
+        transfer.cancel()
+        await asyncio.wait([transfer])
+        with pytest.raises(Conflict):
+            region.close()
+        return weakref.ref(engine), weakref.ref(memory)
+
+    engine, memory = await asyncio.to_thread(asyncio.run, cancel_and_drop_everything())
+    gc.collect()
+    assert memory() is not None
+    engine().abort()
+    gc.collect()
+    assert (engine(), memory()) == (None, None)
 
 
 @pytest.mark.processes
