@@ -16,7 +16,7 @@ from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.coalescing import Coalescer
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
-from p2pkv.errors import BatchError
+from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.operations.arguments import (
     get_options,
     key_list,
@@ -61,10 +61,20 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     def _finish(self, begun: Begun | None, operation: Operation[T]) -> Awaitable[T]:
         """Run the rest of a direct call. All calls share one channel, so it is the same one."""
+        if begun is not None and not begun.sent and not begun.left:
+            return self._report(begun, operation)
         return self._driver.run(operation)
 
+    async def _report(self, begun: Begun, operation: Operation[T]) -> T:
+        """Run an operation that only raises the error of a coalesced call."""
+        try:
+            return await self._driver.run(operation)
+        except ClosedClient as e:
+            e.may_have_taken_effect = BatchError(begun.results).may_have_taken_effect
+            raise
+
     async def close(self) -> None:
-        """Close the sockets. Calls in flight raise ClosedClient or Unreachable."""
+        """Close the sockets. Calls in flight raise ClosedClient, Unreachable or Indeterminate."""
         if self._begin_closing():
             await self._driver.aclose()
             self._dropped.detach()
@@ -190,9 +200,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(
-            done, self._ops.get_into(key, target, timeout, offset, length, done)
-        )
+        return await self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
 
     async def get_range(
         self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
@@ -334,9 +342,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done
-        return await self._finish(
-            done, self._ops.batch_put_from(keys, values, options, timeout, done)
-        )
+        return await self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
 
     async def batch_get_into(
         self,
@@ -352,12 +358,10 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
-            return all_of(
-                await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout))
-            )
+            return all_of(await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout)))
         if ranges is not None:
             return await self._read_into(keys, targets, timeout, options, ranges)
-
+        
         return await self._read_into(keys, targets, timeout, options)
 
     async def _read_into(
@@ -430,9 +434,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return done
         return await self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
-    async def batch_delete(
-        self, keys: Iterable[Key], *, timeout: float | None = None
-    ) -> list[bool]:
+    async def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """See ``Client.batch_delete``."""
         keys = key_list(keys)
         if self._driver.time_slice_is_over():
@@ -477,9 +479,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.scan``."""
         async for entries in self._pages(prefix, page, timeout):
             for keys in fetch_batches(entries):
-                for key, value in zip(
-                    keys, await self.batch_get(keys, timeout=timeout), strict=True
-                ):
+                for key, value in zip(keys, await self.batch_get(keys, timeout=timeout), strict=True):
                     if value is not None:
                         yield key, value
 
@@ -488,8 +488,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> AsyncIterator[tuple[bytes, int]]:
         """See ``Client.scan_keys``."""
         async for keys in self._pages(prefix, page, timeout):
-            for item in keys:
-                yield item
+            for item in keys: yield item
 
     async def _pages(
         self, prefix: Key, page: int, timeout: float | None
@@ -518,9 +517,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.stats``."""
         return await self._driver.run(self._ops.stats(timeout, nodes))
 
-    async def drain(
-        self, node: str, *, draining: bool = True, timeout: float | None = None
-    ) -> None:
+    async def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
         """See ``Client.drain``."""
         await self._driver.run(self._ops.drain(node, draining, timeout))
 

@@ -26,10 +26,9 @@
     ├── ForkedClient / ClosedClient   the client cannot be used here / any more
     └── BatchError                    some keys of a batch failed; ``results`` has each outcome
 
-``may_have_taken_effect`` says whether the operation may have changed the store. Only Indeterminate
-and NotEnoughReplicas set it, and a BatchError that contains one of them. All other errors guarantee
-that the failed keys were not changed, with one exception: a write that was in flight when its
-client was closed may have run, although it raises ClosedClient.
+``may_have_taken_effect`` says whether the operation may have changed the store. It is set by
+Indeterminate, by NotEnoughReplicas, by the ClosedClient of a write that was in flight, and by a
+BatchError that contains one of them. Otherwise the failed keys were not changed.
 """
 
 from __future__ import annotations
@@ -176,11 +175,11 @@ class DeviceError(P2PKVError, RuntimeError):
 
 
 class ForkedClient(P2PKVError, RuntimeError):
-    """A forked process needs what only its parent may use: a node, a node's client, or gRPC."""
+    """A forked process needs what only its parent may use: a node, a connection, or gRPC."""
 
 
 class ClosedClient(P2PKVError, RuntimeError):
-    """The client was closed. A write that was in flight at that moment may have taken effect."""
+    """The client was closed. ``may_have_taken_effect`` is true for a write that was in flight."""
 
 
 class BatchError(P2PKVError):

@@ -18,7 +18,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import Buffers, Direct, Outcome
+from p2pkv.drivers.direct import WRITES, Buffers, Direct, Outcome
 from p2pkv.drivers.pool import Checkout, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import Published
@@ -184,11 +184,22 @@ class SocketDriver:
         except BaseException:
             channels.discard(checkout)
             raise
-        if type(outcome) is Begun and outcome.sent:
-            outcome.run = partial(self._run_on, checkout)
-        else:
-            channels.give(checkout)
+        if type(outcome) is Begun:
+            if outcome.sent:
+                outcome.run = partial(self._run_on, checkout)
+                return outcome
+            if kind in WRITES and len(outcome.left) < len(keys):
+                outcome.run = self._finish_write
+        channels.give(checkout)
         return outcome
+
+    def _finish_write(self, operation: Operation[T]) -> T:
+        """Run the rest of a batch of which the native call has already written some keys."""
+        try:
+            return self.run(operation)
+        except ClosedClient as e:
+            e.may_have_taken_effect = True
+            raise
 
     def run(self, operation: Operation[T]) -> T:
         """Run an operation to completion. Raises its errors, ClosedClient or ForkedClient."""

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import (
@@ -100,18 +100,23 @@ def in_order(
     """Wraps an operation so that its writes follow the CANCELs of abandoned ones.
 
     ``first`` is an effect that the operation has already yielded. The driver must close the wrapper
-    if it does not run it to completion.
+    if it does not run it to completion. A ClosedClient that interrupts the operation after its
+    first write gets ``may_have_taken_effect``.
     """
     unsure: dict[Request, None] = {}
+    has_written = False
     try:
         effect = first or operation.send(None)
         while True:
             try:
                 if type(effect) is Exchange and _changes(effect.requests):
+                    has_written = True
                     result: Any = yield from _write(effect, abandoned, unsure)
                 else:
                     result = yield effect
             except P2PKVError as e:
+                if has_written and isinstance(e, ClosedClient):
+                    e.may_have_taken_effect = True
                 effect = operation.throw(e)
             else:
                 effect = operation.send(result)
