@@ -24,11 +24,13 @@ from msgspec.structs import replace
 
 from p2pkv import clock
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
+from p2pkv.config import replace as replace_config
 from p2pkv.config.client_settings import ClientSettings
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
+from p2pkv.host import uwsgi
 from p2pkv.host.finalizers import aside, watch
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.arguments import (
@@ -50,7 +52,7 @@ from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.operations.scans import fetch_batches
 from p2pkv.operations.touches import Prompts, TouchResult, touch
-from p2pkv.placement.discovery import fork_safe, require_address
+from p2pkv.placement.discovery import known_nodes, require_address
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Begun, Operation
@@ -116,7 +118,9 @@ def _addresses(given: Any) -> Any:
     return list(given) if isinstance(given, Iterable) and not isinstance(given, str) else given
 
 
-def _router(config: ClientConfig, near_cache_bytes: Any) -> Router:
+def _router(
+    config: ClientConfig, near_cache_bytes: Any, ring_endpoints: Iterable[str] = ()
+) -> Router:
     if isinstance(near_cache_bytes, str):
         near_cache_bytes = parse_size(near_cache_bytes, "near_cache_bytes")
     elif not (near_cache_bytes is None or isinstance(near_cache_bytes, Real)):
@@ -125,7 +129,9 @@ def _router(config: ClientConfig, near_cache_bytes: Any) -> Router:
             "near_cache_bytes",
         )
     age_ns = clock.seconds(config.near_cache_s)
-    return Router(NearCache(near_cache_bytes, age_ns) if near_cache_bytes else None)
+    router = Router(NearCache(near_cache_bytes, age_ns) if near_cache_bytes else None)
+    router.known_nodes = known_nodes(config, ring_endpoints)
+    return router
 
 
 class BaseClient(PerProcess):
@@ -182,17 +188,20 @@ class BaseClient(PerProcess):
         """Create a client that a node in this process owns, and closes with ``_abort``."""
         client, router = cls.__new__(cls), Router()
         client._owned_by_node, router.table = True, table
+        client._settings = ClientSettings(config, 0)
         client._open(config, router, warn=False)
         return client
 
     def _abort(self, reason: str) -> None:
         """Close the client from any thread. Its calls raise ClosedClient with this reason."""
-        self._driver.abort(reason)
-        self._dropped.detach()
+        self._is_closed = True
+        if "_driver" in vars(self):
+            self._driver.abort(reason)
+            self._dropped.detach()
 
     def _setup(self, config: ClientConfig, near_cache_bytes: int) -> None:
         self._settings = ClientSettings(config, near_cache_bytes)
-        self._open(config, _router(config, near_cache_bytes), warn=True)
+        self._open(self._settings.config, _router(config, near_cache_bytes), warn=True)
 
     def _reopen(self) -> None:
         """Start again from the settings, after a fork or unpickling."""
@@ -200,14 +209,16 @@ class BaseClient(PerProcess):
             raise ClosedClient("the client is closed")
         parent: Router = self._of_parent["_ops"].router if self._of_parent else Router()
         known = parent.table.endpoints.values() if parent.table else ()
-        config = fork_safe(self._settings.config, [each[0] for each in known if each])
-        router = _router(config, self._settings.near_cache_bytes)
+        config = self._settings.config
+        router = _router(config, self._settings.near_cache_bytes, [e[0] for e in known if e])
         router.memory.pools = parent.memory.pools  # A child has host memory at the same addresses.
         self._open(config, router, warn=False)  # Workers rarely get a chance to close their copy.
         router.memory.register_like(router.memory)
 
     def _open(self, config: ClientConfig, router: Router, warn: bool) -> None:
         """With ``warn``, dropping the client without closing it issues a ResourceWarning."""
+        if config.path == "auto" and uwsgi.is_master():
+            config = replace_config(config, path="tcp")  # Shared memory and RDMA need threads.
         rdma = RdmaUse.of(config.ucx, config.rdma_devices)
         ops = Operations(config, clock.monotonic, Random(), copy, router)
         driver, direct, lanes, drop = self._connect(ops)
@@ -221,8 +232,7 @@ class BaseClient(PerProcess):
             _lanes=lanes,
             _dropped=watch(self, drop, warn),
         )
-        if not self._owned_by_node:
-            self._follow_forks()
+        self._follow_forks()
 
     def _connect(self, ops: Operations) -> _Connection:
         """Create the driver. It opens its sockets when the first call needs them."""
@@ -230,8 +240,10 @@ class BaseClient(PerProcess):
 
     def _begin_closing(self) -> bool:
         """Mark the client as closed, and return whether it has a driver to close."""
-        self._is_closed = not self._owned_by_node
-        return self._is_closed and "_driver" in vars(self)
+        if self._owned_by_node:
+            return False
+        self._is_closed = True
+        return "_driver" in vars(self)
 
     @property
     def tenant_prefix(self) -> bytes:
@@ -303,9 +315,7 @@ class BaseClient(PerProcess):
         return metrics_of(self._rdma.rdma if self._rdma else None)
 
     def __getstate__(self) -> dict[str, Any]:
-        if self._owned_by_node:
-            raise TypeError("a node's client cannot be pickled; give the worker a p2pkv.Client")
-        return super().__getstate__()
+        return super().__getstate__() | {"_owned_by_node": False}
 
 
 class Client(BaseClient, TensorCalls):
@@ -338,7 +348,6 @@ class Client(BaseClient, TensorCalls):
     - InvalidArgument or TooLarge, for a rejected argument. Nothing was changed.
     - Unreachable, DeadlineExceeded or Stalled, if the call cannot finish by its deadline.
     - Indeterminate, for a write that may have taken effect.
-    - ForkedClient, in a forked process that cannot query etcd and knows no node's address.
     - BatchError, from batch calls. Its ``results`` hold each key's result or error.
 
     ``path`` selects the transport for values. ``checksums`` selects when values are compared with

@@ -3,18 +3,21 @@
 An embedded node runs inside another program's process. Its clients find the cluster through this
 node, and take from it the settings that nodes and clients have in common. The node closes them when
 it stops, so the program does not have to.
+
+A forked or unpickled copy of such a client reaches the node like any other process, and has no
+reference to it.
 """
 
 from __future__ import annotations
 
-import os
 import threading
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from p2pkv.client import BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, build
-from p2pkv.errors import ClosedClient, ForkedClient
+from p2pkv.errors import ClosedClient
+from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.routing import RoutingTable
 
 C = TypeVar("C", bound=BaseClient)
@@ -43,27 +46,30 @@ def client_config_of(
     return build(_WithoutRdma if node.ucx == "off" else ClientConfig, fields)
 
 
-class EmbeddedClients:
+class EmbeddedClients(PerProcess):
     """Keeps one client for each class and timeout. Thread-safe.
 
     Programs write ``node.client().get(key)``, which must not open new connections each time. So the
     client that was handed out last stays open. Others are closed when the program drops them.
     """
 
+    _PER_PROCESS = ("_lock",)
+
     def __init__(self) -> None:
         self._clients = WeakValueDictionary[tuple[type, float], BaseClient]()
         self._last: BaseClient | None = None
-        self._lock = threading.Lock()
-        self._pid = os.getpid()
         self._closed = False
+        self._reopen()
+
+    def _reopen(self) -> None:
+        self._lock = threading.Lock()
+        self._follow_forks()
 
     def get(self, kind: type[C], config: ClientConfig, table: RoutingTable | None) -> C:
         """Return the client for ``config``. A new client starts with ``table`` as its ring.
 
-        Raises ClosedClient once the node has stopped, and ForkedClient in a forked process.
+        Raises ClosedClient once the node has stopped.
         """
-        if os.getpid() != self._pid:
-            raise ForkedClient("the node runs in the parent process: make a Client after the fork")
         with self._lock:
             client = self._clients.get((kind, config.timeout_s))
             if not isinstance(client, kind):

@@ -823,6 +823,8 @@ class Node:
         ``timeout`` is the client's default timeout in seconds. Calls of this method with the same
         ``timeout`` share one client. The node closes the client when the node stops, so the
         client's own ``close`` does nothing. Raises ClosedClient unless the node is running.
+
+        Like any client, it may be inherited by a forked process, or pickled.
         """
         return self._client(AsyncClient, timeout)
 

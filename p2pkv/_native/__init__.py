@@ -24,6 +24,7 @@ from p2pkv._native.library import builtin as builtin
 from p2pkv._native.library import ffi as _ffi
 from p2pkv._native.library import lib as _lib
 from p2pkv.errors import InvalidArgument
+from p2pkv.host import forks
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -44,6 +45,8 @@ _of_buffers = builtin("p2pkv_pieces_of_buffers")
 _of_places = builtin("p2pkv_pieces_of_places")
 _free = builtin("p2pkv_pieces_free")
 _buckets = builtin("p2pkv_py_buckets")
+
+builtin("p2pkv_py_call_after_fork")(forks.run_hooks)
 
 
 def buckets_of(keys: list[bytes], bucket_count: int) -> list[int]:

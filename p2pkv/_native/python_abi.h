@@ -63,6 +63,8 @@ void *PyMem_Calloc(size_t, size_t);
 void *PyMem_Realloc(void *, size_t);
 void PyMem_Free(void *);
 
+int Py_AddPendingCall(int (*)(void *), void *);
+int Py_IsInitialized(void);
 PyThreadState *PyEval_SaveThread(void);
 void PyEval_RestoreThread(PyThreadState *);
 

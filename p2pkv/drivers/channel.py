@@ -99,8 +99,9 @@ class Shared:
     def check_process(self, kind: str) -> None:
         if os.getpid() != self.pid:
             raise ForkedClient(
-                "this client was made in another process, and its sockets cannot be shared: "
-                f"make a new {kind} after the fork"
+                f"these connections belong to the parent process: make a new {kind} after the "
+                "fork; if C code forked, it can call PyOS_AfterFork_Child instead (uWSGI's "
+                "--py-call-osafterfork)"
             )
 
 

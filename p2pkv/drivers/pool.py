@@ -9,10 +9,10 @@ object, the pool notices when the object's ``Checkout`` is garbage collected. Th
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import Final, Generic, TypeVar
 from weakref import ref
 
@@ -73,7 +73,7 @@ class Pool(Generic[T]):
         self.closed = False
         self._made: dict[ref[Checkout[T]], T] = {}
         self._lock = threading.RLock()
-        self._wakes: SimpleQueue[None] = SimpleQueue()
+        self._wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._most = most
         self._make = make
         self._close = close
@@ -152,7 +152,7 @@ class Pool(Generic[T]):
                 left_s = (deadline_ns - monotonic()) / SECOND_NS
                 if left_s <= 0:
                     raise DeadlineExceeded(checkout)
-                with suppress(Empty):
+                with suppress(queue.Empty):
                     self._wakes.get(timeout=min(left_s, LOOK_S))
             return checkout
         finally:

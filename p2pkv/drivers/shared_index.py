@@ -7,7 +7,6 @@ cannot resolve the key, or is temporarily unusable.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Sequence
 from typing import Any, Final
@@ -15,6 +14,7 @@ from weakref import WeakSet
 
 from p2pkv._native.index import Reader
 from p2pkv.config import ClientConfig
+from p2pkv.host.forks import after_fork
 from p2pkv.operations.routing import THERE, ValuePlace
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import Peer
@@ -33,7 +33,7 @@ def _forget_all() -> None:
         published.reader = None
 
 
-os.register_at_fork(after_in_child=_forget_all)
+after_fork(_forget_all)
 
 
 class Published:

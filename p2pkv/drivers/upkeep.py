@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import queue
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import Final
+
+from p2pkv.host import uwsgi
 
 UPKEEP_S: Final = 0.5
 """The interval between cleanups. It is short enough to unmap an exited node's memory before the
@@ -20,7 +23,9 @@ class Upkeep:
 
     def __init__(self, work: Callable[[], None]) -> None:
         self.started = False
-        self._stops: SimpleQueue[None] = SimpleQueue()
+        self._pid = os.getpid()
+        # The class is looked up now, since gevent may have replaced it after the import.
+        self._stops: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._thread = threading.Thread(
             target=self._run, args=(work,), name="p2pkv-upkeep", daemon=True
         )
@@ -28,7 +33,7 @@ class Upkeep:
 
     def start(self) -> None:
         """Starts the thread. Idempotent and thread-safe."""
-        if self._once.acquire(blocking=False):
+        if self._once.acquire(blocking=False) and not uwsgi.is_master():
             self.started = True
             with suppress(RuntimeError):  # the process may have no more threads
                 self._thread.start()
@@ -47,6 +52,9 @@ class Upkeep:
         while True:
             try:
                 return self._stops.get(timeout=UPKEEP_S)
-            except Empty:
+            except queue.Empty:
                 pass
+            # A greenlet survives a fork. It sleeps there, since its exit would log an error.
+            if os.getpid() != self._pid:
+                return self._stops.get()
             work()

@@ -6,8 +6,9 @@ the child, the registered descriptors are replaced with /dev/null, and a node's 
 (its *arena*) is replaced with empty memory. Code that still refers to them by number or address
 then does no harm.
 
-Children that C code forks do not run this hook. Programs started by ``exec`` inherit none of these
-resources anyway.
+Other modules reset their state through ``after_fork``. Unlike Python's own hooks, these also run if
+C code forks the main thread (``_native/python_forks.c``). Programs started by ``exec`` inherit none
+of these resources.
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ import ctypes
 import mmap
 import os
 import socket
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from struct import Struct
 from typing import Any, Final, Protocol
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
+
+from p2pkv.host.interrupts import raise_if_interrupt
 
 _OPEN: Final = Path("/proc/self/fd")
 _MAP_FIXED, _MAP_NORESERVE = 0x10, 0x4000  # The mmap module lacks these.
@@ -54,22 +57,51 @@ class Listening(Protocol):
     def ports(self) -> set[int]: ...
 
 
-_sockets: WeakSet[socket.socket] = WeakSet()
+_hooks: list[Callable[[], object]] = []
+_hooks_pid = os.getpid()
+_sockets: WeakKeyDictionary[socket.socket, tuple[int, int] | None] = WeakKeyDictionary()
 _files: WeakSet[File] = WeakSet()
 _memory: WeakSet[MappedFile] = WeakSet()
 _listening: WeakSet[Listening] = WeakSet()
 
-leave_socket = _sockets.add
+after_fork = _hooks.append
 leave_file = _files.add
 leave_memory = _memory.add
 leave_ports = _listening.add
+
+
+def leave_socket(sock: socket.socket) -> None:
+    _sockets[sock] = _identity(sock.fileno())
+
+
+def _identity(descriptor: int) -> tuple[int, int] | None:
+    """Identifies an open file. A program may close a descriptor of ours, and reuse its number."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError as e:
+        raise_if_interrupt(e)
+        return None
+    return status.st_dev, status.st_ino
+
+
+def run_hooks() -> None:
+    """Runs all ``after_fork`` hooks in order, even if one raises, but only once in each child."""
+    global _hooks_pid
+    if _hooks_pid != os.getpid():
+        _hooks_pid = os.getpid()
+        with ExitStack() as stack:
+            for hook in reversed(_hooks):
+                stack.callback(hook)
 
 
 def _let_go() -> None:
     memory = [each for each in list(_memory) if not each.closed]
     files = [os.path.realpath(each.path) for each in (*list(_files), *memory)]
     ports = {port for each in list(_listening) for port in each.ports}
-    left = {sock.fileno() for sock in list(_sockets)} - {-1}
+    left = {s.fileno() for s, was in list(_sockets.items()) if was and _identity(s.fileno()) == was}
+    # The child may reuse these ports, paths and addresses before it forks again.
+    for registered in _sockets, _files, _memory, _listening:
+        registered.clear()
     for each in memory:
         _replace_memory(each.address, each.size)
     with suppress(OSError):
@@ -120,4 +152,5 @@ def _replace_memory(address: int, size: int) -> None:
     _mmap(address, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
 
 
-os.register_at_fork(after_in_child=_let_go)
+after_fork(_let_go)
+os.register_at_fork(after_in_child=run_hooks)

@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from p2pkv.errors import ConfigError, ForkedClient
 from p2pkv.host import descriptors
+from p2pkv.host.forks import after_fork
 
 DESCRIPTORS: Final = 16
 """gRPC takes 7 descriptors, and a socket for each address. The rest is spare for other threads."""
@@ -40,14 +41,13 @@ def begin(user: object) -> None:
     if (patcher := _thread_patcher()) is not None:
         raise ConfigError(
             f"etcd cannot be asked in this process: {patcher} has patched its threads, and gRPC "
-            "would block all of them; give a client seeds (P2PKV_SEEDS) in place of "
-            "etcd_endpoints, and run nodes in processes of their own",
+            "would block all of them; run nodes in processes of their own",
             "etcd.endpoints",
         )
     if _inherited:
         raise ForkedClient(
             "etcd cannot be asked in this process: it was forked from one that was connected to "
-            "etcd; start it by multiprocessing's 'spawn' or 'forkserver', or give a client seeds"
+            "etcd; start it by multiprocessing's 'spawn' or 'forkserver'"
         )
     descriptors.require(DESCRIPTORS, "a connection to etcd")
     os.environ.setdefault(FORK_SUPPORT, "0")
@@ -61,9 +61,9 @@ def end(user: object) -> None:
     _users.discard(user)
 
 
-def parent_has_used() -> bool:
-    """Returns true if this process was forked from one that had ever connected to etcd."""
-    return _parent_has_used
+def is_safe() -> bool:
+    """Returns false if threads are greenlets, or if a parent used gRPC before it forked."""
+    return not _parent_has_used and _thread_patcher() is None
 
 
 def _thread_patcher() -> str | None:
@@ -88,8 +88,9 @@ def _matters(record: logging.LogRecord) -> bool:
 
 def _in_child() -> None:
     global _inherited, _parent_has_used
-    _parent_has_used = _was_used
+    # gRPC imports these modules when the program creates its first blocking channel or server.
+    _parent_has_used = _was_used or "grpc._channel" in sys.modules or "grpc._server" in sys.modules
     _inherited = _inherited or bool(_users)
 
 
-os.register_at_fork(after_in_child=_in_child)
+after_fork(_in_child)

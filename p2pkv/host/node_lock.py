@@ -21,7 +21,7 @@ from pathlib import Path
 
 from p2pkv.errors import ConfigError
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.host.forks import leave_file
+from p2pkv.host.forks import after_fork, leave_file
 
 DIRECTORY = Path(SHM_DIRECTORY)
 LOOK_S = 0.02
@@ -119,7 +119,7 @@ def _begin_anew() -> None:
     _held.clear()
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+after_fork(_begin_anew)
 
 
 def _open_locked(path: Path) -> int | None:

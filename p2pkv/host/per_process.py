@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from typing import Any, ClassVar
 from weakref import WeakValueDictionary
+
+from p2pkv.host.forks import after_fork
 
 _lock = threading.RLock()
 _followed: WeakValueDictionary[int, PerProcess] = WeakValueDictionary()
@@ -66,4 +67,4 @@ def _in_child() -> None:
     _followed.clear()
 
 
-os.register_at_fork(after_in_child=_in_child)
+after_fork(_in_child)

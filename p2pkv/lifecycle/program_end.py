@@ -15,13 +15,13 @@ import logging
 import math
 import multiprocessing
 import multiprocessing.util
-import os
 import threading
 import time
 from contextlib import suppress
 
 from p2pkv._native.library import lib
 from p2pkv.config import NodeConfig
+from p2pkv.host.forks import after_fork
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.lifecycle.life import Lifecycle
 
@@ -172,4 +172,4 @@ _program = _Program()
 # ``atexit`` handlers run in reverse order, so those that the program registers later can still use
 # its nodes.
 atexit.register(_program.leave)
-os.register_at_fork(after_in_child=_program.reset)
+after_fork(_program.reset)

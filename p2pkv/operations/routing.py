@@ -299,6 +299,8 @@ class Router:
         self.routes: WeakValueDictionary[Peer, Any] = WeakValueDictionary()
         """The most recent RDMA route to each node, whether or not it is up."""
         self.table: RoutingTable | None = None
+        self.known_nodes: Sequence[str] = ()
+        """Endpoints that are queried for the first ring before discovery. They may be stale."""
         self.silent: frozenset[Peer] = frozenset()
         """The nodes that failed to respond to a request since the last ring refresh.
 
@@ -665,11 +667,21 @@ class CallContext:
             return False
         peers = self.best_first(table.reachable() if table else (), asked)
         failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
+        if table is None and router.known_nodes:
+            failed = yield from self._ask_known_nodes()
         if failed is not None and not self.expired():
             yield from self._search()
         elif failed is None and router.table is table:
             router.neighbourhood.note_same_ring((p for p in asked if not asked[p]), self.clock())
         return router.table is not table
+
+    def _ask_known_nodes(self) -> Operation[list[Nowhere] | None]:
+        """Queries ``known_nodes`` for the ring, but leaves time for discovery if they hang."""
+        until, peers = self.clock() + ROUTES_TIMEOUT_NS, self.best_first(self.router.known_nodes)
+        failed = yield from self._ask_for_routes(p for p in peers if self.clock() < until)
+        self.mismatch = ""  # Another cluster may have taken over a stale address.
+        self.router.nowhere = self.router.nowhere or next(iter(failed or ()), None)
+        return failed
 
     def best_first(self, among: Iterable[Peer], asked: Mapping[Peer, bool] = NOBODY) -> list[Peer]:
         """Returns the peers in order of preference, for a query that any node can serve."""

@@ -1,21 +1,30 @@
-"""Finds a client's first node, through seed addresses or etcd, or explains why none was found."""
+"""Finds a client's first node, through seed addresses or etcd, or explains why none was found.
+
+Where gRPC is unsafe, as after a fork or under gevent, a helper process queries etcd. Since that is
+slow to start, clients there first try the nodes that are already known.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import re
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable
 from concurrent.futures import Future
 from contextlib import suppress
+from importlib import import_module
 
 import msgspec
 
-from p2pkv.clock import SECOND_NS, monotonic
+from p2pkv.clock import SECOND_NS, monotonic, seconds
 from p2pkv.config import BY_DEFAULT, RUNS_HERE, ClientConfig, EtcdConfig, config_sources
-from p2pkv.errors import AuthorityUnavailable, ConfigError, ForkedClient, P2PKVError
+from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
 from p2pkv.host import descriptors, grpc_use, local_state
+from p2pkv.host.helper_process import HelperProcess
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.placement import seeds
 from p2pkv.protocol.requests import Found, Nowhere
 
@@ -25,15 +34,20 @@ NAMES_MAX = 10
 ETCD_FRACTION = 0.9
 """The fraction of the discovery timeout that the etcd client gets. It times out first, because its
 error names the cause."""
+HELPER_POLL_S = 0.01
+HELPER_TIMEOUT_MIN_S, HELPER_TIMEOUT_MAX_S = 1.0, 30.0
+"""The bounds of the helper's timeout. Its result may serve a later call than the one that asked."""
+HELPER_NODES_MAX = 1024
+"""The helper returns at most this many endpoints, so that they fit into one message."""
 
 _START = "start one with `p2pkv node`"
 _SLOW = re.compile(r"deadline|leader|timed out|too many requests|no time|last: none", re.IGNORECASE)
 """Matches transient etcd errors, after which a retry may succeed."""
 
 _known: dict[tuple[tuple[str, ...], str], list[str]] = {}
-"""The last discovered node endpoints, keyed by etcd endpoints and cluster name. A forked process
-uses them when it cannot query etcd.
-"""
+"""The last discovered node endpoints, keyed by etcd endpoints and cluster name."""
+_helpers: dict[tuple[int, bytes], HelperProcess] = {}
+"""The helpers, by their parent's process id and the encoded etcd settings and cluster name."""
 
 
 def know(etcd: EtcdConfig, cluster: str, endpoints: list[str]) -> None:
@@ -41,28 +55,15 @@ def know(etcd: EtcdConfig, cluster: str, endpoints: list[str]) -> None:
     _known[etcd.endpoints, cluster] = endpoints
 
 
-def fork_safe(config: ClientConfig, ring_endpoints: Sequence[str]) -> ClientConfig:
-    """Returns a client configuration that works in this process, even after a fork.
+def known_nodes(config: ClientConfig, ring_endpoints: Iterable[str]) -> list[str]:
+    """Returns the endpoints that a new client tries before etcd, if it would need the helper.
 
-    gRPC is unusable if a parent process used it before the fork. The etcd settings are then
-    replaced by seeds: the nodes that the parent discovered, and ``ring_endpoints``, which come from
-    the client's last ring. Raises ForkedClient if no node is known.
+    ``ring_endpoints`` come from the client's last ring in the parent process.
     """
-    if config.etcd is None or not grpc_use.parent_has_used():
-        return config
+    if config.etcd is None or grpc_use.is_safe():
+        return []
     etcd, _ = _etcd_now(config, config.etcd)
-    nodes = sorted({*ring_endpoints, *_known.get((etcd.endpoints, config.cluster), ())})
-    if not nodes:
-        raise ForkedClient(
-            f"cluster {config.cluster!r} cannot be looked up in etcd, because this process was "
-            "forked from one that had used gRPC: make one call before the fork, give the client "
-            "seeds, or use multiprocessing's 'spawn' or 'forkserver'"
-        )
-    source = config_sources.given(config)
-    source = {name: value for name, value in source.items() if not name.startswith("etcd.")}
-    return config_sources.convert(
-        type(config), source | {"seeds": config_sources.GivenValue(nodes)}
-    )
+    return sorted({*ring_endpoints, *_known.get((etcd.endpoints, config.cluster), ())})
 
 
 async def find(config: ClientConfig, deadline_ns: int) -> Found:
@@ -73,25 +74,67 @@ async def find(config: ClientConfig, deadline_ns: int) -> Found:
     if config.etcd is None:
         return await seeds.resolve(config.seeds, seconds_until(deadline_ns))
     etcd, origin = _etcd_now(config, config.etcd)
+    if grpc_use.is_safe():
+        return await _find_in_etcd(etcd, origin, config.cluster, deadline_ns)
+    while True:
+        if (found := _poll_helper(etcd, origin, config.cluster, deadline_ns)) is not None:
+            return found
+        await asyncio.sleep(HELPER_POLL_S)
+
+
+async def _find_in_etcd(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
     try:
-        return await _ask(etcd, origin, config.cluster, deadline_ns)
+        return await _ask(etcd, origin, cluster, deadline_ns)
     except AuthorityUnavailable as e:
-        why = f"{e}{whence(config.cluster, origin)}"
-        return Nowhere(why, passing=_SLOW.search(str(e)) is not None)
+        return Nowhere(f"{e}{whence(cluster, origin)}", passing=_SLOW.search(str(e)) is not None)
     except TimeoutError:
-        return too_late(config)
+        return _timed_out(etcd, origin)
     except ConfigError as e:
-        raise ConfigError(f"{e}{whence(config.cluster, origin)}", e.field) from None
-    except ForkedClient:
-        if (etcd.endpoints, config.cluster) not in _known:
-            raise
-        return list(_known[etcd.endpoints, config.cluster])
+        raise ConfigError(f"{e}{whence(cluster, origin)}", e.field) from None
+
+
+def _poll_helper(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found | None:
+    """Runs ``_find_in_etcd`` in the helper. Returns None while the caller should keep polling."""
+    key = os.getpid(), msgspec.msgpack.encode((etcd, cluster))
+    helper = _helpers.setdefault(key, HelperProcess(_find_for_parent))
+    timeout_s = min(max(seconds_until(deadline_ns), HELPER_TIMEOUT_MIN_S), HELPER_TIMEOUT_MAX_S)
+    try:
+        response = helper.poll(pickle.dumps((etcd, origin, cluster, timeout_s)))
+    except OSError as e:
+        raise_if_interrupt(e)
+        return Nowhere(
+            f"the subprocess that queries {_name(etcd, origin)} after a fork or under gevent "
+            f"failed ({e}): give the client seeds"
+        )
+    if response is None:
+        return None if monotonic() < deadline_ns else _timed_out(etcd, origin)
+    found: Found | P2PKVError = pickle.loads(response)
+    if isinstance(found, P2PKVError):
+        raise found
+    if isinstance(found, list):
+        know(etcd, cluster, found)
+    return found
+
+
+def _find_for_parent(request: bytes) -> bytes:
+    import_module("p2pkv.placement.authority")  # Loading gRPC must not use up the timeout.
+    etcd, origin, cluster, timeout_s = pickle.loads(request)
+    try:
+        found = asyncio.run(_find_in_etcd(etcd, origin, cluster, monotonic() + seconds(timeout_s)))
+    except P2PKVError as e:
+        return pickle.dumps(e)
+    return pickle.dumps(found[:HELPER_NODES_MAX] if isinstance(found, list) else found)
 
 
 def find_blocking(config: ClientConfig, deadline_ns: int) -> Found:
     """Does what ``find`` does, but blocks. It may be called from inside another event loop."""
     if config.etcd is None:
         return seeds.resolve_blocking(config.seeds, seconds_until(deadline_ns))
+    if not grpc_use.is_safe():
+        etcd, origin = _etcd_now(config, config.etcd)
+        while (result := _poll_helper(etcd, origin, config.cluster, deadline_ns)) is None:
+            time.sleep(HELPER_POLL_S)
+        return result
     descriptors.require(LOOP_DESCRIPTORS + grpc_use.DESCRIPTORS, "a connection to etcd")
     found: Future[Found] = Future()
 
@@ -111,7 +154,11 @@ def too_late(config: ClientConfig) -> Found:
     """Returns the result of a discovery that timed out."""
     if config.etcd is None:
         return seeds.resolve_blocking(config.seeds, 0)
-    return Nowhere(f"{_name(*_etcd_now(config, config.etcd))} did not answer in time", passing=True)
+    return _timed_out(*_etcd_now(config, config.etcd))
+
+
+def _timed_out(etcd: EtcdConfig, origin: str) -> Nowhere:
+    return Nowhere(f"{_name(etcd, origin)} did not answer in time", passing=True)
 
 
 def seconds_until(deadline_ns: int) -> float:

@@ -20,6 +20,7 @@ from msgspec.msgpack import Decoder, encode
 from p2pkv._native.library import builtin, ffi, lib
 from p2pkv.config import Limits, NodeConfig, default
 from p2pkv.errors import ConfigError
+from p2pkv.host.forks import after_fork
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES, ObjectState
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
@@ -107,7 +108,7 @@ def _disown_all() -> None:
         store.address, store.inherited = 0, True
 
 
-os.register_at_fork(after_in_child=_disown_all)
+after_fork(_disown_all)
 
 
 def _shares_of(tenants: Tenants) -> list[tuple[bytes, int, int]]:

@@ -40,7 +40,7 @@ from p2pkv._native.library import lib
 from p2pkv._native.mappings import FileMapping
 from p2pkv.errors import ProtocolError
 from p2pkv.host import BOOT_ID, mapping_locks
-from p2pkv.host.forks import leave_memory
+from p2pkv.host.forks import after_fork, leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, ObjectState
@@ -375,7 +375,7 @@ part of the key because a warm restart keeps the file but changes the proof."""
 
 # In a forked child, ``host.forks`` replaces these mappings with empty memory. Clear the cache, or
 # the child's puts would never reach the node's arena.
-os.register_at_fork(after_in_child=_mapped.clear)
+after_fork(_mapped.clear)
 
 
 def status_of_commit(status: int) -> int:

@@ -323,9 +323,7 @@ print(os.get_blocking(ours.fileno()))
     assert run(cluster, script) == "True\n"
 
 
-def test_the_client_of_a_node_survives_interrupts_and_is_refused_after_a_fork(
-    cluster: Cluster,
-) -> None:
+def test_the_client_of_a_node_survives_interrupts(cluster: Cluster) -> None:
     script = """
 with node() as own:
     kv, value, target = own.client(timeout=60), os.urandom(1 << 20), bytearray(1 << 20)
@@ -340,16 +338,38 @@ with node() as own:
             signal.setitimer(signal.ITIMER_REAL, 0)
         except KeyboardInterrupt:
             pass
-    if (child := os.fork()) == 0:
-        refused = 0
-        for call in (lambda: kv.get("k"), lambda: kv.put("k", b"child"), own.client):
-            try:
-                call()
-            except p2pkv.ForkedClient:
-                refused += 1
-        own.stop()
-        os._exit(refused)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
     assert kv.get("k") == value
 """
     run(cluster, script)
+
+
+def test_the_client_of_a_node_is_inherited_and_pickled_and_leaves_the_node_running(
+    cluster: Cluster,
+) -> None:
+    script = """
+import multiprocessing, pickle
+with node() as own:
+    kv, value = own.client(timeout=60), os.urandom(1 << 20)
+    for _ in range(3):
+        kv.put("k", value)
+    if (child := os.fork()) == 0:
+        for _ in range(3):
+            kv.put("forked", kv.get("k"))
+        kv.close()
+        assert own.client(timeout=60) is kv
+        assert own.client(timeout=50).get("forked") == value
+        own.stop()
+        sys.exit()  # This also runs the node's __exit__, and all exit handlers.
+    assert os.waitpid(child, 0)[1] == 0
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        assert pool.apply(kv.get, ["forked"]) == value
+    with pickle.loads(pickle.dumps(kv)) as copy:
+        assert copy.put("pickled", value)
+    assert kv.batch_get(["k", "forked", "pickled"]) == [value] * 3
+for closed in copy, pickle.loads(pickle.dumps(kv)):
+    try:
+        closed.get("k")
+    except p2pkv.ClosedClient:
+        print("closed")
+"""
+    assert run(cluster, script) == "closed\n" * 2

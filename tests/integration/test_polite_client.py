@@ -148,24 +148,21 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_from_any_step(
 # -- gevent
 
 
-def test_under_gevent_etcd_is_refused_in_words_and_seeds_work(cluster: Cluster) -> None:
+def test_under_gevent_both_etcd_and_seeds_work(cluster: Cluster) -> None:
     pytest.importorskip("gevent")
     script = f"""
 from gevent import monkey
 monkey.patch_all()
 import p2pkv
 options = dict(cluster={cluster.name!r}, timeout={FOREVER_S})
-try:
-    with p2pkv.Client({list(cluster.etcd.endpoints)!r}, **options) as kv:
-        kv.put("gevent", b"1")
-except p2pkv.ConfigError as error:
-    print("gevent" in str(error) and "seeds" in str(error))
+with p2pkv.Client({list(cluster.etcd.endpoints)!r}, **options) as kv:
+    print(kv.put("gevent", b"1"))
 with p2pkv.Client(seeds=[{cluster.endpoint("n0")!r}], **options) as kv:
     print(kv.put("gevent", b"2"), kv.get("gevent"))
 """
     command = [sys.executable, "-c", script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=40, check=False)
-    assert done.stdout == "True\n1 b'2'\n", done.stderr
+    assert done.stdout == "1\n1 b'2'\n", done.stderr
 
 
 # -- arguments

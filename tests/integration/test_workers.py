@@ -10,17 +10,19 @@ import pytest
 from clusters import Cluster
 from keyside import NEW, key_file
 
-from p2pkv import AsyncClient, Client, ClosedClient, ConfigError, EtcdConfig
+from p2pkv import AsyncClient, Client, ClosedClient, ConfigError, EtcdConfig, NodeConfig, P2PKVError
+from p2pkv.embedded_clients import client_config_of
+from p2pkv.host import grpc_use, helper_process
 
 PRELUDE = """
-import asyncio, gc, multiprocessing, os, pickle, sys
+import asyncio, ctypes, gc, multiprocessing, os, pickle, sys
 import p2pkv
 
 def connect(kind=p2pkv.Client, **changes):
     return kind(**SETTINGS | changes)
 
-def in_child(work):
-    if not (child := os.fork()):
+def in_child(work, fork=os.fork):
+    if not (child := fork()):
         work()
         gc.collect()
         sys.exit()  # Unlike os._exit, this runs the finalizers of the parent's objects.
@@ -81,6 +83,7 @@ def test_children_reconnect_and_leave_the_parents_connections_alone(run, path):
 
         def child():
             forbid_grpc()
+            sys.modules["subprocess"].Popen = None  # The known nodes make etcd unnecessary.
             in_child(lambda: write(b"3"))  # This grandchild's parent has not reconnected.
             assert kv.get("a") == b"3" * len(pool)
             write(b"4")
@@ -135,10 +138,133 @@ def test_a_child_that_knows_no_node_does_not_use_its_parents_grpc(run):
         def child():
             forbid_grpc()
             for kv in unused, pickle.loads(pickle.dumps(unused)):
-                assert "seeds" in raises(p2pkv.ForkedClient, kv.get, "k")
+                assert kv.put("k", b"v") == 1
 
         in_child(child)
     """)
+
+
+def test_a_child_does_not_use_grpc_if_the_parents_own_code_has(run):
+    run("""
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+        import grpc
+
+        grpc.insecure_channel(SETTINGS["etcd_endpoints"][0].removeprefix("http://")).close()
+        forbid_grpc()
+        in_child(lambda: asyncio.run(connect(p2pkv.AsyncClient).put("k", b"v")))
+    """)
+
+
+def test_old_and_new_workers_find_a_node_that_restarted_on_another_port(etcd):
+    program = """
+        kv = connect()
+        kv.put("k", b"parent")
+        forbid_grpc()
+
+        def old_worker():
+            kv.get("k")
+            input("ready\\n")
+            kv.get("k")
+            assert kv.put("k", b"old worker") == 1
+
+        in_child(old_worker)
+        in_child(lambda: print(kv.get("k")))
+    """
+    with Cluster(1, etcd=etcd) as cluster:
+        settings = {"etcd_endpoints": etcd.endpoints, "cluster": cluster.name, "timeout": 60}
+        command = [
+            sys.executable,
+            "-c",
+            f"SETTINGS = {settings}{PRELUDE}{textwrap.dedent(program)}",
+        ]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+            assert parent.stdout.readline() == b"ready\n"
+            cluster["n0"].terminate()
+            cluster["n0"].start()
+            cluster.wait_settled()
+            assert parent.communicate(b"\n")[0] == b"b'old worker'\n"
+
+
+def test_errors_of_the_helper_name_their_cause(cluster, monkeypatch, tmp_path):
+    monkeypatch.setattr(grpc_use, "is_safe", lambda: False)
+    endpoint = cluster.etcd.endpoints[0].replace("http:", "https:")
+    etcd = EtcdConfig(endpoints=(endpoint,), ca_file=str(tmp_path / "missing.pem"))
+    with Client(etcd=etcd, timeout=60) as kv, pytest.raises(ConfigError, match=r"missing\.pem"):
+        kv.get("k")
+    monkeypatch.setattr(helper_process, "_interpreter", lambda: str(tmp_path / "python"))
+    with Client(endpoint) as kv, pytest.raises(P2PKVError, match=r"subprocess.*seeds"):
+        kv.get("k")
+
+
+def test_a_client_works_in_a_child_that_c_code_forked(run):
+    run("""
+        # Like uWSGI's master, this process forks without telling Python.
+        import threading, types
+        sys.modules["uwsgi"] = types.SimpleNamespace(masterpid=lambda pid=os.getpid(): pid)
+        kv, async_kv = connect(), connect(p2pkv.AsyncClient)
+
+        def child():
+            kv.put("c", b"v")
+            assert asyncio.run(async_kv.get("c")) == b"v"
+            os._exit(kv._config.path != "auto")
+
+        for _ in range(2):
+            in_child(child, ctypes.PyDLL(None).fork)
+            assert kv.delete("c")
+            assert "p2pkv-upkeep" not in str(threading.enumerate())
+    """)
+
+
+def test_gevent_may_patch_a_worker_after_the_fork(run):
+    pytest.importorskip("gevent")
+    run("""
+        kv = connect(connections_max=1)  # Greenlets then wait for each other's connection.
+
+        def child():
+            import gevent.monkey, signal
+
+            signal.alarm(120)
+            gevent.monkey.patch_all()
+            puts = [gevent.spawn(kv.put, str(i), b"v") for i in range(4)]
+            assert [put.get() for put in puts] == [1] * 4
+            kv.close()
+
+        in_child(child)
+    """)
+
+
+def test_a_second_fork_leaves_a_daemons_files_alone(run):
+    run("""
+        kv = connect()
+        for key in "abcdefgh":
+            kv.put(key, b"v")
+
+        def daemon():
+            os.closerange(3, 1024)
+            files = [os.memfd_create("log") for _ in range(100)]
+            in_child(lambda: os._exit(not all(os.write(file, b"line") for file in files)))
+            os._exit(any(os.pread(file, 4, 0) != b"line" for file in files))
+
+        in_child(daemon)
+    """)
+
+
+def test_relative_paths_survive_a_change_of_directory(run):
+    run("""
+        directory, name = os.path.split(SETTINGS["key_file"])
+        os.chdir(directory)
+        kv, with_tls = connect(key_file=name), connect(**{"etcd.ca_file": "ca.pem"})
+        os.chdir("/")
+        assert pickle.loads(pickle.dumps(kv)).put("k", b"v") == 1
+        in_child(lambda: kv.put("k", b"v"))
+        assert os.path.samefile(os.path.dirname(with_tls._config.etcd.ca_file), directory)
+    """)
+
+
+def test_a_pickled_client_of_a_node_without_rdma_uses_none(cluster):
+    config = client_config_of(NodeConfig(node_id="n", ucx="off"), cluster.endpoint("n0"), "", 1)
+    with Client.from_config(config) as kv, pickle.loads(pickle.dumps(kv)) as copy:
+        assert copy._config.ucx == "off"
 
 
 def test_a_client_is_an_argument_for_a_process_pool(run):

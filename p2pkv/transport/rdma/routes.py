@@ -17,17 +17,18 @@ import asyncio
 import atexit
 import logging
 import os
+import queue
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import TooLarge
+from p2pkv.host.forks import after_fork
 from p2pkv.protocol import wire
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.rdma import ucx_library
@@ -210,7 +211,7 @@ class Rdma:
         self._past = {"direct_bytes": 0, "copied_bytes": 0, "fallbacks": 0}
         """The counts of the routes that were closed."""
         self._thread: threading.Thread | None = None
-        self._woken: SimpleQueue[None] = SimpleQueue()
+        self._woken: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Wakes the background thread. Unlike Event, SimpleQueue is reentrant, so finalizers can
         use it safely."""
         self._exiting = False
@@ -310,7 +311,7 @@ class Rdma:
             now = monotonic()
             hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
             if not hurry:
-                with suppress(Empty):
+                with suppress(queue.Empty):
                     self._woken.get(timeout=LOOK_S)
             if self._mover is not None:
                 _ucx().p2pkv_ucx_mover_poll(self._mover, POLL_NS if hurry else 0)
@@ -479,7 +480,7 @@ def _stop_all() -> None:
 
 
 # A child must leave its parent's queue pairs and regions alone.
-os.register_at_fork(after_in_child=_all.clear)
+after_fork(_all.clear)
 
 
 class RdmaUse(NamedTuple):
