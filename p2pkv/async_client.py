@@ -200,7 +200,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
+        return await self._finish(
+            done, self._ops.get_into(key, target, timeout, offset, length, done)
+        )
 
     async def get_range(
         self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
@@ -342,7 +344,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done
-        return await self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
+        return await self._finish(
+            done, self._ops.batch_put_from(keys, values, options, timeout, done)
+        )
 
     async def batch_get_into(
         self,
@@ -358,10 +362,12 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
-            return all_of(await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout)))
+            return all_of(
+                await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout))
+            )
         if ranges is not None:
             return await self._read_into(keys, targets, timeout, options, ranges)
-        
+
         return await self._read_into(keys, targets, timeout, options)
 
     async def _read_into(
@@ -434,7 +440,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return done
         return await self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
-    async def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
+    async def batch_delete(
+        self, keys: Iterable[Key], *, timeout: float | None = None
+    ) -> list[bool]:
         """See ``Client.batch_delete``."""
         keys = key_list(keys)
         if self._driver.time_slice_is_over():
@@ -479,7 +487,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.scan``."""
         async for entries in self._pages(prefix, page, timeout):
             for keys in fetch_batches(entries):
-                for key, value in zip(keys, await self.batch_get(keys, timeout=timeout), strict=True):
+                for key, value in zip(
+                    keys, await self.batch_get(keys, timeout=timeout), strict=True
+                ):
                     if value is not None:
                         yield key, value
 
@@ -488,7 +498,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> AsyncIterator[tuple[bytes, int]]:
         """See ``Client.scan_keys``."""
         async for keys in self._pages(prefix, page, timeout):
-            for item in keys: yield item
+            for item in keys:
+                yield item
 
     async def _pages(
         self, prefix: Key, page: int, timeout: float | None
@@ -517,7 +528,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.stats``."""
         return await self._driver.run(self._ops.stats(timeout, nodes))
 
-    async def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
+    async def drain(
+        self, node: str, *, draining: bool = True, timeout: float | None = None
+    ) -> None:
         """See ``Client.drain``."""
         await self._driver.run(self._ops.drain(node, draining, timeout))
 
