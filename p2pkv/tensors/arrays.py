@@ -154,9 +154,12 @@ def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
         # Subclasses and the tensors inside torch.func raise on access to properties that they lack.
         raise_if_interrupt(e)
         raise _without_storage(tensor) from e
-    # Inference tensors have no version counter, and torch before 2.1 cannot increment it.
-    if writing and not tensor.is_inference() and hasattr(torch.autograd.graph, "increment_version"):
-        torch.autograd.graph.increment_version(tensor)
+    if writing:
+        try:
+            torch.autograd.graph.increment_version(tensor)
+        except (AttributeError, RuntimeError) as e:
+            # Older versions lack the function, or reject inference tensors, which have no counter.
+            raise_if_interrupt(e)
     if device == HOST:
         return TensorMemory(dtype, layout, address, tensor)
     stream = torch.cuda.current_stream(tensor.device).cuda_stream
