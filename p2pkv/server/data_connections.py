@@ -77,11 +77,13 @@ _is_pulling: Final = builtin("p2pkv_py_server_is_pulling")
 _flush: Final = builtin("p2pkv_py_server_flush")
 _stream_state: Final = builtin("p2pkv_py_server_stream_state")
 _sweep: Final = builtin("p2pkv_py_server_sweep")
+_session_ids: Final = builtin("p2pkv_py_server_session_ids")
 _transfers: Final = builtin("p2pkv_py_server_transfers")
 _held: Final = builtin("p2pkv_py_server_held")
 _request_counters: Final = builtin("p2pkv_py_server_counters")
 _busy_ns: Final = builtin("p2pkv_py_server_busy_ns")
 _EVENTS: Final = Decoder(list[events.Event])
+_SESSION_IDS: Final = Decoder(set[bytes])
 _TRANSFERS: Final = Decoder(list[tuple[bytes, int]])
 _HELD: Final = Decoder(list[tuple[int, int, int, int, int]])
 _COUNTERS: Final = Decoder(list[RequestCounters])
@@ -334,6 +336,10 @@ class DataServer:
     def transfers(self) -> list[tuple[bytes, int]]:
         """Returns (session id, time of last progress) for each partly transferred message."""
         return _TRANSFERS.decode(_transfers(self._server)) if self._server else []
+
+    def session_ids(self) -> set[bytes]:
+        """Returns the sessions that have a data connection."""
+        return _SESSION_IDS.decode(_session_ids(self._server)) if self._server else set()
 
     def survey(self) -> Survey:
         return Survey(*_sweep(self._server, 0)) if self._server else Survey()

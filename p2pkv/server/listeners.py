@@ -149,6 +149,7 @@ class Listeners:
         """Starts to serve all sockets."""
         self.server.knows = frontend.knows
         self.server.on_close = handlers.sessions.disconnected
+        handlers.sessions.connected = lambda: self.server.names() | self.data.session_ids()
         self.server.start(frontend.on_message)
         self.data.start(handlers)
         self.gossip.start()

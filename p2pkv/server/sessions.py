@@ -12,7 +12,7 @@ from __future__ import annotations
 import secrets
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
 from operator import itemgetter
@@ -167,6 +167,8 @@ class Session:
         """True if its responses on the control connection get trailers (``transport/trailers``)."""
         self.attached = False
         """True if the client has sent ATTACH, and so reads values from the arena by UCX."""
+        self.has_cancelled = False
+        """True if it has cancelled a write, which may still arrive on a new connection."""
         self.shared: Shared | None = None
         """The views of the current request's data connection. None on the control connection."""
         self.allocations: dict[int, Allocation] = {}
@@ -267,6 +269,7 @@ class Session:
     def cancel(self, requests: Iterable[int]) -> None:
         """Cancels these writes unless they have started, whichever connection they arrive on."""
         for request in requests:
+            self.has_cancelled = True
             self._call("claim", request, ReplyState.CANCELLED)
 
     def close(self) -> None:
@@ -313,6 +316,8 @@ class Sessions:
         self.refused_ns = 0
         """When a session was last rejected because the node had too many, or 0."""
         self._on_end = on_end
+        self.connected: Callable[[], Container[bytes]] = self._by_id.keys
+        """Returns the sessions that have a control or data connection. The listeners set it."""
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -362,9 +367,9 @@ class Sessions:
         """
         session = self._by_id.get(id)
         if session is None:
-            if not self._has_place(id, of_tenant):
+            if not self._has_place(id, of_tenant, self._by_id):
                 self.reap(now)
-                if not (self._has_place(id, of_tenant) or (is_local and self._has_local_place(id))):
+                if not self._make_place(id, of_tenant, is_local):
                     if len(self) >= self.sessions_max:
                         self.refused_ns = now
                     return None
@@ -374,9 +379,32 @@ class Sessions:
         session.keep_alive(now)
         return session
 
-    def _has_local_place(self, id: bytes) -> bool:
-        taken = [session.id for session in self if session.is_local]
-        return self.has_local_place(self.sessions_max, taken, id)
+    def _make_place(self, id: bytes, of_tenant: bool, is_local: bool) -> bool:
+        """Returns True if there is room for a session, after closing disconnected ones if needed.
+
+        Workers often exit without closing their client. But a live client may be reconnecting, and
+        needs its cached responses to learn the outcome of a write. So sessions are closed early
+        only if that admits the new one, and the longest unused first.
+        """
+
+        def fits(taken: Collection[bytes]) -> bool:
+            local = [other for other in taken if self._by_id[other].is_local]
+            return self._has_place(id, of_tenant, taken) or (
+                is_local and self.has_local_place(self.sessions_max, local, id)
+            )
+
+        if fits(self._by_id):
+            return True
+        connected = self.connected()
+        unused = [s for s in self if not (s.id in connected or s.member or s.has_cancelled)]
+        if not fits(self._by_id.keys() - {session.id for session in unused}):
+            return False
+        unused.sort(key=lambda session: -session.last_seen)
+        while unused and not fits(self._by_id):
+            for _ in range((len(unused) + 1) // 2):  # Closing half makes these scans rare.
+                self.reaped += 1
+                self.end(unused.pop())
+        return True
 
     def has_local_place(self, limit: int, taken: Sequence[bytes], id: bytes) -> bool:
         """Returns True if session ``id`` may use a slot reserved for local clients.
@@ -389,16 +417,14 @@ class Sessions:
             self.guard.tenants, places, taken, id
         )
 
-    def _has_place(self, id: bytes, of_tenant: bool) -> bool:
+    def _has_place(self, id: bytes, of_tenant: bool, ids: Collection[bytes]) -> bool:
         tenants = self.guard.tenants
-        if len(self._by_id) < self.sessions_max:
-            return not of_tenant or tenant_limits.has_place(
-                tenants, self.sessions_max, self._by_id, id
-            )
+        if len(ids) < self.sessions_max:
+            return not of_tenant or tenant_limits.has_place(tenants, self.sessions_max, ids, id)
         # Clients with the cluster key, or earlier tenants, may occupy this tenant's guaranteed
-        # slots. Sessions cannot be preempted, so the guarantee is honoured by exceeding the limit.
+        # slots. Connected sessions cannot be preempted, so the guarantee exceeds the limit.
         slot = slot_of_session(id)
-        taken = sum(slot_of_session(other) == slot for other in self._by_id)
+        taken = sum(slot_of_session(other) == slot for other in ids)
         return taken < tenant_limits.places_promised(tenants, self.sessions_max)
 
     def cancel(self, id: bytes, requests: Sequence[int], now: int) -> None:

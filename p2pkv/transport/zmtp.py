@@ -629,6 +629,10 @@ class ServerSocket:
         self.guard.deny(tenant, denial)
         raise Refused(Refusal.CROWDED if denial is Denial.CONNECTIONS else Refusal.WRONG_KEY)
 
+    def names(self) -> set[bytes]:
+        """Returns the names of the connected peers."""
+        return set(self._named)
+
     def key_of(self, name: bytes) -> Key | None:
         """Returns the key that a connected peer has authenticated with, or None if it has none."""
         return self._named[name].key

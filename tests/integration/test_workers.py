@@ -344,3 +344,22 @@ async def test_a_secret_in_an_argument_prevents_pickling(etcd, field, secret):
         with pytest.raises(TypeError, match=f"P2PKV_ETCD__{field.upper()}") as caught:
             pickle.dumps(kv)
     assert "hunter2" not in str(caught.value)
+
+
+def test_exited_workers_neither_lock_out_new_ones_nor_displace_a_live_client(etcd):
+    program = """
+        kv = connect()
+        for _ in range(3):
+            kv.put("k", b"v")
+        peer = kv._driver._channels.things[0].peers[kv.router.table.members[0]]
+        peer.close_link()  # An idle client keeps only its data connection.
+        connection = peer.connection
+        for _ in range(20):
+            in_child(lambda: os._exit(kv.put("k", b"v") - 1))
+        kv.put("k", b"v")
+        assert peer.connection is connection is not None
+    """
+    with Cluster(1, etcd=etcd, sessions_max=6) as cluster:
+        settings = {"seeds": cluster.endpoint("n0"), "cluster": cluster.name, "timeout": 60}
+        program = f"SETTINGS = {settings}{PRELUDE}{textwrap.dedent(program)}"
+        subprocess.run([sys.executable, "-c", program], check=True)

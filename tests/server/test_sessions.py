@@ -241,3 +241,14 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
         assert len(live) <= len(pins) <= len(expected)
     pins.reap(1 << 62)
     assert (len(pins), store.stats().hard_pinned) == (0, 0)
+
+
+def test_at_the_limit_the_oldest_disconnected_session_makes_room(sessions: Sessions) -> None:
+    a, b, c, d = (bytes([n]) * 16 for n in b"abcd")
+    sessions.connected = lambda: {c}
+    begun(sessions, a, now=2)
+    begun(sessions, b, now=1)
+    begun(sessions, c, now=3)
+    assert {session.id for session in sessions} == {a, c}
+    sessions.cancel(a, [7], 4)  # Without its session, this write could still run.
+    assert sessions.begin(d, None, 5) is None

@@ -334,6 +334,12 @@ METHOD(server_transfers) {
     return packed(&out);
 }
 
+METHOD(server_session_ids) {
+    struct p2pkv_packer out = {0};
+    p2pkv_server_session_ids(server, &out);
+    return packed(&out);
+}
+
 METHOD(server_held) {
     struct p2pkv_packer out = {0};
     p2pkv_server_held(server, &out);

@@ -97,6 +97,9 @@ struct p2pkv_survey {
  * returns the summary. */
 struct p2pkv_survey p2pkv_server_sweep(struct p2pkv_server *server, uint64_t now);
 
+/* Appends an array with the session id of each connection. */
+void p2pkv_server_session_ids(struct p2pkv_server *server, struct p2pkv_packer *out);
+
 /* Appends an array with the session of each connection that is in the middle of a message, and the
  * time when its bytes last moved. */
 void p2pkv_server_transfers(struct p2pkv_server *server, struct p2pkv_packer *out);

@@ -343,6 +343,20 @@ void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
     p2pkv_add_items(out, &all);
 }
 
+void p2pkv_server_session_ids(Server *server, struct p2pkv_packer *out) {
+    struct p2pkv_items all = {0};
+    for (size_t at = 0; at < server->slots_used; at++) {
+        uint64_t id = server->slots[at].id;
+        struct peer *peer = id ? peer_enter(server, id) : NULL;
+        if (peer == NULL)
+            continue;
+        p2pkv_add_bytes(&all.packed, peer->connection.session, sizeof peer->connection.session);
+        all.count++;
+        peer_leave(server, peer, GOES_ON);
+    }
+    p2pkv_add_items(out, &all);
+}
+
 void p2pkv_server_held(Server *server, struct p2pkv_packer *out) {
     struct p2pkv_items all = {0};
     for (size_t at = 0; at < server->slots_used; at++) {
