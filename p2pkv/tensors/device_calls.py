@@ -14,7 +14,7 @@ from typing import Any, Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.errors import BatchError, InvalidArgument
+from p2pkv.errors import BatchError, ClosedClient, InvalidArgument
 from p2pkv.operations.arguments import check_value_size, encode_ranges, nanoseconds
 from p2pkv.operations.batches import NOT_LOCATED
 from p2pkv.operations.calls import Operations
@@ -175,8 +175,10 @@ def put(
                 names = ops.given_keys([keys[i] for i in items])
                 copies = yield from outcomes(client._put_parts, names, values, options, timeout())
                 results.update(zip(items, copies, strict=True))
-        except BaseException:
+        except BaseException as e:
             uploads.abandon()
+            if results and isinstance(e, ClosedClient):  # Earlier groups were written.
+                e.may_have_taken_effect = True
             raise
     return [results[i] for i in range(len(keys))]
 

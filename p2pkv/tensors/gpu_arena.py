@@ -33,6 +33,7 @@ from typing import Any, Protocol
 from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.finalizers import aside
+from p2pkv.host.forks import after_fork
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.cuda import GpuDriver, Runs
@@ -270,7 +271,7 @@ def _forget_in_child() -> None:
     _arenas.clear()
 
 
-os.register_at_fork(after_in_child=_forget_in_child)
+after_fork(_forget_in_child)
 
 
 def register_only_ahead() -> None:

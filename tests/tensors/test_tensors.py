@@ -27,6 +27,7 @@ from ways import KIB, MIB, WAYS, a_client, a_node
 from p2pkv import NodeThread
 from p2pkv.errors import (
     BatchError,
+    ClosedClient,
     ConfigError,
     CorruptValue,
     DeviceError,
@@ -715,6 +716,19 @@ def test_host_and_gpu_tensors_mix_in_a_put_and_not_in_a_get(one: Any, gpu: FakeC
     assert all(same(one.get_tensor(f"m{i}"), d) for i, d in enumerate(data))
     with pytest.raises(InvalidArgument, match="all be on the host, or all on one GPU"):
         one.batch_get_tensor(["m0", "m1"], outs=[gpu.array(data[0]), np.zeros(100, np.float32)])
+
+
+@pytest.mark.processes
+def test_a_put_that_is_closed_between_two_groups_has_taken_effect(
+    node: NodeThread, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging, "STAGE_BYTES", 64 << 10)
+    with a_client(node, "tcp") as kv:
+        put = kv._put_parts
+        monkeypatch.setattr(kv, "_put_parts", lambda *arguments: (put(*arguments), kv.close())[0])
+        with pytest.raises(ClosedClient) as caught:
+            kv.batch_put_tensor({key: gpu.array(numbers((10_000,))) for key in "ab"})
+    assert caught.value.may_have_taken_effect
 
 
 @pytest.mark.processes
