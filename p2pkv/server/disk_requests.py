@@ -155,6 +155,8 @@ class DiskRequests:
         return sizes, {key for _, key in late}
 
     def _load(self, kind: int, body: Any, run: Run, now: int) -> Answer:
+        if kind == Kind.GET and body.defers_loads:
+            return run(self._handlers[kind], now)
         within_ms = body.within_ms if isinstance(body, wire.Get) else 0
         sizes, given_up = self._on_disk(body.keys, within_ms, now, use=True)
         handler = partial(self._handle_loaded, kind, given_up)

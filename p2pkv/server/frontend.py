@@ -46,6 +46,7 @@ def abilities_of(config: NodeConfig, *, has_rdma: bool, has_dormant: bool) -> wi
         hints=1,
         hosts=1,
         touches=1,
+        bounded_gets=1,
         uses=1,
         disk=int(bool(config.disk_path)),
         hot=int(config.hot_copies),

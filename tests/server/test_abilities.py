@@ -16,6 +16,7 @@ def test_version_0_3_finds_the_names_and_integers_that_it_looks_for() -> None:
     for name in "key_bytes", "value_bytes", "batch_keys", "message_bytes", "inflight":
         assert found.pop(f"{name}_max") == getattr(config.limits, f"{name}_max")
     always = {"hints": 1, "hosts": 1, "uses": 1, "obstacles": 1, "tombstones": 1, "touches": 1}
+    assert found.pop("bounded_gets") == 1
     assert found == always | {"pulls": 1, "dormant": 0, "disk": 0, "hot": 1, "encrypt": 0}
 
 

@@ -99,6 +99,17 @@ async def test_a_prefetch_and_two_readers_cause_one_read(host):
     assert (host.disk.metrics().read_blocks, host.store.tier.loads.joined) == (1, 2)
 
 
+async def test_a_bounded_get_reports_the_sizes_of_the_values_that_it_leaves_out(host):
+    host.stow({b"disk": bytes(7)})
+    host.put({b"a": b"aaa", b"large": bytes(9), b"b": b"bb", b"c": b"c"})
+    keys = [b"a", b"disk", b"large", b"b", b"c", b"none"]
+    _, body, payload = host.begin(Kind.GET, wire.Get(keys, bytes_max=5, defers_loads=True)).response
+    assert list(body.statuses) == [OK, Status.ON_DISK, Status.DEFERRED, OK, Status.DEFERRED, MISS]
+    assert (body.totals, b"".join(flat(payload))) == ([3, 7, 9, 2, 1, 0], b"aaabb")
+    assert host.store.tier.loads.idle
+    assert host.store.stats().counters.hits == 2
+
+
 @pytest.mark.parametrize("change", ["put", "delete", "range"])
 async def test_a_change_wins_against_a_block_that_was_read_before(host, change):
     host.stow({b"k": b"old"})

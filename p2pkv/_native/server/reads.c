@@ -42,11 +42,11 @@ bool p2pkv_may_read(const struct p2pkv_service *service, const struct p2pkv_requ
 }
 
 /* For a request with `bytes` of values that are only on disk, returns true if Python must handle
- * it. Either the request loads them (a GET, or a prefetch that is not deferred), or their estimated
+ * it. Either the request loads them (a GET or prefetch without `defers_loads`), or their estimated
  * load time reaches its `within_ms` limit. */
 static bool needs_loads(const struct p2pkv_store *store, const struct p2pkv_request *request,
                         uint64_t bytes) {
-    if (request->kind == P2PKV_KIND_GET || (request->prefetch && !request->defers_loads))
+    if ((request->kind == P2PKV_KIND_GET || request->prefetch) && !request->defers_loads)
         return true;
     return request->within_ms && p2pkv_load_ns(store, bytes) / 1000000 >= request->within_ms;
 }
@@ -69,10 +69,11 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
             item->status = P2PKV_OK;
         if (item->status)
             continue;
+        uint64_t before = disk_bytes;
         item->on_disk = !ref && p2pkv_add_size_on_disk(store, &item->key, &disk_bytes, now);
         item->ref = ref, item->status = ref || (item->on_disk && !get) ? P2PKV_OK : P2PKV_MISS;
         if (item->on_disk && request->defers_loads)
-            item->status = P2PKV_ON_DISK;
+            item->status = P2PKV_ON_DISK, item->size = disk_bytes - before;
         any_on_disk |= item->on_disk;
     }
     return decided && !(any_on_disk && needs_loads(store, request, disk_bytes));
@@ -92,6 +93,9 @@ static enum p2pkv_status place(const struct p2pkv_service *service, struct p2pkv
         item->size = object.size - item->start;
     if (item->size > object.size - item->start)
         return P2PKV_RANGE;
+    if (get->bytes_max && item->size > get->bytes_max - get->bytes_used)
+        return P2PKV_DEFERRED;
+    get->bytes_used += item->size;
     item->offset = object.offset;
     if ((item->located = get->locate && item->size >= LOCATE_MIN))
         return P2PKV_OK;
@@ -139,11 +143,12 @@ static void add_once(struct p2pkv_packer *out, const struct p2pkv_store *store,
 static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *service,
                        struct p2pkv_request *get) {
     const struct p2pkv_store *store = service->store;
-    bool located = false;
+    bool located = false, deferred = false;
     P2PKV_EACH(item, get) {
         if (item->ref)
             item->status = place(service, get, item);
         located |= item->located;
+        deferred |= item->status == P2PKV_DEFERRED || item->status == P2PKV_ON_DISK;
     }
     p2pkv_add_array(out, P2PKV_VALUES_FIELDS);
     p2pkv_add_statuses(out, get);
@@ -154,7 +159,8 @@ static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *ser
     add_once(out, store, get);
     COLUMN(located, item->located, item->offset);
     COLUMN(located, item->located, p2pkv_object_of(store, item->ref).version);
-    COLUMN(get->ranges, item->ref, p2pkv_object_of(store, item->ref).size);
+    COLUMN(get->ranges || (get->bytes_max && deferred), item->ref || item->status == P2PKV_ON_DISK,
+           item->ref ? p2pkv_object_of(store, item->ref).size : item->size);
     COLUMN(get->checksums && !get->ranges, sends_checksum(get, item),
            p2pkv_checksum_of(store, item->ref));
     /* The response's `token` field is always 0, since the node pins no value for a reader. */
@@ -181,6 +187,9 @@ uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *r
     else
         p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
     P2PKV_EACH(item, request) {
+        /* A deferred value counts as read when the client requests it again. */
+        if (item->status == P2PKV_DEFERRED)
+            item->ref = 0;
         bool counts = item->ref || (item->status == P2PKV_MISS && !item->on_disk);
         /* A prefetch marks the value as used but counts no hit, since the following get does. */
         if (request->prefetch)

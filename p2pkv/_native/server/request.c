@@ -104,6 +104,8 @@ static void get(struct parser *p, struct p2pkv_request *request) {
     if (flag(p))
         request->locate = false;
     request->within_ms = number(p, TTL_MS_MAX);
+    request->bytes_max = number(p, POSITION_MAX);
+    request->defers_loads = flag(p);
     skip_unknown_options(p);
 }
 

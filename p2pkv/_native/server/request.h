@@ -50,6 +50,8 @@ struct p2pkv_request {
     uint64_t remote_bytes;
     uint8_t checksums;
     uint64_t within_ms;
+    /* A GET's `bytes_max`, and how much of it the values in its response have used. */
+    uint64_t bytes_max, bytes_used;
 
     struct p2pkv_put_options options;
     /* A put's values take this many bytes of the arena, with their headers and padding. */

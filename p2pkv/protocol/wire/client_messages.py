@@ -55,6 +55,12 @@ class Get(Body, frozen=True, forbid_unknown_fields=False):
     within_ms: Ttl = 0
     """If loading a value from disk would take longer than this, the node reports a miss
     immediately. With 0, the node waits for the disk."""
+    bytes_max: Size = 0
+    """If not 0, the values in the response, located ones included, total at most this many bytes.
+    The others get the status DEFERRED. A node without ``Abilities.bounded_gets`` ignores this field
+    and the next."""
+    defers_loads: bool = False
+    """If True, the node reports disk-only values as ON_DISK instead of loading them."""
 
 
 HOT_LEASED = 2
@@ -78,7 +84,8 @@ class Values(Body, frozen=True):
     """With ``locate``, each value's version. The client compares it with the value's header after
     copying, to detect a concurrent change."""
     totals: Sizes = []
-    """For ranges, holds the size of each whole value, while ``sizes`` holds those of the ranges."""
+    """For ranges, holds the size of each whole value, while ``sizes`` holds those of the ranges.
+    With ``bytes_max``, it is also sent if any value is DEFERRED or ON_DISK."""
     checksums: Sums = []
     """Holds the checksums that ``Get.checksums`` asked for."""
     token: int = 0

@@ -152,7 +152,7 @@ class Status(IntEnum):
     """Fewer in-sync replicas have the value, or could have it, than the cluster or the caller
     requires."""
     ON_DISK = 17
-    """The key exists, and its value is only on disk. Only ``Exists.defers_loads`` asks for this."""
+    """The key exists, and its value is only on disk. Only ``defers_loads`` asks for this."""
 
 
 class Fault(IntEnum):

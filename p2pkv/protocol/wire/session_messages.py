@@ -106,6 +106,8 @@ class Abilities(Struct, frozen=True, kw_only=True, gc=False):
     """The node accepts HOSTS, and BYE on a data connection."""
     touches: int = 0
     """The node accepts TOUCH."""
+    bounded_gets: int = 0
+    """The node honours ``Get.bytes_max`` and ``Get.defers_loads``."""
 
 
 class Welcome(Body, frozen=True):
