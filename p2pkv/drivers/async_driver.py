@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import zmq
 
@@ -20,7 +20,7 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.direct import WRITES, Buffers, Direct, Outcome
 from p2pkv.drivers.shared_index import Published
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
-from p2pkv.errors import ClosedClient, P2PKVError
+from p2pkv.errors import ClosedClient, P2PKVError, TooManyOpenFiles
 from p2pkv.host.finalizers import aside
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.operations.abandoned_writes import in_order
@@ -32,6 +32,7 @@ from p2pkv.protocol.requests import (
     Effect,
     Exchange,
     Found,
+    Lost,
     Operation,
     Pause,
     Peer,
@@ -48,15 +49,20 @@ TIME_SLICE_NS = MILLISECOND_NS
 """Direct calls never yield to the event loop. After this long, the client lets other tasks run."""
 
 
-class _Deadlines(dict[Countdown, int]):
+class _Wait(Protocol):
+    def end(self) -> None:
+        """Is called at the deadline."""
+
+
+class _Deadlines(dict[_Wait, int]):
     """The deadlines of the exchanges in flight. One timer serves them all, because most exchanges
     end long before their deadline."""
 
     _due_ns = 0
     _timer: asyncio.TimerHandle | None = None
 
-    def watch(self, countdown: Countdown, deadline_ns: int) -> None:
-        self[countdown] = deadline_ns
+    def watch(self, wait: _Wait, deadline_ns: int) -> None:
+        self[wait] = deadline_ns
         if self._timer is None or deadline_ns < self._due_ns:
             self._set(deadline_ns)
 
@@ -68,9 +74,9 @@ class _Deadlines(dict[Countdown, int]):
 
     def _expire(self) -> None:
         self._timer, now = None, monotonic()
-        for countdown, deadline_ns in self.items():
+        for wait, deadline_ns in list(self.items()):
             if deadline_ns <= now:
-                countdown.end()
+                wait.end()
         if later := [deadline_ns for deadline_ns in self.values() if deadline_ns > now]:
             self._set(min(later))
 
@@ -100,12 +106,18 @@ class AsyncDriver:
         self._threads = ThreadPool(COPY_THREADS, "p2pkv-copy")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._channel = Channel(self._shared, None, self._threads)
-        self._deadlines = _Deadlines()
+        self.deadlines = _Deadlines()
         self._trimming: asyncio.TimerHandle | None = None
         self._thread = self._time_slice_ends_ns = self._last_task = self._calling_tasks = 0
         self.orphans: dict[object, set[bytes]] = {}
         """For each coalesced batch, the keys of in-flight writes whose callers no longer wait
         (``operations/coalesced.py``)."""
+        self.send_queued: Callable[[], None] | None = None
+        """Sends the calls that wait to be coalesced, if there are any. Every other call runs it
+        first, since a large one would delay the calls that it overtook."""
+        self._begun: dict[Request, tuple[Call, bytes]] = {}
+        """The requests of ``begin`` that no operation has taken over, with their sessions."""
+        self._delays_calls = False
         self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
@@ -125,9 +137,10 @@ class AsyncDriver:
                     "AsyncClient on each"
                 )
             self._loop, self._thread = loop, threading.get_ident()
-            self._finding, self._time_slice_ends_ns, self._deadlines = None, 0, _Deadlines()
+            self._finding, self._time_slice_ends_ns, self.deadlines = None, 0, _Deadlines()
             self._renew_channel()
             self.orphans.clear()
+            self.send_queued, self._delays_calls = None, False
             if self._shared.member is None:
                 self._trim(loop)
         return loop
@@ -168,11 +181,6 @@ class AsyncDriver:
                 self._time_slice_ends_ns = monotonic() + TIME_SLICE_NS
         return self._calling_tasks
 
-    @property
-    def is_idle(self) -> bool:
-        """True if no operation is waiting for a response."""
-        return not self._deadlines
-
     def connection_to(self, to: Peer) -> DataConnection | None:
         """Return the data connection to a node, if it is ready."""
         peer = self._channel.peers.get(to)
@@ -192,6 +200,10 @@ class AsyncDriver:
     ) -> Outcome:
         if self.orphans and kind in WRITES:
             return None
+        if self.send_queued:
+            self.send_queued()
+        if self._delays_calls:
+            return None
         try:
             outcome = self._channel.call_directly(
                 kind, keys, buffers, ranges, options, min(wait_ns, TIME_SLICE_NS)
@@ -204,14 +216,60 @@ class AsyncDriver:
             self._time_slice_ends_ns = monotonic() + TIME_SLICE_NS
         return outcome
 
+    # -- coalesced batches
+
+    def may_begin_write(self) -> bool:
+        """Return False if a write must wait for earlier writes, or the ring may be stale."""
+        return not (self.orphans or self._shared.abandoned or self._shared.router.silent)
+
+    def begin(self, call: Call) -> None:
+        """Send a batch's request on an open data connection, without an operation.
+
+        It has no timeout until ``start`` takes it over. Either way, ``release`` must follow.
+        """
+        self._begun[call.request] = call, self._channel.session.id
+        try:
+            self._channel.submit((call,))
+        except TooManyOpenFiles as e:  # The node has moved to another address.
+            call.answer(Lost(str(e)))
+
+    def release(self, request: Request, is_done: bool) -> None:
+        """Forget a request of ``begin``. Unless it is done or was taken over, abandon it."""
+        if (begun := self._begun.pop(request, None)) and not is_done:
+            self._channel.give_up(begun[:1])
+            self._shared.abandoned.add(Exchange((request,), 0), begun[1])
+
+    def start(
+        self, loop: asyncio.AbstractEventLoop, operation: Operation[T], begun: Request | None
+    ) -> asyncio.Task[T]:
+        """Run a batch's operation in a task. It takes over the request ``begun``, if any."""
+        if begun is not None:
+            return loop.create_task(self._run(operation, self._begun[begun][1]))
+        self.delay_later_calls()
+        return loop.create_task(self._run(self._after_orphans(operation), self._channel.session.id))
+
+    def delay_later_calls(self) -> None:
+        """Make this iteration's further calls yield once, so that they do not overtake queued calls
+        that continue in a task."""
+        self._delays_calls = True
+        asyncio.get_running_loop().call_soon(setattr, self, "_delays_calls", False)
+
     # -- operations
 
     async def run(self, operation: Operation[T]) -> T:
         """Run an operation to completion. Raises its errors, ClosedClient or ForkedClient."""
         self._be_here()
-        if self.orphans:
-            operation = after_orphans(operation, list(self.orphans.values()))
-        operation = in_order(operation, self._channel.session.id, self._shared.abandoned)
+        if self.send_queued:
+            self.send_queued()
+        if self._delays_calls:  # ``_call`` has sent nothing, so no response can be missed.
+            await self.let_others_run()
+        return await self._run(self._after_orphans(operation), self._channel.session.id)
+
+    def _after_orphans(self, operation: Operation[T]) -> Operation[T]:
+        return after_orphans(operation, list(self.orphans.values())) if self.orphans else operation
+
+    async def _run(self, operation: Operation[T], session: bytes) -> T:
+        operation = in_order(operation, session, self._shared.abandoned)
         try:
             effect = operation.send(None)
             while True:
@@ -254,11 +312,11 @@ class AsyncDriver:
         A request waits while its node has too many in flight. Raises ClosedClient.
         """
         loop = self._be_here()
-        channel, deadlines = self._channel, self._deadlines
+        channel, deadlines = self._channel, self.deadlines
         countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())
         times = timeouts.first_ns, exchange.deadline_ns
         calls = [Call(request, countdown.count, *times) for request in exchange.requests]
-        channel.submit(calls)
+        channel.submit(self._take_over(calls, countdown) if self._begun else calls)
         looked = False
         try:
             while countdown.left:
@@ -277,6 +335,17 @@ class AsyncDriver:
                 await _copies_ended(calls)
         channel.compare(calls, exchange.hedge)
         return outcomes(calls)
+
+    def _take_over(self, calls: list[Call], countdown: Countdown) -> list[Call]:
+        """Replace the calls that ``begin`` has sent by their originals, and return the others."""
+        unsent = []
+        for i, call in enumerate(calls):
+            if begun := self._begun.pop(call.request, None):
+                calls[i], call.request.begun = begun[0], False
+                calls[i].redirect(countdown.count)
+            else:
+                unsent.append(call)
+        return unsent
 
     # -- for nodes
 

@@ -95,6 +95,12 @@ class Call:
             self.ended, self.outcome = True, answer
             self._on_answer(answer)
 
+    def redirect(self, on_answer: Callable[[Answer], object]) -> None:
+        """Replaces ``on_answer``, and calls the new one now if the call has ended."""
+        self._on_answer = on_answer
+        if self.ended:
+            on_answer(self.outcome)
+
     def stop_steps(self) -> None:
         steps, self.steps = self.steps, None
         if steps is not None:

@@ -196,7 +196,8 @@ def _rounds(
     ctx: CallContext, op: Keyed, items: Sequence[int] | None, begun: Begun | None
 ) -> Operation[None]:
     table = ctx.router.table
-    under_way = begun is not None and bool(begun.sent)  # their responses are claimed immediately
+    # The responses to requests in flight are claimed immediately.
+    under_way = begun is not None and bool(begun.sent or begun.posted)
     if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
     if not op.mutating and table.backups:
@@ -285,6 +286,9 @@ class _Run:
 
     def resume(self, begun: Begun, table: RoutingTable) -> None:
         self.op.resume(begun.results)
+        if begun.posted is not None:
+            begun.posted.begun = True
+            self.unanswered.append(SentRequest(begun.posted, range(len(self.op.keys)), table))
         for member, items in begun.sent:
             request = self.op.request(member, items)
             request.id, request.sent, request.begun = begun.number, True, True

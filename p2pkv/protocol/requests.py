@@ -192,6 +192,8 @@ class Begun(msgspec.Struct):
     coalesced: Awaitable[list[Any] | Begun | None] | None = None
     """Set if the call was queued for request coalescing. Awaiting it gives the call's actual
     outcome, which replaces this object."""
+    posted: Request | None = None
+    """A request for all keys that the asyncio driver has taken already (``AsyncDriver.begin``)."""
 
 
 class Exchange(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ import threading
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from rawpeer import table_of
 from test_direct import A, B, Owner
 from untimed import FOREVER_S
@@ -29,16 +30,20 @@ def b():
         yield owner
 
 
-@pytest.fixture
-async def kv(a, b, monkeypatch):
+@pytest.fixture(params=[10**12, 0], ids=["prompt", "late"])
+async def kv(a, b, monkeypatch, request):
     """A client that coalesces every call, however slowly the machine runs."""
+    monkeypatch.setattr(coalescing, "LATE_NS", request.param)
     monkeypatch.setattr(coalescing, "DIRECT_TASKS", 0)
     monkeypatch.setattr(async_driver, "TIME_SLICE_NS", 10**12)
     monkeypatch.setattr(routing, "WAIT_FIRST_NS", 10**12)
+    a.abilities = b.abilities = wire.Abilities(tombstones=1, bounded_gets=1)
     a.table = b.table = table = table_of(a.endpoint, b.endpoint)
     async with AsyncClient(seeds=a.endpoint, timeout=FOREVER_S) as kv:
         await kv.batch_exists([A[0], B[0]])
         await until(lambda: all(map(kv._driver.connection_to, table.members)))
+        welcomes = kv._ops.router.welcomes.of  # Both peers give the same name in their WELCOME.
+        welcomes.update(dict.fromkeys(table.members, *welcomes.values()))
         a.asked.clear()
         b.asked.clear()
         yield kv
@@ -99,12 +104,55 @@ async def test_calls_for_one_key_keep_their_order(kv):
     assert await gather(*calls) == [None, 2, 2, b"2", True, False]
 
 
-async def test_batches_are_bounded_by_bytes(kv, a):
-    value = bytes(coalescing.COPIED_BYTES_MAX)
-    await gather(*[kv.put(key, value) for key in A[:32]])
-    await kv.get(A[0])
-    await gather(*map(kv.get, A[:32]))
-    assert [len(head.body.keys) for head in a.asked] == [16, 16, 1, 16, 16]
+async def test_puts_are_bounded_by_their_own_sizes(kv, a):
+    values = [bytes(coalescing.COPIED_BYTES_MAX)] * 17 + [b""] * 100
+    await gather(*map(kv.put, A, values))
+    assert [len(head.body.keys) for head in a.asked] == [8, 8, 101]
+
+
+async def test_deferred_values_are_batched_by_their_sizes(kv, a):
+    half = coalesced.BATCH_BYTES // 2
+    a.values = {key: key for key in A[:6]}
+    statuses = bytes([Status.DEFERRED] * 4 + [Status.ON_DISK] * 2 + [Status.MISS])
+    totals = [half, half, half, 3 * half, 1, 1, 0]
+    a.says(Kind.VALUES, wire.Values(statuses, [0] * 7, [], totals=totals))
+    assert await gather(*map(kv.get, A[:7])) == [*A[:6], None]
+    asked = [(head.body.keys, head.body.bytes_max, head.body.defers_loads) for head in a.asked]
+    alone = [([key], 0, False) for key in A[2:6]]
+    assert asked == [(A[:7], 2 * half, True), (A[:2], 2 * half, True), *alone]
+
+
+async def test_many_values_on_disk_leave_requests_for_other_calls(kv, a):
+    a.says(Kind.VALUES, wire.Values(bytes([Status.ON_DISK] * 96), [0] * 96, [], totals=[1] * 96))
+    await gather(*map(kv.get, A[:96]))
+    assert [head.body.defers_loads for head in a.asked[1:]] == [False] * coalesced.DISK_BATCHES
+
+
+async def test_a_node_that_cannot_bound_a_response_gets_a_request_per_key(kv, a):
+    welcomes = kv._ops.router.welcomes.of
+    for node, welcome in welcomes.items():
+        welcomes[node] = replace(welcome, abilities=wire.Abilities(tombstones=1))
+    await gather(*map(kv.put, A[:3], A))
+    assert await gather(*map(kv.get, A[:3])) == A[:3]
+    assert [head.body for head in a.asked[1:]] == [wire.Get([key]) for key in A[:3]]
+
+
+@pytest.mark.parametrize("name", ["put", "get_into"])
+@pytest.mark.parametrize("has_orphan", [False, True])
+async def test_a_large_call_does_not_overtake_queued_ones(kv, a, name, has_orphan):
+    if has_orphan:
+        kv._driver.orphans[None] = {B[0]}
+    sizes = 1, 1, coalescing.COPIED_BYTES_MAX + 1
+    await gather(*map(getattr(kv, name), A, map(bytearray, sizes)))
+    assert [head.body.keys for head in a.asked] == [A[:2], A[2:3]]
+
+
+@pytest.mark.parametrize("kv", [10**12], indirect=True)
+async def test_a_prompt_response_needs_no_retry_loop(kv, monkeypatch):
+    monkeypatch.delattr(type(kv._ops), "context")
+    calls = kv.put(A[0], b"v"), kv.get(A[0]), kv.get(A[1]), kv.exists(A[1]), kv.delete(A[0])
+    assert await gather(*calls) == [2, b"v", None, False, True]
+    assert kv._driver.deadlines == kv._driver._begun == {}
 
 
 async def test_bad_arguments_fail_only_their_own_call(kv, a):
@@ -147,6 +195,12 @@ async def test_a_write_that_expires_in_the_queue_is_not_sent(kv, a):
     assert (type(late), other, a.values) == (errors.DeadlineExceeded, 2, {A[1]: b"v"})
 
 
+async def test_a_get_that_expires_in_the_queue_is_not_sent(kv, a):
+    late, other = await gather(kv.get(A[0], timeout=1e-9), kv.get(A[1]))
+    assert (type(late), other) == (errors.DeadlineExceeded, None)
+    assert [head.body.keys for head in a.asked] == [A[1:2]]
+
+
 async def test_a_retry_delays_no_other_call_of_the_batch(kv, a):
     a.says(Kind.STATUSES, wire.Statuses(bytes([Status.STALLED, Status.OK])))
     a.trouble.append(lambda *_: None)
@@ -181,6 +235,7 @@ async def test_each_call_has_its_own_deadline(
     assert not long.done()
     stall.release()
     assert await long == result
+    assert len(a.asked) == 1, "neither call is sent again"
 
 
 async def test_a_cancelled_get_leaves_its_buffer_alone(kv, a, stall):
