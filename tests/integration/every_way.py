@@ -6,6 +6,7 @@ of argument, belongs in these lists. Copies straight to a GPU are tested in ``te
 
 from __future__ import annotations
 
+import asyncio
 import random
 from dataclasses import dataclass, replace
 from typing import Any
@@ -30,6 +31,10 @@ class Way:
     """Whether the client may read the index that the node publishes."""
     native: bool = True
     """Whether the client may use the native call."""
+    reserves: bool = True
+    """Whether a put may use a reservation in shared memory."""
+    coalesced: bool = False
+    """Whether each call shares its request with another task's call."""
     client: str = "Client"
 
     def __str__(self) -> str:
@@ -41,6 +46,10 @@ _ROUTES = [
     Way("index", MEDIUM, "shm", index=True),
     Way("native put, sent on the Unix socket", SMALL, "shm", "", "GET"),
     Way("native put, filled into a reservation", MEDIUM, "shm", "", "GET"),
+    Way("native put, allocated in shared memory", MEDIUM, "shm", "", "GET", reserves=False),
+    Way("coalesced, shared memory", 32 * KIB, "shm", "FILLED", "GET", coalesced=True),
+    Way("coalesced, TCP", SMALL, "tcp", "PUT", "GET", coalesced=True),
+    Way("coalesced, UCX", 64 * KIB, "ucx", "ALLOC COMMIT", "GET", coalesced=True),
     Way("Python, sent on the Unix socket", SMALL, "shm", "PUT", "GET", native=False),
     Way("Python, located in shared memory", MEDIUM, "shm", "FILLED", "GET", native=False),
     Way("larger than a message, shared memory", LARGE, "shm", "FILLED", "GET"),
@@ -59,6 +68,8 @@ WAYS = [
     for way in _ROUTES
     if client != "embedded" or way.path == "shm"  # An embedded client has no choice of path.
     if (client, way.name) != ("AsyncClient", "native call, UCX")  # A loop cannot wait for RDMA.
+    if client != "AsyncClient" or way.reserves  # Nor can it wait for an ALLOC.
+    if client == "AsyncClient" or not way.coalesced
 ]
 
 SHAPES = ["flat", "parts", "addresses", "bytes", "view"]
@@ -77,6 +88,36 @@ class Caller:
             client._ops.router.published.close()
         if not way.native:
             client._direct._ask = lambda *_: None
+        if way.coalesced:
+            client._driver.count_calling_tasks = lambda: 1000
+            client._driver.time_slice_is_over = lambda: False
+
+    def _call(self, name: str, *arguments: Any, timeout: float | None, **options: Any) -> Any:
+        if not self.way.coalesced:
+            return getattr(self.kv, name)(self.key, *arguments, timeout=timeout, **options)
+
+        async def with_another_call() -> list[Any]:
+            kv, key = self.client, f"{{{self.key}}} beside"  # The hash tag selects the same node.
+            return await asyncio.gather(
+                kv.put(key, bytes(self.way.size), timeout=timeout)
+                if "put" in name
+                else kv.get(key, timeout=timeout),
+                getattr(kv, name)(self.key, *arguments, timeout=timeout, **options),
+                return_exceptions=True,
+            )
+
+        other, result = self.kv._loop.run(with_another_call())
+        assert timeout or not isinstance(other, Exception), other
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    @property
+    def natives(self) -> list[Any]:
+        """The native state of a blocking client's data connections."""
+        channels = self.client._driver._channels.things
+        peers = [peer for channel in channels for peer in channel.peers.values()]
+        return [peer.connection.native for peer in peers if peer.connection]
 
     def _shaped(self, shape: str) -> Any:
         view, cut = memoryview(self.memory), self.way.size // 3
@@ -88,16 +129,18 @@ class Caller:
     def put(self, shape: str, timeout: float | None = None) -> bytes:
         """Puts a new random value, and returns it."""
         self.memory[:] = value = random.randbytes(self.way.size)
-        put = self.kv.put_from if shape in ("parts", "addresses") else self.kv.put
-        assert put(self.key, self._shaped(shape), timeout=timeout) == 1
+        for native in () if self.way.reserves else self.natives:
+            native.room.passes = 64  # This is the state after the node has rejected a reservation.
+        put = "put_from" if shape in ("parts", "addresses") else "put"
+        assert self._call(put, self._shaped(shape), timeout=timeout) == 1
         return value
 
     def get(self, shape: str, timeout: float | None = None) -> bytes | None:
         if shape in ("bytes", "view"):
-            value = self.kv.get(self.key, zero_copy=shape == "view", timeout=timeout)
+            value = self._call("get", zero_copy=shape == "view", timeout=timeout)
             return None if value is None else bytes(value)
         self.memory[:] = bytes(self.way.size)
-        size = self.kv.get_into(self.key, self._shaped(shape), timeout=timeout)
+        size = self._call("get_into", self._shaped(shape), timeout=timeout)
         return None if size is None else bytes(self.memory[:size])
 
     @property

@@ -110,10 +110,13 @@ def test_each_caller_takes_the_way_that_it_is_named_after(
     callers: Callers, way: Way, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller, sent, transmit = callers[str(way)], [], DataConnection._transmit
+    shared: set[str] = set()
 
     def noting(connection: DataConnection, message: Request, at_once: bool) -> None:
         if connection.session.of_client:
             sent.append(message.kind.name)
+            if len(getattr(message.body, "keys", ())) > 1:
+                shared.add(message.kind.name)
         transmit(connection, message, at_once)
 
     def messages_of(call: Callable[[str], Any]) -> str:
@@ -130,6 +133,8 @@ def test_each_caller_takes_the_way_that_it_is_named_after(
         if (way.put, way.get) in seen:
             break
     assert (way.put, way.get) in seen
+    assert shared >= {way.put.split()[0], way.get} if way.coalesced else not shared
+    assert way.reserves or any(native.committing for native in caller.natives)
     assert (caller.client._ops.router.published.reader is not None) == way.index
 
 
