@@ -147,7 +147,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--parts", type=chosen(PARTS), default=list(PARTS), help=",".join(PARTS))
     parser.add_argument("--rows", default="", help="only the rows whose name contains this text")
     parser.add_argument("--rounds", type=int, default=5, help="turns of each client")
-    parser.add_argument("--seconds", type=float, default=0.3, help="the length of a turn")
+    parser.add_argument("--seconds", type=float, default=1.0, help="the length of a turn")
     parser.add_argument("--against", metavar="COMMIT", help="also run an earlier p2pkv")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write every round to this file")
     options = parser.parse_args(arguments)

@@ -3,12 +3,14 @@
 
 #include <errno.h>
 #include <poll.h>
+#include <sched.h>
 #include <stdlib.h>
 #include <string.h>
 
 #include "clock.h"
 #include "index.h"
 #include "tls.h"
+#include "yielding.h"
 
 enum {
     IDLE_NS = 1000000,
@@ -298,10 +300,25 @@ static void receive_head(struct call *call, struct subrequest *sub) {
     }
 }
 
+/* Yields the core if another thread has sent a request since this one did. See yielding.h. */
+static void yield_to_other_callers(void) {
+    static struct yielding yielding;
+    static _Thread_local char thread;
+    static char *_Atomic last_thread;
+    if (atomic_exchange(&last_thread, &thread) == &thread || !yield_pays(&yielding))
+        return;
+    int64_t began = p2pkv_now_ns();
+    sched_yield();
+    yield_took(&yielding, p2pkv_now_ns() - began);
+}
+
 static void exchange(struct call *call) {
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == SENDING)
             send_request(call, sub);
+    /* A batch gains too little to risk a slow yield, and an event loop must not wait for one. */
+    if (call->count == 1 && call->routes->sleep_ns)
+        yield_to_other_callers();
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage == AWAITING)
             receive_head(call, sub);
