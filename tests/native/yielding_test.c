@@ -24,7 +24,7 @@ int main(void) {
     assert(yields_in(&state, CALLS, NEVER) == CALLS);
 
     /* A CPU-bound thread starts, and later ends. */
-    assert(yields_in(&state, CALLS, 4) < CALLS * 0.01);
+    assert(yields_in(&state, CALLS, 4) < CALLS * 0.02);
     assert(yields_in(&state, CALLS, NEVER) > CALLS * 0.95);
     return 0;
 }

@@ -10,11 +10,11 @@
 enum {
     YIELD_SLOW_NS = 2000000,
     /* A fast yield earns one credit, and a slow one costs this many. */
-    YIELD_SLOW_COST = 32,
+    YIELD_SLOW_COST = 16,
     /* This outlasts one stall of a core, which makes the yields of all its threads slow. */
-    YIELD_CREDIT_MAX = 1024,
+    YIELD_CREDIT_MAX = 512,
     /* Without credit, one in this many calls yields, to learn whether that pays again. */
-    YIELD_RETRY = 128
+    YIELD_RETRY = 64
 };
 
 /* A process's threads share this state. A race between them loses only one update. */
