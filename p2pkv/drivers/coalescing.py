@@ -1,7 +1,8 @@
 """Request coalescing: the asyncio client merges concurrent single-key calls into batches.
 
 A call is queued if another call is waiting for a node, or if many tasks call in the same event loop
-iteration. The queue is sent after a few iterations, or before any call that cannot be coalesced.
+iteration. With few tasks, a call to an idle local node is not queued. The queue is sent after a few
+iterations, or before any call that is sent alone.
 
 A batch usually completes in the callback of its response, because a task and a retry loop would
 cost more than the request. It gets those only if the response is late or reports a failure.
@@ -92,12 +93,15 @@ class Coalescer:
     ) -> Begun | None:
         """Queues a call, or returns None if it is to be sent alone. Raises InvalidArgument."""
         driver, router = self.driver, self.ops.router
-        has_many_tasks = (
-            driver.count_calling_tasks() > DIRECT_TASKS or self._last_count >= WORTHWHILE_CALLS
-        )
+        tasks = driver.count_calling_tasks()
+        has_many_tasks = tasks > DIRECT_TASKS or self._last_count >= WORTHWHILE_CALLS
         if not (has_many_tasks or driver.deadlines or driver.send_queued) or router.table is None:
             return None
         key, now = encode_key(key, self.ops.limits), monotonic()
+        # A local node responds while the native call polls, which is cheaper than a small batch.
+        if max(tasks, self._last_count) <= DIRECT_TASKS and self._has_idle_local_node(key):
+            self._last_count = 0
+            return None
         # With the near cache or hot copies, a get may not go to its primary.
         if kind == GET and (router.near or (router.hot.lists and router.hot.meets([key], now))):
             return None
@@ -117,6 +121,14 @@ class Coalescer:
         call.began_ns, call.deadline_ns = now, now + wait_ns * TIME_PARTS
         self._queued.append(call)
         return Begun([None], (), coalesced=call)
+
+    def _has_idle_local_node(self, key: bytes) -> bool:
+        router = self.ops.router
+        if not router.published or (table := router.table) is None:
+            return False
+        node = table.owner(ring.bucket_of(key, table.bucket_count))
+        connection = self.driver.connection_to(node) if node else None
+        return bool(connection and connection.native.arena and not connection.native.busy)
 
     def _memory(self, kind: int, buffer: Any) -> Any:
         """Returns the ``memory`` of a call, or None if it is too large."""
