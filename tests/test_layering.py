@@ -41,7 +41,7 @@ ORDER_WITHIN = {
     "adapters.placement": """
         directory | local_index | offers | relay_buffers | remote_search | touches
         < chains < entry_writer | homes
-        < search_plan | relay
+        < home_choice | search_plan | relay
         < finding | recent < placer
     """,
     "adapters.vllm": """
