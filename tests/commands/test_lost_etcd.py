@@ -24,7 +24,7 @@ from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 
-MANUAL = Path(__file__).parents[2] / "docs/operations.md"
+MANUAL = Path(__file__).parents[2] / "docs/etcd-recovery.md"
 SHORT_SESSIONS = PATIENT | {"P2PKV_ETCD__SESSION_TTL_S": "4"}
 """A restored etcd has the killed node's session, whose end the next start waits for."""
 

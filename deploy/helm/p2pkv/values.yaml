@@ -13,7 +13,7 @@ keySecret: p2pkv-key  # has `key`; for Prometheus also `token`
 generateSecrets: null
 etcd:
   # Without endpoints, the chart runs an etcd with these values. To change the first three later, see
-  # docs/kubernetes.md.
+  # docs/etcd-recovery.md.
   members: 1          # 3: on three hosts, each with a volume
   # null: a volume if storageClass is set or the cluster has a default class, and otherwise an emptyDir.
   # `helm template` and Argo CD see no classes, and ask for a volume unless this is false.

@@ -15,7 +15,7 @@ lose_host_of_etcd() {
 }
 
 repair() {
-    HOST=$HOST manual kubernetes.md 'kubectl delete node'
+    HOST=$HOST manual etcd-recovery.md 'kubectl delete node'
     grep -q "$HOST is forgotten" "$LAB/manual"
     expect "values without $HOST" "$(values count 100)" = 100
     expect "the tenant's value" "$(as_team get greeting)" = hello

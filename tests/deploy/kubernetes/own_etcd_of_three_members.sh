@@ -15,7 +15,7 @@ says 'differs from what the running etcd has' upgrade --set etcd.members=3
 mkdir -p "$LAB/operator"
 echo '{memoryGiB: 1, cpu: 100m, etcd: {members: 3}}' >"$LAB/operator/my-values.yaml"
 kubectl cordon -l 'kubernetes.io/hostname notin (host1, host2)' >/dev/null
-manual kubernetes.md 'kubectl delete pvc -l'
+manual etcd-recovery.md 'kubectl delete pvc -l'
 within 300 etcd_ready 2
 expect "members without a host" "$(kubectl get pods -l $members | grep -c Pending)" = 1
 kubectl uncordon host3 >/dev/null
@@ -27,7 +27,7 @@ host=$(kubectl get pod p2pkv-etcd-2 -o jsonpath='{.spec.nodeName}')
 on-host "$host" sh -c 'rm -rf /var/lib/volumes/data3-p2pkv-etcd-2-*/etcd'
 kubectl delete pod p2pkv-etcd-2 >/dev/null
 within 300 says 'Error|CrashLoop' kubectl get pod p2pkv-etcd-2
-manual kubernetes.md 'member remove'
+manual etcd-recovery.md 'member remove'
 expect "members that have started" "$(kubectl exec p2pkv-etcd-2 -- etcdctl member list | grep -c ', started')" = 3
 
 # The new member has to count, since the majority now needs it.

@@ -99,7 +99,7 @@ Refuses to leave chart 0.4 other than by these steps, in which the nodes never s
 {{- if $running }}
 {{- $claim := $running.spec.volumeClaimTemplates | default list | first | default dict }}
 {{- if or (ne (dig "metadata" "name" "" $claim) $data) (ne (dig "spec" "storageClassName" "" $claim) (.Values.etcd.storageClass | default "")) }}
-{{- fail "etcd.members, etcd.volume or etcd.storageClass differs from what the running etcd has. Keep the values, or follow \"Replacing all of etcd\" in docs/kubernetes.md" }}
+{{- fail "etcd.members, etcd.volume or etcd.storageClass differs from what the running etcd has. Keep the values, or follow \"Replacing all of etcd\" in docs/etcd-recovery.md" }}
 {{- end }}
 {{- else if .Release.IsUpgrade }}
 {{- range include "p2pkv.find" (set $own "kind" "Pod") | fromJsonArray }}
