@@ -14,12 +14,13 @@ import p2pkv
 from p2pkv.cli import app
 from p2pkv.commands.output import EXIT_CODES
 from p2pkv.commands.parameters import fields
-from p2pkv.config import PORTS, ClientConfig, EtcdConfig, Limits, NodeConfig, load
+from p2pkv.config import ClientConfig, EtcdConfig, Limits, NodeConfig
 
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "p2pkv"
 FOLDERS = (".", "docs", "benchmarks/**", "p2pkv/**")
 PAGES = sorted(page for folder in FOLDERS for page in ROOT.glob(f"{folder}/*.md"))
+MANUAL = "".join(page.read_text() for page in ROOT.glob("docs/*.md"))
 COMMANDS = typer.main.get_command(app).commands  # type: ignore[attr-defined]
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -33,15 +34,6 @@ def code_blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_the_sample_file_serves_a_node_and_its_clients(tmp_path: Path) -> None:
-    (sample,) = code_blocks(read("docs/manual-setup.md"), "toml")
-    file = tmp_path / "p2pkv.toml"
-    file.write_text(sample)
-    node, client = (load(kind, {}, file, {}) for kind in (NodeConfig, ClientConfig))
-    assert (client.cluster, client.etcd) == ("prod", node.etcd)
-    assert all(getattr(node, port) for port in PORTS)
-
-
 def test_there_is_one_trial() -> None:
     (trial,) = [block for block in code_blocks(read("README.md"), "sh") if "p2pkv up" in block]
     assert trial in code_blocks(read("docs/vllm.md"), "sh")
@@ -51,9 +43,11 @@ def test_there_is_one_trial() -> None:
             assert command == start, page.name
 
 
-def test_the_kubernetes_page_shows_the_engines_deployment_as_it_is() -> None:
-    (shown,) = code_blocks(read("docs/kubernetes.md"), "yaml")
-    assert shown == read("deploy/kubernetes/engine.yaml").partition("\n")[2]
+def test_only_the_trial_starts_vllm_without_a_shutdown_timeout() -> None:
+    blocks = code_blocks(MANUAL, "(?:sh|console)")
+    commands = [block for block in blocks if "-transfer-config" in block]
+    (trial,) = [command for command in commands if "--shutdown-timeout 120" not in command]
+    assert "p2pkv up" in trial
 
 
 def test_the_cli_page_names_every_command_and_exit_code() -> None:

@@ -115,6 +115,8 @@ def test_the_manuals_steps_restore_a_snapshot(tmp_path, is_replaced):
             for name in ("records", "peers"):
                 (host.folder / name).unlink()
         follow_manual(host, "snapshot restore")
+        host.variables["LOST_NODES"] = host.node_id
+        follow_manual(host, "p2pkv forget")
         assert_recovered(host, saved if is_replaced else last)
         with host.client() as client:
             client.put("key", b"value")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pkv.config import PORTS
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.transport.rdma.ucx_library import doctor
 
@@ -127,11 +128,14 @@ def test_the_example_for_ucx_moves_its_bytes_by_ucx(shell, transport):
 
 def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, environ, tmp_path):
     (example,) = examples("docs/manual-setup.md", "sh", "launch_node.sh")
-    exports, launch = example.replace("64GiB", "16MiB").splitlines()
+    assert all(f"--{port.replace('_', '-')} " in example for port in PORTS)
+    example = re.sub(r"\b740\d\b", "0", example).replace("64GiB", "16MiB").replace("4096", "64")
+    exports, launch = example.strip().split("\n", 1)
     # Even an editable installation has only a copy of the script, which may be out of date.
     environ["PATH"] = f"{ROOT / 'scripts'}{os.pathsep}{environ['PATH']}"
     environ |= {
         "VIRTUAL_ENV": sys.prefix,
+        "P2PKV_NODE_ID": f"manual-{os.getpid()}",
         "HOST_IP": "127.0.0.1",
         "KEY_FILE": str(tmp_path / "key"),
     }
@@ -147,6 +151,7 @@ def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, enviro
             finally:
                 node.send_signal(signal.SIGINT)
                 node.communicate(timeout=60)
+                shell(f"{exports}; p2pkv memory $P2PKV_NODE_ID --free")
 
 
 @pytest.mark.timed
