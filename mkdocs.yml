@@ -4,6 +4,7 @@ site_dir: build/site
 strict: true
 hooks:
   - scripts/docs_hooks.py
+extra_css: [docs/site.css]
 watch: [README.md, p2pkv]
 
 validation:
@@ -15,7 +16,8 @@ validation:
 theme:
   name: material
   font: false
-  features: [navigation.tabs, navigation.footer, content.code.copy, search.highlight]
+  # Without a second sidebar (toc.integrate), 100 columns of code fit the page.
+  features: [toc.integrate, navigation.tabs, navigation.footer, content.code.copy, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -27,7 +29,8 @@ markdown_extensions:
       permalink: true
       # These anchors are the same as GitHub's.
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true
   - pymdownx.superfences:
       custom_fences:
         - name: mermaid
@@ -43,6 +46,7 @@ plugins:
           options:
             allow_inspection: false
             docstring_style: null
+            extensions: [scripts/docs_hooks.py:DefaultValues]
             filters: ["!^_"]
             heading_level: 3
             inherited_members: true

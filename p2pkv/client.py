@@ -321,13 +321,36 @@ class BaseClient(PerProcess):
 class Client(BaseClient, TensorCalls):
     """A client of a p2pkv cluster for blocking programs. It is thread-safe.
 
+    ```python
+    import p2pkv
+
+    with p2pkv.Client(timeout=10) as kv:
+        kv.put("greeting", b"hello")
+        print(kv.get("greeting"))  # b'hello'
+    ```
+
     Without arguments, the client uses the cluster that the environment or the configuration file
     names (see ``p2pkv.config``). Otherwise it uses the one that ``p2pkv up`` runs on this host, or
     else the one that ``p2pkv init`` or ``p2pkv join`` has installed here. If there is none, the
-    constructor raises ConfigError. To name a cluster, pass ``etcd_endpoints`` (or
-    ``etcd=EtcdConfig(...)`` for TLS and passwords), or pass the control endpoints of some nodes as
-    ``seeds``. Every other field of ``ClientConfig`` is an argument, too, and ``timeout`` stands for
-    ``timeout_s``.
+    constructor raises ConfigError.
+
+    Parameters:
+
+    - ``etcd_endpoints``: the URLs of the cluster's etcd.
+    - ``seeds``: the control endpoints of some nodes, such as ``tcp://10.0.0.7:7400``, to find the
+      cluster without etcd.
+    - ``cluster``: the cluster's name.
+    - ``timeout``: the default timeout of a call in seconds, which is the setting ``timeout_s``.
+    - ``etcd``: an ``EtcdConfig``, for TLS and passwords.
+    - ``path``: the transport for values, one of ``auto``, ``tcp``, ``zmq`` and ``ucx``.
+    - ``near_cache_bytes``: the size of a cache in this process for the ``write_once`` values that
+      ``get``, ``batch_get`` and byte-range reads fetch. It may serve a value for up to
+      ``near_cache_s`` after it has expired or another client has deleted it.
+    - ``checksums``: when values are verified (see ``ClientConfig``). A mismatch raises
+      CorruptValue.
+    - ``fields``: any other field of ``ClientConfig``, such as ``key_file``.
+
+    For an omitted setting, the environment and the configuration file override the default.
 
     If the first call finds no cluster, it raises Unreachable with the reason within two seconds. If
     you have set a timeout, or the cluster seems to be starting or slow, the call instead logs the
@@ -349,12 +372,6 @@ class Client(BaseClient, TensorCalls):
     - Unreachable, DeadlineExceeded or Stalled, if the call cannot finish by its deadline.
     - Indeterminate, for a write that may have taken effect.
     - BatchError, from batch calls. Its ``results`` hold each key's result or error.
-
-    ``path`` selects the transport for values. ``checksums`` selects when values are compared with
-    their checksums (see ``ClientConfig``), and a mismatch raises CorruptValue. ``near_cache_bytes``
-    is the size of a cache in this process for the ``write_once`` values that ``get``, ``batch_get``
-    and byte-range reads fetch. That cache may serve a value for up to ``near_cache_s`` after it has
-    expired or another client has deleted it.
     """
 
     _driver: SocketDriver

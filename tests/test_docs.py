@@ -50,6 +50,11 @@ def test_only_the_trial_starts_vllm_without_a_shutdown_timeout() -> None:
     assert "p2pkv up" in trial
 
 
+def test_commands_fit_the_page() -> None:
+    lines = "".join(code_blocks(MANUAL, "(?:sh|console|python|yaml)")).splitlines()
+    assert not [line for line in lines if len(line) > 100]
+
+
 def test_the_cli_page_names_every_command_and_exit_code() -> None:
     page = read("docs/cli.md")
     for name in COMMANDS:
@@ -112,7 +117,7 @@ def test_the_index_leads_to_every_page() -> None:
 
 
 def test_the_api_reference_has_every_exported_name() -> None:
-    listed = re.findall(r"^::: p2pkv\.(\w+)$", read("docs/api.md"), re.MULTILINE)
+    listed = re.findall(r"^::: p2pkv\.(?:client\.)?(\w+)$", read("docs/api.md"), re.MULTILINE)
     assert "errors" in listed
     assert set(p2pkv.__all__) - {*listed, *vars(p2pkv.errors)} == {"__version__"}
 

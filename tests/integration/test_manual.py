@@ -72,7 +72,8 @@ def trial(shell):
 
 def test_the_readmes_python_example_runs_against_the_trial(shell, trial):
     (example,) = examples("README.md", "python")
-    run_program(shell, example)
+    (in_docstring,) = examples("p2pkv/client.py", "python")
+    run_program(shell, example + textwrap.dedent(in_docstring))
 
 
 def test_the_python_page_runs_block_by_block_against_the_trial(shell, trial):
