@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -63,7 +64,7 @@ class HelperProcess:
                 self._has_responded = True
                 return response
             self._socket = None
-            sock.close()
+            self._close_socket()
             if not self._has_responded:
                 raise OSError(f"{_interpreter()} exited without a response; see its error output")
             return None  # It was idle for too long, and the next call starts another.
@@ -87,6 +88,7 @@ class HelperProcess:
         with suppress(RuntimeError):  # Without a thread, a later Popen reaps the process.
             threading.Thread(target=process.wait, name="p2pkv-helper", daemon=True).start()
         leave_socket(ours)
+        self._close_socket = weakref.finalize(self, ours.close)  # This also runs at exit.
         ours.setblocking(False)
         self._has_responded = False
         return ours
