@@ -15,7 +15,7 @@ import pytest
 from p2pkv.config import host_files
 from p2pkv.testing import isolation
 
-pytest_plugins = ["tiers", "seeds"]
+pytest_plugins = ["tiers", "seeds", "cpu_times"]
 collect_ignore = ["rdma", "engines", "upgrade", "web_servers"]
 """Scripts of their own run these. They name the files, which pytest then collects all the same."""
 
