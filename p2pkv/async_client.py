@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.coalescing import Coalescer
-from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS
+from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS
 from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.operations.arguments import (
     get_options,
@@ -31,7 +31,7 @@ from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.scans import fetch_batches
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Begun, Operation
+from p2pkv.protocol.requests import Operation, PartialResult
 from p2pkv.tensors.calls import AsyncTensorCalls
 from p2pkv.tensors.device_buffers import of_parts
 from p2pkv.tensors.device_calls import get_parts, put_parts
@@ -59,13 +59,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         driver = AsyncDriver(ops.config, ops.router)
         return driver, driver.direct.coalescing(Coalescer(driver, ops).queue), None, driver.drop
 
-    def _finish(self, begun: Begun | None, operation: Operation[T]) -> Awaitable[T]:
+    def _finish(self, begun: PartialResult | None, operation: Operation[T]) -> Awaitable[T]:
         """Run the rest of a direct call. All calls share one channel, so it is the same one."""
         if begun is not None and not begun.sent and not begun.left:
             return self._report(begun, operation)
         return self._driver.run(operation)
 
-    async def _report(self, begun: Begun, operation: Operation[T]) -> T:
+    async def _report(self, begun: PartialResult, operation: Operation[T]) -> T:
         """Run an operation that only raises the error of a coalesced call."""
         try:
             return await self._driver.run(operation)
@@ -117,7 +117,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT, [key], [value], options, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -140,7 +140,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], None, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -172,7 +172,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT_PARTS, [key], [parts], options, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -196,7 +196,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], [target], timeout, None, ranges)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -211,7 +211,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, [key], None, timeout, None, [(offset, length)])
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -222,7 +222,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, [key], None, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -233,7 +233,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.delete([key], timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
@@ -268,7 +268,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT, keys, values, options, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -300,7 +300,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, None, timeout, options)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -340,7 +340,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.put(PUT_PARTS, keys, values, options, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -381,7 +381,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, targets, timeout, options, ranges)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -393,7 +393,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, make, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -415,7 +415,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(GET, keys, None, timeout, None, ranges)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -434,7 +434,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, keys, None, timeout, options)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -448,7 +448,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.delete(keys, timeout)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
@@ -467,7 +467,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(MATCH, keys, None, timeout, options)
-        if type(done) is Begun and done.coalesced:
+        if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return matched(done)

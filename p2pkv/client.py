@@ -1,6 +1,6 @@
 """The blocking client. One instance serves all threads of a process.
 
-An ordinary put, get, delete or existence check begins in C (``drivers/direct.py``). Python code in
+An ordinary put, get, delete or existence check begins in C (``drivers/fast_path.py``). Python code in
 ``operations/calls.py`` finishes whatever the C code leaves undone, and implements the other calls.
 Both run in the calling thread, which has sockets of its own until the call returns. Responses from
 the nodes keep the client's routing table (the *ring*) current. One background thread releases what
@@ -27,7 +27,7 @@ from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
 from p2pkv.config import replace as replace_config
 from p2pkv.config.client_settings import ClientSettings
 from p2pkv.drivers.blocking_driver import SocketDriver
-from p2pkv.drivers.direct import EXISTS, GET, MATCH, PUT, PUT_PARTS, Direct
+from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
 from p2pkv.host import uwsgi
@@ -43,10 +43,10 @@ from p2pkv.operations.arguments import (
 )
 from p2pkv.operations.batches import Make, matched
 from p2pkv.operations.calls import Key, Operations
+from p2pkv.operations.disk_admission import PromptOffer, offer
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
-from p2pkv.operations.prompts import PromptOffer, offer
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
@@ -55,7 +55,7 @@ from p2pkv.operations.touches import Prompts, TouchResult, touch
 from p2pkv.placement.discovery import known_nodes, require_address
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
-from p2pkv.protocol.requests import Begun, Operation
+from p2pkv.protocol.requests import Operation, PartialResult
 from p2pkv.tensors.calls import TensorCalls
 from p2pkv.tensors.device_buffers import of_parts, pool_of
 from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
@@ -65,7 +65,7 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.config")
 
 T = TypeVar("T")
-_Connection = tuple[Any, Direct, Lanes | None, Callable[[], object]]
+_Connection = tuple[Any, FastPath, Lanes | None, Callable[[], object]]
 """A driver, its direct calls and lanes, and a function that closes them without blocking."""
 
 
@@ -143,7 +143,7 @@ class BaseClient(PerProcess):
     _ops: Operations
     _memory: RegisteredMemory
     _driver: Any
-    _direct: Direct
+    _direct: FastPath
     _lanes: Lanes | None
     _dropped: finalize[..., Any]
     _owned_by_node = _is_closed = False
@@ -381,7 +381,7 @@ class Client(BaseClient, TensorCalls):
         lanes = Lanes(ops) if ops.config.lanes > 1 else None
         return driver, driver.direct, lanes, partial(aside, partial(_close, lanes, driver))
 
-    def _finish(self, begun: Begun | None, operation: Operation[T]) -> T:
+    def _finish(self, begun: PartialResult | None, operation: Operation[T]) -> T:
         """Run the rest of a direct call, on the channel on which it has sent its requests."""
         result: T = ((begun and begun.run) or self._driver.run)(operation)
         return result

@@ -21,13 +21,13 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.async_client import AsyncClient
-from p2pkv.chores import keying, revocations
-from p2pkv.chores.hot_holder import HotHolder
-from p2pkv.chores.hot_primary import HotPrimary
-from p2pkv.chores.load import Load, LoadReporter
-from p2pkv.chores.reach_reports import ReachReports
-from p2pkv.chores.scrub import Scrubber
-from p2pkv.chores.used_values import UsedValues
+from p2pkv.background import key_reload, revocations
+from p2pkv.background.hot_holder import HotHolder
+from p2pkv.background.hot_primary import HotPrimary
+from p2pkv.background.load import Load, LoadReporter
+from p2pkv.background.reach_reports import ReachReports
+from p2pkv.background.recency_sync import RecencySync
+from p2pkv.background.scrub import Scrubber
 from p2pkv.client import TIMEOUT_S, BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
@@ -35,18 +35,18 @@ from p2pkv.embedded_clients import EmbeddedClients, client_config_of
 from p2pkv.errors import ClosedClient
 from p2pkv.host import descriptors
 from p2pkv.lifecycle.draining import LeftBehind
+from p2pkv.lifecycle.exit_hooks import ExitHook
 from p2pkv.lifecycle.life import Lifecycle
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
-from p2pkv.lifecycle.program_end import Departure
 from p2pkv.lifecycle.starting import CONTACTS_LATE, CONTACTS_PER_LIMIT, FoundCluster
 from p2pkv.membership.failure_detector import PACKET, FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.members import Event, Left
 from p2pkv.membership.messages import Digest, MemberStatus
-from p2pkv.membership.rhythm import Rhythm
 from p2pkv.membership.swim import Swim
 from p2pkv.membership.tenant_gossip import TENANTS, TenantGossip
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.monitoring.http_server import HttpServer
 from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.monitoring.metrics import Metrics
@@ -58,11 +58,11 @@ from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
+from p2pkv.placement.metadata_restore import MetadataRestore
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import Meta, View
 from p2pkv.placement.voting import Voting
-from p2pkv.placement.write_back import WriteBack
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
 from p2pkv.protocol.replica_messages import CONTROL_MESSAGE, QUORUM_LEASE
@@ -72,12 +72,12 @@ from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.backup_check import BackupCheck
 from p2pkv.replicas.copier import Copier
-from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings, Timing
 from p2pkv.server import replica_requests
@@ -104,7 +104,7 @@ HOUSEKEEPING_S = 0.1
 ERASING_PAUSE_S = 0.01
 """Housekeeping pauses only this long while the values of a removed tenant are being erased."""
 CHORES_STRETCH = 20
-"""On an idle node, periodic chores wait this many times longer between runs."""
+"""On an idle node, background tasks wait this many times longer between runs."""
 COMPARING_STRETCH = 80
 """On an idle node, anti-entropy waits this many times longer between comparisons."""
 MONITOR_STRETCH = 5
@@ -145,7 +145,7 @@ class Node:
         This call also increases the process's soft limit on open files to the hard limit.
         """
         descriptors.raise_limit()
-        on_end = Departure(self.config, self.lifecycle).on_end if leave_at_exit else None
+        on_end = ExitHook(self.config, self.lifecycle).on_end if leave_at_exit else None
         await self.lifecycle.start(on_end)
 
     async def leave(self) -> None:
@@ -276,7 +276,7 @@ class Node:
             on_change=self._on_ring_change,
             proposed=lambda bucket: self._replicas.proposed(bucket),
         )
-        self._rhythm = Rhythm(idle_beacon_s(self.config), self._usage)
+        self._rhythm = TimerCoalescer(idle_beacon_s(self.config), self._usage)
         self._published_until = 0
         self._compose_membership(member)
         self._compose_writing(member, meta)
@@ -418,7 +418,7 @@ class Node:
     def _compose_replication(self, authority: Authority, member: Member) -> None:
         """Create the components for snapshots, replication, anti-entropy and link probing."""
         config, replicas, driver = self.config, self._replicas, self._driver
-        self._learning = Learning(self._store, replicas, check=config.checksums in ARRIVING)
+        self._learning = SnapshotReceiver(self._store, replicas, check=config.checksums in ARRIVING)
         data, slow_ns = self._listeners.data, clock.seconds(config.slow_s)
         self._pulls = data.pulls = Pulls(
             self._store, driver, self._learning, data.is_pulling, slow_ns
@@ -466,7 +466,7 @@ class Node:
             self._quorum_leases,
             pulling,
         )
-        self._used_values = UsedValues(self._journal, self._anti_entropy, driver)
+        self._used_values = RecencySync(self._journal, self._anti_entropy, driver)
         self._touches = Touches(
             self._store,
             self._sessions,
@@ -496,7 +496,7 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
-        self._write_back = WriteBack(authority, view, self._resources.renewed, self._random)
+        self._write_back = MetadataRestore(authority, view, self._resources.renewed, self._random)
         self._reach = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
@@ -650,7 +650,7 @@ class Node:
                     self._fencing.unchanged(self._cluster_view.view.revision)
 
     async def _follow_keys(self) -> None:
-        await keying.follow(self._key_file, self._listeners, self._sessions)
+        await key_reload.follow(self._key_file, self._listeners, self._sessions)
 
     async def _keep_house(self) -> None:
         # Even an idle node must renew its serving deadlines well before they pass.
@@ -717,7 +717,7 @@ class Node:
         """Apply the tenants record, and trigger its restoration if etcd has lost it."""
         tenants = self._cluster_view.view.tenants
         self._listeners.guard.set_tenants(tenants)
-        keying.enforce(self._listeners, self._sessions)
+        key_reload.enforce(self._listeners, self._sessions)
         self._store.set_tenants(tenants)
         revocations.save(self.config, self._resources.meta.cluster_id, tenants)
         if self._cluster_view.has_lost_tenants:

@@ -31,6 +31,7 @@ from enum import Enum
 import msgspec
 from msgspec.structs import astuple
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.membership.hot_leases import HotLeases
@@ -103,7 +104,7 @@ class Role(Enum):
 # -- instructions, which are a replica's only output
 
 
-class Tell(msgspec.Struct, frozen=True, gc=False):
+class Notify(msgspec.Struct, frozen=True, gc=False):
     """Instructs the owner to send a control message, which may get lost."""
 
     to: Member
@@ -144,7 +145,7 @@ class Changed(msgspec.Struct, frozen=True, gc=False):
     bucket: BucketId
 
 
-Instruction = Tell | Dropped | Propose | Copy | Changed
+Instruction = Notify | Dropped | Propose | Copy | Changed
 
 
 # -- the replica
@@ -364,7 +365,7 @@ class Replica:
         self._end_primary_epoch(now)
         spared, self._spared = self._spared, None
         if resigned and record.epoch == resigned + 1:
-            self.out.append(Tell(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
+            self.out.append(Notify(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
         if not self.generation or self._named(record):
             return
         left = before is not None and self._named(before)
@@ -465,7 +466,7 @@ class Replica:
             self.session = SyncSession(message.epoch)
             self._configure(now)
         ack = NewEpochAck(self.bucket, message.epoch, self.log.last, self.session)
-        self.out.append(Tell(sender, ack))
+        self.out.append(Notify(sender, ack))
 
     # -- learning
 
@@ -696,7 +697,7 @@ class Replica:
         message = NewEpoch(self.bucket, self.primary_epoch, self.log.applied, origins)
         for member, follower in self.followers.items():
             if not (follower.confirmed or self._copied(member)):
-                self.out.append(Tell(member, message))
+                self.out.append(Notify(member, message))
 
     def _unconfirmed(self) -> bool:
         return self.log.applied < self._reconcile_to or any(
@@ -1186,3 +1187,6 @@ class Replica:
         else:
             assert not self.active, f"{self._name}: active without being primary"
             assert not self.followers, f"{self._name}: followers without being primary"
+
+
+keep_old_names(__name__)

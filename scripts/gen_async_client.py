@@ -22,7 +22,10 @@ WAITING = {"self._driver.run", "self._finish", "self._run_steps"}
 """These functions block in Client, and are awaited in AsyncClient."""
 TIME_SLICE = ("if self._driver.time_slice_is_over():", "    await self._driver.let_others_run()")
 """A direct call never yields to the event loop, so these lines precede each one."""
-COALESCED = ("if type(done) is Begun and done.coalesced:", "    done = await done.coalesced")
+COALESCED = (
+    "if type(done) is PartialResult and done.coalesced:",
+    "    done = await done.coalesced",
+)
 """A direct call may be queued for a batch instead, so these lines follow each one."""
 
 Position = tuple[int, int]

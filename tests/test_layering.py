@@ -10,7 +10,7 @@ import pytest
 PACKAGE = Path(__file__).resolve().parent.parent / "p2pkv"
 
 ORDER = """
-    _version | errors | types | clock < host | engine_fit < engine_versions
+    _renamed < _version | errors | types | clock < host | engine_fit < engine_versions
     < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
@@ -22,12 +22,12 @@ ORDER = """
 """A module imports from its own package and from what stands before a ``<``."""
 ORDER_WITHIN = {
     "adapters": """
-        keys | logs | finite | reasons < notices < fingerprint | nodes | events < cache | watching
+        keys | logs | finite | reasons < failure_log < fingerprint | nodes | events < cache | watching
         < exclusive < options | placement | hints < vllm | sglang | lmcache | mooncake
         < shim | gpu_checks
     """,
     "adapters.cache": """
-        backlog | bounds | history | hits | outcomes | pace | sizes | usage
+        backlog | bounds | history | hits | outcomes | cost_model | sizes | usage
         < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
     """,
     "adapters.events": "ledger < watching",
@@ -37,12 +37,12 @@ ORDER_WITHIN = {
         < loaded_files < loaders | weights
     """,
     "adapters.hints": "hints < retention",
-    "adapters.nodes": "health | neighbours | node_choice < hosts < survey",
+    "adapters.nodes": "circuit_breaker | neighbours | node_choice < hosts < survey",
     "adapters.placement": """
-        directory | local_index | offers | relay_buffers | remote_search | touches
+        directory | local_index | disk_admission | relay_buffers | remote_search | touches
         < chains < entry_writer | homes
         < home_choice | search_plan | relay
-        < finding | recent < placer
+        < lookup | recent < placer
     """,
     "adapters.vllm": """
         internals | options | metadata | layer_groups | tally < configured | patches
@@ -173,7 +173,7 @@ def test_a_pure_module_of_the_connector_uses_none_that_acts(trees):
 
     path = re.compile(r"adapters\.(cache|exclusive|placement|nodes|vllm\.scheduler)\.")
     pure = [m for m in trees if path.match(m) and is_pure(trees[m])]
-    assert "adapters.nodes.health" in pure
+    assert "adapters.nodes.circuit_breaker" in pure
     assert [module for module in pure if acts(module)] == []
 
 

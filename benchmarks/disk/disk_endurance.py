@@ -23,7 +23,7 @@ from memory.advice import open_store, serve
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import parse_size
-from p2pkv.store.prompts import Standing, takes
+from p2pkv.store.disk_admission import AdmissionClass, takes
 
 
 def misses_in_memory(trace: list[Request], blocks: int) -> Iterator[set[bytes]]:
@@ -43,9 +43,13 @@ def with_disk(trace: list[Request], misses: list[set[bytes]], per_s: float) -> t
         prompt = set(keys)
         found += len(list(takewhile((prompt - (missed - disk)).__contains__, keys)))
         if 2 * len(prompt & disk) > len(prompt):
-            standing = Standing.STORED
+            standing = AdmissionClass.STORED
         else:
-            standing = Standing.RETURNED if 2 * len(prompt & seen) > len(prompt) else Standing.NEW
+            standing = (
+                AdmissionClass.RETURNED
+                if 2 * len(prompt & seen) > len(prompt)
+                else AdmissionClass.NEW
+            )
         if per_s and takes(standing, max(0.0, paid_at - now / SECOND_NS), 0.0):
             paid_at += len(prompt - disk) / per_s
             disk |= prompt

@@ -29,7 +29,7 @@ from typing import Any
 from p2pkv import Client
 from p2pkv.commands import bare_node
 from p2pkv.lifecycle import starting
-from p2pkv.lifecycle.farewell import Farewell
+from p2pkv.lifecycle.final_shutdown import FinalShutdown
 from p2pkv.testing.cluster import Cluster
 
 Row = dict[str, Any]
@@ -48,7 +48,7 @@ CLOCKS = ("cpu", "stood", "wall")
 def run_timed_node(path: str) -> None:
     """Runs a node that appends its loop's pauses to the file, each with the time of its end."""
     out, schedstat = open(path, "a", 1), os.open("/proc/thread-self/schedstat", os.O_RDONLY)  # noqa: SIM115
-    register, deregister, timers = starting.register, Farewell.deregister, []
+    register, deregister, timers = starting.register, FinalShutdown.deregister, []
 
     def clocks() -> tuple[float, float, float]:
         runnable_s, now = int(os.pread(schedstat, 100, 0).split()[1]) / 1e9, time.monotonic()
@@ -67,11 +67,11 @@ def run_timed_node(path: str) -> None:
         timers.append(asyncio.create_task(measure()))
         return await register(*arguments)
 
-    async def deregistering(self: Farewell) -> None:
+    async def deregistering(self: FinalShutdown) -> None:
         await deregister(self)
         timers.pop().cancel()
 
-    starting.register, Farewell.deregister = registering, deregistering
+    starting.register, FinalShutdown.deregister = registering, deregistering
     bare_node.main(as_json=True)
 
 

@@ -1,5 +1,5 @@
 /* Delays process exit on SIGTERM, so that the process's nodes can leave the cluster gracefully. See
- * program_end.py. The state is process-wide, and only one thread at a time may call these
+ * exit_hooks.py. The state is process-wide, and only one thread at a time may call these
  * functions. */
 
 #include "native.h"

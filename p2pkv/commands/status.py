@@ -82,7 +82,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
 
 def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
     from p2pkv.commands import as_tenant
-    from p2pkv.protocol.tenant_figures import figure_name, summed
+    from p2pkv.protocol.tenant_metrics import figure_name, summed
 
     with progress("asking the nodes"):
         seen = as_tenant.observe(config)

@@ -28,7 +28,7 @@ from p2pkv.etcd.term_files import can_move, in_term, take_over_advice, term_of
 from p2pkv.host import local_state
 from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import KeyTrace, NodeAnswer
+from p2pkv.monitoring.reports import KeyTrace, NodeResponse
 from p2pkv.operations.routing import Router
 from p2pkv.placement import seeds
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
@@ -182,8 +182,8 @@ class ClusterObserver:
         return self._observation(view, answers, etcd_error)
 
     async def _with_records(
-        self, answers: dict[str, NodeAnswer]
-    ) -> tuple[View | None, dict[str, NodeAnswer]]:
+        self, answers: dict[str, NodeResponse]
+    ) -> tuple[View | None, dict[str, NodeResponse]]:
         """Fetches the freshest cluster metadata from the nodes in ``answers``.
 
         Returns it together with the responses of those nodes and of all nodes that it lists.
@@ -199,12 +199,12 @@ class ClusterObserver:
         return view, answers
 
     def _observation(
-        self, view: View | None, answers: dict[str, NodeAnswer], etcd_error: str = ""
+        self, view: View | None, answers: dict[str, NodeResponse], etcd_error: str = ""
     ) -> Observation:
         cluster, engines = self._config.cluster, dict(self._poller.engines)
         return Observation(cluster, view, answers, etcd_error, engines, time.time(), self._etcd_url)
 
-    async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
+    async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeResponse]:
         return await self._poller.latest(endpoints)
 
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
@@ -236,7 +236,7 @@ def _as_operator_of_host(config: ClientConfig) -> ClientConfig | None:
     return None
 
 
-def _one_has_etcd(answers: dict[str, NodeAnswer]) -> bool:
+def _one_has_etcd(answers: dict[str, NodeResponse]) -> bool:
     return any(reply.stats and not reply.report.without_etcd for reply in answers.values())
 
 
@@ -254,7 +254,7 @@ def observe(config: ClientConfig) -> Observation:
     return asyncio.run(_once(config, ClusterObserver.observe))
 
 
-def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, NodeAnswer]:
+def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, NodeResponse]:
     return asyncio.run(_once(config, lambda observer: observer.ask(endpoints)))
 
 

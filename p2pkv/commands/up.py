@@ -38,7 +38,7 @@ from p2pkv.host import SHM_DIRECTORY, local_state
 from p2pkv.host.processes import python_command
 
 if TYPE_CHECKING:
-    from p2pkv.monitoring.reports import NodeAnswer
+    from p2pkv.monitoring.reports import NodeResponse
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S
@@ -264,7 +264,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     )
 
 
-def _ask_nodes(config: NodeConfig, etcd: tuple[str, ...]) -> list[NodeAnswer]:
+def _ask_nodes(config: NodeConfig, etcd: tuple[str, ...]) -> list[NodeResponse]:
     from p2pkv.commands.survey import ask_nodes
 
     seeds = local_state.noted_nodes(config.cluster, etcd)

@@ -25,6 +25,7 @@ from msgspec.structs import astuple, replace
 
 from p2pkv import clock
 from p2pkv._native.library import ffi, lib
+from p2pkv._renamed import keep_old_names
 from p2pkv.disk import mounts, reshaping
 from p2pkv.disk.blocks import DEVICES_MAX, Disk, Shape
 from p2pkv.disk.reshaping import PAGE
@@ -117,10 +118,10 @@ class DiskIdentity(_Versioned, frozen=True):
             raise ValueError("the successors do not fit the shape")
 
 
-class Testimony(NamedTuple):
+class DiskTrustRecords(NamedTuple):
     """The etcd records that decide whether a disk's blocks can be trusted.
 
-    ``receipt`` is the revision that detects an etcd rollback. See ``lifecycle/receipts.py``.
+    ``receipt`` is the revision that detects an etcd rollback. See ``lifecycle/rollback_detection.py``.
     """
 
     receipt: int = 0
@@ -158,7 +159,7 @@ def open_disk(
     bytes_per_s: int = 0,
     writes_per_day: float = 0,
     uring: bool = True,
-    testimony: Testimony | None = None,
+    testimony: DiskTrustRecords | None = None,
     index_limit_bytes: int = 0,
     wipe: bool = False,
     guarantees: Mapping[int, float] | None = None,
@@ -420,7 +421,9 @@ def _why_unfit(
     return ""
 
 
-def _why_outdated(whole: tuple[DiskIdentity, list[Path]], testimony: Testimony | None) -> str:
+def _why_outdated(
+    whole: tuple[DiskIdentity, list[Path]], testimony: DiskTrustRecords | None
+) -> str:
     """Returns why the disk's blocks may be stale, or "" if they can be trusted."""
     receipt = max(map(_receipt_in, whole[1]))
     if testimony is None:
@@ -674,3 +677,6 @@ def _open(identity: DiskIdentity, folders: list[Path], held: ExitStack, **more: 
     }
     release = held.pop_all().close
     return Disk(_name(folders), identity.shape, options | more, release, identity.disk_id)
+
+
+keep_old_names(__name__)

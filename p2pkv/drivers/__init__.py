@@ -5,5 +5,5 @@ no I/O (``operations/``). A *driver* sends these requests and waits for the resp
 passes through ``channel.py`` (a set of sessions, one per node in use) to ``peer.py``, which selects
 the transport to one node, and then usually to ``data_connection.py``. ``transfers.py`` moves the
 values. Ordinary calls that need no retry or other special handling take a native fast path over the
-same connections (``direct.py``).
+same connections (``fast_path.py``).
 """

@@ -13,12 +13,12 @@ import zmq
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers import surplus
+from p2pkv.drivers import idle_connections
 from p2pkv.drivers.calls import CLOSED, Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import WRITES, Buffers, Direct, Outcome
-from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
+from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.errors import ClosedClient, P2PKVError, TooManyOpenFiles
 from p2pkv.host.finalizers import aside
@@ -28,7 +28,6 @@ from p2pkv.operations.coalesced import after_orphans
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
-    Answer,
     Effect,
     Exchange,
     Found,
@@ -37,6 +36,7 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
     Request,
+    RequestResult,
 )
 from p2pkv.protocol.wire import Welcome
 from p2pkv.transport.rdma.routes import Route
@@ -99,7 +99,7 @@ class AsyncDriver:
         self._why_closed = "the client is closed"
         self._config = config
         self._own_context = context is None
-        published = Published(config, OFF_LOOP_MIN)
+        published = LocalIndexes(config, OFF_LOOP_MIN)
         self._shared = Shared(config, router, published, context, member, ucx)
         self._finding: asyncio.Task[Found] | None = None
         # The loop's default executor is avoided, because the program may have filled it.
@@ -118,7 +118,7 @@ class AsyncDriver:
         self._begun: dict[Request, tuple[Call, bytes]] = {}
         """The requests of ``begin`` that no operation has taken over, with their sessions."""
         self._delays_calls = False
-        self.direct = Direct(config, router, published, self._shared.abandoned, self._call)
+        self.direct = FastPath(config, router, published, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
         """Bind the driver to the running loop, and return that loop.
@@ -148,10 +148,10 @@ class AsyncDriver:
     def _trim(self, loop: asyncio.AbstractEventLoop) -> None:
         """Closes a client's idle connections, now and periodically."""
         if loop is self._loop and os.getpid() == self._shared.pid:
-            self._channel.trim(*surplus.surplus(self._channel.uses(monotonic()), None))
+            self._channel.trim(*idle_connections.surplus(self._channel.uses(monotonic()), None))
             if self._trimming is not None:
                 self._trimming.cancel()
-            self._trimming = loop.call_later(surplus.IDLE_NS / SECOND_NS, self._trim, loop)
+            self._trimming = loop.call_later(idle_connections.IDLE_NS / SECOND_NS, self._trim, loop)
 
     def _renew_channel(self) -> None:
         self._channel.close()
@@ -302,11 +302,11 @@ class AsyncDriver:
             return finding.result()
         return discovery.too_late(self._config)
 
-    async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[Answer]:
+    async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[RequestResult]:
         """Send small requests with a fixed deadline, and await the responses. See ``carry_out``."""
         return await self.carry_out(Exchange(requests, deadline_ns))
 
-    async def carry_out(self, exchange: Exchange) -> list[Answer]:
+    async def carry_out(self, exchange: Exchange) -> list[RequestResult]:
         """Sends the exchange's requests, and returns their responses in the same order.
 
         A request waits while its node has too many in flight. Raises ClosedClient.
@@ -349,7 +349,7 @@ class AsyncDriver:
 
     # -- for nodes
 
-    def post(self, request: Request, on_answer: Callable[[Answer], object]) -> Call:
+    def post(self, request: Request, on_answer: Callable[[RequestResult], object]) -> Call:
         """Send one request, and call ``on_answer`` once with its outcome, possibly before
         returning.
 

@@ -18,11 +18,11 @@ from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import WRITES, Buffers, Direct, Outcome
+from p2pkv.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
+from p2pkv.drivers.idle_connections import LINK_DESCRIPTORS, surplus
 from p2pkv.drivers.pool import Checkout, Pool
 from p2pkv.drivers.reactor import Reactor
-from p2pkv.drivers.shared_index import Published
-from p2pkv.drivers.surplus import LINK_DESCRIPTORS, surplus
+from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.upkeep import Upkeep
 from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host import descriptors
@@ -31,14 +31,14 @@ from p2pkv.operations.abandoned_writes import in_order
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
-    Answer,
-    Begun,
     Effect,
     Exchange,
     Found,
     Operation,
+    PartialResult,
     Pause,
     Peer,
+    RequestResult,
 )
 from p2pkv.transport.rdma.routes import Route
 
@@ -87,7 +87,7 @@ class BlockingChannel(Channel):
         for connection in self._connections:
             connection.let_go()
 
-    def exchange(self, exchange: Exchange) -> list[Answer]:
+    def exchange(self, exchange: Exchange) -> list[RequestResult]:
         """Send all requests, and wait for the responses."""
         began = monotonic()
         requests, timeouts = exchange.requests, Timeouts(exchange, began)
@@ -146,7 +146,7 @@ class SocketDriver:
 
     def __init__(self, config: ClientConfig, router: Router) -> None:
         self._config = config
-        self._shared = shared = Shared(config, router, Published(config))
+        self._shared = shared = Shared(config, router, LocalIndexes(config))
         self._channels: Pool[BlockingChannel] = Pool(
             config.connections_max,
             partial(BlockingChannel, shared),
@@ -161,7 +161,7 @@ class SocketDriver:
         self._interrupted = self._ended = False
         self._aborted = ""
         """The reason that ``abort`` was given, or an empty string before that call."""
-        self.direct = Direct(config, router, shared.published, shared.abandoned, self._call)
+        self.direct = FastPath(config, router, shared.published, shared.abandoned, self._call)
 
     def _call(
         self,
@@ -184,7 +184,7 @@ class SocketDriver:
         except BaseException:
             channels.discard(checkout)
             raise
-        if type(outcome) is Begun:
+        if type(outcome) is PartialResult:
             if outcome.sent:
                 outcome.run = partial(self._run_on, checkout)
                 return outcome

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.hedging import ResponseProgress
-from p2pkv.protocol.requests import Answer, Exchange, Lost, Peer, Request
+from p2pkv.protocol.requests import Exchange, Lost, Peer, Request, RequestResult
 
 T = TypeVar("T")
 Steps = Generator["Request | Future[Any]", Any, T]
@@ -54,7 +54,7 @@ class Call:
     def __init__(
         self,
         request: Request,
-        on_answer: Callable[[Answer], object],
+        on_answer: Callable[[RequestResult], object],
         deadline_ns: int = 0,
         ends_ns: int = 0,
     ) -> None:
@@ -65,10 +65,10 @@ class Call:
         """The hard deadline, up to which the call may continue while bytes keep moving, or 0 for
         none."""
         self.ended = False
-        self.outcome: Answer = LATE
+        self.outcome: RequestResult = LATE
         self.error: P2PKVError | None = None
         """An error that a retry cannot fix."""
-        self.steps: Steps[Answer] | None = None
+        self.steps: Steps[RequestResult] | None = None
         """The remaining steps, if the request takes more than one message."""
         self.message = request
         """The last message that was sent for the request."""
@@ -90,12 +90,12 @@ class Call:
         self.flow: ResponseProgress | None = None
         self._on_answer = on_answer
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: RequestResult) -> None:
         if not self.ended:
             self.ended, self.outcome = True, answer
             self._on_answer(answer)
 
-    def redirect(self, on_answer: Callable[[Answer], object]) -> None:
+    def redirect(self, on_answer: Callable[[RequestResult], object]) -> None:
         """Replaces ``on_answer``, and calls the new one now if the call has ended."""
         self._on_answer = on_answer
         if self.ended:
@@ -146,7 +146,7 @@ class Countdown:
         self.left = left
         self.done: Future[None] | None = None
 
-    def count(self, _: Answer) -> None:
+    def count(self, _: RequestResult) -> None:
         self.left -= 1
         if not self.left:
             self.end()
@@ -157,7 +157,7 @@ class Countdown:
             done.set_result(None)
 
 
-def outcomes(calls: list[Call]) -> list[Answer]:
+def outcomes(calls: list[Call]) -> list[RequestResult]:
     """Returns the outcome of each call. Raises the first ``error`` among them."""
     for call in calls:
         if call.error is not None:

@@ -23,10 +23,10 @@ from p2pkv.config.config_sources import origins
 from p2pkv.config.key_syntax import tenant_file_at
 from p2pkv.drivers.calls import LATE, Call, Timeouts
 from p2pkv.drivers.data_connection import DataConnection
-from p2pkv.drivers.direct import GET, Buffers, NativeRoutes, Outcome, native_call
+from p2pkv.drivers.fast_path import GET, Buffers, NativeRoutes, Outcome, native_call
+from p2pkv.drivers.idle_connections import PeerUse
 from p2pkv.drivers.peer import NodePeer
-from p2pkv.drivers.shared_index import Published
-from p2pkv.drivers.surplus import PeerUse
+from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.transfers import SharedTransfers
 from p2pkv.drivers.upkeep import UPKEEP_S
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
@@ -63,7 +63,7 @@ class Shared:
         self,
         config: ClientConfig,
         router: Router,
-        published: Published,
+        published: LocalIndexes,
         context: zmq.Context[Any] | None = None,
         member: Member | None = None,
         ucx: str = "off",

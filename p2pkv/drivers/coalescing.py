@@ -22,7 +22,7 @@ from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.calls import Call
-from p2pkv.drivers.direct import GET, PUT, PUT_PARTS, TIME_PARTS, Buffers, Outcome
+from p2pkv.drivers.fast_path import GET, PUT, PUT_PARTS, TIME_PARTS, Buffers, Outcome
 from p2pkv.errors import P2PKVError
 from p2pkv.operations import coalesced
 from p2pkv.operations.arguments import encode_key, encode_parts, encode_target, encode_value
@@ -30,8 +30,8 @@ from p2pkv.operations.batches import no_room
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.coalesced import ALONE, DeferredValue
 from p2pkv.operations.outcomes import DEADLINE, gave_up, indeterminate, name_of
-from p2pkv.operations.retries import Keyed
-from p2pkv.protocol.requests import Answer, Begun, Request
+from p2pkv.operations.retries import BatchOperation
+from p2pkv.protocol.requests import PartialResult, Request, RequestResult
 from p2pkv.protocol.scatter_gather import cut, fill, flat, size_of
 from p2pkv.types import Member
 
@@ -75,7 +75,7 @@ class _QueuedCall(asyncio.Future[Outcome]):
             result = gave_up(DEADLINE, name_of(self.key))
         results, left = ([None], [0]) if result is ALONE else ([result], [])
         self.memory = None
-        self.set_result(Begun(results, left, began_ns=self.began_ns))
+        self.set_result(PartialResult(results, left, began_ns=self.began_ns))
 
 
 class Coalescer:
@@ -90,7 +90,7 @@ class Coalescer:
 
     def queue(
         self, kind: int, key: Any, buffers: Buffers, option: Any, wait_ns: int
-    ) -> Begun | None:
+    ) -> PartialResult | None:
         """Queues a call, or returns None if it is to be sent alone. Raises InvalidArgument."""
         driver, router = self.driver, self.ops.router
         tasks = driver.count_calling_tasks()
@@ -120,7 +120,7 @@ class Coalescer:
         call.memory, call.size, call.batch = memory, size, None
         call.began_ns, call.deadline_ns = now, now + wait_ns * TIME_PARTS
         self._queued.append(call)
-        return Begun([None], (), coalesced=call)
+        return PartialResult([None], (), coalesced=call)
 
     def _has_idle_local_node(self, key: bytes) -> bool:
         router = self.ops.router
@@ -206,7 +206,7 @@ class Coalescer:
 class _CallBatch:
     """Runs the first attempt of some calls to one node."""
 
-    def __init__(self, coalescer: Coalescer, calls: list[_QueuedCall], op: Keyed) -> None:
+    def __init__(self, coalescer: Coalescer, calls: list[_QueuedCall], op: BatchOperation) -> None:
         self._coalescer = coalescer
         self._driver = coalescer.driver
         self._deadlines = coalescer.driver.deadlines
@@ -240,7 +240,7 @@ class _CallBatch:
         request = self._request = op.request(node, range(self._waiting))
         self._driver.begin(Call(request, self._take, self._last_ns, self._last_ns))
 
-    def _take(self, answer: Answer) -> None:
+    def _take(self, answer: RequestResult) -> None:
         if self._task is not None or not self._calls:
             return
         results = coalesced.plain_results(self._coalescer.ops, self._op, answer)

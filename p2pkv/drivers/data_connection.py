@@ -29,7 +29,7 @@ from p2pkv.operations.hedging import ResponseProgress
 from p2pkv.operations.registered_memory import are_mapped
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost, Reply, Request
+from p2pkv.protocol.requests import Lost, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport import tls
 from p2pkv.transport.client_connection import ClientConnection
@@ -286,7 +286,7 @@ class DataConnection(Stream):
         self._working -= 1
         self._settle()
 
-    def _finish(self, call: Call, answer: Answer) -> None:
+    def _finish(self, call: Call, answer: RequestResult) -> None:
         call.stop_steps()
         self._end_flow(call)
         if isinstance(answer, Reply) and _has_no_session(answer) and not self.closed:

@@ -21,21 +21,21 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.idle_connections import PeerUse
 from p2pkv.drivers.rdma_transfers import RdmaTransfers
-from p2pkv.drivers.surplus import PeerUse
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, TooManyOpenFiles
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import for_answers
-from p2pkv.protocol.requests import DECLINED, Answer, Lost, Peer, Reply, Request
+from p2pkv.protocol.requests import DECLINED, Lost, Peer, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, tls
 from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.shared_memory import arena_of
-from p2pkv.transport.views import Lessor
+from p2pkv.transport.views import ViewConnection
 from p2pkv.transport.zeromq import Waiter, ZmqLink
 
 log = logging.getLogger("p2pkv.client")
@@ -345,14 +345,14 @@ class NodePeer:
         self._poke()
         return bool(numbers)
 
-    def _end_all(self, answer: Answer) -> None:
+    def _end_all(self, answer: RequestResult) -> None:
         calls = [*self.waiting.values(), *self.backlog]
         self.waiting.clear()
         self.backlog.clear()
         for call in calls:
             call.answer(answer)
 
-    def _lose_link(self, lost: Answer) -> None:
+    def _lose_link(self, lost: RequestResult) -> None:
         """Closes the control link and ends its calls. The next request that needs it reconnects."""
         self._unwatch()
         self.link.close()
@@ -379,7 +379,9 @@ class NodePeer:
             return
         arena = arena_of(welcome, home.config.key_file) if wanted == "auto" else None
         if arena is not None:
-            lessor = partial(Lessor, arena, welcome, self.link.session.id, home.config.limits)
+            lessor = partial(
+                ViewConnection, arena, welcome, self.link.session.id, home.config.limits
+            )
             self._open_data(welcome, SharedTransfers(arena, lessor, home.loop, home.threads))
             return
         there = paths.Ability(welcome.ucx)
@@ -451,7 +453,7 @@ class NodePeer:
         request = Request("", Kind.ATTACH, use.rdma.introduction)
         self._attaching = self._send_control(Call(request, partial(self._attached, welcome, use)))
 
-    def _attached(self, welcome: wire.Welcome, use: RdmaUse, answer: Answer) -> None:
+    def _attached(self, welcome: wire.Welcome, use: RdmaUse, answer: RequestResult) -> None:
         self._attaching = False
         if isinstance(answer, Lost):  # The link is lost, and all waiting calls have ended with it.
             return

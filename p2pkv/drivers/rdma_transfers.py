@@ -21,7 +21,7 @@ from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost
+from p2pkv.protocol.requests import Lost, RequestResult
 from p2pkv.protocol.wire import Checksums, Kind
 from p2pkv.transport.rdma import routes
 from p2pkv.transport.rdma.remote_memory import RemoteArena, RemotePut, RemoteValues
@@ -56,7 +56,7 @@ class RdmaTransfers(Transfers):
     def name(self) -> str:  # type: ignore[override]
         return "ucx" if self.needs_route or self.route.up else "tcp"
 
-    def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+    def steps(self, carrier: Carrier, call: Call) -> Steps[RequestResult] | None:
         if self.name == "tcp":
             return Transfers().steps(carrier, call)
         return super().steps(carrier, call)
@@ -71,7 +71,7 @@ class RdmaTransfers(Transfers):
             self._threads.shutdown(wait=False)
         self.route.close()
 
-    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[RequestResult]:
         # A restarted session gets checksums of located values only if it requests all.
         checksums = Checksums.ALL if get.checksums else Checksums.NONE
         locate = msgspec.structs.replace(get, locate=True, checksums=checksums)

@@ -13,6 +13,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from p2pkv._native.index import Reader
+from p2pkv._renamed import keep_old_names
 from p2pkv.config import ClientConfig
 from p2pkv.host.forks import after_fork
 from p2pkv.operations.routing import THERE, ValuePlace
@@ -24,7 +25,7 @@ from p2pkv.transport.shared_memory import SharedArena
 ANY_BYTES: Final = 1 << 62
 
 
-_all: WeakSet[Published] = WeakSet()
+_all: WeakSet[LocalIndexes] = WeakSet()
 
 
 def _forget_all() -> None:
@@ -36,7 +37,7 @@ def _forget_all() -> None:
 after_fork(_forget_all)
 
 
-class Published:
+class LocalIndexes:
     """The indexes that a client has mapped. Thread-safe."""
 
     __slots__ = ("__weakref__", "_arenas", "_closed", "_lock", "_options", "bytes_max", "reader")
@@ -126,3 +127,6 @@ class Published:
         """Returns the memory of a node whose index is being read, and otherwise None."""
         arena = self._arenas.get(peer)
         return arena if arena is not None and arena.index and arena.index.alive else None
+
+
+keep_old_names(__name__)

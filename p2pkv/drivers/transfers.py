@@ -29,11 +29,11 @@ from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
-from p2pkv.protocol.requests import DECLINED, Answer, Reply, Request
+from p2pkv.protocol.requests import DECLINED, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut, status_of_commit
-from p2pkv.transport.views import Lessor
+from p2pkv.transport.views import ViewConnection
 from p2pkv.transport.zeromq import ClientSession
 
 T = TypeVar("T")
@@ -77,7 +77,7 @@ class Transfers:
     needs_route = False
     """True if transfers wait while the RDMA route is down, instead of falling back to TCP."""
 
-    def steps(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+    def steps(self, carrier: Carrier, call: Call) -> Steps[RequestResult] | None:
         """Returns the steps for a call, or None if its request is sent as it is."""
         request = call.request
         body = request.body
@@ -91,7 +91,7 @@ class Transfers:
             return self._put(carrier, call, body)
         return _send(request) if request.in_place else None
 
-    def resumed(self, carrier: Carrier, call: Call) -> Steps[Answer] | None:
+    def resumed(self, carrier: Carrier, call: Call) -> Steps[RequestResult] | None:
         """Returns the remaining steps of a request that the native fast path has sent, or None if
         only its response is needed.
 
@@ -108,13 +108,13 @@ class Transfers:
     def stop(self) -> None:
         """Frees what the transfers hold, since their connection is lost."""
 
-    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
+    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[RequestResult]:
         return self._get(carrier, call, wire.Get(keys))
 
-    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[RequestResult]:
         return ask(in_place_of(call.request, carrier, Kind.GET, get))
 
-    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[RequestResult]:
         """Puts the values by ALLOC and COMMIT where that is worthwhile, and otherwise sends
         them."""
         request = call.request
@@ -123,7 +123,9 @@ class Transfers:
             return (yield from ask(request))
         return (yield from self._allocate_and_fill(carrier, call, put))
 
-    def _allocate_and_fill(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+    def _allocate_and_fill(
+        self, carrier: Carrier, call: Call, put: wire.Put
+    ) -> Steps[RequestResult]:
         request = call.request
         alloc = wire.Alloc(put.keys, put.sizes, put.options, shared=True, remote=not self.address)
         reply = yield from ask(Request(request.to, Kind.ALLOC, alloc))
@@ -168,14 +170,14 @@ class SharedTransfers(Transfers):
     def __init__(
         self,
         arena: SharedArena,
-        new_lessor: Callable[[], Lessor],
+        new_lessor: Callable[[], ViewConnection],
         loop: AbstractEventLoop,
         threads: Executor | None,
     ) -> None:
         self.arena = arena
         self.address, self.size, self.owner = arena.address, arena.size, arena.owner
         self._new_lessor = new_lessor
-        self._lessor: Lessor | None = None
+        self._lessor: ViewConnection | None = None
         self._loop = loop
         self._threads = threads
         self._view_thread = threads and ThreadPool(1, "p2pkv-views")
@@ -200,13 +202,13 @@ class SharedTransfers(Transfers):
         call.copying = size >= OFF_LOOP_MIN or call.request.source is not None
         return self._run(self._threads if call.copying else None, job)
 
-    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[Answer]:
+    def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[RequestResult]:
         if self._lessor is None or self._lessor.broken:
             self._lessor = self._new_lessor()
         take = partial(self._lessor.call, keys, call.deadline_ns)
         return (yield from self._run(self._view_thread, take))
 
-    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[Answer]:
+    def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[RequestResult]:
         get = msgspec.structs.replace(get, locate=True)
         reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
         if reply.kind != Kind.VALUES or not reply.body.offsets:
@@ -215,7 +217,7 @@ class SharedTransfers(Transfers):
         yield from self._copy(call, located.run, located.nbytes)
         return located.reply()
 
-    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[Answer]:
+    def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[RequestResult]:
         native, request = carrier.native, call.request
         extents = [(size + HEADER_BYTES + GRANULE - 1) & -GRANULE for size in put.sizes]
         size, needed = sum(put.sizes), sum(extents) if request.source is None else 0
@@ -254,7 +256,7 @@ def ask(message: Request) -> Steps[Reply]:
     return reply
 
 
-def _send(put: Request) -> Steps[Answer]:
+def _send(put: Request) -> Steps[RequestResult]:
     """Sends a put with its values as the payload. Returns DECLINED for an ``in_place`` put."""
     return DECLINED if put.in_place else (yield from ask(put))
 
@@ -267,7 +269,7 @@ def in_place_of(request: Request, carrier: Carrier, kind: Kind, body: wire.Body)
     return message
 
 
-def _committed(request: Request) -> Steps[Answer]:
+def _committed(request: Request) -> Steps[RequestResult]:
     """Awaits the response to the COMMIT that a native call has sent for a put."""
     reply = yield from ask(request)
     if reply.kind != Kind.STATUSES:

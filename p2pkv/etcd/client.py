@@ -46,7 +46,7 @@ from p2pkv.config.config_sources import shown
 from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument, P2PKVError
 from p2pkv.etcd import _etcd_pb2 as pb
 from p2pkv.etcd.channels import Answer, Channels, Metadata, Rpc
-from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, is_absent, refusal
+from p2pkv.etcd.diagnosis import EtcdDiagnosis, EtcdFailureCause, explain, is_absent, refusal
 from p2pkv.etcd.outage_log import Outage
 from p2pkv.etcd.term_files import in_term, term_of
 from p2pkv.etcd.terms import Term
@@ -425,7 +425,7 @@ class EtcdClient:
             # 0 means "now" to etcd: what happens while the watch is being resumed would be lost.
             raise InvalidArgument(f"start_revision = {start_revision}: must be at least 1")
         revision, denials = start_revision, 0
-        tried: dict[int, EtcdTrouble] = {}
+        tried: dict[int, EtcdDiagnosis] = {}
         while True:
             index = self._preferred
             stream: WatchStream | None = None
@@ -478,7 +478,7 @@ class EtcdClient:
         total_s = total_s or self._config.total_timeout_s
         end = self._clock() + seconds(total_s)
         failures = 0
-        tried: dict[int, EtcdTrouble] = {}
+        tried: dict[int, EtcdDiagnosis] = {}
         while (left_s := (end - self._clock()) / SECOND_NS) > 0:
             index = self._preferred
             try:
@@ -519,7 +519,7 @@ class EtcdClient:
         self,
         call: str,
         index: int,
-        tried: dict[int, EtcdTrouble],
+        tried: dict[int, EtcdDiagnosis],
         left_s: float = math.inf,
         enduring: bool = True,
     ) -> None:
@@ -538,7 +538,7 @@ class EtcdClient:
         failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
         if self._preferred == index:  # Otherwise another call has moved on already.
             self._preferred = (index + 1) % len(self._targets)
-        silent = tried[index].against in (Against.NOTHING, Against.ADDRESS)
+        silent = tried[index].against in (EtcdFailureCause.NOTHING, EtcdFailureCause.ADDRESS)
         most_s = PAUSE_MAX_S if silent else REFUSED_PAUSE_MAX_S
         pause_s = min(max(PAUSE_MIN_S, failing_s / 2), most_s) * self._rng.uniform(0.5, 1.0)
         await asyncio.sleep(max(0.0, min(pause_s, left_s)))
@@ -554,7 +554,7 @@ class EtcdClient:
             self._absence_logged = True
             log.warning("%s; trying for %g s", why, self._config.total_timeout_s)
 
-    async def _renew_channels(self, index: int, tried: dict[int, EtcdTrouble]) -> None:
+    async def _renew_channels(self, index: int, tried: dict[int, EtcdDiagnosis]) -> None:
         """Reopens the channels if the certificate files have changed, which may fix the failure."""
         try:
             if self._closed or not self._endpoints.read_again():
@@ -577,19 +577,19 @@ class EtcdClient:
             former, self._channels[index] = self._channels[index], self._endpoints.reopen(index)
             await former.close()
 
-    def _report(self, tried: dict[int, EtcdTrouble]) -> str:
+    def _report(self, tried: dict[int, EtcdDiagnosis]) -> str:
         return "; ".join(f"{self._config.endpoints[i]}: {tried[i]}" for i in sorted(tried))
 
-    def _error(self, trouble: EtcdTrouble, endpoint: str) -> P2PKVError:
+    def _error(self, trouble: EtcdDiagnosis, endpoint: str) -> P2PKVError:
         match trouble.against:
-            case Against.USER:
+            case EtcdFailureCause.USER:
                 user = shown("etcd.user", self._config.user)
                 return ConfigError(
                     f"etcd.user = {user}: etcd denies access at {endpoint}: {trouble}"
                 )
-            case Against.ENDPOINT:
+            case EtcdFailureCause.ENDPOINT:
                 return ConfigError(f"etcd.endpoints = {endpoint!r}: does not serve us: {trouble}")
-            case Against.REQUEST:
+            case EtcdFailureCause.REQUEST:
                 return InvalidArgument(f"etcd at {endpoint} refuses the request: {trouble}")
             case _:
                 return AuthorityUnavailable(f"etcd at {endpoint} refuses to serve: {trouble}")
@@ -628,14 +628,14 @@ class EtcdClient:
         answer, _ = await self._retry(_AUTHENTICATE.path, attempt, total_s, authenticate=False)
         return answer.token
 
-    def _judge_denial(self, error: Denied, denials: int) -> EtcdTrouble:
+    def _judge_denial(self, error: Denied, denials: int) -> EtcdDiagnosis:
         """Classifies a denied watch. The first denials may only mean that our token is stale."""
         self._token = None
         if self._config.user and denials <= _DENIALS_MAX:
-            return EtcdTrouble(str(error))
+            return EtcdDiagnosis(str(error))
         return explain("PERMISSION_DENIED", str(error))
 
-    def _judge(self, error: BaseException) -> EtcdTrouble:
+    def _judge(self, error: BaseException) -> EtcdDiagnosis:
         """Classifies a failed attempt. Raises definite outcomes, such as Compacted and LeaseLost.
 
         gRPC raises CancelledError when a channel is closed. That counts as a failed attempt, unless
@@ -648,9 +648,9 @@ class EtcdClient:
         if self._closed:
             raise AuthorityUnavailable("the etcd client was closed") from None
         if cancelled:
-            return EtcdTrouble("the connection was made anew")
+            return EtcdDiagnosis("the connection was made anew")
         if not isinstance(error, grpc.aio.AioRpcError):
-            return EtcdTrouble(str(error))
+            return EtcdDiagnosis(str(error))
         code, details = error.code(), error.details() or ""
         if code is grpc.StatusCode.OUT_OF_RANGE and "compacted" in details:
             raise Compacted from None
@@ -658,7 +658,7 @@ class EtcdClient:
             raise LeaseLost(details) from None
         if self._config.user and (code is grpc.StatusCode.UNAUTHENTICATED or _wants_token(details)):
             self._token = None
-            return EtcdTrouble(details)
+            return EtcdDiagnosis(details)
         return explain(code.name, details)
 
 

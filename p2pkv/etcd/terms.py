@@ -10,7 +10,7 @@ the former etcd has stopped. But that etcd may keep running or come back, and co
 revisions. So a term lists its initial nodes, the *founders*, and its etcd starts only after every
 founder has disconnected from the former etcd. Any other node that learns of the term drops its
 cached records and its data, and joins like a new node. It may keep only the write-once values on
-its disk (``placement/noted_records.py``).
+its disk (``placement/local_metadata.py``).
 
 Does no I/O.
 """

@@ -1,7 +1,7 @@
 """Detects whether any client of a node's earlier process still has the node's memory mapped.
 
 A node that restarts with its shared memory must not reuse regions that such a client may still
-access (``store/lent_memory.py``). So each client locks one byte of the shared-memory file. The
+access (``store/stale_mappings.py``). So each client locks one byte of the shared-memory file. The
 offset is the node's *boot number*, which increases with each start and is sent in the handshake
 (WELCOME). The lock belongs to the open file description, which a mapping keeps open. So the kernel
 releases the lock exactly when the client can no longer access the memory, regardless of the

@@ -32,7 +32,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.backup_check import BackupCheck
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.store import Store
 from p2pkv.types import Member, NodeId

@@ -41,19 +41,19 @@ from p2pkv.etcd.term_files import TermFiles, can_move, take_over_advice
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
-from p2pkv.lifecycle.disk_witness import DiskWitness
+from p2pkv.lifecycle.disk_failures import DiskFailureRecorder
 from p2pkv.lifecycle.draining import Draining
+from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
 from p2pkv.lifecycle.exit_limits import EtcdBudget, until_stalled
-from p2pkv.lifecycle.farewell import Farewell
-from p2pkv.lifecycle.following import Following
-from p2pkv.lifecycle.keeping import Keeping
-from p2pkv.lifecycle.late_return import LateReturn
-from p2pkv.lifecycle.noting import Noting
+from p2pkv.lifecycle.final_shutdown import FinalShutdown
+from p2pkv.lifecycle.late_rejoin import LateRejoin
+from p2pkv.lifecycle.metadata_backup import MetadataBackup
 from p2pkv.lifecycle.parts import Assembler, NodeParts, Resources
-from p2pkv.lifecycle.receipts import Receipts
 from p2pkv.lifecycle.restarting import Restarting
-from p2pkv.lifecycle.returning import Returning
-from p2pkv.membership.rhythm import Pause
+from p2pkv.lifecycle.rollback_detection import RollbackDetector
+from p2pkv.lifecycle.startup_recovery import StartupRecovery
+from p2pkv.lifecycle.warm_restart import WarmRestart
+from p2pkv.membership.timer_coalescing import Pause
 from p2pkv.placement.authority import Authority
 from p2pkv.server.one_sided import Fabric
 from p2pkv.store.backlog import BucketBacklog
@@ -104,7 +104,9 @@ class Lifecycle:
         self._assembler = assembler
         self._parts: NodeParts | None = None
         """None until the node has joined its cluster."""
-        self._following = Following(config) if not authority and can_move(config.etcd) else None
+        self._following = (
+            EtcdSwitchover(config) if not authority and can_move(config.etcd) else None
+        )
         self.operator_has_acted = asyncio.Event()
         """Set when the tenants or the replication factor change, to save the metadata promptly."""
         self._ready = asyncio.Event()
@@ -305,7 +307,7 @@ class Lifecycle:
         # 1. The node reads the cluster metadata from etcd. A stop does not wait for the response.
         await authority.open()
         at_stop.push_async_callback(authority.close)
-        returning = Returning(config, authority)
+        returning = StartupRecovery(config, authority)
         if self._following:
             await unless(self._stopping, self._following.begin(authority, returning))
         found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
@@ -324,7 +326,7 @@ class Lifecycle:
         # ``receipts``).
         testimony = returning.for_disk(await authority.disks.testimony(config.node_id))
         is_first_start = config.node_id not in found.view.boots
-        keeping = Keeping(config, meta.cluster_id, found.expects_memory, is_first_start)
+        keeping = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)
         arena = await asyncio.to_thread(keeping.open_arena, testimony)
         at_stop.push_async_callback(keeping.aclose)
         leave_memory(arena)
@@ -348,8 +350,10 @@ class Lifecycle:
             store.add_tier(TierOptions(disk, self._lineage, config.disk_admission))
         store.backlog.call_soon = asyncio.get_running_loop().call_soon
         starting.confirm_successions(store, config.node_id, found.view.buckets)
-        receipts = Receipts(config, authority.disks, store, found.view, testimony, keeping.adopted)
-        farewell = Farewell(authority, store, keeping, receipts, self._budget)
+        receipts = RollbackDetector(
+            config, authority.disks, store, found.view, testimony, keeping.adopted
+        )
+        farewell = FinalShutdown(authority, store, keeping, receipts, self._budget)
         at_stop.push_async_callback(farewell.leave_values)
         if isinstance(disk, BaseException):
             raise disk  # Raised only now, so that ``leave_values`` keeps the adopted memory.
@@ -390,7 +394,7 @@ class Lifecycle:
         jobs = self._jobs(resources, parts, receipts, lock, returning)
         if following := self._following:
             files, view = TermFiles(config.etcd), parts.cluster_view
-            noting = Noting(files, lambda: following.term, view, store, returning.noted)
+            noting = MetadataBackup(files, lambda: following.term, view, store, returning.noted)
             jobs.append(noting.run(self.operator_has_acted))
             at_stop.push_async_callback(noting.note)
         await self._serve(authority, parts, jobs)
@@ -400,9 +404,9 @@ class Lifecycle:
         self,
         resources: Resources,
         parts: NodeParts,
-        receipts: Receipts,
+        receipts: RollbackDetector,
         lock: HostLock,
-        returning: Returning,
+        returning: StartupRecovery,
     ) -> list[Coroutine[Any, Any, None]]:
         """Creates the drain, restart and late-return components, and lists their jobs."""
         config, authority, store = self._config, resources.authority, resources.store
@@ -420,7 +424,7 @@ class Lifecycle:
             resources.listeners,
             self._budget,
         )
-        late_return = LateReturn(authority, view, store, parts.driver)
+        late_return = LateRejoin(authority, view, store, parts.driver)
         parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
 
         async def get_buckets_back() -> None:
@@ -435,7 +439,7 @@ class Lifecycle:
         if receipts.are_allowed and (store.tier or config.on_stop == "keep"):
             jobs.append(receipts.run(view.view, pause))
         if receipts.are_allowed and store.tier:
-            jobs.append(DiskWitness(config, store.tier.disk).run())
+            jobs.append(DiskFailureRecorder(config, store.tier.disk).run())
         return jobs
 
     async def _serve(
@@ -502,7 +506,7 @@ async def _watch_backlog(backlog: BucketBacklog) -> None:
     backlog.check()
 
 
-async def _watch_files(keeping: Keeping, lock: HostLock, pause: Pause) -> None:
+async def _watch_files(keeping: WarmRestart, lock: HostLock, pause: Pause) -> None:
     while True:
         lock.restore()
         keeping.look_at_files()

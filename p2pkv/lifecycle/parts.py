@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.lifecycle.draining import LeftBehind
-from p2pkv.lifecycle.following import Following
-from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
 from p2pkv.lifecycle.starting import FoundCluster
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.fencing import Fencing
-from p2pkv.membership.rhythm import Rhythm
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
@@ -37,7 +37,7 @@ class Resources(NamedTuple):
     authority: Authority
     meta: Meta
     member: Member
-    keeping: Keeping
+    keeping: WarmRestart
     fabric: Fabric | None
     store: Store
     listeners: Listeners
@@ -45,7 +45,7 @@ class Resources(NamedTuple):
     """A component sets this event to stop the node."""
     renewed: asyncio.Event
     """This event is set when the node's records may have to be written to etcd again."""
-    following: Following | None
+    following: EtcdSwitchover | None
     """Handles etcd take-overs. None unless ``p2pkv init`` created the cluster's etcd."""
     buckets_at_start: Mapping[BucketId, Versioned]
     """The bucket records from before this process registered."""
@@ -61,7 +61,7 @@ class NodeParts(NamedTuple):
     driver: AsyncDriver
     liveness: FailureDetector
     fencing: Fencing
-    rhythm: Rhythm
+    rhythm: TimerCoalescer
     left_behind: LeftBehind
     copier: Copier
     planner: ElectedPlanner

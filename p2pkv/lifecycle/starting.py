@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from p2pkv import clock, ring
-from p2pkv.chores import keying
+from p2pkv.background import key_reload
 from p2pkv.config import NodeConfig, config_sources
-from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.read_leases import grace_ns
 from p2pkv.placement import discovery
@@ -80,7 +80,7 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
         adopts_count=not is_given,
     )
     view = await authority.load()
-    await keying.prepare(config, key_file, authority, meta, view)
+    await key_reload.prepare(config, key_file, authority, meta, view)
     node = config.node_id
     is_assigned = any(node in found.record.assigned for found in view.buckets.values())
     expects_memory = node in view.restarting or (config.on_stop == "keep" and is_assigned)
@@ -90,7 +90,7 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
 def open_store(
     config: NodeConfig,
     found: FoundCluster,
-    keeping: Keeping,
+    keeping: WarmRestart,
     arena: Arena,
     lineage: Callable[[], Lineage],
 ) -> Store:

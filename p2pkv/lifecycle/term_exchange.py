@@ -25,7 +25,7 @@ from p2pkv.etcd.terms import Peers, Term, highest
 from p2pkv.operations.routing import Router
 from p2pkv.placement.etcd_view import ROOT
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.requests import Lost, Request, RequestResult
 from p2pkv.protocol.wire import Fault, Kind
 
 ANSWER_S = 2.0
@@ -93,7 +93,7 @@ class TermExchange:
         said = zip(places, (self._report_in(answer, *noted) for answer in answers), strict=True)
         return {place: report for place, report in said if report}
 
-    def _report_in(self, answer: Answer, term: Term, peers: Peers) -> TermReport | str:
+    def _report_in(self, answer: RequestResult, term: Term, peers: Peers) -> TermReport | str:
         if isinstance(answer, Lost):
             return FOREIGN if answer.wrong_key else ""
         if answer.kind == Kind.DOCUMENT:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from p2pkv import clock
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.fencing import HEARTBEAT, Fencing, decode, encode
-from p2pkv.membership.rhythm import Rhythm
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member, Revision
 
@@ -41,7 +41,7 @@ class Heartbeats:
         self._every_s = every_s
         self._is_newest = is_newest
 
-    async def run(self, rhythm: Rhythm, at_rest_s: float) -> None:
+    async def run(self, rhythm: TimerCoalescer, at_rest_s: float) -> None:
         """Polls the other nodes about their etcd contacts whenever needed, until cancelled.
 
         An idle node checks every ``at_rest_s`` whether it has to poll.

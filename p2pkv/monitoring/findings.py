@@ -16,12 +16,12 @@ import msgspec
 from p2pkv.etcd.terms import if_host_is_lost
 from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
-from p2pkv.monitoring.reports import NodeAnswer
+from p2pkv.monitoring.reports import NodeResponse
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
-from p2pkv.protocol import tenant_figures
+from p2pkv.protocol import tenant_metrics
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """An error means that requests fail. A warning means that they are at risk, or slower than they
@@ -75,7 +75,7 @@ def findings(seen: Observation) -> list[Finding]:
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
-def _each(seen: Observation) -> Iterator[tuple[str, NodeAnswer]]:
+def _each(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
     return ((node_of(who), said) for who, said in seen.answering.items())
 
 
@@ -280,7 +280,7 @@ def _shut_out(seen: Observation) -> Findings:
         yield Finding(ERROR, "etcd", message, remedy)
 
 
-def _each_not_shut_out(seen: Observation) -> Iterator[tuple[str, NodeAnswer]]:
+def _each_not_shut_out(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
     """Yields the responding nodes, except those whose registration etcd has dropped.
 
     ``_shut_out`` reports those separately, because replacing etcd would be the wrong remedy.
@@ -510,7 +510,7 @@ def _shares(seen: Observation) -> Findings:
     refusing: dict[tuple[str, str], list[str]] = defaultdict(list)
     for node, said in _each(seen):
         for name, rate in said.report.rates.items():
-            if rate and (figure := tenant_figures.split(name)):
+            if rate and (figure := tenant_metrics.split(name)):
                 refusing[figure].append(node)
     for (tenant, reason), nodes in sorted(refusing.items()):
         what = "hard pins" if reason == "refused_quota" else "puts"
@@ -547,7 +547,7 @@ def _shared_memory(seen: Observation) -> Findings:
     Nodes allocate memory lazily, so each may see enough free space although together they
     overcommit it.
     """
-    hosts: dict[tuple[str, int], dict[str, NodeAnswer]] = defaultdict(dict)
+    hosts: dict[tuple[str, int], dict[str, NodeResponse]] = defaultdict(dict)
     for node, said in _each(seen):
         if said.report.shm_free_bytes is not None and not said.metric("memory_missing_bytes"):
             hosts[said.label("host"), said.report.shm_device][node] = said

@@ -15,15 +15,15 @@ from dataclasses import dataclass
 from msgspec.structs import asdict
 
 from p2pkv._version import __version__
-from p2pkv.chores.hot_holder import HotHolder
-from p2pkv.chores.hot_primary import HotPrimary
-from p2pkv.chores.load import LoadReporter
-from p2pkv.chores.reach_reports import ReachReports
-from p2pkv.chores.scrub import Scrubber
-from p2pkv.chores.used_values import UsedValues
+from p2pkv.background.hot_holder import HotHolder
+from p2pkv.background.hot_primary import HotPrimary
+from p2pkv.background.load import LoadReporter
+from p2pkv.background.reach_reports import ReachReports
+from p2pkv.background.recency_sync import RecencySync
+from p2pkv.background.scrub import Scrubber
 from p2pkv.config import NodeConfig
 from p2pkv.lifecycle.draining import LeftBehind
-from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.heartbeats import Heartbeats
 from p2pkv.membership.messages import MemberStatus
@@ -33,12 +33,12 @@ from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE
-from p2pkv.protocol.tenant_figures import CLUSTER_KEY, figure_name
+from p2pkv.protocol.tenant_metrics import CLUSTER_KEY, figure_name
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.replicas.copier import Copier
-from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.events import READS, RequestCounters
 from p2pkv.server.frontend import Frontend
@@ -82,13 +82,13 @@ class Metrics:
     detector: FailureDetector
     heartbeats: Heartbeats
     store: Store
-    keeping: Keeping
+    keeping: WarmRestart
     journal: Journal
     copier: Copier
     left_behind: LeftBehind
-    learning: Learning
+    learning: SnapshotReceiver
     anti_entropy: AntiEntropy
-    used_values: UsedValues
+    used_values: RecencySync
     listeners: Listeners
     frontend: Frontend
     handlers: Handlers

@@ -18,7 +18,7 @@ from p2pkv import clock, ring
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.lifecycle.parts import Resources
 from p2pkv.membership import members
-from p2pkv.membership.rhythm import Pause
+from p2pkv.membership.timer_coalescing import Pause
 from p2pkv.monitoring import logs
 from p2pkv.monitoring.engines import Engines
 from p2pkv.monitoring.etcd_alarms import EtcdAlarms
@@ -32,10 +32,10 @@ from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response
-from p2pkv.protocol.tenant_figures import figure_name
+from p2pkv.protocol.tenant_metrics import figure_name
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import RemovalReason

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from p2pkv.monitoring.engines import merged
-from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, NodeResponse
 from p2pkv.placement.planner import copies, registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member, NodeId
@@ -71,7 +71,7 @@ class Observation:
 
     cluster: str
     view: View | None
-    answers: Mapping[str, NodeAnswer]
+    answers: Mapping[str, NodeResponse]
     etcd_error: str = ""
     earlier_engines: Mapping[str, list[EngineUsage]] = field(default_factory=dict)
     """The engine usage that members reported earlier. It is used for members that no longer
@@ -117,11 +117,11 @@ class Observation:
         return {str(names.get(endpoint, endpoint)): endpoint for endpoint in self.answers}
 
     @cached_property
-    def nodes(self) -> dict[str, NodeAnswer]:
+    def nodes(self) -> dict[str, NodeResponse]:
         return {who: self.answers[place] for who, place in self.places.items()}
 
     @cached_property
-    def answering(self) -> dict[str, NodeAnswer]:
+    def answering(self) -> dict[str, NodeResponse]:
         return {who: said for who, said in self.nodes.items() if said.stats}
 
     @cached_property
@@ -146,11 +146,11 @@ class Observation:
         It prefers nodes that can reach etcd, then nodes with events, then the longest-running node.
         """
 
-        def rank(said: NodeAnswer) -> tuple[bool, bool, float]:
+        def rank(said: NodeResponse) -> tuple[bool, bool, float]:
             report = said.report
             return not report.without_etcd, bool(report.events), -said.metric("start_time_s")
 
-        return max(self.answering.values(), key=rank, default=NodeAnswer(None)).report
+        return max(self.answering.values(), key=rank, default=NodeResponse(None)).report
 
     @cached_property
     def opinions(self) -> dict[str, Counter[str]]:

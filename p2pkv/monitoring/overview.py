@@ -13,9 +13,9 @@ from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import counted, duration, size
 from p2pkv.monitoring.grouping import grouped
 from p2pkv.monitoring.observation import Observation, node_of, unsettled
-from p2pkv.monitoring.reports import Event, NodeAnswer
+from p2pkv.monitoring.reports import Event, NodeResponse
 from p2pkv.monitoring.sizing import sizing
-from p2pkv.protocol import tenant_figures
+from p2pkv.protocol import tenant_metrics
 from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
@@ -58,7 +58,7 @@ def overview(seen: Observation) -> Overview:
     view, found, answers = seen.view, findings(seen), seen.answering.values()
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
     totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
-    tenants = tenant_figures.summed(said.stats.figures for said in answers if said.stats)
+    tenants = tenant_metrics.summed(said.stats.figures for said in answers if said.stats)
     shown: Overview = {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -112,7 +112,7 @@ def _balance(totals: dict[str, int]) -> str:
     return "; ".join(parts)
 
 
-def _node(seen: Observation, who: str, said: NodeAnswer) -> dict[str, Any]:
+def _node(seen: Observation, who: str, said: NodeResponse) -> dict[str, Any]:
     metrics = said.stats.figures if said.stats else {}
     labels = said.stats.labels if said.stats else {}
     record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
@@ -137,7 +137,7 @@ def _node(seen: Observation, who: str, said: NodeAnswer) -> dict[str, Any]:
     }
 
 
-def _state(said: NodeAnswer, draining: bool) -> str:
+def _state(said: NodeResponse, draining: bool) -> str:
     if said.stats is None:
         return "another key" if said.wants_key else "unreachable"
     if said.label("serving") != "true":

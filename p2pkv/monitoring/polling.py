@@ -15,9 +15,9 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, NodeResponse
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost, Request
+from p2pkv.protocol.requests import Lost, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ REMEMBERED_MAX = 4096
 """The engine usage of at most this many members is remembered."""
 
 
-def document(answer: Answer, kind: type[T]) -> T | None:
+def document(answer: RequestResult, kind: type[T]) -> T | None:
     if isinstance(answer, Lost) or answer.kind != Kind.DOCUMENT:
         return None
     try:
@@ -53,7 +53,7 @@ class Poller:
     def __init__(self, driver: AsyncDriver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_ns = clock.seconds(timeout_s)
-        self._answers: dict[str, tuple[NodeAnswer, int]] = {}
+        self._answers: dict[str, tuple[NodeResponse, int]] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(AT_ONCE)
         self._connecting = asyncio.Lock()
@@ -63,7 +63,7 @@ class Poller:
 
     async def latest(
         self, endpoints: Collection[str], changed_ns: int = 0
-    ) -> dict[str, NodeAnswer]:
+    ) -> dict[str, NodeResponse]:
         """Returns a recent response per endpoint, refreshing any received before ``changed_ns``.
 
         Timeouts are cached too, so an unresponsive node delays only the first call by the timeout.
@@ -103,7 +103,7 @@ class Poller:
         if len(self.engines) > REMEMBERED_MAX:
             del self.engines[next(iter(self.engines))]
 
-    async def inspect(self, endpoint: str, records: bool = False) -> NodeAnswer:
+    async def inspect(self, endpoint: str, records: bool = False) -> NodeResponse:
         """Queries one node for its metrics and report.
 
         With ``records``, the report includes the node's copy of the cluster metadata.
@@ -115,23 +115,25 @@ class Poller:
         answer, *more = await self._exchange([stats, report] if self._is_crowded else [stats])
         if isinstance(answer, Lost):
             if answer.wrong_key:
-                return NodeAnswer(None, answer.reason, refuses=True, wants_key=True)
-            return NodeAnswer(None, answer.reason, unconnected=answer.unconnected)
+                return NodeResponse(None, answer.reason, refuses=True, wants_key=True)
+            return NodeResponse(None, answer.reason, unconnected=answer.unconnected)
         if answer.kind != Kind.NODE_STATS:
             reason = getattr(answer.body, "message", "an unexpected answer")
-            return NodeAnswer(None, reason, refuses=True, wants_key=wire.is_about_key(answer.body))
+            return NodeResponse(
+                None, reason, refuses=True, wants_key=wire.is_about_key(answer.body)
+            )
         began = clock.monotonic()
         (second,) = more or await self._exchange([report])
         round_trip_us = 0.0 if more else (clock.monotonic() - began) / 1e3
-        return NodeAnswer(
+        return NodeResponse(
             answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport()
         )
 
-    async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> Answer:
+    async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> RequestResult:
         (answer,) = await self._exchange([Request(endpoint, kind, body)])
         return answer
 
-    async def _exchange(self, requests: list[Request]) -> list[Answer]:
+    async def _exchange(self, requests: list[Request]) -> list[RequestResult]:
         async with self._slots:
             if self._is_crowded:
                 # Open one connection per event loop iteration, so that the polling node stays

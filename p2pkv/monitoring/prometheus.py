@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from p2pkv.monitoring.catalog import METRICS, PREFIX, scalar_type
 from p2pkv.monitoring.reports import EngineUsage
-from p2pkv.protocol import tenant_figures
+from p2pkv.protocol import tenant_metrics
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import Counters, RemovalReason
@@ -120,7 +120,7 @@ def _stats(out: _Families, scrape: Scrape) -> None:
 
 @cache
 def _metric_of(stat: str) -> tuple[str, dict[str, str]]:
-    if of_tenant := tenant_figures.split(stat):
+    if of_tenant := tenant_metrics.split(stat):
         name, labels = _metric_of(of_tenant[1])
         return f"tenant_{name}", {"tenant": of_tenant[0], **labels}
     for pattern, name, label, value in _LABELLED:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.store.miss_ratio_curve import MissRatioCurve
@@ -88,7 +89,7 @@ class KeyTrace(msgspec.Struct, kw_only=True):
     """The recent events of the key's bucket."""
 
 
-class NodeAnswer(msgspec.Struct, frozen=True):
+class NodeResponse(msgspec.Struct, frozen=True):
     """A node's response to a poll, or the reason why there is none."""
 
     stats: NodeStats | None
@@ -106,3 +107,6 @@ class NodeAnswer(msgspec.Struct, frozen=True):
 
     def label(self, name: str) -> str:
         return self.stats.labels.get(name, "") if self.stats else ""
+
+
+keep_old_names(__name__)

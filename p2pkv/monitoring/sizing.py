@@ -11,7 +11,7 @@ import msgspec
 
 from p2pkv.monitoring.formatting import listed, size
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import EngineUsage, NodeAnswer
+from p2pkv.monitoring.reports import EngineUsage, NodeResponse
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 
 SAMPLES_MIN = 1000
@@ -107,7 +107,7 @@ def _beside_engines(engines: Collection[EngineUsage], memory: float, caches: int
         )
 
 
-def _drives(nodes: Collection[NodeAnswer], points: list[Point], found: float) -> list[DriveGain]:
+def _drives(nodes: Collection[NodeResponse], points: list[Point], found: float) -> list[DriveGain]:
     """Estimates the hit rate that a disk tier would add, for each write budget in DISK_GAINS.
 
     ``found`` is the current hit rate of memory and disks together. The reusable fraction of the
@@ -151,7 +151,7 @@ def _copies(seen: Observation, points: list[Point]) -> str:
     )
 
 
-def _why_no_estimate(nodes: Collection[NodeAnswer], curve: MissRatioCurve) -> str:
+def _why_no_estimate(nodes: Collection[NodeResponse], curve: MissRatioCurve) -> str:
     if not nodes:
         return "No node reports what it would have found: none answers, or all are too old."
     if any(n.metric("metadata_bytes") > 0.99 * n.metric("metadata_limit_bytes") for n in nodes):

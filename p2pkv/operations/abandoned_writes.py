@@ -26,13 +26,13 @@ from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import (
-    Answer,
     Effect,
     Exchange,
     Lost,
     Operation,
     Peer,
     Request,
+    RequestResult,
     note_lost,
 )
 from p2pkv.protocol.wire import Kind
@@ -76,7 +76,9 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
             for i in range(0, len(of_one), wire.CANCELS_MAX)
         ]
 
-    def take(self, cancels: Sequence[Request], answers: Sequence[Answer]) -> dict[Peer, Lost]:
+    def take(
+        self, cancels: Sequence[Request], answers: Sequence[RequestResult]
+    ) -> dict[Peer, Lost]:
         """Forgets the writes whose CANCEL was acknowledged.
 
         Returns the failure for each node that did not acknowledge its CANCEL.
@@ -134,7 +136,7 @@ def _changes(requests: Sequence[Request]) -> bool:
 
 def _write(
     effect: Exchange, abandoned: Abandoned, unsure: dict[Request, None]
-) -> Operation[Sequence[Answer]]:
+) -> Operation[Sequence[RequestResult]]:
     """Sends the pending CANCELs and then the requests of an exchange, and returns their responses.
 
     If a node's abandoned writes fill a whole CANCEL message, new writes to that node wait until it
@@ -145,7 +147,7 @@ def _write(
         return (yield from _send(effect, unsure))
     cancels = abandoned.cancels({request.to for request in requests})
     full = {cancel.to for cancel in cancels if _is_full(cancel)}
-    answers: dict[Request, Answer] = {}
+    answers: dict[Request, RequestResult] = {}
     for wave in (
         [request for request in requests if request.to not in full],
         [request for request in requests if request.to in full],
@@ -168,11 +170,11 @@ def _is_full(cancel: Request) -> bool:
     return len(body.requests) == wire.CANCELS_MAX
 
 
-def _send(effect: Exchange, unsure: dict[Request, None]) -> Operation[Sequence[Answer]]:
+def _send(effect: Exchange, unsure: dict[Request, None]) -> Operation[Sequence[RequestResult]]:
     """Returns the responses of an exchange, and keeps in ``unsure`` the writes that may still
     run."""
     unsure.update(dict.fromkeys(effect.requests))
-    answers: Sequence[Answer] = yield effect
+    answers: Sequence[RequestResult] = yield effect
     note_lost(effect.requests, answers)
     for request, answer in zip(effect.requests, answers, strict=True):
         # A request that is rejected now may have run at an earlier attempt.

@@ -15,7 +15,7 @@ import msgspec
 from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.operations.near_cache import WHOLE, Span
 from p2pkv.operations.outcomes import name_of, over_own_limit
-from p2pkv.operations.retries import Keyed
+from p2pkv.operations.retries import BatchOperation
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER_BYTES
@@ -49,7 +49,7 @@ def check_number(name: str, got: int, keys: int) -> None:
         raise ProtocolError(f"{got} {name} for {keys} keys")
 
 
-class GetBatch(Keyed):
+class GetBatch(BatchOperation):
     """A batch get. Each result is the value as bytes or, if ``targets`` are given, the number of
     bytes copied.
 
@@ -409,7 +409,7 @@ def out_of_range(key: bytes, start: int, length: int, size: int) -> OutOfRange:
     )
 
 
-class PutBatch(Keyed):
+class PutBatch(BatchOperation):
     """A put whose results are the number of copies of each key, or 0 if the key kept its old value.
 
     With ``in_place``, the result is None for a value that could not be written directly into node
@@ -541,11 +541,11 @@ def _look(to: Member, keys: list[bytes]) -> Request:
     return Request(to, Kind.GET, wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True))
 
 
-def _answers_look(op: Keyed, reply: Reply) -> bool:
+def _answers_look(op: BatchOperation, reply: Reply) -> bool:
     return op.asks_copies and reply.kind == Kind.VALUES
 
 
-class FlagBatch(Keyed):
+class FlagBatch(BatchOperation):
     """An exists, delete, pin, unpin or expire. A result is True if the key existed."""
 
     def __init__(
@@ -582,7 +582,7 @@ class FlagBatch(Keyed):
             super().settle(item, status)
 
 
-class CommitOne(Keyed):
+class CommitOne(BatchOperation):
     """The commit of one allocation. On any member but the allocating one, it fails with Conflict.
 
     Result: the number of copies, or 0 where ``if_absent`` found the key there.
@@ -618,7 +618,7 @@ class CommitOne(Keyed):
             super().settle(item, status)
 
 
-class MatchBatch(Keyed):
+class MatchBatch(BatchOperation):
     """A prefix match. Each owner reports how many of its leading keys exist."""
 
     kind = Kind.MATCH

@@ -3,7 +3,7 @@
 ``Operations`` builds the generator of each call, which checks the arguments against the limits
 before it sends anything. ``Client`` and ``AsyncClient`` run these generators.
 
-An ordinary put, get or delete first tries the native fast path (``drivers/direct.py``), which also
+An ordinary put, get or delete first tries the native fast path (``drivers/fast_path.py``), which also
 reads the local nodes' shared-memory indexes. The generator runs only if that path does not complete
 the call, and receives its partial result in the argument ``begun``.
 
@@ -60,7 +60,7 @@ from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.corrupt_values import recheck
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_reports import stats_of
-from p2pkv.operations.obstacles import name_obstacles
+from p2pkv.operations.oom_causes import name_obstacles
 from p2pkv.operations.outcomes import all_of, name_of, only, refusal
 from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.retries import keyed
@@ -74,7 +74,16 @@ from p2pkv.operations.routing import (
 from p2pkv.operations.scans import ScanCursor
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
-from p2pkv.protocol.requests import Answer, Begun, Exchange, Lost, Operation, Reply, Request, Source
+from p2pkv.protocol.requests import (
+    Exchange,
+    Lost,
+    Operation,
+    PartialResult,
+    Reply,
+    Request,
+    RequestResult,
+    Source,
+)
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 from p2pkv.types import Member
@@ -115,7 +124,7 @@ class Operations:
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
         self._timeout_chosen = "timeout_s" in config_sources.origins(config)
 
-    def context(self, timeout: float | None, begun: Begun | None = None) -> CallContext:
+    def context(self, timeout: float | None, begun: PartialResult | None = None) -> CallContext:
         wait = self._timeout_ns if timeout is None else nanoseconds("timeout", timeout)
         waits = self._timeout_chosen or timeout is not None
         ctx = CallContext(
@@ -153,7 +162,7 @@ class Operations:
     # -- get
 
     def get(
-        self, key: Key, timeout: float | None = None, begun: Begun | None = None
+        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
     ) -> Operation[bytes | None]:
         keys = [self.stored_key(key)]
         value: bytes | None = only((yield from self._get(keys, None, timeout, begun)))
@@ -214,7 +223,7 @@ class Operations:
         timeout: float | None = None,
         offset: int = 0,
         length: int | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[int | None]:
         keys, targets = [self.stored_key(key)], [encode_target(target, self.memory)]
         if offset == 0 and length is None:
@@ -228,7 +237,7 @@ class Operations:
         self,
         keys: Iterable[Key],
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
         options: Get | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = self.stored_keys(keys)
@@ -240,7 +249,7 @@ class Operations:
         targets: Iterable[Any],
         timeout: float | None = None,
         ranges: Iterable[Any] | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
         options: Get | None = None,
     ) -> Operation[list[int | None]]:
         encoded, memory = self.stored_keys(keys), self.memory
@@ -259,7 +268,7 @@ class Operations:
         offset: int,
         length: int | None,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[bytes | None]:
         keys, ranges = [self.stored_key(key)], [(offset, length)]
         value: bytes | None = only(
@@ -272,7 +281,7 @@ class Operations:
         keys: Iterable[Key],
         ranges: Iterable[Any],
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = self.stored_keys(keys)
         return all_of((yield from self._get_ranges(encoded, None, ranges, timeout, begun)))
@@ -282,7 +291,7 @@ class Operations:
         keys: list[bytes],
         make: Make,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[memoryview | None]]:
         """Reads each value into the writable memory that ``make(size)`` returns for it."""
         ctx = self.context(timeout, begun)
@@ -318,7 +327,7 @@ class Operations:
         keys: list[bytes],
         targets: list[Parts] | None,
         timeout: float | None,
-        begun: Begun | None,
+        begun: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, begun)
@@ -337,7 +346,7 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: float | None,
-        begun: Begun | None,
+        begun: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
@@ -358,11 +367,11 @@ class Operations:
         return op.results
 
     def _get_near(
-        self, ctx: CallContext, op: GetBatch, near: NearCache, begun: Begun | None = None
+        self, ctx: CallContext, op: GetBatch, near: NearCache, begun: PartialResult | None = None
     ) -> Operation[list[Any]]:
         """Runs a get through the near cache, and adds the write-once values it fetches."""
         keys, op.tell_once = op.keys, True
-        begun, left = begun or Begun(*unknown(len(keys))), []
+        begun, left = begun or PartialResult(*unknown(len(keys))), []
         op.resume(begun.results)
         for i in begun.left:
             if (value := near.get(keys[i], op.span(i), ctx.began)) is None:
@@ -380,7 +389,11 @@ class Operations:
         return op.results
 
     def _run_get(
-        self, ctx: CallContext, op: GetBatch, begun: Begun | None = None, make: Make | None = None
+        self,
+        ctx: CallContext,
+        op: GetBatch,
+        begun: PartialResult | None = None,
+        make: Make | None = None,
     ) -> Operation[list[Any]]:
         op.any_copy = self.any_copy
         op.hot = self.any_copy and op.kind == Kind.GET
@@ -411,7 +424,7 @@ class Operations:
         value: Any,
         options: PutOptions,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[int]:
         data, view = self.stored_key(key), encode_value(value, self.limits, self.memory)
         return int(only((yield from self._put([data], [view], options, timeout, begun))))
@@ -422,7 +435,7 @@ class Operations:
         parts: Any,
         options: PutOptions,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[int]:
         data, value = self.stored_key(key), encode_parts(parts, self.limits, self.memory)
         return int(only((yield from self._put([data], [value], options, timeout, begun))))
@@ -432,7 +445,7 @@ class Operations:
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
         options: PutOptions,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[int]]:
         keys, values = pairs_of(items)
         encoded = self.stored_keys(keys)
@@ -445,7 +458,7 @@ class Operations:
         values: Iterable[Any],
         options: PutOptions,
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[int]]:
         encoded, memory = self.stored_keys(keys), self.memory
         parts = [encode_parts(v, self.limits, memory) for v in listed("values", values)]
@@ -491,7 +504,7 @@ class Operations:
         values: Sequence[Parts],
         options: PutOptions,
         timeout: float | None,
-        begun: Begun | None,
+        begun: PartialResult | None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
@@ -514,7 +527,7 @@ class Operations:
     # -- existence checks, deletes, pins and expiry
 
     def exists(
-        self, key: Key, timeout: float | None = None, begun: Begun | None = None
+        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
     ) -> Operation[bool]:
         return bool(only((yield from self._exists([self.stored_key(key)], timeout, begun))))
 
@@ -522,7 +535,7 @@ class Operations:
         self,
         keys: Iterable[Key],
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
         options: Exists | None = None,
     ) -> Operation[list[bool]]:
         encoded = self.stored_keys(keys)
@@ -546,7 +559,7 @@ class Operations:
         self,
         keys: list[bytes],
         timeout: float | None,
-        begun: Begun | None,
+        begun: PartialResult | None,
         options: Exists | None = None,
     ) -> Operation[list[Any]]:
         body = self._lookup(options)
@@ -556,13 +569,13 @@ class Operations:
         return lambda keys: replace(options or Exists([]), keys=keys, any_copy=self.any_copy)
 
     def batch_delete(
-        self, keys: Iterable[Key], timeout: float | None = None, begun: Begun | None = None
+        self, keys: Iterable[Key], timeout: float | None = None, begun: PartialResult | None = None
     ) -> Operation[list[bool]]:
         encoded = self.stored_keys(keys)
         return all_of((yield from self._flags(Kind.DELETE, encoded, wire.Delete, timeout, begun)))
 
     def delete(
-        self, key: Key, timeout: float | None = None, begun: Begun | None = None
+        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
     ) -> Operation[bool]:
         data = self.stored_key(key)
         results = yield from self._flags(Kind.DELETE, [data], wire.Delete, timeout, begun)
@@ -594,7 +607,7 @@ class Operations:
         keys: list[bytes],
         body: Callable[[list[bytes]], wire.Body],
         timeout: float | None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
@@ -612,7 +625,7 @@ class Operations:
         self,
         keys: Iterable[Key],
         timeout: float | None = None,
-        begun: Begun | None = None,
+        begun: PartialResult | None = None,
         options: Exists | None = None,
     ) -> Operation[int]:
         """Returns how many keys exist before the first miss. Each owner gets one message."""
@@ -729,14 +742,14 @@ class Operations:
         return (yield from stats_of(ctx, members))
 
 
-def _raise_if_denied(answers: Iterable[Answer], what: str) -> None:
+def _raise_if_denied(answers: Iterable[RequestResult], what: str) -> None:
     for answer in answers:
         if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == wire.Fault.DENIED:
             raise refusal(answer.body, what)
 
 
 def _put_small(
-    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: Begun | None = None
+    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: PartialResult | None = None
 ) -> Operation[Sequence[int]]:
     """Puts the values that fit into a message, and returns the other items."""
     bound, sizes = ctx.limits.message_bytes_max, op.sizes
@@ -753,7 +766,7 @@ def _put_in_place(ctx: CallContext, op: PutBatch, items: Sequence[int]) -> Opera
 
 
 def _run_put(
-    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: Begun | None = None
+    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: PartialResult | None = None
 ) -> Operation[None]:
     """Runs a put, and sends each value that arrived corrupt once more."""
     yield from keyed(ctx, op, items, begun)

@@ -28,10 +28,17 @@ from p2pkv import ring
 from p2pkv.errors import Indeterminate, NotEnoughReplicas, P2PKVError, ProtocolError
 from p2pkv.operations.batches import FlagBatch, GetBatch, GetFresh, PutBatch, check_number
 from p2pkv.operations.calls import Operations
-from p2pkv.operations.retries import Keyed, keyed
+from p2pkv.operations.retries import BatchOperation, keyed
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
-from p2pkv.protocol.requests import Answer, Begun, Exchange, Operation, Reply, Request
+from p2pkv.protocol.requests import (
+    Exchange,
+    Operation,
+    PartialResult,
+    Reply,
+    Request,
+    RequestResult,
+)
 from p2pkv.protocol.wire import Checksums, Fault, Kind, Status
 
 T = TypeVar("T")
@@ -134,7 +141,7 @@ class _GetFresh(_Get, GetFresh):
 
 def get_batch(
     ops: Operations, keys: list[bytes], make: Any, is_bounded: bool, defers_loads: bool
-) -> Keyed:
+) -> BatchOperation:
     """Returns the operation for a batch of gets."""
     checksums = READING.get(ops.config.checksums, Checksums.NONE)
     if make is None:
@@ -148,17 +155,17 @@ def get_batch(
 
 def put_batch(
     ops: Operations, keys: list[bytes], values: list[memoryview], options: wire.PutOptions
-) -> Keyed:
+) -> BatchOperation:
     """Returns the operation for a batch of puts."""
     return PutBatch(keys, (), values, options, ops.config.checksums in WRITING)
 
 
-def flag_batch(keys: list[bytes], kind: int) -> Keyed:
+def flag_batch(keys: list[bytes], kind: int) -> BatchOperation:
     """Returns the operation for a batch of deletes or lookups."""
     return FlagBatch(Kind(kind), keys, (), wire.Delete if kind == Kind.DELETE else wire.Exists)
 
 
-def plain_results(ops: Operations, op: Keyed, answer: Answer) -> list[Any] | None:
+def plain_results(ops: Operations, op: BatchOperation, answer: RequestResult) -> list[Any] | None:
     """Returns the results of a batch, or None if its response needs ``first_attempt``."""
     if type(answer) is not Reply or (type(answer.body) is wire.Values and answer.body.once):
         return None
@@ -180,7 +187,7 @@ def plain_results(ops: Operations, op: Keyed, answer: Answer) -> list[Any] | Non
 
 
 def first_attempt(
-    ops: Operations, op: Keyed, posted: Request | None, first_ns: int, last_ns: int
+    ops: Operations, op: BatchOperation, posted: Request | None, first_ns: int, last_ns: int
 ) -> Operation[list[Any]]:
     """Returns each call's result, ALONE, or the error of a write that may have taken effect.
 
@@ -196,7 +203,7 @@ def first_attempt(
         ctx.deadline = first_ns  # Every call needs time to turn to a backup.
         ctx.hurry(op.hot)
     ctx.deadline, ctx.bucket_count = last_ns, table.bucket_count
-    begun = Begun([None] * len(op.keys), (), posted=posted) if posted else None
+    begun = PartialResult([None] * len(op.keys), (), posted=posted) if posted else None
     yield from keyed(ctx, op, begun=begun)
     for i in op.large if isinstance(op, GetBatch) else ():
         op.results[i] = ALONE
@@ -230,7 +237,7 @@ def after_orphans(operation: Operation[T], orphans: Collection[set[bytes]]) -> O
         operation.close()
 
 
-def _exchange(exchange: Exchange, orphaned: set[bytes]) -> Operation[Sequence[Answer]]:
+def _exchange(exchange: Exchange, orphaned: set[bytes]) -> Operation[Sequence[RequestResult]]:
     sent = [request for request in exchange.requests if not _writes_to(request, orphaned)]
     responses = dict(zip(sent, (yield replace(exchange, requests=sent)), strict=True))
     return [responses.get(request, _NOT_YET) for request in exchange.requests]

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from p2pkv.errors import CorruptValue
 from p2pkv.operations.batches import GetBatch, check_number, expect
 from p2pkv.operations.outcomes import name_of
-from p2pkv.operations.retries import Keyed, keyed
+from p2pkv.operations.retries import BatchOperation, keyed
 from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Operation, Reply, Request
@@ -23,7 +23,7 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
 
 
-class CheckBatch(Keyed):
+class CheckBatch(BatchOperation):
     """Has each primary compare its values with their checksums, and drop the corrupt ones.
 
     A result is None, or the CorruptValue of a dropped value. ``owners`` has the node that was last

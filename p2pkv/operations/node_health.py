@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 
 FAILOVER_NS = 4 * SECOND_NS
@@ -26,7 +27,7 @@ USUAL_MIN_NS = 250 * MILLISECOND_NS
 USUAL_KEPT_NS = 60 * SECOND_NS
 
 
-class Absence(NamedTuple):
+class NodeFailure(NamedTuple):
     """Describes a run of failed attempts to reach one node."""
 
     reason: str
@@ -53,10 +54,10 @@ class Absence(NamedTuple):
         return since is not None and now - since >= max(timeout_ns, FAILOVER_NS)
 
 
-class Absences(dict[str, Absence]):
+class FailingNodes(dict[str, NodeFailure]):
     """The failing nodes by endpoint. Thread-safe, as each step is a single dict operation."""
 
-    def of(self, endpoint: str, now: int) -> Absence | None:
+    def of(self, endpoint: str, now: int) -> NodeFailure | None:
         absence = self.get(endpoint)
         return absence if absence and now - absence.tried_ns < FORGET_NS else None
 
@@ -65,7 +66,7 @@ class Absences(dict[str, Absence]):
         former = self.of(endpoint, began)
         since = began if former is None or former.unconnected_ns is None else former.unconnected_ns
         rest = min((now - began) * (REST_FACTOR if former else 1), REST_MAX_NS)
-        self[endpoint] = Absence(reason, now, rest, since if unconnected else None)
+        self[endpoint] = NodeFailure(reason, now, rest, since if unconnected else None)
 
     def prune(self, now: int) -> None:
         for endpoint in list(self):
@@ -73,7 +74,7 @@ class Absences(dict[str, Absence]):
                 self.pop(endpoint, None)
 
 
-class Usual:
+class LatencyEstimate:
     """Estimates normal read latency. It uses the recent maximum, because reads differ in size."""
 
     def __init__(self) -> None:
@@ -90,3 +91,6 @@ class Usual:
         if not self._longest_ns:
             return most_ns
         return min(max(USUAL_FACTOR * self._longest_ns, USUAL_MIN_NS), most_ns)
+
+
+keep_old_names(__name__)

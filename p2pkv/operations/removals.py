@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest as key_hash
 
 from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.protocol.requests import Exchange, Operation, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member
 
@@ -37,7 +37,7 @@ class RemovalCursor:
     buckets: Collection[int] | None = None
     """Only the nodes that hold these buckets are queried. None stands for all nodes."""
 
-    def advance(self, member: Member, answer: Answer) -> list[int] | None:
+    def advance(self, member: Member, answer: RequestResult) -> list[int] | None:
         """Advances the cursor, and returns the hashes of the node's removed keys. Returns None if
         removals may have been missed, as when the node stops or resumes responding."""
         if isinstance(answer, Reply) and isinstance(answer.body, wire.Removed):
@@ -62,7 +62,7 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
         for m in members
     ]
     silence_ns = (ctx.deadline - ctx.clock()) // 2
-    answers: list[Answer] = yield Exchange(requests, ctx.deadline, None, silence_ns)
+    answers: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, silence_ns)
     revisions = [answer.revision for answer in answers if isinstance(answer, Reply)]
     wants_any = cursor.buckets is None or bool(cursor.buckets)
     if wants_any and (not revisions or max(revisions) > table.revision):

@@ -44,6 +44,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pkv import ring
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import P2PKVError, ProtocolError
 from p2pkv.operations.cache_reads import unconfirmed_by
@@ -62,7 +63,16 @@ from p2pkv.operations.outcomes import (
 from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
-from p2pkv.protocol.requests import OVERDUE, Answer, Begun, Lost, Operation, Peer, Reply, Request
+from p2pkv.protocol.requests import (
+    OVERDUE,
+    Lost,
+    Operation,
+    PartialResult,
+    Peer,
+    Reply,
+    Request,
+    RequestResult,
+)
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 
@@ -83,7 +93,7 @@ LOSSES_MAX = 2
 ring no longer lists it as the primary for the request's buckets."""
 
 
-class Keyed:
+class BatchOperation:
     """Base of the batch operations: it builds the requests for some keys, and processes their
     responses.
 
@@ -179,9 +189,9 @@ class SentRequest:
 
 def keyed(
     ctx: CallContext,
-    op: Keyed,
+    op: BatchOperation,
     items: Sequence[int] | None = None,
-    begun: Begun | None = None,
+    begun: PartialResult | None = None,
 ) -> Operation[None]:
     """Runs a batch until each key, or each of ``items``, has its outcome in ``op.results``.
 
@@ -193,7 +203,7 @@ def keyed(
 
 
 def _rounds(
-    ctx: CallContext, op: Keyed, items: Sequence[int] | None, begun: Begun | None
+    ctx: CallContext, op: BatchOperation, items: Sequence[int] | None, begun: PartialResult | None
 ) -> Operation[None]:
     table = ctx.router.table
     # The responses to requests in flight are claimed immediately.
@@ -217,7 +227,7 @@ def _rounds(
     if op.hot and ctx.router.hot.lists and not under_way:
         yield from run.choose_holders(table)
     while True:
-        answers: list[Answer] = []
+        answers: list[RequestResult] = []
         if run.lost and op.any_copy and table.backups and run.is_old(table):
             yield from ctx.refresh(dict.fromkeys(run.lost, False))
             table = run.follow_ring(table)
@@ -246,21 +256,23 @@ def _rounds(
             return
 
 
-def _copies_first(ctx: CallContext, op: Keyed, table: RoutingTable) -> bool:
+def _copies_first(ctx: CallContext, op: BatchOperation, table: RoutingTable) -> bool:
     """Returns True if backups should be queried before the ring is refreshed, as no node is known
     to be responsive."""
     router = ctx.router
     return op.any_copy and bool(table.backups and router.absences) and router.heard is None
 
 
-def _who_answered(sent: Sequence[SentRequest], answers: Sequence[Answer]) -> dict[Peer, bool]:
+def _who_answered(
+    sent: Sequence[SentRequest], answers: Sequence[RequestResult]
+) -> dict[Peer, bool]:
     return {s.request.to: isinstance(a, Reply) for s, a in zip(sent, answers, strict=True)}
 
 
 class _Run:
     """Tracks the items of one batch: pending, sent without a response, or done."""
 
-    def __init__(self, op: Keyed, ctx: CallContext, items: Sequence[int]) -> None:
+    def __init__(self, op: BatchOperation, ctx: CallContext, items: Sequence[int]) -> None:
         self.op = op
         self.ctx = ctx
         self.pending: Sequence[int] = items
@@ -284,7 +296,7 @@ class _Run:
         self.detoured = False
         """True if the last exchange queried backups in place of slow primaries."""
 
-    def resume(self, begun: Begun, table: RoutingTable) -> None:
+    def resume(self, begun: PartialResult, table: RoutingTable) -> None:
         self.op.resume(begun.results)
         if begun.posted is not None:
             begun.posted.begun = True
@@ -430,7 +442,7 @@ class _Run:
         return fresh and self.op.any_copy and bool(table.backups)
 
     def take(
-        self, sent: Sequence[SentRequest], answers: Sequence[Answer], table: RoutingTable
+        self, sent: Sequence[SentRequest], answers: Sequence[RequestResult], table: RoutingTable
     ) -> None:
         for one, answer in zip(sent, answers, strict=True):
             if answer is OVERDUE:
@@ -456,7 +468,7 @@ class _Run:
         keys = [self.op.keys[i] for i, flag in rows if flag == wire.HOT_LEASED]
         self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
 
-    def _take_hot(self, one: SentRequest, answer: Answer) -> None:
+    def _take_hot(self, one: SentRequest, answer: RequestResult) -> None:
         left = one.items
         if isinstance(answer, Reply):
             with suppress(ProtocolError):
@@ -680,3 +692,6 @@ def _parts(
         part.append(i)
         total += sizes[i]
     return [*parts, part]
+
+
+keep_old_names(__name__)

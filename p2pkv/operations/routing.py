@@ -33,7 +33,7 @@ from p2pkv.operations.hedging import Hedging, which_copies
 from p2pkv.operations.hot_keys import HotKeys
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.neighbourhood import Neighbourhood
-from p2pkv.operations.node_health import Absence, Absences, Usual
+from p2pkv.operations.node_health import FailingNodes, LatencyEstimate, NodeFailure
 from p2pkv.operations.outcomes import DEADLINE, PASSING_FAULTS, gave_up, out_of_reach, refusal
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.ring_checks import RingChecks
@@ -42,7 +42,6 @@ from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
     DECLINED,
     OVERDUE,
-    Answer,
     Exchange,
     Found,
     Hedge,
@@ -54,6 +53,7 @@ from p2pkv.protocol.requests import (
     Rediscover,
     Reply,
     Request,
+    RequestResult,
 )
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member
@@ -74,7 +74,7 @@ ABSENT, THERE, ASK, NOT_IN_MEMORY = range(4)
 node. ``Reads.blocks`` also reports if only the node's disk can have it."""
 
 
-def reason_of(answer: Answer) -> str:
+def reason_of(answer: RequestResult) -> str:
     """Returns why a request has to be retried.
 
     Raises P2PKVError if that would change nothing.
@@ -86,7 +86,7 @@ def reason_of(answer: Answer) -> str:
     return str(answer.body.message)
 
 
-def _table_in(answer: Answer) -> wire.Table | None:
+def _table_in(answer: RequestResult) -> wire.Table | None:
     return answer.body if isinstance(answer, Reply) and answer.kind == Kind.TABLE else None
 
 
@@ -306,7 +306,7 @@ class Router:
 
         While the set is not empty, the cached ring may be stale.
         """
-        self.absences = Absences()
+        self.absences = FailingNodes()
         self.failures: dict[str, tuple[int, int]] = {}
         """Each endpoint's number of consecutive failures, and the time of the last one. Unlike
         ``absences``, these entries do not expire, so ring refreshes try a briefly slow node before
@@ -314,7 +314,7 @@ class Router:
         self.heard: Peer | None = None
         """A node that has responded since another node started failing. Ring refreshes prefer it,
         because it is known to be alive."""
-        self.usual = Usual()
+        self.usual = LatencyEstimate()
         self._report_due_ns = 0
         self.welcomes = Welcomes()
         self.nowhere: Nowhere | None = None
@@ -339,7 +339,7 @@ class Router:
         route = self.routes.get(member)
         return route if route is not None and route.up else None
 
-    def absence(self, peer: Peer, now: int) -> Absence | None:
+    def absence(self, peer: Peer, now: int) -> NodeFailure | None:
         """Returns the recent failures of a peer, or None if it responded when it was last
         queried."""
         return self.absences.of(self.endpoint(peer) or "", now)
@@ -365,7 +365,7 @@ class Router:
             self._report_due_ns = now + REPORT_INTERVAL_NS
         return members
 
-    def note(self, peer: Peer, answer: Answer, began: int, now: int) -> None:
+    def note(self, peer: Peer, answer: RequestResult, began: int, now: int) -> None:
         """Records the response or the timeout of a request that was sent at ``began``."""
         endpoint = self.endpoint(peer)
         if isinstance(answer, Reply):
@@ -460,7 +460,7 @@ class CallContext:
         """A shorter inactivity timeout, for the next exchange only. It is 0 once it was used."""
         self.bucket_count = 0
         """The bucket count of the ring by which the operation has assigned its keys to buckets."""
-        self.riders: dict[Request, Answer | None] = {}
+        self.riders: dict[Request, RequestResult | None] = {}
         """Piggybacked requests and their responses. Each is sent once, with the first exchange that
         contacts its peer."""
         self.mismatch = ""
@@ -495,7 +495,7 @@ class CallContext:
         if self.brief is None and table is not None and table.backups:
             self.brief = self.router.usual.overdue_ns(self.silence_ns)
 
-    def cut_off(self, peer: Peer | None) -> Absence | None:
+    def cut_off(self, peer: Peer | None) -> NodeFailure | None:
         """Returns the peer's failure record if the peer is *cut off*, and otherwise None.
 
         A peer is cut off if it is still in the ring, but connections to it have failed for longer
@@ -537,7 +537,7 @@ class CallContext:
 
     def exchange(
         self, requests: Sequence[Request], hedge: Hedge | None = None
-    ) -> Operation[list[Answer]]:
+    ) -> Operation[list[RequestResult]]:
         """Sends all requests concurrently, and returns their responses.
 
         An unresponsive peer's response is a Lost.
@@ -556,15 +556,17 @@ class CallContext:
         got = iter(answers)
         return [spared[r.to] if r.to in spared else next(got) for r in requests]
 
-    def _with_riders(self, exchange: Exchange) -> Operation[list[Answer]]:
+    def _with_riders(self, exchange: Exchange) -> Operation[list[RequestResult]]:
         asked = exchange.requests
         peers = {request.to for request in asked}
         riders = [r for r, answer in self.riders.items() if answer is None and r.to in peers]
-        answers: list[Answer] = yield replace(exchange, requests=[*asked, *riders], hedge=None)
+        answers: list[RequestResult] = yield replace(
+            exchange, requests=[*asked, *riders], hedge=None
+        )
         self.riders.update(zip(riders, answers[len(asked) :], strict=True))
         return answers[: len(asked)]
 
-    def ask(self, request: Request) -> Operation[Answer]:
+    def ask(self, request: Request) -> Operation[RequestResult]:
         """Sends one request as ``exchange`` does, and returns its response."""
         return (yield from self.exchange((request,)))[0]
 
@@ -587,7 +589,7 @@ class CallContext:
     def _note(
         self,
         requests: Sequence[Request],
-        answers: Sequence[Answer],
+        answers: Sequence[RequestResult],
         began: int,
         cut_short: bool = False,
     ) -> None:
@@ -792,7 +794,7 @@ class CallContext:
         """
         for revision in table.revision, 0:
             request = Request(endpoint, Kind.ROUTES, wire.Routes(revision))
-            answers: list[Answer] = yield Exchange((request,), until)
+            answers: list[RequestResult] = yield Exchange((request,), until)
             if (body := _table_in(answers[0])) is None or body.is_unsure:
                 return False
             if body.members or body.cluster_id == table.cluster_id:
@@ -810,11 +812,13 @@ class CallContext:
             reports = [Request(endpoint, Kind.UNREACHED, wire.Unreached(m)) for m in members]
             yield Exchange(reports, now + min(REPORT_TIMEOUT_NS, (self.deadline - now) // 2))
 
-    def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[Answer]:
+    def _routes_of(self, peer: Peer, whole: bool = False) -> Operation[RequestResult]:
         table = None if whole else self.router.table
         request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
         began = self.clock()
-        answers: list[Answer] = yield Exchange((request,), self.deadline, None, ROUTES_TIMEOUT_NS)
+        answers: list[RequestResult] = yield Exchange(
+            (request,), self.deadline, None, ROUTES_TIMEOUT_NS
+        )
         answer = answers[0]
         self.router.note(peer, answer, began, self.clock())
         if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
@@ -823,7 +827,7 @@ class CallContext:
                 return (yield from self._routes_of(peer, whole=True))
         return answer
 
-    def _take_routes(self, peer: Peer, answer: Answer) -> Nowhere | None:
+    def _take_routes(self, peer: Peer, answer: RequestResult) -> Nowhere | None:
         if isinstance(answer, Lost):
             named = str(peer) in answer.reason
             why = answer.reason if named else f"{peer}: {answer.reason}"

@@ -10,7 +10,7 @@ from p2pkv.operations.batches import expect
 from p2pkv.operations.outcomes import RETRY
 from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Lost, Operation, Reply, Request
+from p2pkv.protocol.requests import Lost, Operation, Reply, Request, RequestResult
 from p2pkv.protocol.tenants import without_prefix
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.types import Member
@@ -164,7 +164,7 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
     return count
 
 
-def _insist(ctx: CallContext, request: Request) -> Operation[tuple[Answer, bool]]:
+def _insist(ctx: CallContext, request: Request) -> Operation[tuple[RequestResult, bool]]:
     """Retries a write until its member responds or has left the ring.
 
     Returns the last response or failure, and whether the write may have run without being
@@ -208,7 +208,9 @@ def _made_progress(ctx: CallContext, body: wire.Page | wire.Deleted) -> bool:
     return True
 
 
-def _again(ctx: CallContext, answer: Answer, member: Member, cursor: ScanCursor) -> Operation[None]:
+def _again(
+    ctx: CallContext, answer: RequestResult, member: Member, cursor: ScanCursor
+) -> Operation[None]:
     if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
         reason = reason_of(answer)
     elif answer.body.status in RETRY:

@@ -1,7 +1,7 @@
 """Reads and writes the etcd keys that decide which node may keep its data after etcd is replaced.
 
 After ``p2pkv init --take-over``, nodes write *claims* to the new etcd: a claim states the newest
-revision of a bucket's record that the node knows. ``placement/noted_records.py`` has the rules. A
+revision of a bucket's record that the node knows. ``placement/local_metadata.py`` has the rules. A
 *founder* is a node that was running during the take-over, and took part in it. A *history* is the
 period between two losses of etcd's data, and its *mark* is a random id.
 
@@ -27,7 +27,7 @@ from p2pkv.etcd.terms import Term
 from p2pkv.placement.etcd_follower import BOOTS_AT_ONCE
 from p2pkv.placement.etcd_view import ROOT, Declaration, Decoder, Keys
 from p2pkv.placement.histories import following
-from p2pkv.placement.noted_records import Claims, NotedRecords, OperatorRecords, caught_up
+from p2pkv.placement.local_metadata import Claims, LocalMetadata, OperatorRecords, caught_up
 from p2pkv.placement.records import Meta, View
 from p2pkv.types import BucketId, Member, NodeId
 
@@ -47,7 +47,7 @@ class ClaimBoard:
     def _key(self, marks: Marks, name: str = "all") -> bytes:
         return self._prefix + f"{'-'.join(marks)}/{name}".encode()
 
-    async def found_again(self, noted: NotedRecords, term: Term) -> bool:
+    async def found_again(self, noted: LocalMetadata, term: Term) -> bool:
         """Recreates the cluster in an empty etcd, with all former boots forgotten.
 
         Returns False if etcd already has a cluster. The cluster appears only with the last write,

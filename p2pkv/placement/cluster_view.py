@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.histories import (
     forgotten,
     is_remembered,

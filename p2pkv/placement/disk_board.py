@@ -6,7 +6,7 @@ writes ``receipt`` to obtain an etcd revision, by which it later detects a rollb
 
 Under ``/p2pkv/<cluster>:disk/<id>/``::
 
-    receipt    empty, or NOTHING_LEFT; the node saves its revision (``lifecycle/receipts.py``)
+    receipt    empty, or NOTHING_LEFT; the node saves its revision (``lifecycle/rollback_detection.py``)
     failed     the id of the node's most recently failed disk
 """
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from p2pkv.disk.folders import Testimony
+from p2pkv.disk.folders import DiskTrustRecords
 from p2pkv.etcd.client import EtcdClient, get
 from p2pkv.placement.etcd_view import ROOT, Keys
 from p2pkv.types import NodeId
@@ -33,13 +33,13 @@ class DiskBoard:
     def _key(self, node: str, name: bytes) -> bytes:
         return b"/".join((self._prefix, node.encode(), name))
 
-    async def testimony(self, node: str) -> Testimony | None:
+    async def testimony(self, node: str) -> DiskTrustRecords | None:
         """Returns what etcd knows of the node's disk, or None if the user may not read it."""
         keys = [self._key(node, name) for name in (b"receipt", b"failed")]
         if not await self._client.may_read(keys[0]):
             return None
         receipts, failed = (await self._client.txn([], list(map(get, keys)))).reads
-        return Testimony(
+        return DiskTrustRecords(
             receipts[0].mod_revision if receipts else 0, failed[0].value if failed else b""
         )
 

@@ -41,7 +41,7 @@ yet.
 
 If a new cluster was created in the emptied etcd, the former cluster wins: the new cluster's nodes
 drop their data and join the former one. A node whose local metadata copy lists tenants of the new
-cluster refuses to join instead (``lifecycle/returning.py``).
+cluster refuses to join instead (``lifecycle/startup_recovery.py``).
 """
 
 from __future__ import annotations

@@ -28,10 +28,10 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
-from p2pkv.placement.census import Census, in_flight, of_any
-from p2pkv.placement.census import copies as copies
-from p2pkv.placement.detours import Detours
+from p2pkv.placement.bucket_index import BucketIndex, in_flight, of_any
+from p2pkv.placement.bucket_index import copies as copies
 from p2pkv.placement.histories import counts, next_epoch
+from p2pkv.placement.partition_avoidance import PartitionAvoidance
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
@@ -139,7 +139,7 @@ class Planner:
         provisional: Provisional | None = None,
     ) -> None:
         self.limits = limits or PlannerLimits()
-        self.census = Census()
+        self.census = BucketIndex()
         self.placement = Placement(0)
         self.astray: set[int] = set()
         """The buckets whose assigned nodes differ from the plan."""
@@ -155,7 +155,7 @@ class Planner:
         self._planning: Iterator[None] = iter(())
         self._settle_ns = seconds(self.limits.settle_s)
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
-        self.detours = Detours(self._rebuild_ns)
+        self.detours = PartitionAvoidance(self._rebuild_ns)
         self._gone_since: dict[NodeId, int] = {}
         """Since when each node that should hold copies has been absent."""
         self._reset_ns = seconds(self.limits.reset_after_s)

@@ -69,7 +69,7 @@ import msgspec
 
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
-from p2pkv.placement.census import Census
+from p2pkv.placement.bucket_index import BucketIndex
 from p2pkv.placement.records import BucketRecord, EtcdHistory, View
 from p2pkv.types import BootId, Epoch, Member, NodeId
 
@@ -96,7 +96,7 @@ def awaited_idle_voters(view: View) -> tuple[Member, ...]:
 
 def idle_voters(known: View) -> tuple[Member, ...]:
     """Returns the voters without a bucket, for the history that follows ``known``."""
-    census = Census()
+    census = BucketIndex()
     census.catch_up(known.buckets)
     # While records are provisional, a partitioned node may still count the previous history's
     # voters, so they are carried over.
@@ -108,7 +108,7 @@ def idle_voters(known: View) -> tuple[Member, ...]:
 
 def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
     """Returns the voters, each with the newest boot that holds a copy, or else its last one."""
-    census = Census()
+    census = BucketIndex()
     census.catch_up(view.buckets)
     others = {node: view.boots.get(node, BootId(0)) for node in (*registered, *census.assigned)}
     idle = {member.node: member.boot for member in view.history.idle_voters}

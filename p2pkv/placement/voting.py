@@ -17,7 +17,7 @@ from p2pkv import clock
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import Authority
-from p2pkv.placement.census import Census, members_of, voters_of
+from p2pkv.placement.bucket_index import BucketIndex, members_of, voters_of
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import View
@@ -63,7 +63,7 @@ class Voting:
         self._fencing = fencing
         self._every_s = every_s
         self._provisional = provisional or Provisional()
-        self._census = Census()
+        self._census = BucketIndex()
         self._wanted = asyncio.Event()
         self._recorded: tuple[str, frozenset[NodeId], bool] | None = None
         """This node's voter record in etcd: the history's mark, the voters, and whether they are

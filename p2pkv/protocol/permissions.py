@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum, StrEnum, auto
 from typing import Any, Final, NamedTuple
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.protocol.wire import Kind
 
 
@@ -53,7 +54,7 @@ EXPLANATIONS: Final = {
 stored data."""
 
 
-class Who(Enum):
+class RequiredPermission(Enum):
     """The permission that a tenant needs in order to send a kind of message."""
 
     NOBODY = auto()
@@ -64,7 +65,7 @@ class Who(Enum):
 class Rule(NamedTuple):
     """One row of the table. The functions take the body of a request."""
 
-    who: Who
+    who: RequiredPermission
     names: Callable[[Any], Iterable[bytes]] = lambda body: ()
     """Returns the keys and ranges that must begin with the tenant's prefix."""
     shares_memory: Callable[[Any], bool] = lambda body: False
@@ -79,52 +80,54 @@ def _always(body: Any) -> bool:
     return True
 
 
-_NEVER = Rule(Who.NOBODY)
+_NEVER = Rule(RequiredPermission.NOBODY)
 
 RULES: Final[dict[int, Rule]] = {
     # Sessions and routing. ``Frontend`` checks that HELLO and CANCEL do not impersonate a node or
     # another client.
-    Kind.HELLO: Rule(Who.READERS),
-    Kind.BYE: Rule(Who.READERS),
-    Kind.PING: Rule(Who.READERS),
-    Kind.ROUTES: Rule(Who.READERS),
-    Kind.HOSTS: Rule(Who.READERS),
-    Kind.CANCEL: Rule(Who.READERS),
+    Kind.HELLO: Rule(RequiredPermission.READERS),
+    Kind.BYE: Rule(RequiredPermission.READERS),
+    Kind.PING: Rule(RequiredPermission.READERS),
+    Kind.ROUTES: Rule(RequiredPermission.READERS),
+    Kind.HOSTS: Rule(RequiredPermission.READERS),
+    Kind.CANCEL: Rule(RequiredPermission.READERS),
     # Reads. A token is valid only in its own session.
-    Kind.GET: Rule(Who.READERS, _keys, lambda body: body.locate and not body.hold),
-    Kind.EXISTS: Rule(Who.READERS, _keys),
-    Kind.MATCH: Rule(Who.READERS, _keys),
-    Kind.OPEN: Rule(Who.READERS, _keys, lambda body: body.view),
-    Kind.READ: Rule(Who.READERS),
-    Kind.RELEASE: Rule(Who.READERS),
-    Kind.CHECK: Rule(Who.READERS, _keys),
-    Kind.SCAN: Rule(Who.READERS, lambda body: (body.prefix,)),
+    Kind.GET: Rule(RequiredPermission.READERS, _keys, lambda body: body.locate and not body.hold),
+    Kind.EXISTS: Rule(RequiredPermission.READERS, _keys),
+    Kind.MATCH: Rule(RequiredPermission.READERS, _keys),
+    Kind.OPEN: Rule(RequiredPermission.READERS, _keys, lambda body: body.view),
+    Kind.READ: Rule(RequiredPermission.READERS),
+    Kind.RELEASE: Rule(RequiredPermission.READERS),
+    Kind.CHECK: Rule(RequiredPermission.READERS, _keys),
+    Kind.SCAN: Rule(RequiredPermission.READERS, lambda body: (body.prefix,)),
     # Writes. An allocation is valid only in its own session.
-    Kind.PUT: Rule(Who.WRITERS, _keys),
-    Kind.DELETE: Rule(Who.WRITERS, _keys),
-    Kind.DELETE_RANGE: Rule(Who.WRITERS, lambda body: (body.prefix,)),
-    Kind.PIN: Rule(Who.WRITERS, _keys),
-    Kind.UNPIN: Rule(Who.WRITERS, _keys),
-    Kind.EXPIRE: Rule(Who.WRITERS, _keys),
-    Kind.PROMPT: Rule(Who.WRITERS, _keys),
-    Kind.TOUCH: Rule(Who.WRITERS, lambda body: (h for span in body.spans for h in span.heads)),
-    Kind.ALLOC: Rule(Who.WRITERS, _keys, lambda body: body.shared or body.remote),
-    Kind.WRITE: Rule(Who.WRITERS),
-    Kind.COMMIT: Rule(Who.WRITERS, shares_memory=lambda body: body.filled),
-    Kind.ABORT: Rule(Who.WRITERS),
+    Kind.PUT: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.DELETE: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.DELETE_RANGE: Rule(RequiredPermission.WRITERS, lambda body: (body.prefix,)),
+    Kind.PIN: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.UNPIN: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.EXPIRE: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.PROMPT: Rule(RequiredPermission.WRITERS, _keys),
+    Kind.TOUCH: Rule(
+        RequiredPermission.WRITERS, lambda body: (h for span in body.spans for h in span.heads)
+    ),
+    Kind.ALLOC: Rule(RequiredPermission.WRITERS, _keys, lambda body: body.shared or body.remote),
+    Kind.WRITE: Rule(RequiredPermission.WRITERS),
+    Kind.COMMIT: Rule(RequiredPermission.WRITERS, shares_memory=lambda body: body.filled),
+    Kind.ABORT: Rule(RequiredPermission.WRITERS),
     # Shared memory and RDMA
-    Kind.RESERVE: Rule(Who.WRITERS, shares_memory=_always),
-    Kind.FILLED: Rule(Who.WRITERS, _keys, _always),
-    Kind.ATTACH: Rule(Who.READERS, shares_memory=_always),
-    Kind.PUSH: Rule(Who.READERS, shares_memory=_always),
+    Kind.RESERVE: Rule(RequiredPermission.WRITERS, shares_memory=_always),
+    Kind.FILLED: Rule(RequiredPermission.WRITERS, _keys, _always),
+    Kind.ATTACH: Rule(RequiredPermission.READERS, shares_memory=_always),
+    Kind.PUSH: Rule(RequiredPermission.READERS, shares_memory=_always),
     # Statistics and diagnosis. The handlers return only the tenant's own data.
-    Kind.STATS: Rule(Who.READERS),
+    Kind.STATS: Rule(RequiredPermission.READERS),
     Kind.INSPECT: _NEVER,
-    Kind.TRACE: Rule(Who.READERS, lambda body: (body.key,)),
-    Kind.USAGE: Rule(Who.READERS),
-    Kind.REMOVALS: Rule(Who.READERS),
-    Kind.HOLDERS: Rule(Who.READERS),
-    Kind.OBSTACLE: Rule(Who.WRITERS, lambda body: (body.key,)),
+    Kind.TRACE: Rule(RequiredPermission.READERS, lambda body: (body.key,)),
+    Kind.USAGE: Rule(RequiredPermission.READERS),
+    Kind.REMOVALS: Rule(RequiredPermission.READERS),
+    Kind.HOLDERS: Rule(RequiredPermission.READERS),
+    Kind.OBSTACLE: Rule(RequiredPermission.WRITERS, lambda body: (body.key,)),
     # Administration. UNREACHED can make a node give up its buckets.
     **dict.fromkeys((Kind.DRAIN, Kind.DRAIN_WITHIN, Kind.SCRUB, Kind.TERM, Kind.UNREACHED), _NEVER),
     # Requests between nodes
@@ -191,9 +194,9 @@ RULES: Final[dict[int, Rule]] = {
 def denial_of(rights: Rights, kind: int, body: Any, on_data_connection: bool) -> Denial | None:
     """Returns why a tenant may not send this request, or None if it may."""
     rule = RULES.get(kind, _NEVER)
-    if rule.who is Who.NOBODY:
+    if rule.who is RequiredPermission.NOBODY:
         return Denial.REQUEST
-    if rule.who is Who.WRITERS and not rights.writes:
+    if rule.who is RequiredPermission.WRITERS and not rights.writes:
         return Denial.READ_ONLY
     if not all(name.startswith(rights.prefix) for name in rule.names(body)):
         return Denial.FOREIGN_KEY
@@ -202,3 +205,6 @@ def denial_of(rights: Rights, kind: int, body: Any, on_data_connection: bool) ->
     if rule.shares_memory(body) and not (rights.shares_memory or is_plain_get):
         return Denial.UNTRUSTED
     return None
+
+
+keep_old_names(__name__)

@@ -16,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 import msgspec
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.scatter_gather import Parts
@@ -96,7 +97,7 @@ class Request:
         """The driver calls this before it sends the payload, to put the values' checksums into the
         body. A driver that computes them while it copies does not call it."""
         self.begun = False
-        """True if the request was sent already (see ``Begun``). The driver only awaits its
+        """True if the request was sent already (see ``PartialResult``). The driver only awaits its
         response."""
         self.source: Source | None = None
         """Supplies the values if they are outside host memory, until they are staged into
@@ -158,7 +159,7 @@ class Lost(msgspec.Struct, frozen=True):
     """True if the peer is reachable and rejects a node's key. A client gets an error instead."""
 
 
-Answer = Reply | Lost
+RequestResult = Reply | Lost
 OVERDUE = Lost("no answer in the usual time", deadline=True)
 DECLINED = Reply(Kind.STATUSES, wire.Statuses(b""), ())
 """The driver's own response to an ``in_place`` PUT that it cannot write. Nothing was stored."""
@@ -167,15 +168,15 @@ Hedge = Callable[[Sequence[Request]], bool]
 abandons them with the result OVERDUE, so that other replicas can be queried."""
 
 
-def note_lost(requests: Sequence[Request], answers: Sequence[Answer]) -> None:
+def note_lost(requests: Sequence[Request], answers: Sequence[RequestResult]) -> None:
     """Marks the requests of an exchange that were sent but got no response, and so may have run."""
     for request, answer in zip(requests, answers, strict=True):
         if isinstance(answer, Lost) and request.sent:
             request.unsure = True
 
 
-class Begun(msgspec.Struct):
-    """The partial result of the native fast path (``drivers.direct``), from which the Python
+class PartialResult(msgspec.Struct):
+    """The partial result of the native fast path (``drivers.fast_path``), from which the Python
     operation continues. Keys are identified by their index in the batch."""
 
     results: list[Any]
@@ -189,7 +190,7 @@ class Begun(msgspec.Struct):
     run: Callable[[Any], Any] | None = None
     """For a client with several channels: runs the operation on the channel that has the in-flight
     requests."""
-    coalesced: Awaitable[list[Any] | Begun | None] | None = None
+    coalesced: Awaitable[list[Any] | PartialResult | None] | None = None
     """Set if the call was queued for request coalescing. Awaiting it gives the call's actual
     outcome, which replaces this object."""
     posted: Request | None = None
@@ -244,3 +245,6 @@ class Nowhere(msgspec.Struct, frozen=True):
 Found = list[str] | Nowhere
 Effect = Exchange | Pause | Rediscover
 Operation = Generator[Effect, Any, T]
+
+
+keep_old_names(__name__)

@@ -13,7 +13,7 @@ usable, all replicas drop the object. Every repair goes through the log, so it i
 client writes and needs no special rules.
 
 Anti-entropy uses only free memory for a copy, except when the primary restores an object that was
-corrupt. ``chores/used_values.py`` makes backups evict for values that are in use.
+corrupt. ``background/recency_sync.py`` makes backups evict for values that are in use.
 
 The replicas compare *notes*: digests of their keys and versions, taken at the same log position
 (``store/digests.py``). A note covers only the objects in memory that have no expiry. A node that

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from p2pkv.placement.census import enter, strike
+from p2pkv.placement.bucket_index import enter, strike
 from p2pkv.replication import Replica
 from p2pkv.types import Member
 

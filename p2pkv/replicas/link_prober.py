@@ -22,7 +22,7 @@ from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Verdicts
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Reply, Request
+from p2pkv.protocol.requests import Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member, NodeId
 
@@ -83,7 +83,7 @@ class LinkProber:
             self._due.set()
         return link_monitor.verdicts
 
-    def _take_answer(self, member: Member, answer: Answer) -> None:
+    def _take_answer(self, member: Member, answer: RequestResult) -> None:
         if isinstance(answer, Reply):
             self._link_monitor.take_pong(member)
 

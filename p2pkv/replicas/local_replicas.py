@@ -19,7 +19,7 @@ import msgspec
 from p2pkv.clock import seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.membership.read_leases import ReadLeases
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.links import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.placement.records import BucketChange, BucketRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
@@ -40,10 +40,10 @@ from p2pkv.replication import (
     Changed,
     Copy,
     Instruction,
+    Notify,
     Propose,
     Replica,
     Settings,
-    Tell,
 )
 from p2pkv.store.replication_log import Drained, Event, Log, LogOptions, Logs
 from p2pkv.store.store import Store
@@ -675,7 +675,7 @@ class Replicas:
         self._out.clear()
 
     def _carry_out(self, instruction: Instruction) -> None:
-        if isinstance(instruction, Tell):
+        if isinstance(instruction, Notify):
             self.control_messages.setdefault(instruction.to, []).append(instruction.message)
         elif isinstance(instruction, Changed):
             self._changed(instruction.bucket)

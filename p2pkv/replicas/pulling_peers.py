@@ -14,7 +14,7 @@ from functools import partial
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Reply, Request
+from p2pkv.protocol.requests import Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.types import Member, NodeId
 
@@ -95,7 +95,7 @@ class PullingPeers:
         self._driver.post(request, partial(_take, known))
 
 
-def _take(known: _Known, answer: Answer) -> None:
+def _take(known: _Known, answer: RequestResult) -> None:
     known.asking = False
     if isinstance(answer, Reply) and answer.kind == Kind.PULL_STATE:
         known.up = answer.body.up

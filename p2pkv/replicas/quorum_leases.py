@@ -57,9 +57,10 @@ from collections.abc import Callable, Collection, Mapping
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.membership.fencing import COUNTS_PER_ROUND
 from p2pkv.membership.read_leases import grace_ns
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import BucketRecord, NodeRecord, View
 from p2pkv.protocol.replica_messages import LeaseMessage
@@ -78,7 +79,7 @@ WITNESSES_MIN = 3
 Witnesses = Mapping[NodeId, Member]
 
 
-class Bond(msgspec.Struct):
+class QuorumPromise(msgspec.Struct):
     """What a bound node has promised, and to which witnesses."""
 
     round: int
@@ -117,7 +118,7 @@ class QuorumLeases:
         self._after_ns = after_ns
         self._term_min_ns = term_ns
         self._round = 0
-        self._bond: Bond | None = None
+        self._bond: QuorumPromise | None = None
         self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
         """The last lease message of each member, and when it arrived."""
         self._sent_state: object = None
@@ -232,14 +233,16 @@ class QuorumLeases:
                 replica.quorum_leased = True
                 records.setdefault(member, {})[bucket] = replica.revision
         term_ns = self._term_among(len(witnesses))
-        self._bond = Bond(self._round, witnesses, circle, term_ns, self._contact_ns(), records)
+        self._bond = QuorumPromise(
+            self._round, witnesses, circle, term_ns, self._contact_ns(), records
+        )
 
     def _unbind(self) -> None:
         self._bond = None
         for replica in self._replicas.by_bucket.values():
             replica.quorum_leased = False
 
-    def _work_off(self, bond: Bond, view: View, now: int) -> None:
+    def _work_off(self, bond: QuorumPromise, view: View, now: int) -> None:
         if self._contact_ns() > bond.contact_ns:
             self._round = max(self._round, bond.round + 1)
         if self._round == bond.round:
@@ -259,7 +262,7 @@ class QuorumLeases:
                 ", ".join(behind),
             )
 
-    def _has_left(self, member: Member, bond: Bond, view: View) -> bool:
+    def _has_left(self, member: Member, bond: QuorumPromise, view: View) -> bool:
         """Returns True if the witness no longer responds in the bond's round."""
         if member == self._me or view.boots.get(member.node, 0) > member.boot:
             return True
@@ -282,14 +285,14 @@ class QuorumLeases:
             and self._is_upheld(bond, now)
         )
 
-    def _quorum_leased(self, member: Member, bucket: int, bond: Bond) -> int | None:
+    def _quorum_leased(self, member: Member, bucket: int, bond: QuorumPromise) -> int | None:
         """Returns the revision of the record that ``member`` promised not to change, or None."""
         if member == self._me:
             return bond.records.get(member, {}).get(bucket)
         lease_message = self._lease_message_of(member, bond.circle)
         return lease_message.records.get(bucket) if lease_message else None
 
-    def _is_upheld(self, bond: Bond, now: int) -> bool:
+    def _is_upheld(self, bond: QuorumPromise, now: int) -> bool:
         if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
             return False
         if bond.upheld_until_ns is None:
@@ -320,5 +323,8 @@ def _lease_holders(replica: Replica, witnesses: Witnesses) -> Collection[Member]
     return [m for m in record.in_sync if m in proposed.in_sync or proposed.epoch > record.epoch]
 
 
-def _is_majority(count: int, bond: Bond) -> bool:
+def _is_majority(count: int, bond: QuorumPromise) -> bool:
     return 2 * count > len(bond.witnesses)
+
+
+keep_old_names(__name__)

@@ -16,7 +16,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.membership.rhythm import Rhythm
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import BucketChange, View
@@ -29,12 +29,12 @@ from p2pkv.protocol.replica_messages import (
     encode,
 )
 from p2pkv.replicas.copier import Copier
-from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replicas.senders import BatchSender, Threads
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE
 from p2pkv.replicas.ticker import Ticker
 from p2pkv.transport.datagrams import GossipSocket
@@ -74,7 +74,7 @@ class Replicator:
         self,
         config: NodeConfig,
         replicas: Replicas,
-        learning: Learning,
+        learning: SnapshotReceiver,
         cluster_view: ClusterView,
         driver: AsyncDriver,
         threads: Threads,
@@ -83,7 +83,7 @@ class Replicator:
         link_prober: LinkProber,
         authority: Authority,
         random: Random,
-        rhythm: Rhythm,
+        rhythm: TimerCoalescer,
         on_granted: Callable[[], None],
         quorum_leases: QuorumLeases,
         pulling: PullingPeers,

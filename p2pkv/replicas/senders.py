@@ -26,7 +26,7 @@ from p2pkv import clock
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.calls import Call
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Answer, Exchange, Reply, Request
+from p2pkv.protocol.requests import Exchange, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind, Welcome
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
@@ -163,7 +163,7 @@ class BatchSender:
     async def _send_staged(self, batch: Batch) -> None:
         """Sends a value that is too large for a message in pieces, and then its operation."""
         to, [prepare], [value] = self._to, batch.body.prepares, batch.payload
-        answer: Answer | None = None
+        answer: RequestResult | None = None
 
         def still(filled: int) -> bool:
             now = clock.monotonic()
@@ -179,7 +179,7 @@ class BatchSender:
             self._staging.discard(prepare.bucket)
             self._end(batch, answer)
 
-    def _end(self, batch: Batch, answer: Answer | None) -> None:
+    def _end(self, batch: Batch, answer: RequestResult | None) -> None:
         now = clock.monotonic()
         self._logs.release(batch)
         self._posted = [call for call in self._posted if not call.ended]

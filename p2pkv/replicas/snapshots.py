@@ -54,7 +54,7 @@ from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.replica_messages import COPIED, COSTLY, IF_FREE, SOFT_PIN_SHIFT, SyncSession
-from p2pkv.protocol.requests import Answer, Effect, Exchange, Pause, Reply, Request
+from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
 from p2pkv.replicas.moved_blocks import admitted, demoted
@@ -514,7 +514,7 @@ class OutgoingSnapshot:
 
     def _end_piece(
         self,
-        answer: Answer,
+        answer: RequestResult,
         entries: list[Entry],
         size: int,
         began: int,

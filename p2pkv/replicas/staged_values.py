@@ -27,7 +27,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.replica_messages import SOFT_PIN_SHIFT, OpKind, Prepare
-from p2pkv.protocol.requests import Answer, Exchange, Operation, Reply, Request
+from p2pkv.protocol.requests import Exchange, Operation, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.snapshots import allocate
 from p2pkv.replication import Replica
@@ -100,7 +100,7 @@ def _request(to: Member, prepare: Prepare, value: memoryview, at: int, length: i
     return Request(to, Kind.STAGE, body, [value[at : at + length]] if length else [])
 
 
-def _staged(answer: Answer) -> wire.Staged | None:
+def _staged(answer: RequestResult) -> wire.Staged | None:
     known = isinstance(answer, Reply) and answer.kind == Kind.STAGED
     return answer.body if known else None  # type: ignore[union-attr]
 

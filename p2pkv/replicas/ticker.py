@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from p2pkv.clock import seconds
-from p2pkv.membership.rhythm import Rhythm, Timer
+from p2pkv.membership.timer_coalescing import Timer, TimerCoalescer
 from p2pkv.placement.links import Verdicts
 from p2pkv.protocol.replica_messages import ControlMessage
 from p2pkv.replicas.local_replicas import Replicas
@@ -28,7 +28,7 @@ class Ticker:
     """Runs the ticks. Its only clock is ``rhythm``, so the simulator can run it too."""
 
     def __init__(
-        self, replicas: Replicas, prober: LinkMonitorDriver, rhythm: Rhythm, beacon_s: float
+        self, replicas: Replicas, prober: LinkMonitorDriver, rhythm: TimerCoalescer, beacon_s: float
     ) -> None:
         self._replicas = replicas
         self._prober = prober
@@ -45,7 +45,7 @@ class Ticker:
 
     @property
     def may_nap(self) -> bool:
-        """True if a node that is not idle may tick less often, until the next ``Rhythm.wake``.
+        """True if a node that is not idle may tick less often, until the next ``TimerCoalescer.wake``.
 
         The node then shares no bucket, so it has no lease to renew and no write to send again.
         A tick that finds anything amiss calls ``wake``, which restores the full pace.

@@ -12,7 +12,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.server import answers
+from p2pkv.server import responses
 from p2pkv.types import KEY_BYTES_MAX
 
 QUORUM_LEASED = 0x80
@@ -138,13 +138,13 @@ class Admission:
         refused = refused or refuse(buckets)
         if not refused:
             statuses = run(list(range(len(keys))), buckets, keys)
-            return answers.statuses(statuses)
+            return responses.statuses(statuses)
         items = [i for i, status in enumerate(refused) if not status]
         merged = bytearray(refused)
         done = run(items, [buckets[i] for i in items], [keys[i] for i in items])
         for i, status in zip(items, done, strict=True):
             merged[i] = status
-        return answers.statuses(merged)
+        return responses.statuses(merged)
 
     def check_sizes(self, sizes: Sequence[int]) -> None:
         """Raises ProtocolError if one of the values is too large."""

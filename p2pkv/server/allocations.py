@@ -11,23 +11,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.replicas.state_machine import Journal, RequestOutcome, status_of_copies
-from p2pkv.server import answers
+from p2pkv.server import responses
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals, check_sums, note_sums
 from p2pkv.server.core import ServerCore
 from p2pkv.server.quarantine import Quarantine
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import ALLOCS_MAX, Session, Sessions
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 
-class Allocating:
+class AllocationHandlers:
     """Handles ALLOC, WRITE, COMMIT and ABORT."""
 
     def __init__(
@@ -69,7 +70,7 @@ class Allocating:
     def put_to_allocate(self, session: Session, body: wire.Alloc, now: int) -> wire.Put | None:
         """Returns the put that this module would allocate for an ALLOC, if it would.
 
-        Raises ProtocolError or HoldsTooMuch.
+        Raises ProtocolError or HeldMemoryExceeded.
         """
         if body.shared or not body.keys or self._check(session, body):
             return None
@@ -90,7 +91,7 @@ class Allocating:
         if body.remote:
             self._core.admit_remote_writers(True)
         if body.shared:
-            return answers.statuses(self._refusals(body, now))
+            return responses.statuses(self._refusals(body, now))
         return self._allocate(session, body, now)
 
     def _check(self, session: Session, body: wire.Alloc) -> str:
@@ -145,7 +146,7 @@ class Allocating:
     def _write(self, session: Session, body: wire.Write, frames: Frames, now: int) -> Response:
         allocation = self._sessions.touch_allocation(session, body.id, now)
         if allocation is None:
-            return answers.statuses([Status.CONFLICT])
+            return responses.statuses([Status.CONFLICT])
         item, at = allocation.item, body.offset
         length = sum(memoryview(frame).nbytes for frame in frames)
         if at + length > item.size:
@@ -155,13 +156,13 @@ class Allocating:
         for frame in frames:
             self._store.arena.write(item.offset + at, frame)
             at += memoryview(frame).nbytes
-        return answers.statuses(())
+        return responses.statuses(())
 
     def _commit(
         self, session: Session, body: wire.Commit, frames: Frames, now: int
     ) -> Response | Deferred:
         check_sums(body.checksums, len(body.ids))
-        outcome = RequestOutcome(len(body.ids), answers.of_write)
+        outcome = RequestOutcome(len(body.ids), responses.of_write)
         ready: list[int] = []
         items: list[Object] = []
         served = self._admission.primary if self._admission.all_readable(now) else ()
@@ -194,4 +195,7 @@ class Allocating:
         return result
 
     def _abort(self, session: Session, body: wire.Abort, frames: Frames, now: int) -> Response:
-        return answers.statuses(self._sessions.abort(session, body.ids))
+        return responses.statuses(self._sessions.abort(session, body.ids))
+
+
+keep_old_names(__name__)

@@ -17,7 +17,7 @@ from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Checksums, Kind, Status
-from p2pkv.server.answers import Frames
+from p2pkv.server.responses import Frames
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.objects import Object
 from p2pkv.store.replication_log import Logs

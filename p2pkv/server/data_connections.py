@@ -30,12 +30,12 @@ from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.tenants import slot_of_session
 from p2pkv.replicas.senders import BY_RDMA, BatchProgress
 from p2pkv.server import events
+from p2pkv.server.busy_poll import BusyPoller
 from p2pkv.server.challenger import Challenger
 from p2pkv.server.events import Ending, RequestCounters, Transport
 from p2pkv.server.handlers import Handlers
-from p2pkv.server.holdings import Held, weight_of
+from p2pkv.server.held_memory_quota import Held, weight_of
 from p2pkv.server.incoming_pieces import IncomingPiece, begin_piece
-from p2pkv.server.linger import Linger
 from p2pkv.server.pulls import Pulls
 from p2pkv.server.sessions import ALLOCS_MAX, Session, Shared
 from p2pkv.server.traffic import TRANSPORTS
@@ -163,7 +163,7 @@ class DataServer:
             raise ConfigError(f"read_threads = {self._options[0]}: {e.strerror}") from None
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._fd, self._poll_events)
-        self._linger = Linger(self._loop, self._fd)
+        self._linger = BusyPoller(self._loop, self._fd)
         self._acceptors = [Acceptor(listener, self._accept) for listener in self._listeners]
 
     def _accept(self, sock: socket.socket, last: bool) -> None:

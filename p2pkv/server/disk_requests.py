@@ -27,9 +27,9 @@ from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.ranges import KEYS_PER_CHUNK, Ranges
 from p2pkv.server.reads import ReadHandlers
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.loads import Place
 from p2pkv.store.objects import COLD

@@ -19,8 +19,8 @@ from p2pkv.protocol import releases, wire
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Fault, Kind
-from p2pkv.server.answers import Handler
 from p2pkv.server.handlers import Handlers
+from p2pkv.server.responses import Handler
 from p2pkv.server.sessions import OWNER_BYTES, Session, Sessions
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.shared_memory import host_id

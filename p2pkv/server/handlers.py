@@ -23,25 +23,25 @@ from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
-from p2pkv.server import answers
+from p2pkv.server import responses
 from p2pkv.server.admission import Admission
-from p2pkv.server.allocations import Allocating
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.allocations import AllocationHandlers
 from p2pkv.server.arrival_checksums import Arrivals
 from p2pkv.server.core import ServerCore
 from p2pkv.server.disk_requests import DiskRequests
 from p2pkv.server.events import Sealed
-from p2pkv.server.holdings import HoldsTooMuch
+from p2pkv.server.held_memory_quota import HeldMemoryExceeded
 from p2pkv.server.large_puts import LargePuts
-from p2pkv.server.obstacles import Obstacles
-from p2pkv.server.peer_requests import Receiving
+from p2pkv.server.oom_causes import OomCauses
+from p2pkv.server.peer_requests import ReplicatedWriteReceiver
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import ReadHandlers
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import FORGOTTEN, Session, Sessions, Shared
-from p2pkv.server.shared_extents import Sharing
+from p2pkv.server.shared_extents import SharedExtents
 from p2pkv.server.traffic import Traffic
-from p2pkv.server.writes import Writing
+from p2pkv.server.writes import WriteHandlers
 from p2pkv.store.objects import Object
 from p2pkv.types import Member
 
@@ -87,18 +87,18 @@ class Handlers:
         self.admission = Admission(journal.replicas, limits, bucket_count, may_serve, quorum_leased)
         self.arrivals = Arrivals(store, arriving)
         quarantine = Quarantine(store, quarantine_ns)
-        self.sharing = Sharing(self.admission, store, sessions, quarantine, view_quota_bytes)
+        self.sharing = SharedExtents(self.admission, store, sessions, quarantine, view_quota_bytes)
         self.reading = ReadHandlers(self.admission, self.sharing, self.core, sessions)
-        self.writing = Writing(self.admission, self.core, journal, sessions)
-        self.allocating = Allocating(
+        self.writing = WriteHandlers(self.admission, self.core, journal, sessions)
+        self.allocating = AllocationHandlers(
             self.admission, quarantine, self.arrivals, self.core, journal, sessions, one_sided
         )
-        self.receiving = Receiving(self.admission, self.arrivals, journal)
+        self.receiving = ReplicatedWriteReceiver(self.admission, self.arrivals, journal)
         self._kinds: dict[int, Handler] = {Kind.PING: lambda *_: (Kind.PONG, wire.Empty(), ())}
         ranges = Ranges(self.admission, journal)
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
-        self.answer_also(Obstacles(store, self.sharing).handlers)
+        self.answer_also(OomCauses(store, self.sharing).handlers)
         self.answer_also({Kind.PROMPT: self._prompt, **extra})
         tier = store.tier
         self.disk = (
@@ -119,11 +119,11 @@ class Handlers:
         """
         buckets, _ = self.admission.admit(body.keys, now)
         if (tier := self.journal.store.tier) is None:
-            return answers.statuses([])
+            return responses.statuses([])
         rows = list(zip(buckets, body.keys, strict=True))
         if body.name:
-            return answers.statuses(tier.prompts.offer(body.name, rows, body.has_returned, now))
-        return answers.statuses(tier.prompts.take(rows, now))
+            return responses.statuses(tier.prompts.offer(body.name, rows, body.has_returned, now))
+        return responses.statuses(tier.prompts.take(rows, now))
 
     def is_attached(self, id: bytes) -> bool:
         """Returns True if the client of session ``id`` reads values from the arena by UCX."""
@@ -233,7 +233,7 @@ class Handlers:
             try:
                 keys = [item.key for item in put.made if isinstance(item, Object)]
                 answer = self._settled(keys, _run_claimed(session, put.request, write))
-                return answers.with_reservation(answer, put.reservation)
+                return responses.with_reservation(answer, put.reservation)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
@@ -262,7 +262,7 @@ class Handlers:
         return self.refuse(Fault.NO_SESSION, "no session; say HELLO first")
 
     def _failed(self, kind: int, error: Exception) -> Response:
-        if isinstance(error, HoldsTooMuch):
+        if isinstance(error, HeldMemoryExceeded):
             return self.refuse(Fault.NOT_READY, str(error))
         name = Kind(kind).name
         log.error("a request of kind %s failed", name, exc_info=error)

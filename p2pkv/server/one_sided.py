@@ -20,7 +20,7 @@ from p2pkv.host.free_memory import headroom
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.arena import Arena
 from p2pkv.transport.paths import Ability

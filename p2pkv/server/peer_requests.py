@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN
@@ -20,8 +21,8 @@ from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Fault, Kind
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import Arrivals
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import extent_bytes
 from p2pkv.store.replication_log import Arrival
@@ -29,7 +30,7 @@ from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.types import Member
 
 
-class Receiving:
+class ReplicatedWriteReceiver:
     """Receives replicated values from messages or shared memory, and acknowledges them."""
 
     def __init__(self, admission: Admission, arrivals: Arrivals, journal: Journal) -> None:
@@ -97,3 +98,6 @@ class Receiving:
         except ProtocolError:
             store.abort_batch([staged] if staged else [])
             raise
+
+
+keep_old_names(__name__)

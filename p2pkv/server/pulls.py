@@ -34,10 +34,10 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.snapshots import pull_timeout_ns
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.replica_requests import member_of
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
@@ -63,7 +63,7 @@ class Pulls:
         self,
         store: Store,
         driver: AsyncDriver,
-        learning: Learning,
+        learning: SnapshotReceiver,
         is_pulling: Callable[[Member], bool],
         slow_ns: int,
     ) -> None:

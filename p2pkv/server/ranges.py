@@ -15,7 +15,7 @@ from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.objects import Object
 

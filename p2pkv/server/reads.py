@@ -13,12 +13,12 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.server import answers
+from p2pkv.server import responses
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.core import Found, ServerCore
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import TOKENS_MAX, Session, Sessions
-from p2pkv.server.shared_extents import Sharing
+from p2pkv.server.shared_extents import SharedExtents
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.payload import FRAME_JOIN_MAX, STREAM_JOIN_MAX, Span, payload_of
 
@@ -29,7 +29,7 @@ class ReadHandlers:
     """The handlers of the requests that only read the store."""
 
     def __init__(
-        self, admission: Admission, sharing: Sharing, core: ServerCore, sessions: Sessions
+        self, admission: Admission, sharing: SharedExtents, core: ServerCore, sessions: Sessions
     ) -> None:
         self._admission = admission
         self._limits = admission.limits
@@ -87,7 +87,7 @@ class ReadHandlers:
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
         kind, answer, _ = self._ask_core(session, Kind.EXISTS, body, now)
         if body.any_copy and answer.statuses.strip(_HIT_OR_MISS):
-            return answers.statuses(self._with_copies(session, body.keys, answer.statuses, now))
+            return responses.statuses(self._with_copies(session, body.keys, answer.statuses, now))
         return kind, answer, ()
 
     def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
@@ -166,8 +166,8 @@ class ReadHandlers:
 
     def _release(self, session: Session, body: wire.Release, frames: Frames, now: int) -> Response:
         if session.shared and self._sharing.release_views(session.shared, body.tokens):
-            return answers.statuses(())
-        return answers.statuses(self._sessions.release(session, body.tokens))
+            return responses.statuses(())
+        return responses.statuses(self._sessions.release(session, body.tokens))
 
     def _check(self, session: Session, body: wire.Check, frames: Frames, now: int) -> Response:
         offsets = [0] * len(body.keys)

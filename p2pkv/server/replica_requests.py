@@ -9,13 +9,13 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.anti_entropy import AntiEntropy
-from p2pkv.replicas.learning import Learning
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.types import Member
 
 
-def handlers(learning: Learning, anti_entropy: AntiEntropy) -> Mapping[Kind, Handler]:
+def handlers(learning: SnapshotReceiver, anti_entropy: AntiEntropy) -> Mapping[Kind, Handler]:
     """Returns the handler of each of these kinds of request."""
 
     def snapshot(session: Session, body: wire.Snapshot, frames: Frames, now: int) -> Response:

@@ -28,7 +28,7 @@ from p2pkv.protocol.permissions import Rights
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.tenants import Tenant, slot_of_session
 from p2pkv.protocol.wire import CANCELS_MAX, Error, Fault, Kind, Status, decode_body
-from p2pkv.server.holdings import Holdings
+from p2pkv.server.held_memory_quota import HeldMemoryQuota
 from p2pkv.store.objects import Object
 from p2pkv.store.pins import KeyPins
 from p2pkv.store.store import Bindings, Store
@@ -298,7 +298,7 @@ class Sessions:
         self._table = _Table(store)
         self.address = self._table.address
         shared = partial(self._table.call, "shared")
-        self.holdings = Holdings(self.guard, store.arena.size, read_ns, shared)
+        self.holdings = HeldMemoryQuota(self.guard, store.arena.size, read_ns, shared)
         self.ttl_ns = ttl_ns
         self.alloc_ns = alloc_ns
         self._read_ns = read_ns

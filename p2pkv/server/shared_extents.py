@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import VIEWS_MAX
 from p2pkv.protocol.responses import Response
@@ -20,7 +21,7 @@ from p2pkv.store.objects import Object
 from p2pkv.store.store import Store
 
 
-class Sharing:
+class SharedExtents:
     """Grants and releases zero-copy views of values in the arena.
 
     ``view_quota_bytes`` limits the views of one client; 0 means a quarter of the arena.
@@ -91,3 +92,6 @@ class Sharing:
             self.views -= len(views)
             self._store.release_batch([shared.pop(id) for id in views])
         return bool(views)
+
+
+keep_old_names(__name__)

@@ -14,7 +14,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.answers import Frames, Handler
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.store import Store
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NoReturn
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
@@ -19,18 +20,18 @@ from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.scatter_gather import flat
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.state_machine import Journal, RequestOutcome
-from p2pkv.server import answers
+from p2pkv.server import responses
 from p2pkv.server.admission import Admission
-from p2pkv.server.answers import Frames, Handler
 from p2pkv.server.arrival_checksums import check_sums
 from p2pkv.server.core import ServerCore
 from p2pkv.server.events import Sealed
+from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.store.store import Store
 
 
-class Writing:
+class WriteHandlers:
     """Handles the puts that no native thread has committed, and the other changes by key."""
 
     def __init__(
@@ -64,7 +65,7 @@ class Writing:
         """Calls ``act(buckets, keys, at, outcome)`` for the writable keys, and responds for all."""
         buckets, refused = self._admission.admit(keys, now)
         refused = refused or self._journal.refused(buckets, 1)
-        outcome = RequestOutcome(len(keys), answers.of_write)
+        outcome = RequestOutcome(len(keys), responses.of_write)
         if not refused:
             act(buckets, keys, range(len(keys)), outcome)
         else:
@@ -98,7 +99,7 @@ class Writing:
         buckets, refused = self._check(body, now)
         values = payloads.gathered(frames, body.sizes)
         refused = refused or self._journal.refused(buckets, body.options.min_replicas)
-        outcome = RequestOutcome(len(buckets), answers.of_write, body.options.min_replicas)
+        outcome = RequestOutcome(len(buckets), responses.of_write, body.options.min_replicas)
         for part in self._parts(body.sizes):
             put = wire.Put(body.keys[part], body.sizes[part], body.options, body.checksums[part])
             made = self._core.stage(put, flat(values[part]), refused[part], now)
@@ -126,7 +127,7 @@ class Writing:
 
     def commit_sealed(self, put: Sealed, now: int) -> Response | Deferred:
         """Commits a put that a native thread has received, and returns its response."""
-        outcome = RequestOutcome(len(put.made), answers.of_write, put.min_replicas)
+        outcome = RequestOutcome(len(put.made), responses.of_write, put.min_replicas)
         self._commit(put.made, put.buckets, range(len(put.made)), outcome, now)
         result: Response | Deferred = outcome.result
         return result
@@ -226,3 +227,6 @@ class Writing:
                 buckets, keys, body.ttl_ms, at, outcome, now
             ),
         )
+
+
+keep_old_names(__name__)

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 
@@ -26,7 +27,7 @@ def extent_bytes(size: int) -> int:
     return (size + HEADER_BYTES + GRANULE - 1) & -GRANULE
 
 
-class Obstacle(Flag):
+class OomCause(Flag):
     """The reasons why a put cannot allocate memory.
 
     Only HELD_VALUE, UNFINISHED_WRITE and RESERVATION can occur together.
@@ -318,3 +319,6 @@ class StoreStats(msgspec.Struct, frozen=True):
     def fragmentation(self) -> float:
         """Returns the fraction of the free bytes that are outside the largest free extent."""
         return 1 - self.largest_free_bytes / self.free_bytes if self.free_bytes else 0.0
+
+
+keep_old_names(__name__)

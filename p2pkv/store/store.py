@@ -40,7 +40,7 @@ from p2pkv.store.objects import (
     KeyAges,
     Loss,
     Object,
-    Obstacle,
+    OomCause,
     Presence,
     RemovalReason,
     Reservation,
@@ -470,9 +470,9 @@ class Store:
         """Returns for each object whether it was read or written lately."""
         return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))
 
-    def obstacles(self, size: int, key_bytes: int, now: int, slot: int = 0) -> Obstacle:
+    def obstacles(self, size: int, key_bytes: int, now: int, slot: int = 0) -> OomCause:
         """Returns what prevents such a value from fitting, or nothing if eviction suffices."""
-        return Obstacle(self._call("obstacles", slot, size, key_bytes, now))
+        return OomCause(self._call("obstacles", slot, size, key_bytes, now))
 
     def cold_bytes(self, slot: int = 0) -> int:
         """Returns how many bytes a tenant can store without evicting a value that was read."""

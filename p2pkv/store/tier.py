@@ -7,13 +7,13 @@ from typing import Any, Final, NamedTuple
 
 from p2pkv.config import NodeConfig, default
 from p2pkv.disk.blocks import Disk
-from p2pkv.disk.folders import Testimony, open_disk
+from p2pkv.disk.folders import DiskTrustRecords, open_disk
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol.tenants import Tenants, slot_of
 from p2pkv.store.backlog import Counting, Job, steps_of
+from p2pkv.store.disk_admission import DiskAdmission
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts
-from p2pkv.store.prompts import Prompts
 from p2pkv.store.recovery import Lineage, Recovery
 
 GHOSTS_MAX: Final = 1 << 25
@@ -39,7 +39,7 @@ def disk_of(
     config: NodeConfig,
     cluster_id: str,
     buckets: int,
-    testimony: Testimony | None,
+    testimony: DiskTrustRecords | None,
     wipe: bool,
     tenants: Tenants,
 ) -> Disk | None:
@@ -91,7 +91,7 @@ class Tier:
         if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
             raise MemoryError("the disk tier could not allocate its memory or start its thread")
         self.loads = Loads(call, disk, memory_bytes)
-        self.prompts = Prompts(call, takes_new=not ghosts)
+        self.prompts = DiskAdmission(call, takes_new=not ghosts)
         self.threads = ThreadPool(LISTERS, "p2pkv-disk")
         """The thread pool for blocking ``disk`` calls."""
         self.settler = ThreadPool(1, "p2pkv-settle") if options.threaded else None

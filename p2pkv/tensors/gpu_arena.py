@@ -10,7 +10,7 @@ succeeds.
 
 In a vLLM worker, copies do not trigger registration. Instead, ``registrar.py`` registers each
 mapping ahead of use, from its first byte on. For a node with hundreds of GiB, that is estimated to
-take several minutes. So the worker registers a ``LastingMapping``, which stays valid across node
+take several minutes. So the worker registers a ``PersistentMapping``, which stays valid across node
 restarts as long as the node keeps the same pages.
 """
 
@@ -37,7 +37,7 @@ from p2pkv.host.forks import after_fork
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.cuda import GpuDriver, Runs
-from p2pkv.transport.lasting_mapping import LastingMapping
+from p2pkv.transport.persistent_mapping import PersistentMapping
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class Mapped(Protocol):
     view: memoryview
     pages_id: bytes
 
-    def map_lasting(self) -> LastingMapping: ...
+    def map_lasting(self) -> PersistentMapping: ...
 
     @property
     def taken(self) -> Callable[[], int]:

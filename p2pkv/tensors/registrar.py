@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median_high
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.host import SHM_DIRECTORY
 from p2pkv.host.free_memory import headroom
 from p2pkv.tensors import gpu_arena, staging
@@ -51,7 +52,7 @@ def gpus_of_host() -> int:
     return len(list(NVIDIA_DEVICES.glob("*:*"))) or GPUS_IF_UNKNOWN
 
 
-class StepPace:
+class StepThrottle:
     """Times one rank's steps, and computes the pause after the last step."""
 
     def __init__(self, timer: Callable[[], float]) -> None:
@@ -85,7 +86,7 @@ class StepPace:
             stop.wait(min(self.rest_s() or step() or POLL_S, POLL_S))
 
 
-def _unregister(pace: StepPace, *, needs_budget: bool = False) -> float | None:
+def _unregister(pace: StepThrottle, *, needs_budget: bool = False) -> float | None:
     """Unregisters one chunk of memory that no node will use again.
 
     Returns the following pause in seconds, or None if there is no such memory. With
@@ -126,7 +127,7 @@ class ArenaRegistrar:
     ) -> None:
         self._ops, self._device = client._ops, device
         self._bytes_max = (1 << 62) if bytes_max is None else bytes_max
-        self.pace = StepPace(timer)
+        self.pace = StepThrottle(timer)
         self._stopped = threading.Event()
         self._relieved: threading.Event | None = None
         self._thread: threading.Thread | None = None
@@ -214,3 +215,6 @@ class ArenaRegistrar:
                 size >> 20,
                 self._bytes_max >> 20,
             )
+
+
+keep_old_names(__name__)

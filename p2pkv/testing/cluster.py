@@ -33,7 +33,7 @@ import msgspec
 
 from p2pkv import ring
 from p2pkv.async_client import AsyncClient
-from p2pkv.chores.keying import tenant_versions
+from p2pkv.background.key_reload import tenant_versions
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError

@@ -49,7 +49,7 @@ from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.requests import Reply, Request, Source
 from p2pkv.protocol.scatter_gather import Parts, fill, flat, sizes_of
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.transport.lasting_mapping import LastingMapping, read_behind
+from p2pkv.transport.persistent_mapping import PersistentMapping, read_behind
 from p2pkv.transport.stream import inline_sizes, is_here
 
 log = logging.getLogger("p2pkv.client")
@@ -134,7 +134,7 @@ class SharedArena:
         ``boot``. Returns False on failure.
 
         While the mapping exists, a restarted node does not reuse memory which that boot handed to
-        clients (``store/lent_memory.py``).
+        clients (``store/stale_mappings.py``).
         """
         try:
             mapping_locks.hold(self._fd, boot)
@@ -151,10 +151,10 @@ class SharedArena:
         """Returns a second, read-only mapping, for the views that programs get. Raises OSError."""
         return _map_whole(self._fd, self.size).view().toreadonly()
 
-    def map_lasting(self) -> LastingMapping:
+    def map_lasting(self) -> PersistentMapping:
         """Returns a mapping that stays valid across node restarts while ``pages_id`` is unchanged.
         Raises OSError."""
-        return LastingMapping(self._fd, self.size, self.pages_id)
+        return PersistentMapping(self._fd, self.size, self.pages_id)
 
     def map_index(self, offset: int, size: int, ahead_ns: int | None) -> None:
         """Sets ``index``, or ``index_error``; without an index every read needs a request.

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
@@ -26,7 +27,7 @@ from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
-from p2pkv.protocol.requests import Answer, Lost, Reply, Request
+from p2pkv.protocol.requests import Lost, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport.client_connection import ClientConnection
 from p2pkv.transport.shared_memory import SharedArena
@@ -46,7 +47,7 @@ LATE_LOOK_NS: Final = SECOND_NS // 4
 connection."""
 
 
-class Lessor:
+class ViewConnection:
     """The connection by which views of one node's memory are acquired and released.
 
     Thread-safe. After ``end``, the connection stays open until its last view is dropped.
@@ -92,7 +93,7 @@ class Lessor:
         forked child then keeps the mapping that its inherited views point into."""
         return self.views > 0
 
-    def call(self, keys: list[bytes], deadline_ns: int) -> Answer:
+    def call(self, keys: list[bytes], deadline_ns: int) -> RequestResult:
         """Requests views of the values, and returns a reply that has them in ``values``.
 
         For a key that gets no view, ``values`` instead holds the connection's current view count,
@@ -268,4 +269,7 @@ class Lessor:
             self._end_if_unused()
 
 
-__all__ = ["Lessor"]
+__all__ = ["ViewConnection"]
+
+
+keep_old_names(__name__)

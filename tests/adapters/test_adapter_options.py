@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.lmcache.options import Options
-from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.options import described
 from p2pkv.adapters.vllm import options as vllm_options
 from p2pkv.errors import ConfigError, Stalled
@@ -65,7 +65,9 @@ def test_options_without_effect_are_told(caplog: pytest.LogCaptureFixture) -> No
 
 
 def test_each_cause_of_a_failed_load_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    Notices(logging.getLogger("loads")).tell_loads([8, None, 3, Stalled("fenced"), None], [8] * 5)
+    FailureLog(logging.getLogger("loads")).tell_loads(
+        [8, None, 3, Stalled("fenced"), None], [8] * 5
+    )
     causes = [line.split(": ")[1] for line in caplog.messages]
     assert causes == ["fenced", "it is not there any more", "it has 3 bytes, not 8"]
 

@@ -1,12 +1,12 @@
 """When a hit is worth loading."""
 
-from p2pkv.adapters.cache.pace import LOAD_KEPT_NS, Pace
+from p2pkv.adapters.cache.cost_model import LOAD_KEPT_NS, CostModel
 from p2pkv.clock import SECOND_NS
 
 
-def pace_with(*load_seconds: float) -> Pace:
+def pace_with(*load_seconds: float) -> CostModel:
     """Of an engine that stores ten blocks a second after it missed them."""
-    pace = Pace()
+    pace = CostModel()
     for at in range(0, 3 * SECOND_NS, SECOND_NS):
         pace.missed(range(10), at)
         pace.missed(range(10), at + SECOND_NS - 1)  # another request with the same prompt
@@ -38,7 +38,7 @@ def test_local_and_remote_loads_say_nothing_of_each_other() -> None:
 
 def test_the_time_in_a_queue_does_not_pass_for_computing() -> None:
     """200 prompts of ten blocks miss at once, and the engine computes eight in each second."""
-    pace, prompts = Pace(), [range(first, first + 10) for first in range(0, 2000, 10)]
+    pace, prompts = CostModel(), [range(first, first + 10) for first in range(0, 2000, 10)]
     for prompt in prompts:
         pace.missed(prompt, 0)
     for number, prompt in enumerate(prompts):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from p2pkv import clock, errors
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.mooncake import options
 from p2pkv.adapters.mooncake.codes import (
     ErrorCode,
@@ -20,7 +21,6 @@ from p2pkv.adapters.mooncake.codes import (
     sizes,
 )
 from p2pkv.adapters.mooncake.memory import BufferHandle, check_mapped
-from p2pkv.adapters.notices import Notices
 from p2pkv.commands.mooncake import environment
 from p2pkv.config import ClientConfig, build, load
 from p2pkv.errors import ConfigError, InvalidArgument
@@ -230,7 +230,7 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
 ) -> None:
     now = [10**12]
     monkeypatch.setattr(clock, "monotonic", lambda: now[0])
-    notices = Notices(logging.getLogger("notices"), every_ns=100)
+    notices = FailureLog(logging.getLogger("notices"), every_ns=100)
     for _ in range(5):
         notices.tell("get", "Unreachable", "no route")
     notices.tell("get", "Stalled", "fenced")
@@ -249,7 +249,7 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
 
 
 def test_kinds_of_trouble_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
-    notices = Notices(logging.getLogger("notices"))
+    notices = FailureLog(logging.getLogger("notices"))
     for i in range(1000):
         notices.tell("get", f"kind {i}", "text")
     assert len(notices._logged) <= 256

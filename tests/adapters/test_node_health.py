@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.adapters.nodes.health import NodeHealth, NodeState
+from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers, NodeState
 from p2pkv.clock import MILLISECOND_NS as MS
 from p2pkv.config import CacheConfig
 
@@ -16,7 +16,7 @@ CONFIG = CacheConfig(failures_max=2, open_first_s=0.1, open_last_s=1.0)
 
 def after(*events, seed=1):
     """A state stands for a failure that leads to it, and a list for a success of that kind."""
-    health = NodeHealth(CONFIG, Random(seed))
+    health = CircuitBreakers(CONFIG, Random(seed))
     for event in events:
         if isinstance(event, list):
             health.answered(["a", "unknown"], *event)

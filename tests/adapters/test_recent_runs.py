@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.recent import KEPT_NS, RecentRuns
 from p2pkv.adapters.placement.search_plan import Search
@@ -14,7 +14,7 @@ SHARD = BlockKeys(Fingerprint(model="m", dtype="d", block_tokens=16, layout="l")
 
 
 def test_expired_runs_take_no_memory():
-    recent, found = RecentRuns(), Whereabouts()
+    recent, found = RecentRuns(), BlockLocations()
     found.found[0] = 1
     for number in range(100):
         chain, now = Chain([SHARD], [b"%32d" % number], 1), number * KEPT_NS // 10
@@ -29,9 +29,9 @@ def test_expired_runs_take_no_memory():
 )
 def test_a_conversation_on_another_host_is_not_taken_for_a_shared_prefix(prompts, recalled):
     """Only its lookups keep it from being evicted there."""
-    recent, found = RecentRuns(), Whereabouts()
+    recent, found = RecentRuns(), BlockLocations()
     found.found[0] = 1
     for letters in prompts:
         chain = Chain([SHARD], [letter.encode() * 32 for letter in letters], 1)
         recent.note(Search(chain, range(len(letters)), found), OwnHomes(), 0)
-    assert recent.recall(chain, 1, Whereabouts(), 0) == recalled
+    assert recent.recall(chain, 1, BlockLocations(), 0) == recalled

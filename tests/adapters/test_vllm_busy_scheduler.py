@@ -21,7 +21,7 @@ from vllmside import (
 )
 
 from p2pkv.adapters.cache import CacheConfig
-from p2pkv.adapters.cache.pace import LOAD_KEPT_NS, Pace
+from p2pkv.adapters.cache.cost_model import LOAD_KEPT_NS, CostModel
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
@@ -30,7 +30,7 @@ from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import FRESH_NS, FRESH_TOKENS
 from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, TOKENS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
-from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, Saving
+from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, InFlightSaves
 from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
@@ -343,7 +343,7 @@ def test_short_prompts_that_share_the_last_step_of_a_long_one_pay_their_part(ove
 
 @pytest.mark.parametrize(("seconds", "pays"), [(3.0, False), (0.5, True)])
 def test_one_load_tells_whether_a_slow_link_is_still_slow(seconds, pays):
-    pace = Pace()
+    pace = CostModel()
     for _ in range(3):
         pace.computed(100, 1.0)
         pace.loaded(100, 100, 3.0, 0)
@@ -353,7 +353,7 @@ def test_one_load_tells_whether_a_slow_link_is_still_slow(seconds, pays):
 
 
 def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
-    pace = Pace()
+    pace = CostModel()
     for blocks in [*[4] * 20, 500, *[4] * 100]:
         pace.computed(blocks, 0.025 + blocks * 0.001)
     assert pace.budget_s(500) == pytest.approx(0.545)
@@ -509,7 +509,7 @@ def test_slow_saves_give_way_to_requests_and_prompts_lose_their_end():
 
 
 def test_write_backs_neither_use_nor_obey_the_limit_of_slow_saves():
-    saving = Saving(HeldBlocks(Pool(1000), 1, 0.25))
+    saving = InFlightSaves(HeldBlocks(Pool(1000), 1, 0.25))
     saving.hold_for_write_back(list(range(200)))
     saving.ended({}, is_behind=True)
     saving.begin_step(lacks_blocks=True)

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.adapters.vllm.identity import distrust
-from p2pkv.adapters.vllm.identity.distrust import DistrustedBlocks
+from p2pkv.adapters.vllm.identity import taint
+from p2pkv.adapters.vllm.identity.taint import TaintedBlocks
 
 
 def request(text):
@@ -35,7 +35,7 @@ def cached():
 
 @pytest.fixture
 def blocks(cached):
-    return DistrustedBlocks(cached.__contains__)
+    return TaintedBlocks(cached.__contains__)
 
 
 def test_a_mark_goes_with_its_block(blocks, cached):
@@ -73,8 +73,8 @@ def test_marks_do_not_pile_up(blocks, cached):
 
 
 def test_marks_stay_in_an_engine_whose_caches_cannot_be_seen(monkeypatch):
-    monkeypatch.setattr(distrust, "LASTING_MARKS_MAX", 1)
-    blocks = DistrustedBlocks()
+    monkeypatch.setattr(taint, "LASTING_MARKS_MAX", 1)
+    blocks = TaintedBlocks()
     hand_over(blocks, "abc")
     assert sources(blocks, "abcx")
     assert not sources(blocks, "zx")

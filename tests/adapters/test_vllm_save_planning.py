@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from vllmside import BLOCK, FINGERPRINT, FULL, PLAIN, Pool, Store, chain, request, scheduling_of
 
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.placement.offers import OfferSender
+from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, ByContent
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.patches import DIGEST
-from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, OtherConnector, Proofs
+from p2pkv.adapters.vllm.scheduler.output_saving import OutputHistory
 from p2pkv.adapters.vllm.tally import Tally
 
 WINDOW = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda end: max(0, end - 2 * BLOCK + 1))
@@ -126,15 +126,17 @@ def test_a_disk_is_offered_the_prompt_when_it_is_saved_and_later_the_answer(monk
     def submit(_, describe, declined):
         offered.append([key for span in describe().spans for key in span.keys()])  # noqa: SIM118
 
-    monkeypatch.setattr(OfferSender, "are_wanted", True)
-    monkeypatch.setattr(OfferSender, "submit", submit)
+    monkeypatch.setattr(DiskAdmissionSender, "are_wanted", True)
+    monkeypatch.setattr(DiskAdmissionSender, "submit", submit)
     engine = Engine(windowed())
     engine.serve(prompt(chain(10)), chain(16))
     full, window = (engine.scheduling._keys.of(group, chain(16)) for group in (FULL, WINDOW))
     assert offered[0] == full[:10] + window[7:10]
     assert offered[-1] == full + window[7:10] + window[14:]
     offered.clear()
-    monkeypatch.setattr(OfferSender, "submit", lambda _, __, declined: offered.append(declined()))
+    monkeypatch.setattr(
+        DiskAdmissionSender, "submit", lambda _, __, declined: offered.append(declined())
+    )
     Engine(windowed()).serve(prompt(chain(10)), chain(16))
     assert len(offered) == 1, "a declined prompt gets no second chance"
 
@@ -226,10 +228,10 @@ def test_a_new_conversation_goes_by_the_recent_answers_of_others():
 
 
 def test_neither_a_repeated_prompt_nor_a_shared_one_counts_as_a_dropped_answer():
-    history, system = AnswerHistory(), chain(4)
+    history, system = OutputHistory(), chain(4)
     history.ended(system + chain(3, 1), prompt=4, reused=0)
     assert history.will_return(system)
-    history = AnswerHistory()
+    history = OutputHistory()
     history.ended(system + chain(3, 1), prompt=4, reused=4)
     assert history.will_return(system + chain(5, 2))
 

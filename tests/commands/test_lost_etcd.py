@@ -18,7 +18,7 @@ from p2pkv.commands.hosts import etcd_log, own_etcd, services, settings
 from p2pkv.commands.output import FAILED, USAGE
 from p2pkv.config import host_files, replace
 from p2pkv.etcd_server import find_etcd
-from p2pkv.lifecycle.noting import LocalCopy
+from p2pkv.lifecycle.metadata_backup import LocalCopy
 from p2pkv.protocol import tenants
 from p2pkv.testing.waiting import wait_for
 

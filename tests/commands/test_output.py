@@ -14,7 +14,7 @@ from p2pkv.commands.tables import FittedTable
 from p2pkv.monitoring.logs import TextFormatter
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import NODE_METRICS, overview
-from p2pkv.monitoring.reports import NodeAnswer
+from p2pkv.monitoring.reports import NodeResponse
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.types import Member
 
@@ -24,7 +24,7 @@ NAMES = ["gpu-node-17", "ip-10-0-1-23.eu-central-1.compute.internal", "n" * 64]
 def cluster_of(name):
     labels = {"serving": "true", "version": "0.3.0"}
     stats = NodeStats(Member(name, 1), labels, dict.fromkeys(NODE_METRICS, 123_456))
-    return overview(Observation("x", None, {"tcp://10.0.1.23:7400": NodeAnswer(stats)}))
+    return overview(Observation("x", None, {"tcp://10.0.1.23:7400": NodeResponse(stats)}))
 
 
 def drawn(what, width):

@@ -389,7 +389,7 @@ def test_it_counts_only_if_etcd_has_its_receipt_or_a_later_one(paths, receipt, k
     fill(paths)
     folders.keep_receipt(paths[1], 7)
     for told in (receipt, 7):
-        with opened(paths, testimony=folders.Testimony(told, b"another disk")) as disk:
+        with opened(paths, testimony=folders.DiskTrustRecords(told, b"another disk")) as disk:
             assert content(disk) == kept
 
 
@@ -400,7 +400,7 @@ def test_denied_access_to_its_records_in_etcd_erases_nothing(paths):
     folders.keep_receipt(paths[0], 7)
     with pytest.raises(ConfigError, match=r"denies access to \S+:disk/"):
         opened(paths, testimony=None, wipe_unfit=True)
-    with opened(paths, testimony=folders.Testimony(7)) as disk:
+    with opened(paths, testimony=folders.DiskTrustRecords(7)) as disk:
         assert content(disk) == VALUES
     with opened(paths, testimony=None, wipe=True) as disk:
         assert not content(disk)

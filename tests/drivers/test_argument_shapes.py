@@ -19,7 +19,7 @@ from ways import KIB, MIB, a_node
 import p2pkv
 from p2pkv import AsyncClient, BatchError, Client, ClientConfig, InvalidArgument, NodeThread
 from p2pkv.config import Limits
-from p2pkv.drivers import async_driver, direct
+from p2pkv.drivers import async_driver, fast_path
 from p2pkv.errors import OutOfRange, TooLarge
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.piece_tables import PieceTable
@@ -100,8 +100,8 @@ def kv(request: pytest.FixtureRequest, node: NodeThread) -> Iterator[Counted]:
     )
     with pytest.MonkeyPatch.context() as patch:
         # The native call waits for every answer, so the counts do not depend on the machine's load.
-        patch.setitem(direct.BLOCKING, "sleep_ns", 10**10)
-        patch.setitem(direct.ON_A_LOOP, "sleep_ns", 10**10)
+        patch.setitem(fast_path.BLOCKING, "sleep_ns", 10**10)
+        patch.setitem(fast_path.ON_A_LOOP, "sleep_ns", 10**10)
         patch.setattr(async_driver, "TIME_SLICE_NS", 10**10)
         kv = Counted(config, kind)
         wait_for(lambda: kv.put("warm", b"up") and kv.calls <= CALLS_MAX, "a data connection")

@@ -20,10 +20,10 @@ from ways import KIB, MIB, Blocking
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import BatchError, Client, ClientConfig, errors, ring
-from p2pkv.drivers import direct
+from p2pkv.drivers import fast_path
 from p2pkv.operations.calls import Operations
 from p2pkv.protocol import payloads, wire
-from p2pkv.protocol.requests import Begun
+from p2pkv.protocol.requests import PartialResult
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.stream import configure, message
@@ -120,12 +120,12 @@ blocking = pytest.mark.parametrize("kv", ["blocking"], indirect=True)
 
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 3_000_000)
+    monkeypatch.setitem(fast_path.BLOCKING, "sleep_ns", 3_000_000)
 
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 5_000_000_000)
+    monkeypatch.setitem(fast_path.BLOCKING, "sleep_ns", 5_000_000_000)
 
 
 def all_calls(kv: Any, before: Callable[[], object] = lambda: None, size: int = 40_000) -> None:
@@ -338,7 +338,7 @@ def test_no_interrupt_costs_a_connection(
     way: str, a: Owner, b: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if way == "begun":
-        monkeypatch.setattr(direct, "_wait_ns", lambda _: 0)
+        monkeypatch.setattr(fast_path, "_wait_ns", lambda _: 0)
     a.table = b.table = table_of(a.endpoint, b.endpoint)
     with Client(seeds=a.endpoint, timeout=10, connections_max=1) as kv:
         put = kv.put_from if way == "operation" else kv.put
@@ -383,11 +383,11 @@ def test_a_busy_thread_beside_them_changes_no_byte(patient: None, kv: Any) -> No
 
 
 def test_what_an_index_left_is_merged_by_its_places() -> None:
-    rest = Begun([None, b"c", None], [0], [("owner", [2])])
-    assert direct._merged([None, b"b", None, None], [0, 2, 3], rest) == Begun(
+    rest = PartialResult([None, b"c", None], [0], [("owner", [2])])
+    assert fast_path._merged([None, b"b", None, None], [0, 2, 3], rest) == PartialResult(
         [None, b"b", b"c", None], [0], [("owner", [3])]
     )
-    assert direct._merged([b"a", None], [1], [b"b"]) == [b"a", b"b"]
+    assert fast_path._merged([b"a", None], [1], [b"b"]) == [b"a", b"b"]
 
 
 def test_options_reach_the_nodes(kv: Any, a: Owner) -> None:

@@ -269,7 +269,7 @@ def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
         from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
         from vllm.v1.kv_hints import KvHintsEnvelope
 
-        from p2pkv.adapters.placement import finding
+        from p2pkv.adapters.placement import lookup
 
         def marked():
             for call in spy.mock_calls:
@@ -281,7 +281,7 @@ def test_a_fetch_is_sent_to_the_store_when_its_request_arrives(cluster, engine):
         cache, given = adapter_of(llm)._cache, msgspec.convert(hints, KvHintsEnvelope)
         with (
             mock.patch.object(cache, "present", wraps=cache.present) as spy,
-            mock.patch.object(finding, "states_of", wraps=finding.states_of) as index,
+            mock.patch.object(lookup, "states_of", wraps=lookup.states_of) as index,
         ):
             llm.llm_engine.add_request("waits", prompt(), vllm_forks.greedy(1), kv_hints=given)
             (request,) = core_of(llm).scheduler.requests.values()

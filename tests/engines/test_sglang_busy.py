@@ -20,7 +20,7 @@ from clusters import Cluster
 from sglang_engine import Engine, as_in_the_manual, tiny_model_of
 from sglang_pages import PATIENCE
 
-from p2pkv.adapters.sglang.offers import QUIET_S
+from p2pkv.adapters.sglang.disk_admission import QUIET_S
 from p2pkv.engine_versions import version_of
 from p2pkv.testing.waiting import wait_for
 

@@ -161,7 +161,7 @@ def test_a_disk_with_a_spent_budget_takes_a_prompt_of_all_ranks(etcd: Any, tmp_p
             (node,) = both[0].storage._cache.client.stats().values()
             return node.figures["disk_written_total"]
 
-        with mock.patch.object(locator.RankOffers, "add"):
+        with mock.patch.object(locator.RankDiskAdmission, "add"):
             save_two_batches("spends the budget")
         for survey in (rank.storage._cache.survey for rank in both):
             wait_for(lambda survey=survey: survey.ask() or survey.behind)

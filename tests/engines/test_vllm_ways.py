@@ -23,8 +23,8 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import local_copies
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.drivers import direct
-from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers import fast_path
+from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
@@ -211,9 +211,9 @@ def test_a_local_hit_takes_one_native_call_and_is_counted(
 def test_a_local_value_that_changes_is_fetched_again_or_ends_the_hit(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
-    copy, changing = Published.copy, BlockKeys(FINGERPRINT, 1).of(CHAIN)[3]
+    copy, changing = LocalIndexes.copy, BlockKeys(FINGERPRINT, 1).of(CHAIN)[3]
 
-    def torn(self: Published, keys: list[bytes], *more: Any) -> list[Any]:
+    def torn(self: LocalIndexes, keys: list[bytes], *more: Any) -> list[Any]:
         sizes = copy(self, keys, *more)
         if changing in keys:
             layers[0][LOADED[3], 1], sizes[keys.index(changing)] = 0xFF, None
@@ -221,7 +221,7 @@ def test_a_local_value_that_changes_is_fetched_again_or_ends_the_hit(
                 cache.client.delete(changing)
         return sizes
 
-    monkeypatch.setattr(Published, "copy", torn)
+    monkeypatch.setattr(LocalIndexes, "copy", torn)
     with local_hit(cache) as (worker, layers):
         monkeypatch.setattr(local_copies, "SLICE_BYTES", 2 * worker._largest.block_bytes)
         end = 3 if is_gone else 5
@@ -235,13 +235,13 @@ def test_a_local_value_that_changes_is_fetched_again_or_ends_the_hit(
 def test_a_short_local_load_passes_a_long_one(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    copy, passed = Published.copy, threading.Event()
+    copy, passed = LocalIndexes.copy, threading.Event()
 
-    def slow_if_long(self: Published, keys: list[bytes], *more: Any) -> list[Any]:
+    def slow_if_long(self: LocalIndexes, keys: list[bytes], *more: Any) -> list[Any]:
         assert len(keys) == 2 or passed.wait(60)
         return copy(self, keys, *more)
 
-    monkeypatch.setattr(Published, "copy", slow_if_long)
+    monkeypatch.setattr(LocalIndexes, "copy", slow_if_long)
     with local_hit(cache) as (worker, _):
         short = transfer([6])._replace(request="short")
         worker.start_loads(StepPlan(FINGERPRINT, [transfer(LOADED), short], []))
@@ -312,7 +312,7 @@ def test_100_blocks_of_80_layers_take_one_copy_or_few_kernels(
     from connector import vllm_blocks
 
     # The native call waits for every answer, so the counts do not depend on the machine's load.
-    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 10**10)
+    monkeypatch.setitem(fast_path.BLOCKING, "sleep_ns", 10**10)
     engine = vllm_blocks.Engine(shards=8, shrink=64)
     for _ in range(10):  # A batch takes more calls while the client connects, or renews its ring.
         counts = vllm_blocks.count(cache, engine)

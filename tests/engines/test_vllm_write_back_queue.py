@@ -5,13 +5,13 @@ import random
 import pytest
 from vllmside import BLOCK, PLAIN, request
 
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, StoreState
 from p2pkv.adapters.vllm.metadata import Ageing, Run
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.late_saves import STEP_BLOCKS_MAX, LateSaves
-from p2pkv.adapters.vllm.scheduler.saving import Saving
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.write_back_selection import STEP_BLOCKS_MAX, WriteBackSelector
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
 from p2pkv.protocol.wire import Touching
 
@@ -23,7 +23,7 @@ class Cache:
         from vllm.v1.core.block_pool import BlockPool
 
         self.pool, self.chance = BlockPool(blocks + 1, True, 16), random.Random(0)
-        self.late, self.held = LateSaves(self.pool), HeldBlocks(self.pool, 1, 0.25)
+        self.late, self.held = WriteBackSelector(self.pool), HeldBlocks(self.pool, 1, 0.25)
         self.contents = {}
 
     def compute(self, count):
@@ -67,17 +67,17 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
 
 def test_new_requests_leave_room_for_a_write_back_while_many_short_ones_run():
     cache, policy = Cache(200), Policy(200 * BLOCK, BLOCK)
-    saving, policy.store = Saving(cache.held), StoreState.FULL
+    saving, policy.store = InFlightSaves(cache.held), StoreState.FULL
     ageing = Ageing(Touching.SAVED_LATE, 1, {})
-    write_backs = WriteBacks(cache.late, policy, saving, PLAIN, Pace(), ageing)
-    running = {Tracked(request(4 * BLOCK), computed=4): cache.compute(4) for _ in range(50)}
+    write_backs = WriteBacks(cache.late, policy, saving, PLAIN, CostModel(), ageing)
+    running = {RequestState(request(4 * BLOCK), computed=4): cache.compute(4) for _ in range(50)}
     for tracked in running:
         write_backs.admitted(tracked)
     while not saving.planned:
         tracked, blocks = running.popitem()
         write_backs.released(tracked)
         cache.finish(blocks)
-        assert write_backs.must_wait(Tracked(request(4 * BLOCK)), (), 200)
+        assert write_backs.must_wait(RequestState(request(4 * BLOCK)), (), 200)
         write_backs.step(0, is_prefill=False)
     assert len(running) > 40
 

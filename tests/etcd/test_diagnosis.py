@@ -7,31 +7,41 @@ import logging
 import pytest
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.etcd.diagnosis import Against, EtcdTrouble, explain, refusal
+from p2pkv.etcd.diagnosis import EtcdDiagnosis, EtcdFailureCause, explain, refusal
 from p2pkv.etcd.outage_log import Outage
 
 LEARNER = "etcdserver: rpc not supported for learner"
-DOWN = EtcdTrouble("refused")
+DOWN = EtcdDiagnosis("refused")
 NO_SPACE = explain("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 
 
 @pytest.mark.parametrize(
     ("code", "details", "against", "remedy"),
     [
-        ("FAILED_PRECONDITION", LEARNER, Against.ENDPOINT, "etcd.endpoints"),
-        ("UNAVAILABLE", LEARNER, Against.ENDPOINT, "etcd.endpoints"),
-        ("UNIMPLEMENTED", "unknown service", Against.ENDPOINT, "is it etcd?"),
-        ("INVALID_ARGUMENT", "etcdserver: user name is empty", Against.USER, "etcd.user"),
-        ("PERMISSION_DENIED", "etcdserver: permission denied", Against.USER, "/p2pkv/"),
-        ("RESOURCE_EXHAUSTED", "etcdserver: too many requests", Against.LOAD, "overloaded"),
-        ("DATA_LOSS", "etcdserver: corrupt cluster", Against.CLUSTER, "alarm list"),
-        ("INVALID_ARGUMENT", "etcdserver: duplicate key given", Against.REQUEST, ""),
-        ("UNKNOWN", "what is this", Against.NOTHING, ""),
-        ("UNAVAILABLE", "last error: (TSI_DATA_CORRUPTED)", Against.ADDRESS, "etcd.cert_file"),
+        ("FAILED_PRECONDITION", LEARNER, EtcdFailureCause.ENDPOINT, "etcd.endpoints"),
+        ("UNAVAILABLE", LEARNER, EtcdFailureCause.ENDPOINT, "etcd.endpoints"),
+        ("UNIMPLEMENTED", "unknown service", EtcdFailureCause.ENDPOINT, "is it etcd?"),
+        ("INVALID_ARGUMENT", "etcdserver: user name is empty", EtcdFailureCause.USER, "etcd.user"),
+        ("PERMISSION_DENIED", "etcdserver: permission denied", EtcdFailureCause.USER, "/p2pkv/"),
+        (
+            "RESOURCE_EXHAUSTED",
+            "etcdserver: too many requests",
+            EtcdFailureCause.LOAD,
+            "overloaded",
+        ),
+        ("DATA_LOSS", "etcdserver: corrupt cluster", EtcdFailureCause.CLUSTER, "alarm list"),
+        ("INVALID_ARGUMENT", "etcdserver: duplicate key given", EtcdFailureCause.REQUEST, ""),
+        ("UNKNOWN", "what is this", EtcdFailureCause.NOTHING, ""),
+        (
+            "UNAVAILABLE",
+            "last error: (TSI_DATA_CORRUPTED)",
+            EtcdFailureCause.ADDRESS,
+            "etcd.cert_file",
+        ),
     ],
 )
 def test_an_error_says_whom_it_speaks_against_and_the_way_out(
-    code: str, details: str, against: Against, remedy: str
+    code: str, details: str, against: EtcdFailureCause, remedy: str
 ) -> None:
     trouble = explain(code, details)
     assert trouble.against is against

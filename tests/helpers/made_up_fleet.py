@@ -10,7 +10,7 @@ import zmq
 
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import NODE_METRICS
-from p2pkv.monitoring.reports import Event, NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import Event, NodeReport, NodeResponse
 from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Restart, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
@@ -53,7 +53,7 @@ def fleet(count, away=0, how="silent", endpoints=None):
         view.boots[member.node] = 1
         if n < len(present) or how == "silent":
             view.nodes[member.node] = NodeRecord(boot=1, control=(endpoint,))
-            answers[endpoint] = NodeAnswer(None, "no answer in time")
+            answers[endpoint] = NodeResponse(None, "no answer in time")
         elif how == "restarting":
             view.restarts[member.node] = Restart(boot=1, until=time.time() + 10 * (count - n))
         if n < len(present):
@@ -66,7 +66,7 @@ def fleet(count, away=0, how="silent", endpoints=None):
                 events=events,
             )
             stats = wire.NodeStats(member, labels, dict(FIGURES))
-            answers[endpoint] = NodeAnswer(stats, report=report)
+            answers[endpoint] = NodeResponse(stats, report=report)
     return Observation("default", view, answers, time=time.time())
 
 

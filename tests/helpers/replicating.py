@@ -17,9 +17,9 @@ from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.replicas.learning import Learning
 from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replicas.quorum_leases import QuorumLeases
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.replicas.state_machine import Journal
@@ -81,7 +81,7 @@ class Node:
             wake=lambda: self.wake(),
         )
         self.replicas = self.journal.replicas
-        self.learning = Learning(self.store, self.replicas)
+        self.learning = SnapshotReceiver(self.store, self.replicas)
         self.contact_ns = cluster.now
         """With etcd, as far as promises go."""
         self.quorum_leases = QuorumLeases(

@@ -24,7 +24,6 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import (
     DECLINED,
-    Answer,
     Exchange,
     Lost,
     Operation,
@@ -32,6 +31,7 @@ from p2pkv.protocol.requests import (
     Peer,
     Reply,
     Request,
+    RequestResult,
     note_lost,
 )
 from p2pkv.protocol.scatter_gather import flat
@@ -564,11 +564,11 @@ class SimCluster:
             if not self.later:
                 self._deliver_late()
 
-    def exchange(self, effect: Exchange) -> list[Answer]:
+    def exchange(self, effect: Exchange) -> list[RequestResult]:
         there = self.now + self.random.randrange(MILLISECOND_NS)
         deadline_ns = effect.given_up_ns(self.now)
         self.now = max(self.now, min(there, deadline_ns))
-        answers: list[Answer] = []
+        answers: list[RequestResult] = []
         cut: dict[Peer, tuple[Request, bool]] = {}
         """By node the CANCEL that it did not get (yet), and whether that is late."""
         for request in effect.requests:
@@ -583,7 +583,7 @@ class SimCluster:
             self.now = max(self.now, deadline_ns)
         return answers
 
-    def _send(self, request: Request, deadline_ns: int) -> Answer:
+    def _send(self, request: Request, deadline_ns: int) -> RequestResult:
         if self.now >= deadline_ns:
             return Lost("no answer", deadline=True)
         member = self._member_of(request.to)
@@ -601,7 +601,7 @@ class SimCluster:
             self.unanswered.update(keys)
         return answer
 
-    def _send_behind(self, request: Request, cancel: Request, late: bool) -> Answer:
+    def _send_behind(self, request: Request, cancel: Request, late: bool) -> RequestResult:
         """Sends a request behind a CANCEL, so that it gets no further than the CANCEL did."""
         member = self._member_of(request.to)
         if member is None or not cancel.sent or request.in_place:
@@ -614,7 +614,7 @@ class SimCluster:
             self.late.append((member.member, request))
         return Lost("connection lost")
 
-    def _through(self, member: SimMember, request: Request, trouble: Mishaps) -> Answer:
+    def _through(self, member: SimMember, request: Request, trouble: Mishaps) -> RequestResult:
         chance = self.random.random
         if chance() < trouble.lost:
             return Lost("connection lost")

@@ -10,9 +10,9 @@ from typing import Any
 
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.cache.backlog import BacklogLimits
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.cache.job_pool import Job, JobPool, StorePool
 from p2pkv.adapters.cache.load_pool import LoadPool
-from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.keys import Fingerprint
@@ -199,7 +199,7 @@ def scheduling_of(
     layers: LayerGroups = PLAIN,
     ranks: int = 1,
     names: BlockNames | None = None,
-    pace: Pace | None = None,
+    pace: CostModel | None = None,
     **roles: Any,
 ) -> ConnectorScheduler:
     def keys(fingerprint: Fingerprint) -> SequenceKeys:
@@ -207,7 +207,7 @@ def scheduling_of(
         return SequenceKeys(fingerprint, layers, shards, options.blocks_per_group)
 
     held_blocks, names = HeldBlocks(pool, ranks, 0.5), names or BlockNames(layers.hash_tokens)
-    pace = pace or Pace()
+    pace = pace or CostModel()
     return ConnectorScheduler(
         lookups, options, layers, keys, FINGERPRINT, held_blocks, names, pace, **roles
     )

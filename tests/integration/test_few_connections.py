@@ -19,7 +19,7 @@ from p2pkv.adapters.nodes import hosts, survey
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.async_client import AsyncClient
 from p2pkv.clock import seconds
-from p2pkv.drivers import blocking_driver, channel, surplus
+from p2pkv.drivers import blocking_driver, channel, idle_connections
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.testing.waiting import wait_for
@@ -118,7 +118,7 @@ def test_a_rank_keeps_its_last_connections_and_those_for_blocks(engine, kv):
 
 
 def test_a_client_gives_idle_connections_back(cluster, kv, monkeypatch):
-    monkeypatch.setattr(surplus, "IDLE_NS", seconds(0.1))
+    monkeypatch.setattr(idle_connections, "IDLE_NS", seconds(0.1))
     monkeypatch.setattr(blocking_driver, "UNUSED_S", 0.1)
     with cluster.client(path="tcp") as client:
         assert all(client.batch_exists(KEYS))
@@ -127,7 +127,7 @@ def test_a_client_gives_idle_connections_back(cluster, kv, monkeypatch):
 
 
 async def test_an_asyncio_client_gives_idle_connections_back(cluster, kv, monkeypatch):
-    monkeypatch.setattr(surplus, "IDLE_NS", seconds(0.1))
+    monkeypatch.setattr(idle_connections, "IDLE_NS", seconds(0.1))
     async with AsyncClient.from_config(cluster.client_config(path="tcp")) as client:
         assert all(await client.batch_exists(KEYS))
         await asyncio.to_thread(wait_for, lambda: not client._driver._channel.peers, "closed")

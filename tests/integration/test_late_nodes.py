@@ -66,7 +66,7 @@ def put_and_read_from_backup(kv: Any, cluster: Cluster, key: str, value: bytes) 
 def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
     kv: Any, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    monkeypatch.setattr(node_health.LatencyEstimate, "overdue_ns", lambda *_: 20 * SECOND_NS)
     key, value, target = cluster.key_of("n0"), b"v" * 300_000, bytearray(300_000)
     put_and_read_from_backup(kv, cluster, key, value)
     router_of(kv).hedging.rests = {}
@@ -85,7 +85,7 @@ def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
 def test_a_late_answer_still_tells_that_the_ring_has_changed(
     kv: Any, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    monkeypatch.setattr(node_health.LatencyEstimate, "overdue_ns", lambda *_: 20 * SECOND_NS)
     key, router, heard = cluster.key_of("n0"), router_of(kv), []
     put_and_read_from_backup(kv, cluster, key, b"v")
     router.hedging.rests = {}
@@ -104,7 +104,7 @@ def test_a_late_answer_still_tells_that_the_ring_has_changed(
 def test_gets_go_around_a_node_that_sends_slowly(
     etcd: EtcdCluster, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_health.Usual, "overdue_ns", lambda *_: 20 * SECOND_NS)
+    monkeypatch.setattr(node_health.LatencyEstimate, "overdue_ns", lambda *_: 20 * SECOND_NS)
     monkeypatch.setattr(DataConnection, "silence_ns", lambda *_: 0)
     monkeypatch.setattr("p2pkv.operations.hedging.WATCH_BATCHES", 1)
     monkeypatch.setattr("flipping.CHUNK_BYTES", 4096)
@@ -187,7 +187,7 @@ def test_ranges_and_what_was_prefetched_come_from_the_near_cache(
 def test_a_cache_declines_hits_that_are_slower_than_its_engine(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, speed: int, hits: int
 ) -> None:
-    monkeypatch.setattr("p2pkv.adapters.cache.pace.MARGIN_S", 0)
+    monkeypatch.setattr("p2pkv.adapters.cache.cost_model.MARGIN_S", 0)
     config = CacheConfig(lookup_timeout_s=20.0, compute_bytes_per_s=speed)
     with Cache(cluster.client(), config, owned=True) as cache:
         cache.client.put("k", bytes(100))
@@ -212,7 +212,7 @@ def test_a_cache_prefetches_from_disk_and_tells_what_that_would_bring_too_late(
             cluster.wait(lambda: not figure(cache.client, "disk_writes_waiting"), "all is written")
         assert cache.match(keys[:1]) == 1
         cluster.wait(lambda: figure(cache.client, "disk_loaded_total"), "it comes up without a get")
-        monkeypatch.setattr("p2pkv.adapters.cache.pace.Pace.budget_s", lambda *_: 0.001)
+        monkeypatch.setattr("p2pkv.adapters.cache.cost_model.CostModel.budget_s", lambda *_: 0.001)
         why = cache.why_miss(keys[cache.match(keys)])
         assert (why.reason, "on disk" in why.text) == (Reason.LATE, True)
         assert "neither memory nor disk" in cache.why_miss("other").text

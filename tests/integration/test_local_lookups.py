@@ -34,7 +34,7 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, Matcher
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.testing.waiting import wait_for
 
@@ -67,7 +67,7 @@ class Engine:
     def begin(self, names, own=0, hinted=0, **fields):
         """Returns the lookup of a request that has just arrived."""
         tokens = len(names) * BLOCK + 1
-        tracked = Tracked(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
+        tracked = RequestState(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
         tracked.hinted_tokens = hinted * BLOCK
         self.matcher.look_ahead(tracked, clock.monotonic(), own * BLOCK, is_due=True)
         return tracked.lookups.under_way

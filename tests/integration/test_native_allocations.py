@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from clusters import Cluster
 
-from p2pkv.drivers import direct
+from p2pkv.drivers import fast_path
 from p2pkv.drivers.transfers import SharedTransfers
 from p2pkv.testing.waiting import wait_for
 
@@ -32,7 +32,7 @@ def node_of_64_mib(etcd):
 
 @pytest.mark.parametrize("checksums", ["never", "always"])
 def test_values_arrive_whole_without_python(node_of_64_mib, monkeypatch, checksums):
-    monkeypatch.setitem(direct.BLOCKING, "sleep_ns", 60 * 10**9)
+    monkeypatch.setitem(fast_path.BLOCKING, "sleep_ns", 60 * 10**9)
     with node_of_64_mib.client(checksums=checksums, timeout=300) as kv:
         for _ in range(2):  # These connect, and make the mapping writable.
             kv.batch_put(batch("warm"))

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 from clusters import Cluster
 
-from p2pkv.drivers import surplus
+from p2pkv.drivers import idle_connections
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol import wire
 from p2pkv.testing.waiting import wait_for
@@ -53,7 +53,7 @@ def test_connections_without_a_session_make_room_for_new_ones(cluster):
 
 
 def test_so_do_those_that_only_native_code_has_served(etcd, monkeypatch):
-    monkeypatch.setattr(surplus, "IDLE_NS", 1 << 62)
+    monkeypatch.setattr(idle_connections, "IDLE_NS", 1 << 62)
     with Cluster(1, etcd=etcd, sessions_max=3, session_ttl_s=1) as cluster, ExitStack() as stack:
         clients = [stack.enter_context(cluster.client(path="tcp")) for _ in range(7)]
         time.sleep(1.1)

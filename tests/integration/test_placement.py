@@ -18,7 +18,7 @@ from xxhash import xxh3_128_digest
 
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
 from p2pkv.adapters.placement import placer, relay, search_plan
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.tally import Tally
@@ -144,11 +144,11 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
     cache = engine(cluster, "a").cache
     writer = placer.Placer(cache, by_host=True)
     for chain, blocks in ((full, range(50)), (sliding, window)):
-        writer.place(chain, known := Whereabouts(), blocks)
+        writer.place(chain, known := BlockLocations(), blocks)
         cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
     assert cache.flush(FOREVER_S)
     searches = [
-        search_plan.Search(chain, range(60), Whereabouts(), has_gaps=chain is sliding)
+        search_plan.Search(chain, range(60), BlockLocations(), has_gaps=chain is sliding)
         for chain in (full, sliding)
     ]
     reader, found = placer.Placer(engine(cluster, host).cache, by_host=True), searches[1].into.found
@@ -248,7 +248,7 @@ def test_entries_that_are_not_written_are_counted_and_logged(cluster, engine, ca
         cache.store_pool.close(0)
     writer = placer.Placer(cache, by_host=True, lost_entries=lost.append)
     chain = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(2 * RUN), RUN)
-    writer.place(chain, Whereabouts(), range(2 * RUN))
+    writer.place(chain, BlockLocations(), range(2 * RUN))
     assert cache.flush(FOREVER_S)
     assert (lost, "directory entry" in caplog.text) == ([3], True)
 
@@ -667,13 +667,13 @@ def test_disks_with_a_spent_budget_take_a_tenants_prompt_whole_or_not_at_all(
         assert all(each.cache.offer_pool.idle(FOREVER_S) for each in engines)
         return sum(node.figures["disk_written_total"] for node in kv.stats().values())
 
-    with mock.patch.object(placer.OfferSender, "submit"):
+    with mock.patch.object(placer.DiskAdmissionSender, "submit"):
         for each, name in zip(engines, "abc", strict=True):
             each.serve(prompt(10, name))
     for survey in (a.cache.survey, b.cache.survey):
         wait_for(lambda survey=survey: survey.ask() or len(survey.behind) == 3)
     before = written()
-    with mock.patch.object(placer.OfferSender, "submit"):
+    with mock.patch.object(placer.DiskAdmissionSender, "submit"):
         if copies == 1:
             a.serve(prompt(RUN // 2))
         c.serve(prompt(10, "declined"))

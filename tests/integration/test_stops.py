@@ -16,8 +16,8 @@ from support import figure
 
 from p2pkv import Node
 from p2pkv.lifecycle import starting
-from p2pkv.lifecycle.keeping import Keeping
-from p2pkv.lifecycle.receipts import Receipts
+from p2pkv.lifecycle.rollback_detection import RollbackDetector
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.records import BucketChange
 from p2pkv.store import kept_memory
@@ -48,7 +48,7 @@ def with_etcd(cluster, call):
 @pytest.mark.parametrize("is_covered", [True, False])
 async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatch, is_covered):
     monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", 0.1)
-    take, covered = Receipts.take, asyncio.Event()
+    take, covered = RollbackDetector.take, asyncio.Event()
 
     async def watched(receipts, view):
         has_all = len(view.buckets) == KEEPING["bucket_count"]
@@ -57,7 +57,7 @@ async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatc
         if has_all:
             covered.set()
 
-    monkeypatch.setattr(Receipts, "take", watched)
+    monkeypatch.setattr(RollbackDetector, "take", watched)
     async with Cluster(0, **KEEPING) as cluster:
         async with Node(cluster.node_config("n0")) as node:
             await node.client(TIMEOUT_S).batch_put(VALUES)
@@ -72,7 +72,7 @@ async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatc
 @pytest.mark.parametrize("moment", ["waits for etcd", "adopts", "has registered"])
 async def test_a_node_that_is_stopped_while_it_starts_keeps_its_memory(etcd, monkeypatch, moment):
     reached, told = threading.Event(), threading.Event()
-    open_arena, register = Keeping.open_arena, starting.register
+    open_arena, register = WarmRestart.open_arena, starting.register
 
     def hold(result=None):
         reached.set()
@@ -88,7 +88,7 @@ async def test_a_node_that_is_stopped_while_it_starts_keeps_its_memory(etcd, mon
 
     patches = {
         "waits for etcd": (EtcdAuthority, "ensure_meta", never),
-        "adopts": (Keeping, "open_arena", lambda *given: hold(open_arena(*given))),
+        "adopts": (WarmRestart, "open_arena", lambda *given: hold(open_arena(*given))),
         "has registered": (starting, "register", registered),
     }
     async with Cluster(1, etcd=etcd, **KEEPING) as cluster:
@@ -159,7 +159,7 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
     async def cancelled(_):
         raise asyncio.CancelledError
 
-    monkeypatch.setattr("p2pkv.chores.hot_primary.HotPrimary.close", cancelled)
+    monkeypatch.setattr("p2pkv.background.hot_primary.HotPrimary.close", cancelled)
     async with Cluster(0, etcd=etcd, **KEEPING) as cluster:
         node = Node(cluster.node_config("n0"))
         await node.start()

@@ -24,7 +24,7 @@ from untimed import FOREVER_S
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
 from p2pkv._native.library import ffi, lib
-from p2pkv.drivers import direct
+from p2pkv.drivers import fast_path
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.server import quarantine
 from p2pkv.testing.waiting import wait_for
@@ -161,8 +161,8 @@ def test_a_batch_of_which_some_values_exist_already_writes_only_the_others(kv: A
 def test_python_finishes_whatever_step_the_native_call_has_reached(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, wait_ns: int
 ) -> None:
-    monkeypatch.setattr(direct, "_wait_ns", lambda _: wait_ns)
-    monkeypatch.setattr(direct, "TIME_PARTS", 20_000_000_000 // wait_ns)
+    monkeypatch.setattr(fast_path, "_wait_ns", lambda _: wait_ns)
+    monkeypatch.setattr(fast_path, "TIME_PARTS", 20_000_000_000 // wait_ns)
     with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
         connected(kv, cluster)
         for _ in range(10):
@@ -499,7 +499,7 @@ def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
 CHILD = """
 import sys, time
 from p2pkv import Client
-from p2pkv.drivers.direct import Direct
+from p2pkv.drivers.fast_path import FastPath
 from p2pkv.transport.rdma.remote_memory import RemotePut
 from p2pkv.config import ClientConfig, build
 
@@ -508,7 +508,7 @@ def never(*arguments):
     time.sleep(600)
 
 RemotePut.run = never
-Direct.put = lambda *arguments: None
+FastPath.put = lambda *arguments: None
 kv = Client.from_config(build(ClientConfig, {
     "cluster": sys.argv[1], "path": "ucx", "timeout_s": 60.0,
     "etcd": {"endpoints": sys.argv[2:]},

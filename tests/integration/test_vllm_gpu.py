@@ -36,7 +36,7 @@ from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda, register_as_host
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.lasting_mapping import LastingMapping
+from p2pkv.transport.persistent_mapping import PersistentMapping
 from p2pkv.transport.rdma import ucx_library
 
 MEMORY, PROMPT_BYTES = 64 << 20, BLOCKS * BLOCK_BYTES
@@ -219,7 +219,7 @@ def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
 ) -> None:
     gpu, taken, threads = FakeCuda(), [0], set[str]()
     (memory,), register = cache.client._ops.memories([b"any"]), gpu.register_host
-    monkeypatch.setattr(LastingMapping, "taken", lambda _: taken[0])
+    monkeypatch.setattr(PersistentMapping, "taken", lambda _: taken[0])
     monkeypatch.setattr(registrar, "POLL_S", 0.01)
     monkeypatch.setattr(
         gpu,

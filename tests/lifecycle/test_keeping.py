@@ -20,11 +20,11 @@ from typer.testing import CliRunner
 from p2pkv import clock
 from p2pkv.cli import app
 from p2pkv.config import NodeConfig, build
-from p2pkv.disk.folders import Testimony as Receipt
+from p2pkv.disk.folders import DiskTrustRecords as Receipt
 from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
-from p2pkv.lifecycle.keeping import Keeping
 from p2pkv.lifecycle.life import _watch_backlog
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
@@ -32,9 +32,9 @@ from p2pkv.protocol.wire import Entry, Status
 from p2pkv.store import arena as arenas
 from p2pkv.store import backlog, kept_memory
 from p2pkv.store.dormant_values import Earlier
-from p2pkv.store.lent_memory import FOR_GOOD
 from p2pkv.store.objects import DECIDED, Tombstones
 from p2pkv.store.recovery import Lineage, Succession
+from p2pkv.store.stale_mappings import FOR_GOOD
 from p2pkv.store.store import Store
 
 MEMORY = 256 * KIB
@@ -52,7 +52,7 @@ class Life(Keyed):
         if etcd := limits.pop("etcd", None):
             fields["etcd"] = {"endpoints": [f"http://127.0.0.1:{etcd.getsockname()[1]}"]}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping = Keeping(config, cluster_id, is_first_start=limits.pop("is_first", True))
+        self.keeping = WarmRestart(config, cluster_id, is_first_start=limits.pop("is_first", True))
         self.boot = boot
         self.arena = self.keeping.open_arena(Receipt(receipt))
         limits.setdefault("metadata_limit_bytes", MIB)
@@ -371,7 +371,7 @@ def test_an_heir_that_stops_before_it_hears_of_its_bucket_passes_it_on(start, bo
 
 
 def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypatch):
-    monkeypatch.setattr("p2pkv.lifecycle.keeping.MOVE_BYTES", 10 * KIB)
+    monkeypatch.setattr("p2pkv.lifecycle.warm_restart.MOVE_BYTES", 10 * KIB)
     first = start().serve(1)
     first.fill(KEYS)
     with first.map_as_client() as mapping:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from p2pkv.membership.rhythm import IDLE_BEATS, Rhythm
+from p2pkv.membership.timer_coalescing import IDLE_BEATS, TimerCoalescer
 
 HOUR_S = 3600
 
@@ -15,7 +15,7 @@ HOUR_S = 3600
 @pytest.mark.parametrize("cause", ["time", "wake", "client"])
 async def test_a_pause_at_rest_is_stretched_until_something_happens(cause: str) -> None:
     requests = 0
-    rhythm = Rhythm(HOUR_S, lambda: requests)
+    rhythm = TimerCoalescer(HOUR_S, lambda: requests)
     for _ in range(IDLE_BEATS + 1):
         assert not rhythm.idle
         rhythm.beat()
@@ -38,7 +38,7 @@ async def test_a_pause_at_rest_is_stretched_until_something_happens(cause: str) 
 
 
 async def test_a_nap_outlasts_the_requests_of_clients_and_ends_with_a_wake() -> None:
-    rhythm = Rhythm(HOUR_S, object)  # The usage differs at each beat.
+    rhythm = TimerCoalescer(HOUR_S, object)  # The usage differs at each beat.
     nap = asyncio.create_task(rhythm.nap(HOUR_S))
     for _ in range(IDLE_BEATS + 1):
         await asyncio.sleep(0)
@@ -65,7 +65,7 @@ async def test_naps_that_begin_at_different_times_end_together() -> None:
 
     ends: list[float] = []
     timers = Timers()
-    rhythm = Rhythm(HOUR_S, object, timers)
+    rhythm = TimerCoalescer(HOUR_S, object, timers)
     for now, seconds in ((7.003, 0.5), (7.27, 0.25), (7.401, 0.1), (7.5, 0.02)):
         timers.now = now
         await rhythm.nap(seconds)

@@ -11,7 +11,7 @@ from p2pkv.monitoring.event_log import EventLog
 from p2pkv.monitoring.findings import findings, slow_etcd
 from p2pkv.monitoring.observation import Observation
 from p2pkv.monitoring.overview import disk_in_words, overview
-from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, NodeResponse
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import (
     BucketRecord,
@@ -26,7 +26,7 @@ from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.types import Member
 
 B = Member("b", 1)
-SILENT = NodeAnswer(None, "refused", unconnected=True)
+SILENT = NodeResponse(None, "refused", unconnected=True)
 
 
 def record(nodes, assigned="", epoch=1, generation=1):
@@ -47,11 +47,11 @@ def seen(view=None, **nodes):
     """For each node its answer, or the labels, figures and fields of its report that differ."""
 
     def said(node, given):
-        if isinstance(given, NodeAnswer):
+        if isinstance(given, NodeResponse):
             return given
         report = NodeReport(**{k: v for k, v in given.items() if k in NodeReport.__struct_fields__})
         labels = {"serving": "true", "version": "1", "host": "h", **given}
-        return NodeAnswer(NodeStats(Member(node, 1), labels, given), report=report)
+        return NodeResponse(NodeStats(Member(node, 1), labels, given), report=report)
 
     return Observation("x", view or a_view(), {n: said(n, nodes.get(n, {})) for n in "abc"})
 
@@ -62,7 +62,7 @@ def trips(**to):
 
 LOST = {"without_etcd": True, "etcd_contact_age_s": 7}
 OFFERED = {"rates": {"refused_peers": 1, "wrong_keys": 1}}
-OTHER_KEY = NodeAnswer(None, "no key in common", refuses=True, wants_key=True)
+OTHER_KEY = NodeResponse(None, "no key in common", refuses=True, wants_key=True)
 LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 RESTORED = EtcdHistory(mark="m", base=1000, provisional=True)
@@ -83,7 +83,7 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         ),
         (seen(b=OTHER_KEY, a={"dead": [B]}), ["error b runs, but has another key", *EFFECTS]),
         (
-            seen(b=NodeAnswer(None, "full", refuses=True)),
+            seen(b=NodeResponse(None, "full", refuses=True)),
             ["error b refuses to answer: full", *EFFECTS],
         ),
         (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),

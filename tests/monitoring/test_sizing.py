@@ -3,7 +3,7 @@
 import pytest
 
 from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import EngineUsage, NodeAnswer, NodeReport
+from p2pkv.monitoring.reports import EngineUsage, NodeReport, NodeResponse
 from p2pkv.monitoring.sizing import sizing
 from p2pkv.placement.records import View
 from p2pkv.protocol.wire import NodeStats
@@ -16,7 +16,7 @@ def node(rate, asked=5000, name="a", loaded=0, engines=(), **figures):
     found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
     curve = rate and MissRatioCurve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
-    return NodeAnswer(
+    return NodeResponse(
         NodeStats(Member(name, 1), {}, usual | figures),
         report=NodeReport(curve=curve, engines=list(engines)),
     )
@@ -60,7 +60,7 @@ def test_words(said, words):
 
 
 def test_nodes_count_by_their_traffic_and_the_silent_are_named():
-    result = told(node(rising, 900), node(lambda f: 0, 300, "b"), NodeAnswer(None))
+    result = told(node(rising, 900), node(lambda f: 0, 300, "b"), NodeResponse(None))
     assert "(64.0 GiB) 60% instead of 30%" in result.message
     assert "leaves out c" in result.message
     assert result.enough_bytes == 64 << 30

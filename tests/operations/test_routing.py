@@ -43,7 +43,7 @@ from p2pkv.errors import (
 )
 from p2pkv.operations.backoff import BACKOFF_LAST_NS
 from p2pkv.operations.outcomes import error_of
-from p2pkv.operations.retries import Keyed
+from p2pkv.operations.retries import BatchOperation
 from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
@@ -631,7 +631,7 @@ def test_a_wait_does_not_pass_the_deadline() -> None:
 
 
 def test_keyed_is_made_complete_by_its_kinds() -> None:
-    op = Keyed([K0], [0])
+    op = BatchOperation([K0], [0])
     with pytest.raises(NotImplementedError):
         op.request(A, [0])
     with pytest.raises(NotImplementedError):

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from replicated import Cluster, member
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.placement.detours import Detours
 from p2pkv.placement.link_monitor import NEIGHBOURS, OTHERS_PER_INTERVAL, LinkMonitor, LinkTimeouts
 from p2pkv.placement.links import Links, LinkVerdict, goes_on_without
+from p2pkv.placement.partition_avoidance import PartitionAvoidance
 from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
 from p2pkv.protocol.replica_messages import Grant
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
@@ -256,8 +256,8 @@ def record_on(in_sync: tuple[NodeId, ...], assigned: tuple[NodeId, ...]) -> Buck
     )
 
 
-def detours_of(view: View, after_ns: int) -> Detours:
-    detours = Detours(delay_ns=10)
+def detours_of(view: View, after_ns: int) -> PartitionAvoidance:
+    detours = PartitionAvoidance(delay_ns=10)
     detours.adopt(view, 0)
     detours.adopt(view, after_ns)
     return detours

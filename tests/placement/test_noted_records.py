@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from p2pkv.placement.noted_records import (
+from p2pkv.placement.local_metadata import (
     Claims,
     OperatorRecords,
     caught_up,

@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import InvalidArgument
-from p2pkv.placement import census, planner
+from p2pkv.placement import bucket_index, planner
 from p2pkv.placement.planner import Planner, PlannerLimits
 from p2pkv.placement.records import (
     BucketChange,
@@ -666,7 +666,7 @@ class AnyCourse(RuleBasedStateMachine):
             assert before.primary in self.c.live
         else:
             assert after.generation == before.generation + 1
-            gone = census.copies(before)
+            gone = bucket_index.copies(before)
             assert all(m in self.c.lost or self.c.view.boots[m.node] > m.boot for m in gone)
 
     @precondition(lambda self: hasattr(self, "c"))

@@ -12,7 +12,7 @@ from replicating import Cluster, Node
 
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.wire import Entry, Snapshot, Status
-from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replication import Role
 from p2pkv.store.objects import Object
 from p2pkv.types import BucketId, Member
@@ -188,7 +188,7 @@ def test_the_primary_is_told_how_many_objects_found_no_room(learner: Learner) ->
 def test_a_value_that_does_not_arrive_as_it_was_sent_is_refused_and_counted(
     learner: Learner,
 ) -> None:
-    learner.learning = Learning(learner.node.store, learner.node.replicas, check=True)
+    learner.learning = SnapshotReceiver(learner.node.store, learner.node.replicas, check=True)
     [good] = checksums_of([memoryview(b"v")])
     assert learner.takes(Entry(b"k", 1, checksum=good ^ 1)) is Status.CORRUPT
     assert learner.learning.corrupt_arrivals == 1

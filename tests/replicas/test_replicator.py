@@ -18,7 +18,7 @@ from p2pkv import clock
 from p2pkv.config import ClientConfig, Limits, NodeConfig
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
-from p2pkv.membership.rhythm import Rhythm
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
@@ -110,7 +110,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
         link_prober,
         silent,
         random.Random(1),
-        Rhythm(1, object),
+        TimerCoalescer(1, object),
         lambda: None,
         node.quorum_leases,
         PullingPeers(driver),

@@ -13,7 +13,7 @@ from replicating import keys_in
 from test_anti_entropy import Compared, lose
 
 from p2pkv import ring
-from p2pkv.chores.used_values import IN_USE_NS, UsedValues
+from p2pkv.background.recency_sync import IN_USE_NS, RecencySync
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
@@ -33,7 +33,7 @@ class Told(Compared):
     def __init__(self, stack: ExitStack) -> None:
         super().__init__(stack, sizes={A: MIB, B: 64 * KIB})
         self.used = {
-            me: UsedValues(node.journal, self.sides[me], self.peers[me], lambda: self.now)
+            me: RecencySync(node.journal, self.sides[me], self.peers[me], lambda: self.now)
             for me, node in self.nodes.items()
         }
         for me, node in self.nodes.items():

@@ -32,8 +32,8 @@ from p2pkv.protocol.replica_messages import (
     Prepare,
 )
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
+from p2pkv.server.busy_poll import RECENT_REQUESTS, BusyPoller
 from p2pkv.server.events import Transport
-from p2pkv.server.linger import RECENT_REQUESTS, Linger
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import IF_ABSENT, Object
 from p2pkv.testing.waiting import until
@@ -93,7 +93,7 @@ async def test_the_loop_lingers_after_its_work_unless_clients_need_the_processor
     monkeypatch.setattr(os, "cpu_count", lambda: 2)
     monkeypatch.setattr(_native, "poll_readable", lambda *_: steps.append("wait") or True)
     loop = asyncio.get_running_loop()
-    linger = Linger(loop, -1)
+    linger = BusyPoller(loop, -1)
     for request in range(RECENT_REQUESTS):
         steps.clear()
         loop.call_soon(steps.append, "work")

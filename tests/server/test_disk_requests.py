@@ -20,7 +20,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import BATCH, SyncSession
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store import prefetches, recovery
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
@@ -386,7 +386,7 @@ async def test_a_learner_keeps_only_what_is_offered_with_its_stamp(host):
     stamp, session = host.disk.find(0, same, host.now).stamp, SyncSession(2, 1)
     its_stamp = host.disk.find(0, unnamed, host.now).stamp
     host.replicas.adopt({0: owned(B, epoch=2, revision=2)}, host.now)
-    learning = Learning(host.store, host.replicas)
+    learning = SnapshotReceiver(host.store, host.replicas)
     learning.take(wire.Snapshot(0, 2, 1, 0, []), B, (), host.now)
     for named, told in (None, [MISS, MISS]), (session, [OK, MISS]):
         offer = wire.Offer(0, {same: stamp, changed: stamp}, named)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pkv.server.linger import Linger
+from p2pkv.server.busy_poll import BusyPoller
 
 
 @pytest.mark.parametrize(("burst", "least", "most"), [(2, 1, 100), (20, 1000, 1000)])
@@ -18,7 +18,7 @@ async def test_the_loop_spins_for_long_bursts_of_requests_and_not_for_pairs(
         return request % burst != 0
 
     monkeypatch.setattr("p2pkv._native.poll_readable", poll)
-    linger, looks, request = Linger(asyncio.get_running_loop(), -1), list[int](), 0
+    linger, looks, request = BusyPoller(asyncio.get_running_loop(), -1), list[int](), 0
     while request < 1000:
         request += 1
         linger.after(1, client=True)

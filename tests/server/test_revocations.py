@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from p2pkv.chores import revocations
+from p2pkv.background import revocations
 from p2pkv.config import NodeConfig, build
 from p2pkv.protocol import tenants
 

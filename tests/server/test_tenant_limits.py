@@ -17,7 +17,7 @@ from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of, session_mark
 from p2pkv.protocol.wire import Fault, Kind
 from p2pkv.server.events import Transport
-from p2pkv.server.holdings import Held, Holdings, weight_of
+from p2pkv.server.held_memory_quota import Held, HeldMemoryQuota, weight_of
 from p2pkv.server.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.testing.waiting import until
@@ -65,7 +65,7 @@ def first_end(transfers_at, tenants=BOTH):
     """
     guard, ended = AccessGuard(KeyFile()), []
     guard.tenants = tenants
-    holdings = Holdings(guard, 100, 30 * S)
+    holdings = HeldMemoryQuota(guard, 100, 30 * S)
     for second in range(200):
         transfers = [
             Held(slot, size, (second - age) * S, lambda slot=slot: ended.append(slot))

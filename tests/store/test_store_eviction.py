@@ -11,7 +11,7 @@ from p2pkv.protocol.replica_messages import BATCH, HARD_PIN, SOFT_PIN, WRITE_ONC
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import PutOptions, Status
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import METADATA_BYTES, Obstacle, RemovalReason
+from p2pkv.store.objects import METADATA_BYTES, OomCause, RemovalReason
 from p2pkv.store.store import TIDY_STEPS
 
 OK, FULL = Status.OK, Status.OUT_OF_MEMORY
@@ -194,10 +194,10 @@ class TestMoving:
     @pytest.mark.parametrize(
         ("obstacle", "wall"),
         [
-            (Obstacle.HELD_VALUE, lambda kv, key: kv.put(key, hold=True)),
-            (Obstacle.UNFINISHED_WRITE, lambda kv, key: kv.allocate(key)),
-            (Obstacle.PINNED_BYTES, lambda kv, key: kv.put(key, flags=HARD_PIN)),
-            (Obstacle(0), lambda kv, key: kv.put(key)),
+            (OomCause.HELD_VALUE, lambda kv, key: kv.put(key, hold=True)),
+            (OomCause.UNFINISHED_WRITE, lambda kv, key: kv.allocate(key)),
+            (OomCause.PINNED_BYTES, lambda kv, key: kv.put(key, flags=HARD_PIN)),
+            (OomCause(0), lambda kv, key: kv.put(key)),
         ],
     )
     def test_what_is_in_the_way_is_named(self, make, obstacle, wall):
@@ -205,15 +205,15 @@ class TestMoving:
         for key in KEYS:
             wall(kv, key)
         assert kv.store.obstacles(TWO_PAGES, 5, kv.now) == obstacle
-        assert kv.store.obstacles(1 << 61, 5, kv.now) == Obstacle.SMALL_MEMORY
+        assert kv.store.obstacles(1 << 61, 5, kv.now) == OomCause.SMALL_MEMORY
 
     def test_only_obstacles_that_have_to_go_are_named(self, kv):
         kv.put(b"held", hold=True)
         kv.store.reserve(4 * KIB, 0, S)
         free = kv.stats.free_bytes
-        assert kv.store.obstacles(free - 64, 5, kv.now) == Obstacle(0)
-        assert kv.store.obstacles(free, 5, kv.now) == Obstacle.RESERVATION
-        both = Obstacle.RESERVATION | Obstacle.HELD_VALUE
+        assert kv.store.obstacles(free - 64, 5, kv.now) == OomCause(0)
+        assert kv.store.obstacles(free, 5, kv.now) == OomCause.RESERVATION
+        both = OomCause.RESERVATION | OomCause.HELD_VALUE
         assert kv.store.obstacles(free + 4 * KIB, 5, kv.now) == both
 
     def test_for_a_large_value_the_oldest_go_wherever_they_lie(self, kv):

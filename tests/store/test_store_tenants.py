@@ -6,7 +6,7 @@ from storeside import KIB, MIB, PAGE, S, value_of
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import CLIENT_PIN, DECIDED, Object, Obstacle
+from p2pkv.store.objects import CLIENT_PIN, DECIDED, Object, OomCause
 
 A, B, C = (prefix_of(slot, b"12345") for slot in (1, 2, 3))
 OK, NO_MEMORY = Status.OK, Status.OUT_OF_MEMORY
@@ -115,7 +115,7 @@ def test_a_put_that_only_the_guarantees_of_others_could_hold_is_refused(kv):
     share(kv, (A, 0.75, 1), (B, 0.25, 1), (C, 0, 1))
     kv.fill(keys(A, 12) + keys(B, 4))
     assert kv.put(B + b"large", size=5 * PAGE) + kv.put(C + b"k") + kv.put(b"k") == [NO_MEMORY] * 3
-    assert kv.store.obstacles(5 * PAGE, 20, kv.now, 2) == Obstacle.GUARANTEES
+    assert kv.store.obstacles(5 * PAGE, 20, kv.now, 2) == OomCause.GUARANTEES
     assert kv.store.reserve(KIB, KIB, kv.now, slot=3).size == 0
     assert kv.missing(keys(A, 12) + keys(B, 4)) == []
     assert account(kv, 2).refused_memory_total == 1
@@ -126,7 +126,7 @@ def test_a_tenant_stays_within_its_greatest_share_though_memory_is_free(kv):
     kv.fill(keys(A, 6))
     assert kv.missing(keys(A, 6)) == keys(A, 2)
     assert kv.put(A + b"large", size=5 * PAGE) == [NO_MEMORY]
-    assert kv.store.obstacles(5 * PAGE, 20, kv.now, 1) == Obstacle.GREATEST_SHARE
+    assert kv.store.obstacles(5 * PAGE, 20, kv.now, 1) == OomCause.GREATEST_SHARE
     assert kv.put(*keys(A, 5, 10)) == [OK] * 4 + [Status.STALLED]
     share(kv, (A, 0, 0.125))
     kv.store.reap(kv.now)

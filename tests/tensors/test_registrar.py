@@ -11,7 +11,7 @@ import pytest
 
 from p2pkv.config import NodeConfig, build
 from p2pkv.host import mapping_locks
-from p2pkv.lifecycle.keeping import Keeping
+from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol.arena_layout import BEHIND
 from p2pkv.store import kept_memory
 from p2pkv.store.recovery import Lineage
@@ -43,7 +43,7 @@ class Host:
     def start_node(self, memory=MEMORY, node_id="n"):
         fields = {"cluster": self.cluster, "node_id": node_id, "on_stop": "keep", "prefault": True}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping, self.boot = Keeping(config, "id"), self.boot + 1
+        self.keeping, self.boot = WarmRestart(config, "id"), self.boot + 1
         self.arena = self.keeping.open_arena(None)
         with self.keeping.earlier() as earlier:
             limits = {"bucket_count": 1, "metadata_limit_bytes": MEMORY}
@@ -198,7 +198,7 @@ def test_kept_memory_gives_way_to_a_running_node_within_the_budget(host):
 
 
 def test_a_sleeping_engine_holds_kept_memory_until_that_is_freed(host):
-    host.rank.pace = registrar.StepPace(time.monotonic)
+    host.rank.pace = registrar.StepThrottle(time.monotonic)
     host.rank.start()
     host.rank.stop()
     host.stop_node()

@@ -11,7 +11,7 @@ import pytest
 from dataside import PEER, get, put
 
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.shared_index import Published
+from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
@@ -92,7 +92,7 @@ def test_the_memory_cannot_be_written_until_the_first_put(shared: SharedArena) -
 def test_a_closed_client_takes_no_index_from_a_call_that_was_connecting(
     shared: SharedArena,
 ) -> None:
-    published = Published(ClientConfig(seeds=("tcp://127.0.0.1:1",)))
+    published = LocalIndexes(ClientConfig(seeds=("tcp://127.0.0.1:1",)))
     shared.index = SimpleNamespace(alive=True, packed=b"")
     published.close()
     published.add(PEER, shared)

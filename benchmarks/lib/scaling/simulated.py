@@ -33,7 +33,7 @@ from p2pkv.membership.fencing import HEARTBEAT
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
 from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.census import Census
+from p2pkv.placement.bucket_index import BucketIndex
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.records import NodeRecord, Versioned, View
 from p2pkv.store import arena
@@ -138,7 +138,7 @@ class SimulatedPeer(Node):
     def check_voters(self) -> None:
         self._voting.wake()
 
-    async def record_voters(self, census: Census) -> None:
+    async def record_voters(self, census: BucketIndex) -> None:
         self._voting._cluster_view, self._voting._census = self._shared, census
         await self._voting.run()
 
@@ -203,7 +203,7 @@ class PeerGroup:
                     await asyncio.sleep(STAGGER_S)
 
     async def record_voters(self) -> None:
-        census = Census()
+        census = BucketIndex()
         for peer in self._peers.values():
             self._tasks.create_task(peer.record_voters(census))
             await asyncio.sleep(4 * STAGGER_S)  # The first round reads a record of every node.

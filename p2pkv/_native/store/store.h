@@ -423,7 +423,7 @@ bool p2pkv_touch_key(struct p2pkv_store *store, struct p2pkv_touches *touches,
 
 /* -- why a put gets no memory */
 
-/* Each of these bits is a reason why eviction cannot free memory for a put. objects.Obstacle
+/* Each of these bits is a reason why eviction cannot free memory for a put. objects.OomCause
  * explains them. */
 enum {
     P2PKV_OBSTACLE_FULL_INDEX = 1,

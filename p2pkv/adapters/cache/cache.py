@@ -6,7 +6,7 @@
 * Background work runs in thread pools with bounded queues. Under overload, jobs are dropped and
   counted (load shedding), so callers never wait for queue space.
 * ``exists`` and ``match`` mark their hits as recently used and prefetch them from disk. Hits that
-  would take longer to load than to compute are reported as misses (see ``pace.py``).
+  would take longer to load than to compute are reported as misses (see ``cost_model.py``).
 * If lookups name their ``request``, its hits are counted once, however often it repeats the lookup.
 * ``why_miss`` explains a miss, and the log reports the number of hits.
 """
@@ -26,6 +26,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.cache.guarded_calls import Call, GuardedCalls, Read
 from p2pkv.adapters.cache.history import Reason, WhyMiss
 from p2pkv.adapters.cache.hits import HitCounter
@@ -33,17 +34,16 @@ from p2pkv.adapters.cache.job_pool import Job, JobPool, StorePool
 from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, attempt, hits_from_start
-from p2pkv.adapters.cache.pace import Pace
 from p2pkv.adapters.cache.probing import Prober
 from p2pkv.adapters.cache.savings import Savings
 from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.adapters.cache.usage import Reporter
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.fingerprint.announcing import Announcer
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.nodes.health import Peer
+from p2pkv.adapters.nodes.circuit_breaker import Peer
 from p2pkv.adapters.nodes.hosts import ThisHost
 from p2pkv.adapters.nodes.survey import NodeSurvey
-from p2pkv.adapters.notices import Notices
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
@@ -123,7 +123,7 @@ class Cache:
         self.counts_savings = True
         """An adapter with a better estimate of the time saved turns this off, and updates
         ``savings`` itself."""
-        self.pace = Pace(config.compute_bytes_per_s)
+        self.pace = CostModel(config.compute_bytes_per_s)
         """Decides whether a hit is loaded. ``exists``, ``load`` and ``store`` use it under a lock.
 
         An adapter that calls none of these methods may instead use it directly, from a single
@@ -144,7 +144,7 @@ class Cache:
         if owned and write_once:
             self._access.limit_connections(RANK_DESCRIPTORS_MAX)
         self._measures = measures
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._misses = MissExplainer(client, config.history_keys_max)
         self._lock = threading.Lock()
         """Guards ``pace`` and ``_hits``."""

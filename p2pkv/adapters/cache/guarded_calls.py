@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, outcomes_of
 from p2pkv.adapters.cache.probing import Prober
-from p2pkv.adapters.nodes.health import NodeState, Peer
+from p2pkv.adapters.nodes.circuit_breaker import NodeState, Peer
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig

@@ -13,8 +13,8 @@ from typing import Any
 from p2pkv import clock, ring
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.outcomes import NotAsked, attempt, outcomes_of
-from p2pkv.adapters.nodes.health import NodeHealth, NodeState, Peer
-from p2pkv.adapters.notices import REMIND_NS, Notices
+from p2pkv.adapters.failure_log import REMIND_NS, FailureLog
+from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers, NodeState, Peer
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
@@ -39,10 +39,10 @@ class Prober:
     def __init__(
         self, client: Client, config: CacheConfig, reads: CacheReads, recovered: Callable[[], None]
     ) -> None:
-        self.health = NodeHealth(config, Random())
+        self.health = CircuitBreakers(config, Random())
         self._client, self._config = client, config
         self._reads, self._recovered = reads, recovered
-        self._reminders = Notices(log, REMIND_NS)
+        self._reminders = FailureLog(log, REMIND_NS)
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -131,7 +131,7 @@ class Prober:
             name = f"another node in place of {peer}" if has_left else _name(peer)
             log.info("%s answers, and is asked again", name)
             if not self.health.failing:
-                self._reminders = Notices(log, REMIND_NS)  # Log the next failure immediately.
+                self._reminders = FailureLog(log, REMIND_NS)  # Log the next failure immediately.
             self._recovered()
         elif not self._closed:
             state = NodeState.READ_ONLY if type(outcome) is Unconfirmed else NodeState.AWAY

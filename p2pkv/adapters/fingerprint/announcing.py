@@ -24,9 +24,9 @@ from typing import TypeVar
 import msgspec
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.failure_log import REMIND_NS, FailureLog
 from p2pkv.adapters.fingerprint.settings import differences, shown
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.notices import REMIND_NS, Notices
 from p2pkv.client import Client
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
 from p2pkv.operations.neighbourhood import NEIGHBOURS
@@ -77,7 +77,7 @@ class Announcer:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._notices = Notices(log, REMIND_NS)
+        self._notices = FailureLog(log, REMIND_NS)
         self._settings: Mapping[str, str] = {}
         self._blocks_per_group: int | None = None
         self._updated = False

@@ -16,9 +16,9 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S, Cache
 from p2pkv.adapters.cache.outcomes import attempt
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.hints import hints
 from p2pkv.adapters.hints.hints import Hints, PendingRetains, PinLease, PinLeases
-from p2pkv.adapters.notices import Notices
 from p2pkv.errors import QuotaExceeded
 
 log = logs.logger(__name__)
@@ -59,7 +59,7 @@ class Retention:
         self._timeout_s = cache.config.unsized_timeout_s
         """Pinning a value on disk waits for it to be read, so pins use a load's timeout."""
         self._report = count
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._leases = PinLeases(cache.config.retain_bytes_max, cache.config.retain_ttl_max_s)
         """Only the background thread accesses the leases, so they need no lock."""
         self._changed = threading.Condition()

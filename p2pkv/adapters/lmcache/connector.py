@@ -14,10 +14,10 @@ from typing import Any
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.lmcache.names import EngineNames
 from p2pkv.adapters.lmcache.options import Options
 from p2pkv.adapters.lmcache.versions import in_process
-from p2pkv.adapters.notices import Notices
 from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
 
@@ -49,7 +49,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         self._memory = local_cpu_backend
         self._header_bytes = self.remote_metadata_bytes if self.save_chunk_meta else 0
         serde = str(config.remote_serde or "naive")
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._cache: Cache = options.open(log)
         tenant_prefix = self._cache.client.tenant_prefix
         self._names = EngineNames(options.namespace, serde, self.save_chunk_meta, tenant_prefix)

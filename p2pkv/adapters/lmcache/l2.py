@@ -19,12 +19,12 @@ from typing import Any
 from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.lmcache.locks import Locks
 from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.lmcache.options import read
 from p2pkv.adapters.lmcache.tasks import Tasks
 from p2pkv.adapters.lmcache.versions import remote_storage_tags
-from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.engine_versions import importing
 from p2pkv.errors import P2PKVError
@@ -48,7 +48,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
     def __init__(self, params: Mapping[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
         self._options = options = read(params)
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         ids = itertools.count(1)
         self._stores: Tasks[Any] = Tasks(create_event_notifier(), ids)
         self._lookups: Tasks[Any] = Tasks(create_event_notifier(), ids)

@@ -9,10 +9,10 @@ from typing import Any, cast
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp
 from p2pkv.adapters.mooncake.memory import CallerMemory
 from p2pkv.adapters.mooncake.types import ReplicateConfig, SoftPinAction
-from p2pkv.adapters.notices import Notices
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.operations.arguments import PinRules
@@ -55,7 +55,7 @@ class Base:
         self._limits = Limits()
         self._key_bytes_max = self._limits.key_bytes_max
         self._memory = CallerMemory()
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._untold: Sequence[str] = WITHOUT_EFFECT
 
     def _ready(self) -> Cache:

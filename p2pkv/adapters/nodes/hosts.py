@@ -8,7 +8,7 @@ from operator import and_
 from typing import Any
 
 from p2pkv import ring
-from p2pkv.adapters.nodes.health import NodeHealth
+from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers
 from p2pkv.client import Client
 from p2pkv.operations.arguments import Key
 from p2pkv.protocol.wire import NodeHost, NodeStats
@@ -24,7 +24,7 @@ class ThisHost:
     only that subset counts as local.
     """
 
-    def __init__(self, client: Client, health: NodeHealth, label: str = "") -> None:
+    def __init__(self, client: Client, health: CircuitBreakers, label: str = "") -> None:
         self._router, self._health = client.router, health
         self.label = label
         self.name = label or str(host_id() or "")

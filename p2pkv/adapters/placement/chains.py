@@ -1,7 +1,7 @@
 """Data types for a sequence's blocks, and for what is known about where they are stored.
 
 A ``Chain`` has the block hashes of one sequence in one layer group (such as the full-attention
-layers), and builds their keys. ``Whereabouts`` records the *home* at which each block was found or
+layers), and builds their keys. ``BlockLocations`` records the *home* at which each block was found or
 saved. A home is the number in a block's key that selects its node.
 
 Does no I/O.
@@ -15,6 +15,7 @@ from functools import cache
 from typing import NamedTuple
 
 from p2pkv import ring
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.keys import HASHED, BlockKeys, heads_of, of_run, side_by_side
 from p2pkv.adapters.placement.directory import NOWHERE, cut_at_runs
 from p2pkv.errors import P2PKVError
@@ -84,7 +85,7 @@ def spare_keys(keys: Sequence[bytes], table: RoutingTable) -> list[bytes]:
     return [spare_head(head) + brace + name for head, brace, name in parts]
 
 
-class Whereabouts:
+class BlockLocations:
     """What lookups and saves know of the locations (homes) of a chain's blocks, by block index.
 
     A lookup thread may record its results while another thread records saves.
@@ -146,3 +147,6 @@ class Whereabouts:
         """Returns the home of each block, or NOWHERE."""
         found = map(self.found.get, blocks, [NOWHERE] * len(blocks))
         return list(map(self.saved.get, blocks, found) if self.saved else found)
+
+
+keep_old_names(__name__)

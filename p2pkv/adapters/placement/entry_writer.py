@@ -14,8 +14,8 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import JoinedJobs
 from p2pkv.adapters.cache.outcomes import TROUBLE, attempt
-from p2pkv.adapters.notices import Notices
-from p2pkv.adapters.placement.chains import Whereabouts, spare_keys
+from p2pkv.adapters.failure_log import FailureLog
+from p2pkv.adapters.placement.chains import BlockLocations, spare_keys
 from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry
 from p2pkv.errors import P2PKVError
 
@@ -31,7 +31,7 @@ class NewEntries(NamedTuple):
     vital: set[int]
     """The positions at which the chain moves to another node. Readers cannot guess that node, so
     these entries also get a spare copy."""
-    known: Whereabouts
+    known: BlockLocations
     run: int
     announces: bool
 
@@ -46,7 +46,7 @@ class EntryWriter:
         self, cache: Cache, engine: int, ttl_s: float | None, lost: Callable[[int], None]
     ) -> None:
         self._cache, self._engine, self._ttl_s, self._lost = cache, engine, ttl_s, lost
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._jobs = JoinedJobs(cache.store_pool, self._write, self._drop)
         self._replacements = JoinedJobs(cache.store_pool.deletes, self._write, self._drop)
 

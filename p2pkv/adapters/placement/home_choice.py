@@ -6,7 +6,7 @@ import threading
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.homes import (
     HOMES,
@@ -46,25 +46,25 @@ class HomeChooser:
         cache, table = self._cache, self._cache.client.router.table
         return cache.host.nodes & self.usable_nodes(table) if table else frozenset()
 
-    def is_usable(self, chain: Chain, known: Whereabouts, position: int) -> bool:
+    def is_usable(self, chain: Chain, known: BlockLocations, position: int) -> bool:
         """Returns False if the node that was chosen for a block has failed since."""
         table = self._cache.client.router.table
         return table is not None and self._node_of(chain, known, position) in self.usable_nodes(
             table
         )
 
-    def comes_to_node(self, chain: Chain, known: Whereabouts, position: int) -> bool:
+    def comes_to_node(self, chain: Chain, known: BlockLocations, position: int) -> bool:
         before, here = (self._node_of(chain, known, at) for at in (position - 1, position))
         return here not in (before, None)
 
-    def _node_of(self, chain: Chain, known: Whereabouts, position: int) -> Member | None:
+    def _node_of(self, chain: Chain, known: BlockLocations, position: int) -> Member | None:
         table, (home,) = self._cache.client.router.table, known.homes([position])
         if table is None or home in (NOWHERE, HASHED):
             return None
         return table.owner(bucket_of_home(chain.stem(position), home, table))
 
     def choose(
-        self, chain: Chain, known: Whereabouts, position: int, has_gaps: bool = False
+        self, chain: Chain, known: BlockLocations, position: int, has_gaps: bool = False
     ) -> int:
         cache, table = self._cache, self._cache.client.router.table
         if table is None or not self._overflows:

@@ -23,10 +23,10 @@ from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import NotAsked
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
-from p2pkv.adapters.placement.chains import Chain, Whereabouts, spare_keys
+from p2pkv.adapters.placement.chains import BlockLocations, Chain, spare_keys
 from p2pkv.adapters.placement.directory import NOWHERE
+from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
 from p2pkv.adapters.placement.entry_writer import EntryWriter, NewEntries
-from p2pkv.adapters.placement.finding import BlockFinder
 from p2pkv.adapters.placement.home_choice import HomeChooser
 from p2pkv.adapters.placement.homes import (
     INTERIM_HOMES,
@@ -34,13 +34,13 @@ from p2pkv.adapters.placement.homes import (
     bucket_of_home,
 )
 from p2pkv.adapters.placement.local_index import states_of
-from p2pkv.adapters.placement.offers import OfferSender
+from p2pkv.adapters.placement.lookup import BlockFinder
 from p2pkv.adapters.placement.recent import RecentRuns
 from p2pkv.adapters.placement.remote_search import RemoteSearchPolicy
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.errors import P2PKVError, Unreachable
-from p2pkv.operations.prompts import PromptSpan
+from p2pkv.operations.disk_admission import PromptSpan
 from p2pkv.operations.routing import THERE
 
 log = logs.logger(__name__)
@@ -88,7 +88,7 @@ class Placer:
         self.by_host = by_host
         self._homes = HomeChooser(cache, by_host=by_host, overflows=overflows)
         self._repairs = repairs
-        self.offers = OfferSender(cache, by_host=by_host)
+        self.offers = DiskAdmissionSender(cache, by_host=by_host)
         self.toucher = Toucher(cache)
         self._remote_search = RemoteSearchPolicy(may_skip=cache.config.compute_bytes_per_s != 0)
         self._recent = RecentRuns()
@@ -166,7 +166,7 @@ class Placer:
         due = []
         for plan in plans:
             if run := self._run_to_check(plan, only_whole=True):
-                due.append(plan.search._replace(blocks=run, into=Whereabouts()))
+                due.append(plan.search._replace(blocks=run, into=BlockLocations()))
                 due[-1].into.found = plan.search.into.found
         if due:
             self._cache.submit_lookup(Job(partial(self._refresh, due), lambda _: None), ahead=True)
@@ -192,7 +192,7 @@ class Placer:
             if blocks := plan.lacking_entries(time.time_ns()):
                 self._publish(plan.search.chain, plan.search.into, blocks)
 
-    def mark(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
+    def mark(self, chain: Chain, known: BlockLocations, positions: Sequence[int]) -> list[bytes]:
         """Marks the blocks in local memory as used. Returns the keys of the others, for which the
         caller must send a prefetch."""
         router = self._cache.client.router
@@ -267,7 +267,7 @@ class Placer:
             kinds == {NotAsked} and self.by_host and bool(table and self._homes.usable_nodes(table))
         )
 
-    def waits_for_own_node(self, chain: Chain, known: Whereabouts) -> bool:
+    def waits_for_own_node(self, chain: Chain, known: BlockLocations) -> bool:
         """Returns True to skip saving a prompt that is stored on the unavailable local node.
 
         The node will probably recover with its blocks. Saving all its conversations elsewhere in
@@ -291,7 +291,7 @@ class Placer:
                 self._replacing_since = now
             return now - self._replacing_since > REPLACING_NS
 
-    def to_bring_home(self, known: Whereabouts) -> list[int]:
+    def to_bring_home(self, known: BlockLocations) -> list[int]:
         """Returns the blocks that should be saved again on the local node.
 
         These were saved remotely while their writer's local node was unavailable (*interim* homes).
@@ -304,7 +304,7 @@ class Placer:
         return [at for at, home in known.found.items() if home in INTERIM_HOMES]
 
     def spans(
-        self, chain: Chain, known: Whereabouts, positions: Sequence[int]
+        self, chain: Chain, known: BlockLocations, positions: Sequence[int]
     ) -> Iterator[tuple[list[int], int]]:
         """Groups ascending block positions by run and home, and yields (positions, home).
 
@@ -319,7 +319,7 @@ class Placer:
                     home = self._homes.own_homes().first(chain, part[0])
                 yield part, home
 
-    def keys(self, chain: Chain, known: Whereabouts, positions: Sequence[int]) -> list[bytes]:
+    def keys(self, chain: Chain, known: BlockLocations, positions: Sequence[int]) -> list[bytes]:
         """Returns the keys of blocks, ordered by block and then by shard."""
         keys: list[bytes] = []
         for part, home in self.spans(chain, known, positions):
@@ -329,7 +329,7 @@ class Placer:
                 keys += [key for at in part for key in chain.keys(at, at + 1, home)]
         return keys
 
-    def entry_keys(self, chain: Chain, known: Whereabouts) -> list[bytes]:
+    def entry_keys(self, chain: Chain, known: BlockLocations) -> list[bytes]:
         """Returns the keys of a chain's directory entries.
 
         These are the entries that were read or written, plus the entry and its spare copy at each
@@ -345,7 +345,7 @@ class Placer:
         return [*keys.values(), *(spare_keys(doubled, table) if table else ())]
 
     def spans_to_offer(
-        self, chain: Chain, known: Whereabouts, positions: Sequence[int]
+        self, chain: Chain, known: BlockLocations, positions: Sequence[int]
     ) -> Iterator[PromptSpan]:
         for part, home in self.spans(chain, known, positions):
             first, last = (chain.keys(at, at + 1, home) for at in (part[0], part[-1]))
@@ -360,7 +360,12 @@ class Placer:
     # -- saving
 
     def place(
-        self, chain: Chain, known: Whereabouts, positions: Sequence[int], *, has_gaps: bool = False
+        self,
+        chain: Chain,
+        known: BlockLocations,
+        positions: Sequence[int],
+        *,
+        has_gaps: bool = False,
     ) -> None:
         """Assigns homes to blocks that are about to be saved, and queues their directory entries.
 
@@ -393,7 +398,7 @@ class Placer:
         if marked:
             self._publish(chain, known, marked)
 
-    def announce(self, chain: Chain, known: Whereabouts, position: int) -> None:
+    def announce(self, chain: Chain, known: BlockLocations, position: int) -> None:
         """Announces in the directory that this block and its successors will be saved later."""
         if self.by_host and position not in known.found:
             home = known.saved[position] = self._homes.choose(chain, known, position)
@@ -401,7 +406,7 @@ class Placer:
             self._publish(chain, known, {position}, announces=True)
 
     def _publish(
-        self, chain: Chain, known: Whereabouts, blocks: set[int], *, announces: bool = False
+        self, chain: Chain, known: BlockLocations, blocks: set[int], *, announces: bool = False
     ) -> None:
         stale = set(blocks) if known.was_saved_before else blocks & known.entries
         known.entries.update(blocks)

@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar
 
 from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX, REMEMBERED_MAX
 from p2pkv.adapters.keys import HASHED, INTERIM_HOME_MIN
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.clock import SECOND_NS
@@ -71,7 +71,7 @@ class RecentRuns:
                     self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, asked_by)
         _trim(self._runs, lambda run: run.until <= now)
 
-    def recall(self, chain: Chain, own: int, into: Whereabouts, now: int) -> int:
+    def recall(self, chain: Chain, own: int, into: BlockLocations, now: int) -> int:
         """Copies the cached results for a chain's prefix to ``into``, and returns its length.
 
         Only the first ``own`` blocks, which are in the engine's own cache, can skip the lookup.

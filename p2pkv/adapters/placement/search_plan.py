@@ -2,7 +2,7 @@
 
 Blocks are stored in *runs* of consecutive blocks. A run's keys contain a number chosen by the
 writer, the *home*, which selects the node. A reader must either guess the home or read it from a
-*directory entry*, a small value that the writer has stored. ``finding.py`` sends the queries.
+*directory entry*, a small value that the writer has stored. ``lookup.py`` sends the queries.
 
 A conversation normally stays on one node, and mostly in one bucket, so a run's home can usually be
 guessed from the previous run. Directory entries are therefore needed only where a hit begins,
@@ -32,7 +32,7 @@ from itertools import filterfalse, islice
 from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, home_of
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry, Lead, cut_at_runs, leads
 from p2pkv.adapters.placement.homes import HOMES, OwnHomes, bucket_of_home, homes_behind
 from p2pkv.adapters.placement.local_index import Span
@@ -61,7 +61,7 @@ class Search(NamedTuple):
 
     chain: Chain
     blocks: range
-    into: Whereabouts
+    into: BlockLocations
     own: int | None = None
     """The number of leading blocks in the engine's own cache. Only for whole-chain searches."""
     key_before: bytes = b""

@@ -29,11 +29,11 @@ from p2pkv.adapters.fingerprint.weights import Weights, unique, warn_of_memory
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.sglang import configuration, host_pool, internals
 from p2pkv.adapters.sglang.identity import Content
-from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.options import Options
 from p2pkv.adapters.sglang.own_prefixes import OfferBudget
 from p2pkv.adapters.sglang.ranks import Parallelism
 from p2pkv.adapters.sglang.requests import RequestKeys
+from p2pkv.adapters.sglang.write_backs import PageWriteBacks
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -259,7 +259,7 @@ class Engine:
         self._has_loaded = True
 
     @property
-    def late_saves(self) -> LateSaver:
+    def late_saves(self) -> PageWriteBacks:
         return self._scheduler.late_saves
 
     @property

@@ -1,6 +1,6 @@
 """Predicts which pages SGLang will evict from the GPU next, so they can be saved in time.
 
-Under exclusive caching, the store may have dropped pages that the GPU still has. ``late_saves.py``
+Under exclusive caching, the store may have dropped pages that the GPU still has. ``write_backs.py``
 uses this prediction to save them again (a *write-back*) before the GPU evicts them too.
 
 SGLang does not report evictions to a storage backend. However, it evicts radix tree nodes roughly

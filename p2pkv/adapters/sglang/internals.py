@@ -24,11 +24,11 @@ from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import draining, hits, offloads, own_pages, positions
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
-from p2pkv.adapters.sglang.late_saves import LateSaver
 from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
 from p2pkv.adapters.sglang.wrapping import follow, precede
+from p2pkv.adapters.sglang.write_backs import PageWriteBacks
 from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
@@ -259,7 +259,7 @@ class Scheduler:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self.queue = WaitingQueue(scheduler)
-        self.late_saves = LateSaver(scheduler, lambda: self.queue.lacking)
+        self.late_saves = PageWriteBacks(scheduler, lambda: self.queue.lacking)
         self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""

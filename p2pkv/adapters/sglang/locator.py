@@ -21,17 +21,17 @@ from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, home_of
-from p2pkv.adapters.placement.chains import Chain, Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.sglang.counters import SGLangCounters
+from p2pkv.adapters.sglang.disk_admission import RankDiskAdmission
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
-from p2pkv.adapters.sglang.offers import RankOffers
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
-from p2pkv.operations.prompts import PromptSpan
+from p2pkv.operations.disk_admission import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 RUN_TOKENS = 1024
@@ -105,7 +105,7 @@ class _SpanSearch:
             Search(
                 Chain([piece], hashes, run),
                 blocks,
-                Whereabouts(),
+                BlockLocations(),
                 key_before=last.key if last else b"",
                 has_gaps=span.has_gaps,
                 hit_start=self.positions.start,
@@ -141,7 +141,7 @@ class PageLocator:
             Placer, by_host=True, ttl_s=ttl_s, lost_entries=counters.count_lost_entries
         )
         self._placer, self._placer_of_retained = placer(cache), placer(cache, overflows=False)
-        self.offers = RankOffers(self._placer.offers)
+        self.offers = RankDiskAdmission(self._placer.offers)
         self.toucher = self._placer.toucher
         self.touches = RankTouches(self.toucher)
         self.foreign_pages = RecentPages()

@@ -14,8 +14,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from p2pkv._renamed import keep_old_names
 
-class Waiting(Protocol):
+
+class QueuedRequest(Protocol):
     """A request in the queue."""
 
     @property
@@ -41,7 +43,7 @@ class Waiting(Protocol):
         """Matches the request against the radix cache, and starts its store lookup."""
 
 
-def look_up_first(queue: Sequence[Waiting], room: int) -> None:
+def look_up_first(queue: Sequence[QueuedRequest], room: int) -> None:
     """Starts lookups in queue order, while the requests' uncached tokens fit into ``room``, the
     host pool's budget for loads.
 
@@ -52,7 +54,7 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
     stale when they are scheduled.
     """
 
-    def charge(request: Waiting) -> int:
+    def charge(request: QueuedRequest) -> int:
         return min(request.reserved, room)  # A longer hit is truncated.
 
     taken, before = sum(charge(request) for request in queue if request.is_looked_up), 0
@@ -65,7 +67,7 @@ def look_up_first(queue: Sequence[Waiting], room: int) -> None:
         before += request.lacking
 
 
-def look_up_by_priority(queue: Sequence[Waiting], room: int) -> None:
+def look_up_by_priority(queue: Sequence[QueuedRequest], room: int) -> None:
     """Works like ``look_up_first``, but lower-priority requests never use up a request's budget.
 
     It sorts the queue itself, since SGLang does so only while the engine can admit requests.
@@ -76,7 +78,7 @@ def look_up_by_priority(queue: Sequence[Waiting], room: int) -> None:
         look_up_first([request for request in queue if request.urgency >= first.urgency], room)
 
 
-def needed_next(queue: Sequence[Waiting], room: int) -> int:
+def needed_next(queue: Sequence[QueuedRequest], room: int) -> int:
     """Sums the uncached tokens of looked-up requests, stopping once the sum exceeds ``room``."""
     needed = 0
     for request in queue:
@@ -85,7 +87,10 @@ def needed_next(queue: Sequence[Waiting], room: int) -> int:
     return needed
 
 
-def _fits(request: Waiting, room: int) -> bool:
+def _fits(request: QueuedRequest, room: int) -> bool:
     if request.lacking > room:  # Skip the costly match if even the whole request fits.
         request.match_once()
     return request.lacking <= room
+
+
+keep_old_names(__name__)

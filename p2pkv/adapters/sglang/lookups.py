@@ -13,7 +13,7 @@ from itertools import chain, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.sglang import hits, host_pool
@@ -34,7 +34,7 @@ class PageLookups:
         self,
         cache: Cache,
         locator: PageLocator,
-        notices: Notices,
+        notices: FailureLog,
         counters: SGLangCounters,
         by_host: Callable[[], bool],
     ) -> None:

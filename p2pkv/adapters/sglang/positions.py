@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.sglang.wrapping import precede
 
 log = logs.logger("p2pkv.adapters.sglang")
@@ -37,7 +37,7 @@ def correct_save_prefixes(cache: Any) -> None:
     """
     if (pipeline := getattr(cache, "buffer_pipeline", None)) is None:
         return
-    write, notices = cache.cache_controller.write_storage, Notices(log)
+    write, notices = cache.cache_controller.write_storage, FailureLog(log)
     signature = inspect.signature(write)
     signature.bind_partial(hash_value=None, prefix_keys=None, extra_pools=None)  # Fail at startup.
     sequence: list[str] = []  # All pages up to the end of the node that is being saved.

@@ -15,17 +15,17 @@ from p2pkv import clock, engine_versions
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache, size_of
 from p2pkv.adapters.exclusive.reporting import StateReporter
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.keys import ENTRY_PREFIX, PREFIX, BlockKeys, Fingerprint
-from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import places_by_host
 from p2pkv.adapters.placement.relay import RankRelay, SameRanks
 from p2pkv.adapters.placement.relay_buffers import RelayBuffers
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.sglang import hits, internals
-from p2pkv.adapters.sglang.ageing import PageAgeing
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.engine import OUTSIDE_AN_ENGINE, Engine, EngineState
+from p2pkv.adapters.sglang.eviction_order import PageEvictionOrder
 from p2pkv.adapters.sglang.identity import (
     KV,
     Naming,
@@ -35,7 +35,6 @@ from p2pkv.adapters.sglang.identity import (
     same_ranks,
     too_small,
 )
-from p2pkv.adapters.sglang.late_saves import Backend
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.lookups import PageLookups
 from p2pkv.adapters.sglang.options import PASS_PREFIXES, read
@@ -43,8 +42,9 @@ from p2pkv.adapters.sglang.page_checks import PageCheck
 from p2pkv.adapters.sglang.pages import Pages, as_buffer, buffers, page_tokens, pages_of
 from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
 from p2pkv.adapters.sglang.ranks import Parallelism
+from p2pkv.adapters.sglang.write_backs import Backend
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.operations.prompts import PromptSpan
+from p2pkv.operations.disk_admission import PromptSpan
 
 with engine_versions.importing("sglang"):
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolTransferResult
@@ -103,7 +103,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._saved_pools: dict[str, bool] = {}
         """Maps each pool that this rank saves to its ``PoolJob.needs_all``. Disk admission and
         recency updates cover only these pools, since another rank may still be saving the rest."""
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
@@ -123,7 +123,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if late is not None:
             reporter = StateReporter(log, self._cache.usage, self._counters.count_state)
             late.backend = Backend(self._locator.toucher, self._locator.foreign_pages, reporter)
-        self._ageing = PageAgeing(self._locator, late, self._saved_pools, self._by_host)
+        self._ageing = PageEvictionOrder(self._locator, late, self._saved_pools, self._by_host)
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from p2pkv.adapters.placement.touches import Toucher
-from p2pkv.adapters.sglang.offers import PAGES_MAX, QUIET_S
+from p2pkv.adapters.sglang.disk_admission import PAGES_MAX, QUIET_S
 from p2pkv.operations.touches import Prompts
 
 GROWTH = 1.25

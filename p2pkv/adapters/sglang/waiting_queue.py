@@ -27,7 +27,7 @@ the radix cache, to admit those that need no lookup. SGLang's own policies have 
 
 
 class _Request:
-    """Adapts an SGLang request to the ``lookahead.Waiting`` protocol."""
+    """Adapts an SGLang request to the ``lookahead.QueuedRequest`` protocol."""
 
     def __init__(self, request: Any, scheduler: Any) -> None:
         self._request, self._scheduler = request, scheduler

@@ -35,8 +35,8 @@ from p2pkv.adapters.cache.cache import CLOSE_TIMEOUT_S
 from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S, Policy
 from p2pkv.adapters.exclusive.reporting import NOT_BY_HOST, TURNED_OFF, StateReporter
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.hints.retention import Retention
-from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.placement.placer import Placer, places_by_host
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm import configured, internals, patches, register
@@ -50,8 +50,8 @@ from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan, WorkerFacts
 from p2pkv.adapters.vllm.metrics import PromMetrics, Stats
 from p2pkv.adapters.vllm.options import Options, read
 from p2pkv.adapters.vllm.patches import Call, PatchableCore, PrefixCacheReset
-from p2pkv.adapters.vllm.scheduler.ageing import Caching
 from p2pkv.adapters.vllm.scheduler.events import Events
+from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
 from p2pkv.adapters.vllm.scheduler.lookups import LAUNCH_S, Lookups
@@ -107,7 +107,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._options.check_events(vllm_config.kv_events_config)
         self._events: Events | None = None
         self._tally = Tally()
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._worker: ConnectorWorker | None = None
         self._failed_blocks: set[int] = set()
         self._scheduler: ConnectorScheduler | None = None

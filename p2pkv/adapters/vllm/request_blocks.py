@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any
 
 from p2pkv.adapters.keys import HASHED
-from p2pkv.adapters.placement.chains import Whereabouts
+from p2pkv.adapters.placement.chains import BlockLocations
 from p2pkv.adapters.placement.directory import NOWHERE
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
@@ -23,7 +23,7 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
 from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.errors import P2PKVError
-from p2pkv.operations.prompts import PromptOffer, PromptSpan
+from p2pkv.operations.disk_admission import PromptOffer, PromptSpan
 from p2pkv.operations.touches import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
 
@@ -39,7 +39,7 @@ class RequestBlocks:
         self._placer = placer
         self._keys = keys
         self._layers = keys.layers
-        self._known = {group.number: Whereabouts() for group in keys.layers.groups}
+        self._known = {group.number: BlockLocations() for group in keys.layers.groups}
         self._is_declined = False
         """True if disk admission has rejected the prompt. Its output is then not offered either."""
 

@@ -18,7 +18,7 @@ from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles, can_move
-from p2pkv.placement.noted_records import NotedRecords
+from p2pkv.placement.local_metadata import LocalMetadata
 from p2pkv.placement.records import View
 
 
@@ -126,7 +126,7 @@ def _listens(config: NodeConfig) -> bool:
 @contextmanager
 def _notes_signed_again(config: NodeConfig) -> Iterator[None]:
     files = TermFiles(config.etcd)
-    term, peers, records = files.term(), files.peers(), files.noted(RECORDS_FILE, NotedRecords)
+    term, peers, records = files.term(), files.peers(), files.noted(RECORDS_FILE, LocalMetadata)
     try:
         yield
     finally:

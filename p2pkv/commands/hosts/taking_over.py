@@ -34,10 +34,10 @@ from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd.term_files import RECORDS_FILE, can_move, term_of
 from p2pkv.etcd.terms import Peers, Term, TermStep, highest, is_majority, step_for
 from p2pkv.host import descriptors
-from p2pkv.lifecycle.noting import LocalCopy
+from p2pkv.lifecycle.metadata_backup import LocalCopy
 from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.bucket_index import BucketIndex, voters_of
 from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
 from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
@@ -377,7 +377,7 @@ def _is_settled(view: View) -> bool:
 
 
 def _absent(view: View) -> frozenset[NodeId]:
-    census = Census()
+    census = BucketIndex()
     census.catch_up(view.buckets)
     idle = (member.node for member in awaited_idle_voters(view))
     return voters_of(view, census).union(idle).difference(view.nodes)

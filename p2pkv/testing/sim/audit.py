@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replicas.local_replicas import Replicas

@@ -8,7 +8,7 @@ nodes' state directly.
 from __future__ import annotations
 
 from p2pkv.membership.read_leases import ReadLeases
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.links import Verdicts
 from p2pkv.replication import Copying, Replica
 from p2pkv.store.replication_log import Progress

@@ -21,7 +21,7 @@ from p2pkv.clock import MILLISECOND_NS
 from p2pkv.placement.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Abilities, Kind
-from p2pkv.replicas.learning import Learning
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.recovery import Lineage, is_heir
@@ -84,7 +84,7 @@ class DiskLife(Life):
             options = TierOptions(disk, lineage, admission, threaded=False)
         super().__init__(node, me, node.new_objects(options, lineage))
         self.tier = self.objects.store.tier
-        self._learning = Learning(self.objects.store, self.replicas)
+        self._learning = SnapshotReceiver(self.objects.store, self.replicas)
         self._copies: dict[Copy, Steps] = {}
         if self.may_have_slow_store and world.seed % 8 == 4:
             backlog = self.objects.store.backlog

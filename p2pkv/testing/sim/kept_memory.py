@@ -16,7 +16,7 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.lifecycle.late_return import reclaimed
+from p2pkv.lifecycle.late_rejoin import reclaimed
 from p2pkv.lifecycle.starting import confirm_successions
 from p2pkv.placement.records import Versioned
 from p2pkv.protocol import wire

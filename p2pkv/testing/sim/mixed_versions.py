@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pkv.membership import fencing
 from p2pkv.placement import link_monitor
-from p2pkv.placement.census import members_of
+from p2pkv.placement.bucket_index import members_of
 from p2pkv.placement.voter_board import UNKNOWN_VOTERS
 from p2pkv.replicas import quorum_leases
 from p2pkv.testing.sim import plan as measures

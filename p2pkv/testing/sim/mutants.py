@@ -21,10 +21,10 @@ from p2pkv.disk.blocks import Disk
 from p2pkv.membership.fencing import Fencing
 from p2pkv.membership.read_leases import ReadLeases
 from p2pkv.placement import cluster_view
-from p2pkv.placement.detours import Detours
 from p2pkv.placement.histories import counts
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.links import Links, LinkVerdict
+from p2pkv.placement.partition_avoidance import PartitionAvoidance
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.provisional import Provisional
 from p2pkv.protocol.replica_messages import SyncSession
@@ -386,7 +386,7 @@ def noping() -> list[Patch]:
 
 @mutant("the planner takes no notice of broken links")
 def nodetour() -> list[Patch]:
-    return [(Detours, "adopt", lambda self, view, now: None)]
+    return [(PartitionAvoidance, "adopt", lambda self, view, now: None)]
 
 
 @mutant("a node is given buckets before anybody has tried to reach it")

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.membership.rhythm import Rhythm
+from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.histories import brought_back, following, is_ahead
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
@@ -275,7 +275,7 @@ class Life:
         self.link_monitor = LinkMonitor(
             self.replicas, LINK_TIMEOUTS, lambda: self.asked_ns, node.clock()
         )
-        self._rhythm = Rhythm(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
+        self._rhythm = TimerCoalescer(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
         self._ticker = Ticker(
             self.replicas, SimProber(self), self._rhythm, measures.BEACON_NS / 1e9
         )

@@ -1,6 +1,6 @@
 """Simulations in which etcd is replaced (a take-over) while some or all nodes are stopped.
 
-The stopped nodes return later with their disks. The rules in ``placement/noted_records.py`` and the
+The stopped nodes return later with their disks. The rules in ``placement/local_metadata.py`` and the
 real store decide which values on those disks are still valid.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Callable
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.placement.histories import following
-from p2pkv.placement.noted_records import (
+from p2pkv.placement.local_metadata import (
     Claims,
     HeldBucket,
     claims_of_founder,

@@ -6,7 +6,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from p2pkv.placement.census import copies
+from p2pkv.placement.bucket_index import copies
 from p2pkv.placement.records import Versioned
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import InvariantViolation

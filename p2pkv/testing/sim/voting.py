@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from p2pkv.config import local
 from p2pkv.membership.fencing import Fencing, Heartbeat
-from p2pkv.placement.census import Census, voters_of
+from p2pkv.placement.bucket_index import BucketIndex, voters_of
 from p2pkv.placement.planner import registered
 from p2pkv.placement.records import Delta
 from p2pkv.testing.sim import plan as measures
@@ -38,7 +38,7 @@ class VotingLife(Life):
         super().__init__(node, me, objects)
         self.fencing = self.fencing_type(CONFIG, me)
         self.fencing.register(registered(self.view), self.view.revision)
-        self._census = Census()
+        self._census = BucketIndex()
         self.voters: frozenset[NodeId] = frozenset()
         """The voter set that this process last tried to write to etcd."""
         self._recorded: tuple[str, frozenset[NodeId]] | None = None

@@ -15,7 +15,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.encoder.names import NamedMedium
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import EncoderOptions
@@ -53,7 +53,7 @@ class OutputFetches:
     ) -> None:
         self._cache, self._options, self._loads = cache, options, loads
         self._width, self._row_bytes = width, width * itemsize if loads else 0
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._by_request: dict[str, dict[str, OutputFetch]] = {}
         self._bytes = 0
 

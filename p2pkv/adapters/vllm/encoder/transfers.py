@@ -9,13 +9,13 @@ import torch
 from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.header import decode
 
-_notices = Notices(logs.logger(LOG))
+_notices = FailureLog(logs.logger(LOG))
 
 
 def to_device(stored: bytes, device: str) -> Any:

@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.vllm.identity.distrust import DistrustedBlocks, IsCached
 from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium, has_digest
+from p2pkv.adapters.vllm.identity.taint import IsCached, TaintedBlocks
 
 MEDIA_HASH = re.compile(r"(.*:)?[0-9a-f]{64,}")
 """Matches a media identifier that is a hash, optionally prefixed by a tag or a LoRA name."""
@@ -121,7 +121,7 @@ class BlockNames:
         """The origin of the blocks in the engine's cache, by LoRA name and path. None means mixed
         origins."""
         self._identifiers = KnownIdentifiers()
-        self._distrusted = DistrustedBlocks(is_cached)
+        self._distrusted = TaintedBlocks(is_cached)
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, stopping at the first unshareable

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from p2pkv.adapters.cache.pace import MARGIN_S
+from p2pkv._renamed import keep_old_names
+from p2pkv.adapters.cache.cost_model import MARGIN_S
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
 from p2pkv.clock import MILLISECOND_NS
 
@@ -27,7 +28,7 @@ COMPLETE_SHARE, COMPLETE_FACTOR = 0.85, 8
 Another lookup could add little, and its blocks were just marked as used."""
 
 
-class Question(NamedTuple):
+class LookupQuery(NamedTuple):
     """The lookup query of one request."""
 
     request: str
@@ -61,7 +62,7 @@ class Question(NamedTuple):
 class Found:
     """The result of a lookup. The defaults are those of one that has failed."""
 
-    question: Question
+    question: LookupQuery
     blocks: RequestBlocks
     asked_at: int
     tokens: int = 0
@@ -134,7 +135,7 @@ class Found:
             return False  # It missed, and even a full hit would save less than MARGIN_S.
         return self.timed_out or self.age(now) >= 2
 
-    def holds_for(self, question: Question) -> bool:
+    def holds_for(self, question: LookupQuery) -> bool:
         """Returns True if this result is still valid for ``question``.
 
         It may be invalidated by a change of the request's tokens, the fingerprint, or the length of
@@ -164,3 +165,6 @@ class RequestLookups:
 
     def forget_results(self) -> None:
         self.under_way, self.last, self.has_waited = None, None, False
+
+
+keep_old_names(__name__)

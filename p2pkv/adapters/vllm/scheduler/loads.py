@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.scheduler.tracking import RequestLoad, Tracked, VllmRequest
+from p2pkv.adapters.vllm.scheduler.tracking import RequestLoad, RequestState, VllmRequest
 
 SHARED_PART = 4
 """A request waits for another request's load if it needs at least 1/SHARED_PART of that load."""
 
 
-class LoadsUnderWay:
+class InFlightLoads:
     """Tracks each load until its request runs or restarts. An aborted request's load is tracked
     until the workers report it as finished.
 
@@ -98,7 +99,7 @@ class LoadsUnderWay:
         else:
             self.take(name)
 
-    def should_wait(self, tracked: Tracked, start: int, end: int) -> bool:
+    def should_wait(self, tracked: RequestState, start: int, end: int) -> bool:
         """Returns True if the request should wait, because another request is already loading the
         first of the blocks that it needs.
 
@@ -122,3 +123,6 @@ class LoadsUnderWay:
     def _is_running(self, load: RequestLoad) -> bool:
         name = load.request.request_id
         return self._loads.get(name) is load and name not in self._aborted
+
+
+keep_old_names(__name__)

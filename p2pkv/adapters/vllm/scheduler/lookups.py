@@ -18,13 +18,13 @@ from contextlib import suppress
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.adapters.placement.finding import NotAwaited
+from p2pkv.adapters.placement.lookup import NotAwaited
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
-from p2pkv.adapters.vllm.scheduler.hits import Found, Question, RequestLookups
+from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery, RequestLookups
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
@@ -91,7 +91,7 @@ class Lookups:
         return not self._deferred_tokens or (self._deferred_tokens < free_tokens and self.has_room)
 
     def at_turn(
-        self, record: RequestLookups, question: Question, now: int, free_tokens: int
+        self, record: RequestLookups, question: LookupQuery, now: int, free_tokens: int
     ) -> Found | None:
         """Returns the lookup result for the request that vLLM is trying to schedule, starting a
         lookup if needed. None defers the request to a later step."""
@@ -124,7 +124,7 @@ class Lookups:
             self.begin(record, last.question, now, is_due=False)
 
     def begin(
-        self, record: RequestLookups, question: Question, now: int, *, is_due: bool = True
+        self, record: RequestLookups, question: LookupQuery, now: int, *, is_due: bool = True
     ) -> None:
         """Starts a request's lookup. Without ``is_due``, nothing waits for it yet, so it has a low
         priority and takes none of the caller's time."""
@@ -158,7 +158,7 @@ class Lookups:
 
         self._cache.submit_lookup(Job(run, lambda why: self._end(found, began)), ahead=not is_due)
 
-    def _fits_inline(self, question: Question) -> bool:
+    def _fits_inline(self, question: LookupQuery) -> bool:
         """Returns True if the step's budget allows this lookup on the caller's thread, and charges
         it."""
         layers = question.layers

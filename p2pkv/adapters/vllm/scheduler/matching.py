@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm import internals, patches
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.hits import Found, Question
-from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
+from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery
+from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked, VllmRequest
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
 from p2pkv.clock import SECOND_NS
 
 FINGERPRINT_PARAM, BLOCKS_PARAM = "p2pkv_fingerprint", "p2pkv_blocks"
@@ -37,11 +37,11 @@ class Matcher:
     def __init__(
         self,
         lookups: Lookups,
-        loads: LoadsUnderWay,
+        loads: InFlightLoads,
         options: Options,
         keys: SequenceKeys,
         names: BlockNames,
-        pace: Pace,
+        pace: CostModel,
         *,
         writes: bool,
         refused: Callable[[str, str], None],
@@ -52,7 +52,9 @@ class Matcher:
         self._names, self._pace = names, pace
         self._writes, self._refused = writes, refused
 
-    def look_ahead(self, tracked: Tracked, now: int, own: int = 0, *, is_due: bool = False) -> None:
+    def look_ahead(
+        self, tracked: RequestState, now: int, own: int = 0, *, is_due: bool = False
+    ) -> None:
         """Starts a request's first lookup without waiting for the result.
 
         ``is_due`` means that the request has just arrived, and that ``own`` is an estimate.
@@ -65,13 +67,13 @@ class Matcher:
             question = self._question(tracked, chain, own)
             self._lookups.begin(tracked.lookups, question, now, is_due=is_due)
 
-    def _question(self, tracked: Tracked, chain: Sequence[bytes], own: int) -> Question:
+    def _question(self, tracked: RequestState, chain: Sequence[bytes], own: int) -> LookupQuery:
         request, blocks = tracked.request, self._layers.blocks
         usable, promised = self._usable(request, chain), self._promised(request)
         # For a prefill/decode handover or a retention hint, the store must also have the blocks in
         # vLLM's prefix cache, so they are queried too.
         needs_all = bool(promised) or tracked.is_for_others
-        return Question(
+        return LookupQuery(
             request.request_id,
             self.keys,
             chain,
@@ -85,7 +87,7 @@ class Matcher:
             request_tokens=request.num_tokens,
         )
 
-    def matched(self, tracked: Tracked, own: int, now: int, free_tokens: int) -> int | None:
+    def matched(self, tracked: RequestState, own: int, now: int, free_tokens: int) -> int | None:
         """Returns how many tokens to load after the ``own`` tokens in vLLM's prefix cache, or None
         to defer the request to a later step."""
         request, record, blocks = tracked.request, tracked.lookups, self._layers.blocks
@@ -159,7 +161,7 @@ class Matcher:
         """Returns a load's time budget. A handover from a prefill engine has no limit (None)."""
         return None if self._promised(request) else self._pace.budget_s(blocks)
 
-    def _may_load(self, tracked: Tracked) -> bool:
+    def _may_load(self, tracked: RequestState) -> bool:
         request = tracked.request
         if internals.skips_loads(request):
             return False  # prompt_logprobs and pooling need each token's output, which no block has
@@ -177,7 +179,7 @@ class Matcher:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _asks_again_at(self, tracked: Tracked, found: Found) -> int | None:
+    def _asks_again_at(self, tracked: RequestState, found: Found) -> int | None:
         """Returns when a request that waits for another engine's saves is looked up again, or None
         if it does not wait."""
         if found.is_early:

@@ -1,6 +1,6 @@
 """Times the engine's prefills, each from its first step to its first token. Does no I/O.
 
-The cost model in ``adapters/cache/pace.py`` uses these times to decide whether loading a hit is
+The cost model in ``adapters/cache/cost_model.py`` uses these times to decide whether loading a hit is
 faster than recomputing it. vLLM's steps overlap, so timing single steps would make the engine seem
 faster than it is.
 """
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pkv.adapters.cache.pace import MUCH_LONGER, Pace
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked, VllmRequest
+from p2pkv.adapters.cache.cost_model import MUCH_LONGER, CostModel
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
 from p2pkv.clock import SECOND_NS
 
 LONG_TOKENS = 2048
@@ -37,7 +37,7 @@ class Prefill:
 class PrefillTimes:
     """Reports the engine's prefill times to ``pace``."""
 
-    def __init__(self, pace: Pace, block_tokens: int) -> None:
+    def __init__(self, pace: CostModel, block_tokens: int) -> None:
         self._pace = pace
         self._block = block_tokens
         self._running: dict[str, Prefill] = {}
@@ -51,7 +51,9 @@ class PrefillTimes:
             return None
         return pace.block_s / self._block
 
-    def step(self, scheduled: Mapping[str, int], alive: Mapping[str, Tracked], now: int) -> None:
+    def step(
+        self, scheduled: Mapping[str, int], alive: Mapping[str, RequestState], now: int
+    ) -> None:
         """Updates the prefill timers before a step that computes the ``scheduled`` tokens of each
         request. ``alive`` has all unfinished requests."""
         total = sum(prefill.step_tokens for prefill in self._running.values())

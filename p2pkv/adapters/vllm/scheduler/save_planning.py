@@ -20,14 +20,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerGroups, LayerKind, Needed
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
-from p2pkv.adapters.vllm.scheduler.saving import Saving
-from p2pkv.adapters.vllm.scheduler.tracking import State, Tables, Tracked, VllmRequest, held
+from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState, State, Tables, VllmRequest, held
 
 LIMIT_PARAM = "max_offload_tokens"
 """The ``kv_transfer_params`` entry that limits how many of a request's tokens are saved."""
@@ -57,11 +57,11 @@ class SavePlanner:
     def __init__(
         self,
         layers: LayerGroups,
-        blocks_of: Callable[[Tracked], RequestBlocks],
+        blocks_of: Callable[[RequestState], RequestBlocks],
         names: BlockNames,
-        saving: Saving[InStore],
-        pace: Pace,
-        ageing_of: Callable[[Tracked, int], Ageing | None],
+        saving: InFlightSaves[InStore],
+        pace: CostModel,
+        ageing_of: Callable[[RequestState, int], Ageing | None],
     ) -> None:
         self._ageing_of = ageing_of
         self._blocks_of = blocks_of
@@ -91,7 +91,7 @@ class SavePlanner:
             self._has_room = self._held_blocks.have_room
         return self._has_room and self._saving.room > 0
 
-    def finished(self, tracked: Tracked) -> None:
+    def finished(self, tracked: RequestState) -> None:
         """Counts the blocks of a request that remain unsaved."""
         request = tracked.request
         self._held_blocks.keep_window(request.request_id, {})
@@ -107,7 +107,7 @@ class SavePlanner:
         else:
             self.unsaved[NotSaved.NOT_SHAREABLE] += rest
 
-    def _limit(self, tracked: Tracked) -> int:
+    def _limit(self, tracked: RequestState) -> int:
         """Returns the tokens beyond which the request's blocks are not wanted in the store."""
         if tracked.waits_for_own_node:
             return 0
@@ -121,7 +121,7 @@ class SavePlanner:
             self._names.warn_once(f"{LIMIT_PARAM} is ignored unless it is a number from 0 on")
         return limit
 
-    def _savable(self, tracked: Tracked) -> tuple[Sequence[bytes], int]:
+    def _savable(self, tracked: RequestState) -> tuple[Sequence[bytes], int]:
         """Returns the request's hashes, and the tokens up to which its blocks may be saved."""
         request = tracked.request
         if tracked.origin != self._names.origin(request):
@@ -130,12 +130,12 @@ class SavePlanner:
         chain = self._names.savable(request)
         return chain, min(len(chain) * self._layers.hash_tokens, self._limit(tracked))
 
-    def savable_blocks(self, tracked: Tracked) -> int:
+    def savable_blocks(self, tracked: RequestState) -> int:
         """Returns how many of the request's blocks are computed, and allowed in the store."""
         return min(tracked.request.num_computed_tokens, self._savable(tracked)[1]) // self._block
 
     def leave_unsaved(
-        self, tracked: Tracked, tables: Tables, stop: int, home_of: Callable[[int], int | None]
+        self, tracked: RequestState, tables: Tables, stop: int, home_of: Callable[[int], int | None]
     ) -> None:
         """Skips saving the blocks before ``stop`` that vLLM has cached and will write back anyway.
 
@@ -160,7 +160,7 @@ class SavePlanner:
         if self._layers.names_are_blocks:
             tracked.saved = max(tracked.saved, first_lacking)
 
-    def window_ends(self, tracked: Tracked) -> list[int]:
+    def window_ends(self, tracked: RequestState) -> list[int]:
         """Returns the token positions at which to save sliding windows, because a later prompt may
         resume there. The output's end is not known yet, so it is not included."""
         request, limit = tracked.request, self._limit(tracked)
@@ -169,13 +169,13 @@ class SavePlanner:
         ends += [request.shared_prefix_boundary, tracked.parts_at]
         return [min(end, limit) for end in ends]
 
-    def _unsaved(self, tracked: Tracked, group: LayerGroup, blocks: Held) -> Held:
+    def _unsaved(self, tracked: RequestState, group: LayerGroup, blocks: Held) -> Held:
         """Returns ``blocks`` without those that the request's lookup found in the store."""
         there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
         return {name: b for name, b in blocks.items() if name >= len(there) or not there[name]}
 
     def save_blocks(
-        self, running: Sequence[Tracked], scheduled: Mapping[str, int], tables_of: TablesOf
+        self, running: Sequence[RequestState], scheduled: Mapping[str, int], tables_of: TablesOf
     ) -> None:
         """Plans the saves of attention-layer blocks that are ready to be saved after this step.
 
@@ -190,13 +190,13 @@ class SavePlanner:
             if full > tracked.saved and (full > tracked.considered or is_endangered):
                 self._consider(tracked, tables_of, is_endangered=is_endangered)
 
-    def _endangered(self, running: Sequence[Tracked]) -> set[Tracked]:
+    def _endangered(self, running: Sequence[RequestState]) -> set[RequestState]:
         """Returns the requests that vLLM would preempt to give each running one its next block.
 
         It reuses their blocks immediately, so afterwards it is too late to save them.
         """
         lacking = len(running) - self._held_blocks.free // self._layers.blocks_per_block
-        endangered: set[Tracked] = set()
+        endangered: set[RequestState] = set()
         if lacking > 0:
             order = sorted(running, key=lambda tracked: tracked.request.priority)
             while lacking > 0:
@@ -204,7 +204,7 @@ class SavePlanner:
                 lacking -= max(1, tracked.computed - tracked.shared_blocks)
         return endangered
 
-    def _consider(self, tracked: Tracked, tables_of: TablesOf, *, is_endangered: bool) -> None:
+    def _consider(self, tracked: RequestState, tables_of: TablesOf, *, is_endangered: bool) -> None:
         """Saves the request's new full blocks, or postpones output blocks to batch them."""
         request, start, limit = tracked.request, tracked.saved, self._limit(tracked)
         if tracked.origin is None or limit // self._block <= start:
@@ -235,7 +235,7 @@ class SavePlanner:
         if stop > start and (tables := tables_of(request.request_id)):
             self._save(tracked, chain, tables, stop, is_last=stop == last)
 
-    def _within_room(self, tracked: Tracked, full: int) -> int:
+    def _within_room(self, tracked: RequestState, full: int) -> int:
         """Returns how far, up to block ``full``, the request can be saved within the limit on
         pinned blocks. The rest is recorded as postponed."""
         stop = tracked.saved
@@ -254,7 +254,7 @@ class SavePlanner:
         """
         return group.skipped((full + 2) * self._block) // group.block_tokens
 
-    def _loses_window(self, tracked: Tracked, full: int) -> bool:
+    def _loses_window(self, tracked: RequestState, full: int) -> bool:
         """Returns True if vLLM is about to free a block of a window that waits to be saved."""
         for group in self._windows:
             span = tracked.saved * self._block, full * self._block
@@ -263,7 +263,7 @@ class SavePlanner:
                 return True
         return False
 
-    def _keep_window(self, tracked: Tracked, full: int, tables_of: TablesOf) -> None:
+    def _keep_window(self, tracked: RequestState, full: int, tables_of: TablesOf) -> None:
         """Pins the oldest blocks of the current sliding windows during decoding.
 
         vLLM frees them before the next block is full. If the output ends in between, they must
@@ -281,7 +281,7 @@ class SavePlanner:
                 kept[group.number, place] = block
         self._held_blocks.keep_window(name, kept)
 
-    def save_rest(self, tracked: Tracked, tables: Tables) -> None:
+    def save_rest(self, tracked: RequestState, tables: Tables) -> None:
         """Saves a finished request's remaining blocks, and the sliding windows at its output's
         end."""
         request = tracked.request
@@ -300,7 +300,7 @@ class SavePlanner:
 
     def _save(
         self,
-        tracked: Tracked,
+        tracked: RequestState,
         chain: Sequence[bytes],
         tables: Tables,
         stop: int,
@@ -340,7 +340,7 @@ class SavePlanner:
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
 
-    def _last_windows(self, tracked: Tracked, tables: Tables, stop: int) -> dict[int, Held]:
+    def _last_windows(self, tracked: RequestState, tables: Tables, stop: int) -> dict[int, Held]:
         """Returns the unsaved blocks of the sliding windows at the output's end, by layer group."""
         windows: dict[int, Held] = {}
         if stop * self._block <= tracked.request.num_prompt_tokens:
@@ -358,7 +358,10 @@ class SavePlanner:
         return windows
 
     def _transfer(
-        self, tracked: Tracked, chain: Sequence[bytes], wanted: Iterable[tuple[LayerGroup, Held]]
+        self,
+        tracked: RequestState,
+        chain: Sequence[bytes],
+        wanted: Iterable[tuple[LayerGroup, Held]],
     ) -> Transfer:
         name, place = tracked.request.request_id, self._blocks_of(tracked).place
         runs: list[Run] = []
@@ -367,7 +370,7 @@ class SavePlanner:
         return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
 
     def save_states(
-        self, tracked: Tracked, states: Sequence[State], step_tokens: int, tables_of: TablesOf
+        self, tracked: RequestState, states: Sequence[State], step_tokens: int, tables_of: TablesOf
     ) -> None:
         """Plans the saves of the recurrent states that vLLM keeps in this step.
 

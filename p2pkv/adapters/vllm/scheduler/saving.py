@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from typing import Generic, TypeVar
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.vllm.metadata import Transfer
 from p2pkv.adapters.vllm.scheduler.held_blocks import Free, HeldBlocks
 
@@ -30,7 +31,7 @@ LACK_STEPS = 16
 tries to admit no request while its batch is full."""
 
 
-class Saving(Generic[Note]):
+class InFlightSaves(Generic[Note]):
     """Tracks planned and in-flight saves.
 
     The caller attaches a ``Note`` to a save. ``ended`` returns it once all workers have stored
@@ -152,3 +153,6 @@ class Saving(Generic[Note]):
         for save in (*self._now, *self._later):
             self.held_blocks.release(save.job)
         self._now, self._later = [], []
+
+
+keep_old_names(__name__)

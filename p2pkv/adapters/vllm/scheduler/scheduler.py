@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm import hinted
@@ -27,22 +27,22 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
-from p2pkv.adapters.vllm.scheduler.ageing import BlockAgeing, Caching, Parts
-from p2pkv.adapters.vllm.scheduler.answers import AnswerHistory
+from p2pkv.adapters.vllm.scheduler.disk_admission import RequestDiskAdmission
+from p2pkv.adapters.vllm.scheduler.eviction_order import Caching, EvictionOrder, Parts
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
-from p2pkv.adapters.vllm.scheduler.loads import LoadsUnderWay
+from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PARAM, Matcher
-from p2pkv.adapters.vllm.scheduler.offers import Offers
 from p2pkv.adapters.vllm.scheduler.other_connectors import LoadersOf, OtherConnector, Proofs
+from p2pkv.adapters.vllm.scheduler.output_saving import OutputHistory
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
-from p2pkv.adapters.vllm.scheduler.saving import Saving
+from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import (
+    RequestState,
     State,
     Tables,
-    Tracked,
     VllmRequest,
     held,
 )
@@ -86,7 +86,7 @@ class ConnectorScheduler:
         fingerprint: Fingerprint,
         held_blocks: HeldBlocks,
         names: BlockNames,
-        pace: Pace,
+        pace: CostModel,
         *,
         writes: bool = True,
         hands_over: bool = False,
@@ -110,7 +110,7 @@ class ConnectorScheduler:
         self._recomputes = recomputes
         self.prefills = PrefillTimes(pace, layers.block_tokens)
         self._declined: Counter[NotLoaded] = Counter()
-        self._blocked: Tracked | None = None
+        self._blocked: RequestState | None = None
         """The request whose hit was reported in this step, but for which vLLM allocated no
         blocks."""
         self._awaits_write_back = False
@@ -123,22 +123,22 @@ class ConnectorScheduler:
         self._hands_over = hands_over
         self._loaders_of = loaders_of
         self._proofs = proofs or Proofs(names, "", lambda: 0.0)
-        self._answers = AnswerHistory()
+        self._answers = OutputHistory()
         self._keys_of = keys
         self._keys = keys(fingerprint)
         self._names = names
         self._held_blocks = held_blocks
-        self._saving: Saving[InStore] = Saving(held_blocks)
-        self._tracked: dict[str, Tracked] = {}
+        self._saving: InFlightSaves[InStore] = InFlightSaves(held_blocks)
+        self._tracked: dict[str, RequestState] = {}
         """The record of each request, from the first call that names it until ``finished``."""
         self._tried: set[str] = set()
         """The unfinished requests that vLLM has tried to schedule."""
         self._now = 0
         """The latest time that a caller has passed."""
-        self._admitted: list[tuple[Tracked, int, int, Tables]] = []
+        self._admitted: list[tuple[RequestState, int, int, Tables]] = []
         """For each request admitted since the last plan: its record, its blocks from vLLM's prefix
         cache, its tokens from that cache plus our load, and its block tables."""
-        self._loads = LoadsUnderWay(layers, shared=caches_prefixes)
+        self._loads = InFlightLoads(layers, shared=caches_prefixes)
         self._unsent: list[Transfer] = []
         """These loads go to the workers with the next plan."""
         self._loaded_tokens: list[int] = []
@@ -156,8 +156,8 @@ class ConnectorScheduler:
             self._blocks_of,
             shards,
         )
-        self.ageing = BlockAgeing(parts, caching) if caching else None
-        self._offers = Offers(layers, names, held_blocks, self._planner.window_ends)
+        self.ageing = EvictionOrder(parts, caching) if caching else None
+        self._offers = RequestDiskAdmission(layers, names, held_blocks, self._planner.window_ends)
         self._matcher = Matcher(
             lookups,
             self._loads,
@@ -175,23 +175,23 @@ class ConnectorScheduler:
         self._keys = self._matcher.keys = self._keys_of(fingerprint)
         self.forget_stored()
 
-    def _track(self, request: VllmRequest) -> Tracked:
+    def _track(self, request: VllmRequest) -> RequestState:
         """Returns the request's record, which is created if there is none."""
         tracked = self._tracked.get(request.request_id)
         if tracked is None:
-            tracked = self._tracked[request.request_id] = Tracked(request)
+            tracked = self._tracked[request.request_id] = RequestState(request)
             tracked.is_for_others = self._hands_over
         return tracked
 
-    def _allocated(self, name: str) -> Tracked | None:
+    def _allocated(self, name: str) -> RequestState | None:
         """Returns the record of a request that has been given blocks, and has not finished."""
         tracked = self._tracked.get(name)
         return tracked if tracked is not None and tracked.is_allocated else None
 
-    def _blocks_of(self, tracked: Tracked) -> RequestBlocks:
+    def _blocks_of(self, tracked: RequestState) -> RequestBlocks:
         return self._lookups.blocks(tracked.lookups, self._keys)
 
-    def _ageing_of(self, tracked: Tracked, start: int) -> Ageing | None:
+    def _ageing_of(self, tracked: RequestState, start: int) -> Ageing | None:
         return self.ageing.of_save(tracked, start) if self.ageing else None
 
     def forget_stored(self) -> None:
@@ -258,7 +258,7 @@ class ConnectorScheduler:
 
         The preprocessing thread may call this during a step. Pass the result to ``queued``.
         """
-        tracked = Tracked(request, is_for_others=is_for_others or self._hands_over)
+        tracked = RequestState(request, is_for_others=is_for_others or self._hands_over)
         if self._waiting.is_short:
             self._matcher.look_ahead(tracked, now, own_tokens, is_due=True)
         return tracked.lookups
@@ -275,7 +275,7 @@ class ConnectorScheduler:
         """Registers a new request, and schedules its lookup unless ``arriving`` has started it.
 
         ``fetches`` has the block hashes of its ``kv.fetch`` hints. They give the expected end of
-        the hit, and so the sliding window to prefetch. ``Tracked`` explains ``is_for_others``.
+        the hit, and so the sliding window to prefetch. ``RequestState`` explains ``is_for_others``.
         """
         tracked, self._now = self._track(request), now
         tracked.is_for_others |= is_for_others
@@ -374,7 +374,7 @@ class ConnectorScheduler:
         if external_tokens:
             self._load(tracked, tables, start, start + external_tokens)
 
-    def _load(self, tracked: Tracked, tables: Tables, start: int, end: int) -> None:
+    def _load(self, tracked: RequestState, tables: Tables, start: int, end: int) -> None:
         """Plans the load of tokens ``start:end``.
 
         It covers every block that vLLM has allocated in that range, even outside a sliding window,
@@ -480,7 +480,7 @@ class ConnectorScheduler:
             if names.builds_on_distrusted(tracked.request, self._hashes(reused), self._is_trusted):
                 tracked.origin = None
 
-    def _source_of(self, tracked: Tracked) -> str:
+    def _source_of(self, tracked: RequestState) -> str:
         """Returns the source of what other connectors load for a request, or "" if unknown."""
         assert self._loaders_of is not None
         loaders = set(self._loaders_of(tracked.request.request_id))
@@ -554,7 +554,7 @@ class ConnectorScheduler:
         self._loads.reported(requests)
 
     @staticmethod
-    def _load_failed(tracked: Tracked, failed: set[int]) -> None:
+    def _load_failed(tracked: RequestState, failed: set[int]) -> None:
         """Marks a load's blocks from the first failed one on as unsaved, so that they are saved
         once recomputed.
 

@@ -1,4 +1,4 @@
-"""Defines ``Tracked``, the scheduler's state of a request from arrival to completion. Does no I/O.
+"""Defines ``RequestState``, the scheduler's state of a request from arrival to completion. Does no I/O.
 
 ``ConnectorScheduler.finished`` drops this state. State that may outlive a request is kept in other
 modules, such as ``loads.py``, ``saving.py`` and ``prefills.py``. The request's block hashes are
@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm.layer_groups import Held, Needed, Presence, picked
 from p2pkv.adapters.vllm.scheduler.hits import Found, RequestLookups
@@ -69,7 +70,7 @@ class CachedBlock(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Tracked:
+class RequestState:
     """The scheduler's state for one request.
 
     ``saved``, ``considered``, ``postponed`` and ``computed`` are block positions in the request.
@@ -179,3 +180,6 @@ def held(blocks: Needed, table: Sequence[int], null: int) -> Held:
     if null not in ids.values():
         return ids
     return {name: block for name, block in ids.items() if block != null}
+
+
+keep_old_names(__name__)

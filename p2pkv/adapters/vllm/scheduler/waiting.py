@@ -14,7 +14,7 @@ from itertools import islice
 
 from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.matching import Matcher
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 
 NEXT_IN_LINE = 4
 """The number of requests at the head of the queue whose lookups are kept fresh."""
@@ -26,25 +26,25 @@ class WaitingRequests:
 
     def __init__(self, lookups: Lookups, matcher: Matcher) -> None:
         self._lookups, self._matcher = lookups, matcher
-        self._queue: OrderedDict[Tracked, None] = OrderedDict()
-        self._new: OrderedDict[Tracked, None] = OrderedDict()
+        self._queue: OrderedDict[RequestState, None] = OrderedDict()
+        self._new: OrderedDict[RequestState, None] = OrderedDict()
 
     @property
     def is_short(self) -> bool:
         """Returns True if a new request is looked up immediately. Thread-safe."""
         return len(self._queue) < LOOKUPS_MAX and self._lookups.keeps_up
 
-    def add(self, tracked: Tracked) -> None:
+    def add(self, tracked: RequestState) -> None:
         self._queue[tracked] = None
         if tracked.lookups.blocks is None:
             self._new[tracked] = None
 
-    def remove(self, tracked: Tracked) -> None:
+    def remove(self, tracked: RequestState) -> None:
         """Forgets a request that has got its blocks, or has finished."""
         self._queue.pop(tracked, None)
         self._new.pop(tracked, None)
 
-    def end_step(self, now: int, blocked: Tracked | None) -> None:
+    def end_step(self, now: int, blocked: RequestState | None) -> None:
         """Refreshes the lookups at the head of the queue, and starts those of new requests.
 
         ``blocked``, the request for which vLLM had too few free blocks, always counts as next.

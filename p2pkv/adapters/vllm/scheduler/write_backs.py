@@ -1,7 +1,7 @@
 """Starts, limits and cancels write-backs, which save blocks again before vLLM evicts them.
 
 Write-backs are needed under exclusive caching, where the store first evicts the blocks that vLLM
-also has. ``late_saves.py`` selects the blocks. A write-back pins its blocks in vLLM's cache, so it
+also has. ``write_back_selection.py`` selects the blocks. A write-back pins its blocks in vLLM's cache, so it
 may use only blocks that requests can spare. A write-back may delay the admission of a waiting
 request, and so of those behind it, but a running request never waits for one.
 """
@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.cache.pace import Pace
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.scheduler.late_saves import (
+from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.write_back_selection import (
     STEP_BLOCKS_MAX,
-    LateSaves,
     Selection,
+    WriteBackSelector,
     companions_of,
     runs_of,
 )
-from p2pkv.adapters.vllm.scheduler.saving import Saving
-from p2pkv.adapters.vllm.scheduler.tracking import Tracked
 from p2pkv.clock import SECOND_NS
 
 ANSWER_BLOCKS = 1
@@ -60,20 +60,20 @@ class WriteBacks:
 
     def __init__(
         self,
-        late: LateSaves,
+        late: WriteBackSelector,
         policy: Policy,
-        saving: Saving[Any],
+        saving: InFlightSaves[Any],
         layers: LayerGroups,
-        pace: Pace,
+        pace: CostModel,
         ageing: Ageing,
     ) -> None:
         self._late, self._policy, self._saving = late, policy, saving
         self._held_blocks, self._layers, self._pace = saving.held_blocks, layers, pace
         self._ageing = ageing
-        self._running: set[Tracked] = set()
+        self._running: set[RequestState] = set()
         """The requests that hold blocks, including those that wait for their loads."""
         self._in_flight: dict[int, _InFlight] = {}
-        self._prefilling: set[Tracked] = set()
+        self._prefilling: set[RequestState] = set()
         """Those of them that may still have prompt blocks to allocate."""
         self._wanted = 0
         """The requests that wait in this step need about this many blocks."""
@@ -86,11 +86,11 @@ class WriteBacks:
     def _blocks(self, tokens: int) -> int:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
 
-    def admitted(self, tracked: Tracked) -> None:
+    def admitted(self, tracked: RequestState) -> None:
         self._running.add(tracked)
         self._prefilling.add(tracked)
 
-    def released(self, tracked: Tracked) -> None:
+    def released(self, tracked: RequestState) -> None:
         """Notes that a request has finished or was preempted."""
         self._running.discard(tracked)
         self._prefilling.discard(tracked)
@@ -164,7 +164,7 @@ class WriteBacks:
 
     # -- in each step
 
-    def must_wait(self, tracked: Tracked, hit: Iterable[Any], requests: int) -> bool:
+    def must_wait(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
         It waits if write-backs pin enough blocks that admitting it would make vLLM preempt a

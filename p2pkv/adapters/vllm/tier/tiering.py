@@ -12,8 +12,8 @@ from p2pkv.adapters import finite, logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import attempt
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.notices import Notices
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.tier.lookups import TierLookups
 from p2pkv.errors import InvalidArgument
@@ -52,7 +52,7 @@ class Tiering:
         if memory.ndim != 2 or not memory.c_contiguous or memory.readonly:
             raise InvalidArgument("memory: must be writable, contiguous, and have two dimensions")
         self._cache = cache
-        self._notices = Notices(logs.logger(LOG))
+        self._notices = FailureLog(logs.logger(LOG))
         self._memory = memory.cast("B")
         self._row_bytes = memory.nbytes // memory.shape[0] if memory.shape else 0
         self._keys = keys

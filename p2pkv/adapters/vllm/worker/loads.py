@@ -20,7 +20,7 @@ from typing import Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import FULL, Job
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
 from p2pkv.adapters.reasons import NotLoaded
@@ -123,7 +123,7 @@ class Loader:
     ) -> None:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._lock = threading.Lock()
         self._registered, self._rank = batcher.registered, rank
         self._relay_buffers = RelayBuffers(cache.client)

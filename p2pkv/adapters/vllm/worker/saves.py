@@ -16,7 +16,7 @@ from typing import Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
-from p2pkv.adapters.notices import Notices
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
 from p2pkv.adapters.vllm.options import Options
@@ -84,7 +84,7 @@ class Saver:
         cache.client.offers_prompts = True
         self._toucher = SaveToucher(cache, batcher)
         self._slices = SliceSaver(cache, buffers, options.ttl_s)
-        self._notices = Notices(log)
+        self._notices = FailureLog(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
         self._under_way: dict[int, QueuedSave] = {}

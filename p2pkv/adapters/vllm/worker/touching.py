@@ -2,7 +2,7 @@
 
 The worker sends recency updates (*touches*) along with its saves. Their responses also show which
 blocks the store still has, so that a repeated save (a write-back) can skip those.
-``scheduler/ageing.py`` decides which updates are sent.
+``scheduler/eviction_order.py`` decides which updates are sent.
 """
 
 from __future__ import annotations

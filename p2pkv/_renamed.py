@@ -1,0 +1,168 @@
+"""Keeps the module paths and names of earlier releases importable.
+
+The table is consulted only after an import or an attribute lookup has failed. Type checkers do not
+see the old names, so p2pkv itself cannot use them.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+RENAMED = {
+    # Modules: the old path below p2pkv, and the new name of its last component.
+    "adapters.cache.pace": "cost_model",
+    "adapters.gpu_checks.connector_ways": "connector_paths",
+    "adapters.nodes.health": "circuit_breaker",
+    "adapters.notices": "failure_log",
+    "adapters.placement.finding": "lookup",
+    "adapters.placement.offers": "disk_admission",
+    "adapters.sglang.ageing": "eviction_order",
+    "adapters.sglang.late_saves": "write_backs",
+    "adapters.sglang.offers": "disk_admission",
+    "adapters.vllm.identity.distrust": "taint",
+    "adapters.vllm.scheduler.ageing": "eviction_order",
+    "adapters.vllm.scheduler.answers": "output_saving",
+    "adapters.vllm.scheduler.late_saves": "write_back_selection",
+    "adapters.vllm.scheduler.offers": "disk_admission",
+    "chores": "background",
+    "chores.keying": "key_reload",
+    "chores.used_values": "recency_sync",
+    "drivers.direct": "fast_path",
+    "drivers.surplus": "idle_connections",
+    "lifecycle.disk_witness": "disk_failures",
+    "lifecycle.farewell": "final_shutdown",
+    "lifecycle.following": "etcd_switchover",
+    "lifecycle.keeping": "warm_restart",
+    "lifecycle.late_return": "late_rejoin",
+    "lifecycle.noting": "metadata_backup",
+    "lifecycle.program_end": "exit_hooks",
+    "lifecycle.receipts": "rollback_detection",
+    "lifecycle.returning": "startup_recovery",
+    "membership.rhythm": "timer_coalescing",
+    "operations.obstacles": "oom_causes",
+    "operations.prompts": "disk_admission",
+    "placement.census": "bucket_index",
+    "placement.detours": "partition_avoidance",
+    "placement.noted_records": "local_metadata",
+    "placement.write_back": "metadata_restore",
+    "protocol.tenant_figures": "tenant_metrics",
+    "replicas.learning": "snapshot_receiver",
+    "server.answers": "responses",
+    "server.holdings": "held_memory_quota",
+    "server.linger": "busy_poll",
+    "server.obstacles": "oom_causes",
+    "store.lent_memory": "stale_mappings",
+    "store.prompts": "disk_admission",
+    "transport.lasting_mapping": "persistent_mapping",
+    # Classes and functions. Their module calls keep_old_names, unless it was renamed too.
+    "Absence": "NodeFailure",
+    "Absences": "FailingNodes",
+    "Against": "EtcdFailureCause",
+    "Allocating": "AllocationHandlers",
+    "Answer": "RequestResult",
+    "AnswerHistory": "OutputHistory",
+    "Begun": "PartialResult",
+    "BlockAgeing": "EvictionOrder",
+    "Bond": "QuorumPromise",
+    "Census": "BucketIndex",
+    "Departure": "ExitHook",
+    "Detours": "PartitionAvoidance",
+    "Direct": "FastPath",
+    "DiskWitness": "DiskFailureRecorder",
+    "DistrustedBlocks": "TaintedBlocks",
+    "EtcdTrouble": "EtcdDiagnosis",
+    "Farewell": "FinalShutdown",
+    "Following": "EtcdSwitchover",
+    "Holdings": "HeldMemoryQuota",
+    "HoldsTooMuch": "HeldMemoryExceeded",
+    "Keeping": "WarmRestart",
+    "Keyed": "BatchOperation",
+    "LastingMapping": "PersistentMapping",
+    "LateReturn": "LateRejoin",
+    "LateSaver": "PageWriteBacks",
+    "LateSaves": "WriteBackSelector",
+    "Learning": "SnapshotReceiver",
+    "LentMemory": "StaleMappings",
+    "Lessor": "ViewConnection",
+    "Linger": "BusyPoller",
+    "LoadsUnderWay": "InFlightLoads",
+    "NodeAnswer": "NodeResponse",
+    "NodeHealth": "CircuitBreakers",
+    "NotedRecords": "LocalMetadata",
+    "Notices": "FailureLog",
+    "Noting": "MetadataBackup",
+    "Obstacle": "OomCause",
+    "Obstacles": "OomCauses",
+    "OfferSender": "DiskAdmissionSender",
+    "Offers": "RequestDiskAdmission",
+    "Pace": "CostModel",
+    "PageAgeing": "PageEvictionOrder",
+    "Prompts": "DiskAdmission",
+    "Published": "LocalIndexes",
+    "Question": "LookupQuery",
+    "RankOffers": "RankDiskAdmission",
+    "Receipts": "RollbackDetector",
+    "Receiving": "ReplicatedWriteReceiver",
+    "Returning": "StartupRecovery",
+    "Rhythm": "TimerCoalescer",
+    "Saving": "InFlightSaves",
+    "Sharing": "SharedExtents",
+    "Standing": "AdmissionClass",
+    "StepPace": "StepThrottle",
+    "Tell": "Notify",
+    "Testimony": "DiskTrustRecords",
+    "Tracked": "RequestState",
+    "UsedValues": "RecencySync",
+    "Usual": "LatencyEstimate",
+    "Waiting": "QueuedRequest",
+    "Whereabouts": "BlockLocations",
+    "Who": "RequiredPermission",
+    "WriteBack": "MetadataRestore",
+    "Writing": "WriteHandlers",
+}
+
+
+def keep_old_names(module_name: str) -> None:
+    """Makes a module respond to the old names of its classes and functions."""
+    members = vars(sys.modules[module_name])
+
+    def get(name: str) -> Any:
+        if RENAMED.get(name) not in members:
+            raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+        return members[RENAMED[name]]
+
+    members["__getattr__"] = get
+
+
+def _new_path(path: str) -> str:
+    package, _, name = path.rpartition(".")
+    if not package:
+        return name
+    return f"{_new_path(package)}.{RENAMED.get(path.removeprefix('p2pkv.'), name)}"
+
+
+class OldPaths:
+    """The last finder of ``sys.meta_path``, and the loader of what it finds."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if not name.startswith("p2pkv.") or _new_path(name) == name:
+            return None
+        from importlib.util import find_spec  # `import p2pkv` does not need it otherwise.
+
+        if (new := find_spec(_new_path(name))) is None:
+            return None
+        is_package = new.submodule_search_locations is not None
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        # An old package stays empty. With the new one's __path__, its modules would load twice.
+        if not hasattr(module, "__path__"):
+            new = sys.modules[module.__name__] = import_module(_new_path(module.__name__))
+            keep_old_names(new.__name__)

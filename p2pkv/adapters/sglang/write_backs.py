@@ -1,0 +1,242 @@
+"""Implements exclusive caching for SGLang: saves pages again just before the GPU evicts them.
+
+Under exclusive caching, the store first evicts the pages that the GPU also has. The engine must
+therefore save them again before dropping them, which is a *write-back* or *late save*. This module
+reports requests to the policy that turns the mode on and off (``adapters.exclusive``), and starts
+write-backs when ``forecast.py`` predicts an eviction. Exclusive caching needs SGLang's
+``buffer_only`` mode and LRU eviction, and is off for hybrid models and under pipeline parallelism.
+
+A write-back cannot store a wrong page: SGLang itself copies the pages, from radix tree nodes that
+it locks during the copy, and the backend treats them like any other save.
+
+All ranks must copy the same tree nodes, but each has its own policy and its own view of the store.
+So they vote, and all write back while any of them uses exclusive caching. This module wraps four
+public methods of the radix cache.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from functools import partial
+from importlib import import_module
+from typing import Any, NamedTuple
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.exclusive.policy import Hit, Policy
+from p2pkv.adapters.exclusive.reporting import StateReporter
+from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.sglang.draining import largest_of_ranks
+from p2pkv.adapters.sglang.forecast import EvictionForecast
+from p2pkv.adapters.sglang.options import BATCH_PAGES
+from p2pkv.adapters.sglang.recent_pages import RecentPages
+from p2pkv.adapters.sglang.wrapping import follow
+
+log = logs.logger("p2pkv.adapters.sglang")
+
+
+NAME_TOKENS = 64
+"""If pages are smaller than this, the caching policy gets only one page hash per this many
+tokens."""
+
+
+class Backend(NamedTuple):
+    """The parts of a rank's storage backend that the policy needs."""
+
+    toucher: Toucher
+    foreign_pages: RecentPages
+    reporter: StateReporter
+
+
+class PageWriteBacks:
+    """Starts write-backs for exclusive caching, on the scheduler's thread. No method raises, and
+    queries are thread-safe.
+
+    ``wanted`` returns how many tokens the next requests will need.
+    """
+
+    def __init__(self, scheduler: Any, wanted: Callable[[], int]) -> None:
+        self._scheduler, self._wanted = scheduler, wanted
+        self.backend: Backend | None = None
+        self._is_wrapped = self._has_failed = self._is_vote_due = False
+        self._late = RecentPages()
+        """The first page of each pending write-back batch, by which ``is_late`` recognizes it."""
+        self._forks = RecentPages()
+        """Prompts diverge after these pages."""
+        self._stride = 1
+        self.end()
+
+    def begin(self, disabled_by: str) -> None:
+        """Starts the policy, unless the options or the kind of engine rule it out."""
+        self._guarded(partial(self._begin, disabled_by))
+
+    def end(self, why: str = "it needs --hicache-host-memory-mode buffer_only") -> None:
+        self._forecast: EvictionForecast | None = None
+        self._policy, self.pool_tokens = Policy(1, 1, why), 0
+
+    def _begin(self, disabled_by: str) -> None:
+        cache = self._scheduler.tree_cache
+        memory = import_module("sglang.srt.runtime_context").get_memory()
+        if cache.buffer_pipeline is None:
+            return
+        obstacles = {
+            "the engine has pipeline stages": cache.pp_size > 1,
+            "the model is hybrid": cache.supports_swa() or cache.supports_mamba(),
+            "--radix-eviction-policy is not lru": memory.radix_eviction_policy != "lru",
+        }
+        if why := disabled_by or next(filter(obstacles.get, obstacles), ""):
+            self.end(why)
+            return
+        if not self._is_wrapped:
+            self._is_wrapped = True
+            follow(cache, "checkpoint", partial(self._on_event, self._held))
+            follow(cache, "on_release", partial(self._on_event, self._released))
+            follow(cache, "reset", partial(self._on_event, self._forget))
+            follow(cache, "check_hicache_events", lambda _: self._guarded(self._step))
+        self.pool_tokens = self._scheduler.max_total_num_tokens
+        self._stride = max(1, NAME_TOKENS // cache.page_size)
+        self._policy = Policy(self.pool_tokens, self._stride * cache.page_size)
+        self._policy.capacity = lambda: self.backend.toucher.capacity if self.backend else 0
+        self._forecast = EvictionForecast(self.pool_tokens)
+
+    # -- for the backend
+
+    @property
+    def writes_back(self) -> bool:
+        """Returns True if pages will be written back before their eviction. All ranks agree."""
+        forecast = self._forecast
+        return forecast is not None and forecast.is_exclusive
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Returns True if this rank may mark its pages as redundant."""
+        return self.writes_back and self._policy.is_exclusive
+
+    def is_late(self, pages: Sequence[str], *, is_last_pool: bool) -> bool:
+        """Returns True if this batch of pages is part of a write-back."""
+        is_late = pages[0] in self._late
+        if is_last_pool:
+            self._late.discard(pages[0])
+        return is_late
+
+    def shared_pages(self, pages: Sequence[str]) -> int:
+        """Returns the length in pages of the prefix shared with other prompts, such as a system
+        prompt."""
+        return next((at for at in range(len(pages), 0, -1) if pages[at - 1] in self._forks), 0)
+
+    # -- for the scheduler
+
+    def report_request(self) -> None:
+        if self.backend is not None:
+            self.backend.reporter.log_change(self._policy)
+            self.backend.reporter.count_request(self._policy)
+
+    def flush(self) -> bool:
+        """Queues write-backs of the newest pages that fit the store. Returns True if it did."""
+        return bool(self._guarded(self._flush))
+
+    def _flush(self) -> bool:
+        if self._forecast is None:
+            return False
+        toucher = self.backend and self.backend.toucher
+        own = toucher.capacity * self.pool_tokens if toucher and toucher.cache_bytes else 0
+        (tokens,) = largest_of_ranks(self._scheduler.tree_cache, int(own))
+        self._write_back(nodes := self._forecast.take_newest(tokens))
+        return bool(nodes)
+
+    def _path_of(self, request: Any) -> Sequence[Any]:
+        if not isinstance(request.last_node, int):  # A streaming session has no node of the tree.
+            return ()
+        (path,) = self._scheduler.tree_cache.tree_core.collect_path_info([request.last_node])
+        return list(path)
+
+    def _held(self, forecast: EvictionForecast, request: Any) -> None:
+        path, tree = self._path_of(request), self._scheduler.tree_cache.tree_core
+        if forecast.held(node.node_id for node in path):
+            request.p2pkv_owes_save = True
+        if forks := [node.node_id for node in path if node.num_children > 1]:
+            self._forks.add(tree.get_hash_values(forks[-1])[-1:])
+        # The tree has the prompt's pages only after the last chunk of its prefill.
+        tokens = (path[-1].path_end if path else 0) + self._scheduler.tree_cache.page_size
+        if tokens >= len(request.origin_input_ids) and not hasattr(request, "p2pkv_reported"):
+            request.p2pkv_reported = True
+            self._admitted(request, path)
+
+    def _pages_of(self, path: Sequence[Any]) -> list[str]:
+        tree, pages = self._scheduler.tree_cache.tree_core, list[str]()
+        for node in path if self._policy.may_become_exclusive else ():
+            pages += tree.get_hash_values(node.node_id)
+        return pages
+
+    def _names_of(self, pages: Sequence[str]) -> list[bytes]:
+        return [page.encode() for page in pages[self._stride - 1 :: self._stride]]
+
+    def _admitted(self, request: Any, path: Sequence[Any]) -> None:
+        if self.backend is None:
+            return
+        self._policy.store, foreign = self.backend.toucher.store, self.backend.foreign_pages
+        pages, size = self._pages_of(path), self._scheduler.tree_cache.page_size
+        ends = range(len(pages), request.cached_tokens_device // size, -1)
+        last = next((end for end in ends if pages[end - 1] in foreign), 0)
+        hit = Hit(request.cached_tokens_device, request.cached_tokens, last * size)
+        usable = (len(request.origin_input_ids) - 1) // size  # The last token is always computed.
+        self._policy.admitted(self._names_of(pages[:usable]), hit)
+
+    def _released(self, forecast: EvictionForecast, request: Any) -> None:
+        path = self._path_of(request)
+        sizes = [(node.node_id, node.path_end - node.path_start) for node in path]
+        forecast.released(sizes, is_owed=hasattr(request, "p2pkv_owes_save"))
+        self._policy.finished(self._names_of(self._pages_of(path)), self.pool_tokens)
+
+    def _forget(self, _: EvictionForecast) -> None:
+        self._forecast = EvictionForecast(self.pool_tokens)
+        self._policy.reset()
+
+    def _step(self) -> None:
+        if (forecast := self._forecast) is None:
+            return
+        cache = self._scheduler.tree_cache
+        if self._is_vote_due:
+            self._is_vote_due = False
+            is_wanted, failed = largest_of_ranks(cache, self._policy.is_exclusive, self._has_failed)
+            if failed:
+                self.end("an error has occurred on some rank")
+                return
+            forecast.is_exclusive = bool(is_wanted)
+        unheld = cache.token_to_kv_pool_allocator.available_size() + cache.evictable_size()
+        self._write_back(forecast.take_due(unheld, self._wanted()))
+
+    def _write_back(self, nodes: Iterable[Hashable]) -> None:
+        cache = self._scheduler.tree_cache
+        parents: dict[Any, Any] = {}
+        for node in nodes:
+            try:
+                (path,) = cache.tree_core.collect_path_info([node])
+            except KeyError:  # SGLang has evicted it.
+                continue
+            parents[node], pages = path[-1].parent_id, cache.tree_core.get_hash_values(node)
+            # SGLang skips the pages that it believes to be stored.
+            cache.storage_existence_cache.pool("kv").invalidate_beyond(pages, 0)
+            self._late.add(pages[::BATCH_PAGES])
+        covered = set(parents.values())  # SGLang saves a node's ancestors with it.
+        for node in parents:
+            if node not in covered:
+                cache.request_buffer_backup(node)
+
+    def _on_event(self, act: Callable[..., None], arguments: Sequence[Any]) -> None:
+        if (forecast := self._forecast) is not None:
+            self._is_vote_due = True
+            self._guarded(lambda: act(forecast, *arguments[:1]))
+
+    def _guarded(self, call: Callable[[], object]) -> object:
+        """Runs ``call``, and records an exception instead of raising it.
+
+        The next vote then disables exclusive caching on all ranks. A rank must not stop voting by
+        itself, since the others would hang in the collective operation.
+        """
+        try:
+            return call()
+        except Exception as error:
+            if not self._has_failed:
+                log.exception("exclusive caching ends, so a small node adds few hits: %r", error)
+            self._has_failed = True
+            return None

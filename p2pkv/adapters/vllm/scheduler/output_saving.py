@@ -1,0 +1,51 @@
+"""Decides whether a request's generated tokens (``answer`` in identifiers) are saved. Does no I/O.
+
+Many chat templates drop the model's reasoning from the next prompt. All blocks of that output then
+get different hashes, and the saved blocks are never read. An output is therefore not saved if the
+conversation's previous output was not reused. If the conversation is new to the engine, its output
+is saved unless all recently checked outputs (up to ``RECENT``) went unused.
+
+Reuse is detected from block hashes alone, so an engine that has stopped saving outputs still
+notices when they are reused.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+
+from p2pkv.adapters.cache.bounds import REMEMBERED_MAX
+
+RECENT = 8
+"""A new conversation's output is saved if any of this many recent outputs was reused."""
+
+
+class OutputHistory:
+    def __init__(self) -> None:
+        self._answers: OrderedDict[bytes, bytes] = OrderedDict()
+        """Maps the hash of the last prompt-only block to the hash of the first output-only
+        block."""
+        self._came_back: deque[bool] = deque(maxlen=RECENT)
+
+    def ended(self, hashes: Sequence[bytes], prompt: int, reused: int) -> None:
+        """Remembers a finished request's output, so that ``will_return`` can detect its reuse.
+
+        The first ``prompt`` of the ``hashes`` cover the prompt, and the first ``reused`` were cache
+        hits. The record is keyed by the prompt's last hash. A fully cached prompt is skipped: many
+        conversations may share it, so that hash would not identify this one.
+        """
+        if reused < prompt < len(hashes) - 1:
+            self._answers[hashes[prompt - 1]] = hashes[prompt + 1]
+            if len(self._answers) > REMEMBERED_MAX:
+                self._answers.popitem(last=False)
+
+    def will_return(self, hashes: Sequence[bytes]) -> bool:
+        """Predicts whether the output for the new prompt with these ``hashes`` will be reused."""
+        if self._answers:
+            # Skip the last hash. A match there is a repeat of an earlier prompt, not its next turn.
+            for at in range(len(hashes) - 2, -1, -1):
+                if hashes[at] in self._answers:
+                    came_back = self._answers.pop(hashes[at]) in hashes[at + 2 : at + 3]
+                    self._came_back.append(came_back)
+                    return came_back
+        return any(self._came_back) or not self._came_back

@@ -1,0 +1,96 @@
+"""Performs a node's final shutdown steps, which complete even if etcd does not respond.
+
+The steps close the node's components, try to deregister the node from etcd, and record which values
+it may serve after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable
+
+from p2pkv import clock
+from p2pkv.errors import P2PKVError
+from p2pkv.lifecycle.exit_limits import EtcdBudget
+from p2pkv.lifecycle.parts import NodeParts
+from p2pkv.lifecycle.rollback_detection import RollbackDetector
+from p2pkv.lifecycle.warm_restart import WarmRestart
+from p2pkv.placement.authority import Authority
+from p2pkv.store.store import Store
+from p2pkv.types import Member
+
+log = logging.getLogger("p2pkv.node")
+
+
+class FinalShutdown:
+    """The shutdown steps, in order. The public attributes record how far the node got."""
+
+    def __init__(
+        self,
+        authority: Authority,
+        store: Store,
+        keeping: WarmRestart,
+        receipts: RollbackDetector,
+        budget: EtcdBudget,
+    ) -> None:
+        self.member: Member | None = None
+        self.parts: NodeParts | None = None
+        self.in_order = False
+        """True if the node has served, and was not stopped by an error."""
+        self.keeps_memory = False
+        self._authority = authority
+        self._store = store
+        self._keeping = keeping
+        self._receipts = receipts
+        self._budget = budget
+
+    async def close_parts(self) -> None:
+        """Closes the node's components, and records the memory that clients may still access.
+
+        It must run while the clients are still connected.
+        """
+        parts = self.parts
+        assert parts is not None
+        try:
+            await parts.close()
+            if self.keeps_memory:
+                boot = parts.cluster_view.me.boot
+                await asyncio.to_thread(self._keeping.freeze, self._store, boot)
+        except BaseException:
+            # The memory cannot be kept without a record of the regions that clients may still write
+            # to.
+            self.in_order = self.keeps_memory = False
+            raise
+        if not self._receipts.are_allowed:
+            return
+        if self.keeps_memory or self._store.tier:
+            await self._quietly(self._receipts.take(parts.cluster_view.view))
+        elif self._receipts.last and not self._authority.superseded:
+            await self._quietly(self._authority.disks.tell_nothing_left(parts.cluster_view.me.node))
+
+    async def deregister(self) -> None:
+        await self._quietly(self._authority.resign())
+        await self._quietly(self._authority.deregister())
+
+    async def leave_values(self) -> None:
+        """Records which values the next process may serve. The store must no longer change."""
+        store, keeping, parts = self._store, self._keeping, self.parts
+        if parts is None:
+            store.backlog.finish()
+            # A start that has failed or was stopped leaves the memory for the next attempt.
+            self.keeps_memory = keeping.adopted is not None
+            if self.member:
+                store.expect_inheritance(self.member.boot)
+        elif self.in_order and (self.keeps_memory or store.tier):
+            parts.replicas.bequeath(clock.monotonic())
+            self._receipts.distrust_uncovered(parts.cluster_view.view)
+        if self.keeps_memory:
+            await asyncio.to_thread(keeping.list_values, store, self._receipts.last)
+
+    async def _quietly(self, call: Awaitable[None]) -> None:
+        try:
+            async with self._budget.timeout():
+                await call
+        except (P2PKVError, TimeoutError) as e:
+            log.info("could not tell etcd: %s", str(e) or "it does not answer")

@@ -1,0 +1,179 @@
+"""Reconciles a starting node's disk and its saved copy of the cluster metadata with etcd.
+
+etcd may have been emptied, restored or replaced while the node was stopped. The node may then write
+lost records back to etcd, and drops disk blocks that could be stale. It refuses to start if etcd
+stays empty or holds a different cluster.
+
+``placement/local_metadata.py`` has the rules for a replacement (``p2pkv init --take-over``). An
+ordinary start changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from urllib.parse import urlsplit
+
+from p2pkv import clock
+from p2pkv.config import NodeConfig
+from p2pkv.disk.folders import DiskTrustRecords
+from p2pkv.errors import AuthorityUnavailable, ClusterMismatch
+from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
+from p2pkv.etcd.terms import Term
+from p2pkv.lifecycle.metadata_backup import LocalCopy
+from p2pkv.placement.authority import Authority
+from p2pkv.placement.local_metadata import HeldBucket, homecomings
+from p2pkv.placement.provisional import has_provisional_records
+from p2pkv.placement.records import Meta, View, is_same_cluster
+from p2pkv.protocol.tenants import Tenants, recovered
+from p2pkv.store.recovery import Lineage
+from p2pkv.store.store import Store
+from p2pkv.types import BucketId
+
+log = logging.getLogger("p2pkv.node")
+
+POLL_S = 0.5
+ATTEMPTS = 3
+"""The number of compare-and-swap attempts for bucket records under contention."""
+
+
+class StartupRecovery:
+    """The reconciliation steps of one start, in order. They raise AuthorityUnavailable."""
+
+    def __init__(self, config: NodeConfig, authority: Authority) -> None:
+        self.noted = LocalCopy(config.cluster)
+        self._config = config
+        self._authority = authority
+        self._marks = "", ""
+        self._kept: dict[BucketId, HeldBucket] = {}
+
+    async def found_again(self, term: Term) -> None:
+        """Reads the local metadata copy, and recreates the cluster in etcd from it if needed.
+
+        That is needed if a take-over moved etcd to this host while no node was running.
+        """
+        config, authority = self._config, self._authority
+        self.noted = LocalCopy.read(config)
+        noted = self.noted.records
+        is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
+        is_due = is_heir and noted is not None and noted.term_mark != term.mark
+        if noted and is_due and await authority.claims.found_again(noted, term):
+            log.warning("no node ran during the take-over, so this host's notes fill etcd")
+
+    async def require_own_cluster(self, last_seen: Meta | None) -> View:
+        """Returns etcd's records. Raises ClusterMismatch if they are not of this host's cluster.
+
+        The node would otherwise create or join another cluster, and overwrite what may be the last
+        copy of the tenants. ``last_seen`` is what etcd held when this process last served.
+        """
+        config, noted, files = self._config, self.noted.records, TermFiles(self._config.etcd)
+        was_member = noted or (not self.noted.is_foreign and config.node_id in files.peers().voters)
+        # Running nodes refill an empty etcd as soon as they have reconnected.
+        deadline = clock.monotonic() + clock.seconds(config.etcd.total_timeout_s)
+        while (view := await self._authority.load()).meta is None and was_member:
+            if clock.monotonic() > deadline:
+                raise ClusterMismatch(
+                    f"etcd has lost the records of cluster {config.cluster!r}, and no running node "
+                    "has written them back. To recover the cluster, run `p2pkv init --take-over "
+                    "--yes` on the host that stopped last. To discard it, run `p2pkv leave "
+                    "--force` on each host"
+                )
+            await asyncio.sleep(POLL_S)
+        if noted and self.noted.conflicts_with(view):
+            # A cluster that was newly created in a wiped etcd is superseded when the original
+            # cluster's records are restored (``placement/histories.py``).
+            if noted.operators.tenants.present or not is_same_cluster(last_seen, view.meta):
+                raise ClusterMismatch(
+                    f"etcd holds a different cluster named {config.cluster!r} than this host was "
+                    "in. To recover this host's cluster, stop the nodes of the other, and run "
+                    "`p2pkv init --take-over --yes` here. To discard it with its tenants and join "
+                    f"the other, delete {files.folder / RECORDS_FILE}"
+                )
+            self.noted.records = None
+        return view
+
+    async def claim(self, term: Term, view: View) -> None:
+        """Writes newer local metadata to etcd, and determines which buckets may be kept."""
+        noted, authority = self.noted.records, self._authority
+        if noted is None:
+            return
+        self._marks = view.history.mark, noted.history.mark
+        has_missed = noted.term_mark != term.mark and view.history.mark != noted.history.mark
+        if has_missed and noted.member.node == self._config.node_id:
+            await authority.claims.end_unknown_boot(noted.member)
+            if await self._are_claims_complete(term, bool(noted.disk_id), view):
+                revisions = {bucket: held.revision for bucket, held in noted.held.items()}
+                claims = await authority.claims.claim(self._marks, revisions, noted.operators)
+                self._kept = {b: noted.held[b] for b in claims.unrivalled(noted.held)}
+        await self._recover_tenants(noted.operators.tenants, view.tenants)
+
+    async def _recover_tenants(self, known: Tenants, found: Tenants) -> None:
+        if recovered(known, found) != found:
+            log.warning("etcd has lost changes of the tenants; restoring them from this host")
+            found = await self._authority.change_tenants(partial(recovered, known))
+        for tenant in known.present:
+            if tenant.prefix not in found.prefixes:
+                log.warning(
+                    "the tenant %r cannot be restored, because its name, slot or share was given "
+                    "away after etcd lost it; add it again if it is still needed",
+                    tenant.name,
+                )
+
+    async def _are_claims_complete(self, term: Term, has_disk: bool, view: View) -> bool:
+        board, is_worth_waiting = self._authority.claims, has_disk and has_provisional_records(view)
+        deadline = clock.monotonic() + clock.seconds(self._config.reset_after_s)
+        while term.founders.keys() - await board.founders(self._marks):
+            if not is_worth_waiting or clock.monotonic() > deadline:
+                return False
+            await asyncio.sleep(POLL_S)
+        return await board.read(self._marks) is not None
+
+    def for_disk(self, testimony: DiskTrustRecords | None) -> DiskTrustRecords | None:
+        """Exempts the disk from the rollback check if it may keep buckets across a take-over.
+
+        The disk's receipt is from the old etcd, so the check would otherwise drop all its blocks.
+        """
+        if self.noted.records and self._kept and testimony and not testimony.receipt:
+            return testimony._replace(carried_over=self.noted.records.disk_id)
+        self._kept = {}
+        return testimony
+
+    async def carry_over(self, store: Store, view: View) -> None:
+        """After a missed take-over, drops the disk blocks that may not be kept.
+
+        It then requests that the buckets with surviving blocks be reset on this node.
+        """
+        noted, kept, authority = self.noted.records, self._kept, self._authority
+        self._kept = {}
+        if not (noted and kept and store.tier and store.tier.disk.id == noted.disk_id):
+            return
+        present, former = (Lineage(mark, 0) for mark in self._marks)
+        await asyncio.to_thread(store.carry_over, kept, former, present, view.history.base)
+        self._kept = {b: held for b, held in kept.items() if store.tier.disk.count(b)}
+        log.warning(
+            "etcd was taken over while this node was stopped, so its disk keeps only %d write-once "
+            "values",
+            store.tier.disk.held(self._kept)[0],
+        )
+        for _ in range(ATTEMPTS):
+            view = await authority.load()
+            changes = homecomings(noted.member, self._kept, view)
+            if not changes or view.history.mark != present.mark:
+                break
+            await authority.update_buckets(changes)
+
+    async def await_resets(self, store: Store, view: View) -> None:
+        """Waits until all provisional buckets have been reset after a take-over.
+
+        Meanwhile it drops the disk blocks of unopened buckets for which another node has a newer
+        claim.
+        """
+        while self._kept and store.tier and has_provisional_records(view):
+            with suppress(AuthorityUnavailable):
+                if claims := await self._authority.claims.read(self._marks):
+                    for bucket in self._kept.keys() - claims.unrivalled(self._kept) - store.buckets:
+                        del self._kept[bucket]
+                        store.backlog.add(bucket, store.tier.recovery.drop(bucket))
+            await asyncio.sleep(POLL_S)

@@ -1,0 +1,199 @@
+"""Receives a bucket's snapshot on a new replica (a *learner*). No network, no clock.
+
+``replicas/snapshots.py`` describes the protocol, and implements the primary's side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, SyncSession
+from p2pkv.protocol.wire import Status
+from p2pkv.replicas.local_replicas import Replicas
+from p2pkv.replicas.snapshots import Incoming
+from p2pkv.store.objects import Object, Presence, Tombstones
+from p2pkv.store.store import Store
+from p2pkv.types import BucketId, Member
+
+
+class SnapshotReceiver:
+    """Stores the pieces of snapshots, and follows each attempt from its first piece to its last.
+
+    If ``check`` is set, values are compared with their checksums as they arrive.
+    """
+
+    def __init__(self, store: Store, replicas: Replicas, check: bool = False) -> None:
+        self.under_way: dict[int, Incoming] = {}
+        self.corrupt_arrivals = 0
+        """The number of pieces that arrived with a wrong checksum."""
+        self.rdma_bytes = self.tcp_bytes = 0
+        """The bytes of values that were pulled by RDMA, and those that came in messages."""
+        self._store = store
+        self._replicas = replicas
+        self._check = check
+
+    def take(
+        self,
+        body: wire.Snapshot,
+        sender: Member | None,
+        frames: Sequence[wire.Buffer],
+        now: int,
+        pulled: Sequence[Object | None] | None = None,
+    ) -> wire.SnapshotAck:
+        """Stores one piece of a snapshot and returns its acknowledgement.
+
+        The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
+        Raises ProtocolError if the piece is malformed.
+        """
+        dropped, status = 0, Status.CONFLICT
+        if (learned := self._attempt_of(body, sender, now)) is not None:
+            before = learned.dropped
+            status = learned.take(body, frames, now, pulled)
+            dropped = learned.dropped - before
+            self.corrupt_arrivals += status is Status.CORRUPT
+            self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
+            self.rdma_bytes += sum(item.size for item in pulled or () if item)
+            if body.last and not status and not self._complete(learned, body.base, now):
+                status = Status.CONFLICT
+        elif sender is not None and body.seq == 0:
+            status = self._why_not(body, SyncSession(body.epoch, body.nonce), sender)
+        return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
+
+    def allocate(
+        self, body: wire.Snapshot, sender: Member, now: int
+    ) -> list[Object | None] | wire.SnapshotAck:
+        """Allocates the objects into which the caller pulls a piece's values by RDMA.
+
+        For a duplicate or rejected piece, it returns the acknowledgement instead. The caller must
+        abort the objects that ``take`` does not commit.
+        """
+        learned = self._attempt_of(body, sender, now)
+        if learned is None or not learned.expects(body.seq):
+            return self.take(body, sender, (), now)
+        return learned.allocate(body.entries, now)
+
+    def _attempt_of(self, body: wire.Snapshot, sender: Member | None, now: int) -> Incoming | None:
+        """Returns the valid attempt that a piece belongs to or begins, or None."""
+        session, learned = SyncSession(body.epoch, body.nonce), self.under_way.get(body.bucket)
+        if learned is None or learned.session != session or learned.source != sender:
+            learned = self._begin(body, sender, session, now) if body.seq == 0 else None
+        if learned is not None and not learned.complete and body.bucket in self._store.backlog:
+            return None
+        return learned if learned is not None and self._still(learned) else None
+
+    def take_offer(self, body: wire.Offer, sender: Member, now: int) -> wire.Statuses:
+        """Reports which of the offered key versions this node already has, as OK or MISS for each.
+
+        During a snapshot, unverified disk blocks with a matching write stamp become valid again,
+        and an extra OUT_OF_MEMORY status is appended if the disk is full.
+        """
+        learned, tier = self.under_way.get(body.bucket), self._store.tier
+        if (
+            tier
+            and learned
+            and (learned.session, learned.source) == (body.session, sender)
+            and self._still(learned)
+        ):
+            for key, stamp in body.stamps.items():
+                tier.confirm(body.bucket, key, stamp)
+        found = self._store.presence([body.bucket] * len(body.stamps), list(body.stamps), now)
+        rows = zip(found, body.stamps.values(), strict=True)
+        statuses = [Status.OK if p and p.stamp == s else Status.MISS for p, s in rows]
+        if tier and body.session and tier.disk.evicting:
+            statuses.append(Status.OUT_OF_MEMORY)
+        return wire.Statuses(bytes(statuses))
+
+    def take_values_offer(self, body: wire.OfferValues, sender: Member, now: int) -> wire.Statuses:
+        """Revalidates values from before a restart that match the primary's versions.
+
+        Returns OK for each offered value that the primary need not send, and MISS for the others.
+        """
+        if not self._expects(body, sender):
+            return wire.Statuses(b"")
+        store, bucket = self._store, body.bucket
+        offered = [entry for entry in body.entries if entry.size >= 0]
+        for entry in offered:
+            if store.tier and not entry.ttl_ms:
+                store.tier.confirm(bucket, entry.key, entry.stamp)
+        if store.dormant:
+            store.dormant.confirm(bucket, offered, now)
+        found = store.presence([bucket] * len(body.entries), [e.key for e in body.entries], now)
+        rows = zip(found, body.entries, strict=True)
+        return wire.Statuses(bytes(Status.OK if _is_kept(*row) else Status.MISS for row in rows))
+
+    def take_tombstones(self, body: wire.TombstonesAtCut, sender: Member) -> wire.Statuses:
+        if not self._expects(body, sender):
+            return wire.Statuses(bytes([Status.CONFLICT]))
+        self._store.set_tombstones(body.bucket, Tombstones(body.since, body.bits))
+        return wire.Statuses(bytes([Status.OK]))
+
+    def _expects(self, body: wire.OfferValues | wire.TombstonesAtCut, sender: Member) -> bool:
+        """Returns False for a late message, which would undo what a later piece has done."""
+        learned = self.under_way.get(body.bucket)
+        return (
+            learned is not None
+            and (learned.session, learned.source) == (body.session, sender)
+            and learned.expects(body.seq)
+            and self._still(learned)
+        )
+
+    def _begin(
+        self, body: wire.Snapshot, sender: Member | None, session: SyncSession, now: int
+    ) -> Incoming | None:
+        bucket = BucketId(body.bucket)
+        if sender is None or not self._replicas.may_learn(bucket, session, sender):
+            return None
+        if bucket in self._store.backlog:
+            return None  # Each further attempt would only add jobs.
+        self._forget(bucket)
+        self._replicas.begin_learning(bucket, session, now)
+        learned = self.under_way[bucket] = Incoming(
+            self._store, bucket, sender, session, self._check
+        )
+        return learned
+
+    def _still(self, learned: Incoming) -> bool:
+        """Returns True if the replica is still learning from this attempt."""
+        replica = self._replicas.get(learned.bucket)
+        return replica is not None and replica.learning == learned.session
+
+    def _why_not(self, body: wire.Snapshot, session: SyncSession, sender: Member) -> Status:
+        """Returns the status with which a first piece is rejected.
+
+        It is NOT_PRIMARY if this node has not yet seen the record that makes ``sender`` the
+        primary, MOVING while the store prepares the bucket, and otherwise CONFLICT.
+        """
+        replica = self._replicas.get(body.bucket)
+        record = replica.record if replica else None
+        if record is None or record.epoch < session.epoch or record.primary != sender:
+            return Status.NOT_PRIMARY
+        return Status.MOVING if body.bucket in self._store.backlog else Status.CONFLICT
+
+    def _complete(self, learned: Incoming, base: int, now: int) -> bool:
+        """Notifies the replica that all objects are here. Returns False if it rejects the copy.
+
+        A repeat of the last piece gets the same response.
+        """
+        replica = self._replicas.get(learned.bucket)
+        if replica is not None and replica.session == learned.session:
+            return True
+        return self._replicas.learned(learned.bucket, learned.session, base, now)
+
+    def _forget(self, bucket: int) -> None:
+        old = self.under_way.pop(bucket, None)
+        if old is not None:
+            old.give_up_large()
+
+    def reap(self, now: int) -> None:
+        """Forgets the attempts that are complete or no longer valid."""
+        for bucket, learned in list(self.under_way.items()):
+            if learned.complete or not self._still(learned):
+                self._forget(bucket)
+
+
+def _is_kept(found: Presence | None, offered: wire.Entry) -> bool:
+    """Returns True if the offered value need not be sent. A pinned one must be in memory."""
+    if found is None or found.stamp != offered.stamp:
+        return False
+    return not (found.on_disk and offered.flags & (HARD_PIN | SOFT_PIN))

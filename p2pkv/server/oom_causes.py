@@ -1,0 +1,100 @@
+"""Explains to a client why there was no memory for a value."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pkv.protocol import wire
+from p2pkv.protocol.arena_layout import GRANULE
+from p2pkv.protocol.responses import Response
+from p2pkv.protocol.tenants import slot_of
+from p2pkv.protocol.wire import Kind
+from p2pkv.server.responses import Frames, Handler
+from p2pkv.server.sessions import Session
+from p2pkv.server.shared_extents import SharedExtents
+from p2pkv.store.objects import Account, OomCause, StoreStats
+from p2pkv.store.store import Store
+
+
+class OomCauses:
+    """Handles OBSTACLE requests from the present state of the store."""
+
+    def __init__(self, store: Store, sharing: SharedExtents) -> None:
+        self._store = store
+        self._sharing = sharing
+
+    @property
+    def handlers(self) -> Mapping[Kind, Handler]:
+        return {Kind.OBSTACLE: self._explain}
+
+    def _explain(self, session: Session, body: wire.NoRoom, frames: Frames, now: int) -> Response:
+        slot = slot_of(body.key)
+        found = self._store.obstacles(body.size, len(body.key), now, slot)
+        if found & (OomCause.GREATEST_SHARE | OomCause.GUARANTEES):
+            cause = _about_shares(found, *self._store.accounts([slot]), of_tenant=bool(slot))
+        elif found and slot:
+            # The node-wide metrics would reveal other tenants' activity.
+            cause = "values that are pinned or in use are in the way; put it again later"
+        else:
+            cause = self._in_words(found, self._store.stats())
+        return Kind.EXPLAINED, wire.Explained(cause), ()
+
+    def _in_words(self, found: OomCause, stats: StoreStats) -> str:
+        if not found:
+            return "what was in the way has gone since; put it again"
+        if OomCause.FULL_INDEX in found:
+            return (
+                f"its index is full with {stats.metadata_bytes} bytes, and the keys are of values "
+                f"that cannot be evicted ({stats.hard_pinned} have hard pins); release some, or "
+                "raise metadata_limit_bytes"
+            )
+        memory, more = f"its {stats.size_bytes} bytes of memory", "raise memory_limit_bytes"
+        if stats.size_bytes < self._store.arena.size & -GRANULE:
+            more = "make room in the host's shared memory, which gives less than memory_limit_bytes"
+        if OomCause.SMALL_MEMORY in found:
+            return f"the value is larger than {memory}; {more}"
+        pins = f"{stats.hard_pinned} hard pins take {stats.hard_pinned_bytes} bytes of {memory}"
+        if OomCause.PINNED_BYTES in found:
+            return f"{pins}; unpin or delete some, or {more}"
+        if OomCause.SCATTERED_PINS in found:
+            return f"{pins}, too many to move aside for one put; unpin or delete some, or {more}"
+        causes, remedies = zip(*(self._immovable(one, stats) for one in found), strict=True)
+        return (
+            f"no gap in {memory} is large enough between {' and '.join(causes)}, which cannot be "
+            f"moved; {' and '.join(remedies)}, or {more}"
+        )
+
+    def _immovable(self, obstacle: OomCause, stats: StoreStats) -> tuple[str, str]:
+        """Returns a description of the obstacle, and what a user can do about it."""
+        views, quarantine = self._sharing.views, self._sharing.quarantine.held_bytes
+        if obstacle is OomCause.RESERVATION:
+            reserved = f"the {stats.reserved_bytes} bytes that clients on its host have reserved"
+            return reserved, "close some of these clients"
+        if obstacle is OomCause.UNFINISHED_WRITE:
+            return f"{stats.allocated} unfinished writes", "wait for their end or alloc_deadline_s"
+        if views:
+            return f"the values of {views} zero_copy views", "release some views"
+        if quarantine:
+            return f"the {quarantine} bytes in UCX quarantine", "wait for ucx_quarantine_s"
+        return "values that are being read or copied", "wait for these transfers"
+
+
+def _about_shares(found: OomCause, account: Account, *, of_tenant: bool) -> str:
+    """Explains a put that failed on a memory quota, without revealing other tenants' usage."""
+    who = "the tenant" if of_tenant else "the cluster's key"
+    uses = (
+        f"it uses {account.memory_bytes} and {account.metadata_bytes}, and evicting its own values "
+        f"frees too little ({account.hard_pinned_bytes} bytes have hard pins)"
+    )
+    if found is OomCause.GREATEST_SHARE:
+        return (
+            f"{who} may use at most {account.memory_max_bytes} bytes of memory and "
+            f"{account.metadata_max_bytes} of metadata there; {uses}; raise its --memory-max with "
+            "`p2pkv tenants set`"
+        )
+    remedy = "raise its --memory-min" if of_tenant else "lower the tenants' --memory-min"
+    return (
+        f"{who} is guaranteed {account.memory_min_bytes} bytes of memory and "
+        f"{account.metadata_min_bytes} of metadata there, and others use the rest; {uses}; "
+        f"{remedy} with `p2pkv tenants set`"
+    )
