@@ -58,7 +58,7 @@ RENAMED = {
     "store.lent_memory": "stale_mappings",
     "store.prompts": "disk_admission",
     "transport.lasting_mapping": "persistent_mapping",
-    # Classes and functions. Their module calls keep_old_names, unless it was renamed too.
+    # Top-level names. Their module calls keep_old_names, unless it was renamed too.
     "Absence": "NodeFailure",
     "Absences": "FailingNodes",
     "Against": "EtcdFailureCause",
@@ -123,11 +123,19 @@ RENAMED = {
     "Who": "RequiredPermission",
     "WriteBack": "MetadataRestore",
     "Writing": "WriteHandlers",
+    "ANSWER_BLOCKS": "OUTPUT_BLOCKS",
+    "ANSWER_S": "RESPONSE_S",
+    "ANSWER_TIMEOUT_NS": "RESPONSE_TIMEOUT_NS",
+    "CHORES_GRID_S": "BACKGROUND_GRID_S",
+    "CHORES_STRETCH": "BACKGROUND_STRETCH",
+    "UNDER_WAY_NS": "IN_FLIGHT_NS",
+    "aside": "run_in_background",
+    "for_answers": "for_responses",
 }
 
 
 def keep_old_names(module_name: str) -> None:
-    """Makes a module respond to the old names of its classes and functions."""
+    """Makes a module respond to the old names of its classes, functions and constants."""
     members = vars(sys.modules[module_name])
 
     def get(name: str) -> Any:

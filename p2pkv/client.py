@@ -1,10 +1,10 @@
 """The blocking client. One instance serves all threads of a process.
 
-An ordinary put, get, delete or existence check begins in C (``drivers/fast_path.py``). Python code in
-``operations/calls.py`` finishes whatever the C code leaves undone, and implements the other calls.
-Both run in the calling thread, which has sockets of its own until the call returns. Responses from
-the nodes keep the client's routing table (the *ring*) current. One background thread releases what
-an idle client no longer needs (``drivers/upkeep.py``).
+An ordinary put, get, delete or existence check begins in C (``drivers/fast_path.py``). Python code
+in ``operations/calls.py`` finishes whatever the C code leaves undone, and implements the other
+calls. Both run in the calling thread, which has sockets of its own until the call returns.
+Responses from the nodes keep the client's routing table (the *ring*) current. One background thread
+releases what an idle client no longer needs (``drivers/upkeep.py``).
 
 After changing a call of ``Client``, run ``scripts/gen_async_client.py``.
 """
@@ -31,7 +31,7 @@ from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
 from p2pkv.host import uwsgi
-from p2pkv.host.finalizers import aside, watch
+from p2pkv.host.finalizers import run_in_background, watch
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.arguments import (
     get_options,
@@ -379,7 +379,12 @@ class Client(BaseClient, TensorCalls):
     def _connect(self, ops: Operations) -> _Connection:
         driver = SocketDriver(ops.config, ops.router)
         lanes = Lanes(ops) if ops.config.lanes > 1 else None
-        return driver, driver.direct, lanes, partial(aside, partial(_close, lanes, driver))
+        return (
+            driver,
+            driver.direct,
+            lanes,
+            partial(run_in_background, partial(_close, lanes, driver)),
+        )
 
     def _finish(self, begun: PartialResult | None, operation: Operation[T]) -> T:
         """Run the rest of a direct call, on the channel on which it has sent its requests."""

@@ -20,6 +20,7 @@ from typing import Any, Self, TypeVar
 import msgspec
 
 from p2pkv import clock
+from p2pkv._renamed import keep_old_names
 from p2pkv.async_client import AsyncClient
 from p2pkv.background import key_reload, revocations
 from p2pkv.background.hot_holder import HotHolder
@@ -103,7 +104,7 @@ C = TypeVar("C", bound=BaseClient)
 HOUSEKEEPING_S = 0.1
 ERASING_PAUSE_S = 0.01
 """Housekeeping pauses only this long while the values of a removed tenant are being erased."""
-CHORES_STRETCH = 20
+BACKGROUND_STRETCH = 20
 """On an idle node, background tasks wait this many times longer between runs."""
 COMPARING_STRETCH = 80
 """On an idle node, anti-entropy waits this many times longer between comparisons."""
@@ -276,7 +277,7 @@ class Node:
             on_change=self._on_ring_change,
             proposed=lambda bucket: self._replicas.proposed(bucket),
         )
-        self._rhythm = TimerCoalescer(idle_beacon_s(self.config), self._usage)
+        self._timer_coalescer = TimerCoalescer(idle_beacon_s(self.config), self._usage)
         self._published_until = 0
         self._compose_membership(member)
         self._compose_writing(member, meta)
@@ -302,7 +303,7 @@ class Node:
             self._driver,
             self.liveness,
             self._fencing,
-            self._rhythm,
+            self._timer_coalescer,
             self._left_behind,
             self._copier,
             self._planner,
@@ -461,12 +462,12 @@ class Node:
             self._link_prober,
             authority,
             self._random,
-            self._rhythm,
+            self._timer_coalescer,
             self._publish_serving_deadlines,
             self._quorum_leases,
             pulling,
         )
-        self._used_values = RecencySync(self._journal, self._anti_entropy, driver)
+        self._recency_sync = RecencySync(self._journal, self._anti_entropy, driver)
         self._touches = Touches(
             self._store,
             self._sessions,
@@ -529,7 +530,7 @@ class Node:
             self._hot_primary.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
-            self._used_values.handlers,
+            self._recency_sync.handlers,
             self._pulls.handlers,
             self._touches.handlers,
             replica_requests.handlers(self._learning, self._anti_entropy),
@@ -544,13 +545,13 @@ class Node:
             detector=self.liveness,
             heartbeats=self._heartbeats,
             store=self._store,
-            keeping=self._resources.keeping,
+            warm_restart=self._resources.warm_restart,
             journal=self._journal,
             copier=self._copier,
             left_behind=self._left_behind,
             learning=self._learning,
             anti_entropy=self._anti_entropy,
-            used_values=self._used_values,
+            recency_sync=self._recency_sync,
             listeners=self._listeners,
             frontend=self._frontend,
             handlers=self._handlers,
@@ -571,7 +572,7 @@ class Node:
 
     def _welcome(self, member: Member, arena: Arena) -> wire.Welcome:
         """Return the message that a client receives when its session begins."""
-        has_dormant = bool(self._store.tier or self._resources.keeping.adopted)
+        has_dormant = bool(self._store.tier or self._resources.warm_restart.adopted)
         return wire.Welcome(
             member,
             round(self.config.session_ttl_s * 1000),
@@ -588,14 +589,16 @@ class Node:
         """Start accepting requests, and return the node's background tasks as coroutines."""
         self._listeners.start(self._frontend, self._handlers)
         self._http.start(self._site.respond)
-        at_rest = self._rhythm.for_chores
+        at_rest = self._timer_coalescer.for_background
         eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
         jobs = [
-            self._rhythm.run(),
+            self._timer_coalescer.run(),
             self._follow(),
             self._keep_house(),
             self._follow_keys(),
-            self._heartbeats.run(self._rhythm, self.config.peer_contact_s / CONTACTS_PER_LIMIT),
+            self._heartbeats.run(
+                self._timer_coalescer, self.config.peer_contact_s / CONTACTS_PER_LIMIT
+            ),
             self._tenant_gossip.run(self._has_etcd, at_rest(2), self._random),
             self._voting.run(),
             self._planner.run(),
@@ -607,12 +610,14 @@ class Node:
             self._reach.run(at_rest(4)),
             self._replicator.run(),
             self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
-            self._used_values.run(at_rest(CHORES_STRETCH)),
+            self._recency_sync.run(at_rest(BACKGROUND_STRETCH)),
             self._scrub.run(),
             self.liveness.run(),
             self._link_prober.run(),
             self._monitor.etcd_alarms.run(),
-            self._monitor.run(self._rhythm.for_events(MONITOR_STRETCH, CHORES_STRETCH)),
+            self._monitor.run(
+                self._timer_coalescer.for_events(MONITOR_STRETCH, BACKGROUND_STRETCH)
+            ),
         ]
         if self._handlers.disk:
             jobs.append(self._handlers.disk.run())
@@ -654,7 +659,7 @@ class Node:
 
     async def _keep_house(self) -> None:
         # Even an idle node must renew its serving deadlines well before they pass.
-        stretch = min(CHORES_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S)
+        stretch = min(BACKGROUND_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S)
         while True:
             now = clock.monotonic()
             self._journal.reap(now)
@@ -664,12 +669,12 @@ class Node:
             self._listeners.data.drop_stalled(now)
             for recovery in self._store.recoveries:
                 recovery.log_outcome(now)
-            self._resources.keeping.release_returned(self._store)
+            self._resources.warm_restart.release_returned(self._store)
             self._publish_serving_deadlines()
             if self._store.erase():
                 await asyncio.sleep(ERASING_PAUSE_S)
             else:
-                await self._rhythm.pause_chore(HOUSEKEEPING_S, stretch)
+                await self._timer_coalescer.pause_background(HOUSEKEEPING_S, stretch)
 
     def _publish_serving_deadlines(self) -> None:
         """Tell native threads and local readers until when they may serve each bucket.
@@ -680,7 +685,7 @@ class Node:
         until = self._fencing.serves_until(self._contact_ns())
         if (
             until == self._published_until
-            and self._rhythm.undisturbed
+            and self._timer_coalescer.undisturbed
             and not self._replicas.partners
         ):
             return  # No lease was renewed and no bucket has changed, so the deadlines are the same.
@@ -702,7 +707,7 @@ class Node:
         written by hand, and is ignored."""
         # Publish the ring revision first. If an in-sync set has shrunk, native threads may
         # acknowledge writes immediately, and those responses must carry the new revision.
-        self._handlers.core.tell_revision(self._cluster_view.revision)
+        self._handlers.core.publish_revision(self._cluster_view.revision)
         count = self._cluster_view.bucket_count
         ours = {bucket: record for bucket, record in news.items() if bucket < count}
         self._monitor.hear(ours)
@@ -731,7 +736,7 @@ class Node:
 
     def _on_ring_change(self) -> None:
         self._router.install(self._cluster_view.table(), trusted=True)
-        self._rhythm.wake()
+        self._timer_coalescer.wake()
         self._voting.wake()
         self._planner.wake()
         self._replicator.wake()
@@ -757,7 +762,7 @@ class Node:
 
         Gossip only triggers other checks sooner, and makes no decisions itself.
         """
-        self._rhythm.wake()
+        self._timer_coalescer.wake()
         self._planner.wake()
         if isinstance(event, Left):
             self._suspect_gone([event.member])
@@ -839,3 +844,6 @@ class Node:
 
     def _client_config(self, timeout_s: float) -> ClientConfig:
         return client_config_of(self.config, self.endpoint, self._key_file.path, timeout_s)
+
+
+keep_old_names(__name__)

@@ -241,7 +241,7 @@ class Replica:
         self.active = False
         self.followers: dict[Member, Follower] = {}
         self.grantors: list[Member] = []
-        """The members whose read leases the primary needs. This caches ``rivals()``, because
+        """The members whose read leases the primary needs. This caches ``candidates()``, because
         serving deadlines are renewed often.
         """
         self.handing: Member | None = None
@@ -300,7 +300,7 @@ class Replica:
             standing = member in record.in_sync, follower.lacking
             followers.append((number_of(member), *session, follower.base, *standing))
         primary = number_of(record.primary) if self.in_step(record.primary, record.epoch) else 0
-        self.grantors = self.rivals()
+        self.grantors = self.candidates()
         role = self.primary_epoch > 0, self.serving, self._bound
         self.log.configure((self.synced, primary, *astuple(self.session), *role), followers, now)
 
@@ -564,14 +564,14 @@ class Replica:
             until = min(until, self.leases.held_until(member, self.bucket, self.primary_epoch))
         return until
 
-    def rivals(self) -> list[Member]:
+    def candidates(self) -> list[Member]:
         """Returns the members that might be promoted: in sync, eligible, or proposed to be.
 
         The primary needs a read lease from each of them. Learners are excluded, so that adding one
         does not interrupt reads.
         """
-        rivals = [m for m in self.followers if not self._is_learner(m)]
-        return rivals + [m for m in self.eligible if m not in rivals]
+        candidates = [m for m in self.followers if not self._is_learner(m)]
+        return candidates + [m for m in self.eligible if m not in candidates]
 
     @property
     def eligible(self) -> tuple[Member, ...]:
@@ -758,13 +758,13 @@ class Replica:
         self,
         now: int,
         dead: Collection[Member],
-        etcd_answers: bool = True,
+        etcd_responds: bool = True,
         verdicts: Verdicts = ALL_WELL,
     ) -> None:
         """Repeats epoch announcements, activates the primary, and proposes changes of the members.
 
         ``dead`` holds the members that are presumed dead. No handover starts unless etcd is
-        reachable (``etcd_answers``).
+        reachable (``etcd_responds``).
         """
         if not self.primary_epoch or self.inferior:
             return
@@ -777,7 +777,7 @@ class Replica:
         if self.provisional:
             self._ratify_or_reset(now)
         elif now >= self.patient_ns:
-            self._reconfigure(now, dead, etcd_answers, verdicts)
+            self._reconfigure(now, dead, etcd_responds, verdicts)
 
     # -- adding members
 
@@ -874,7 +874,7 @@ class Replica:
     # -- removing members
 
     def _reconfigure(
-        self, now: int, dead: Collection[Member], etcd_answers: bool, verdicts: Verdicts
+        self, now: int, dead: Collection[Member], etcd_responds: bool, verdicts: Verdicts
     ) -> None:
         record = self.record
         assert record is not None
@@ -906,7 +906,7 @@ class Replica:
         elif self._bound and self.log:
             self._propose(msgspec.structs.replace(record, eligible=()))
         elif self.active and failed.isdisjoint(record.in_sync):
-            self._improve(record, now, etcd_answers)
+            self._improve(record, now, etcd_responds)
 
     def _silent(self, member: Member, follower: Follower, now: int) -> bool:
         """Returns True if the follower has granted no lease for ``slow_ns``.
@@ -943,7 +943,7 @@ class Replica:
 
     def _propose(self, record: BucketRecord) -> None:
         self.proposing = BucketChange(self.bucket, self.revision, record)
-        self.grantors = self.rivals()
+        self.grantors = self.candidates()
         self.out.append(Propose(self.proposing))
 
     def _drop_shrunk(self, record: BucketRecord, now: int) -> None:
@@ -959,7 +959,7 @@ class Replica:
 
     # -- converging on the planner's assignment
 
-    def _improve(self, record: BucketRecord, now: int, etcd_answers: bool) -> None:
+    def _improve(self, record: BucketRecord, now: int, etcd_responds: bool) -> None:
         """Takes one step towards the assigned nodes: hands over, adds members, or removes some."""
         # Read the commit index before the followers' progress, since both advance concurrently.
         applied = self.log.applied
@@ -968,7 +968,7 @@ class Replica:
         # A learner is a follower before its copy is complete. A handover at that time would drop
         # both the learner and the member that it replaces.
         waits = any(m != self.me and m not in ready for m in self.wanted())
-        stays = not etcd_answers or now < self.stays_until_ns
+        stays = not etcd_responds or now < self.stays_until_ns
         stays |= waits and not self._restarts(self.me)
         target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
@@ -1084,8 +1084,8 @@ class Replica:
 
         Only the timeout decides. If the primary is in ``dead``, the timeout is merely shorter.
         """
-        heard_ns = self.leases.granted_ns(self.bucket)
-        if now - heard_ns <= self.leases.grace_ns:
+        last_seen_ns = self.leases.granted_ns(self.bucket)
+        if now - last_seen_ns <= self.leases.grace_ns:
             # The last lease has not expired, and that is the shortest wait in any case.
             return False
         steps, wait = self._rank(record), self.leases.grace_ns
@@ -1094,8 +1094,8 @@ class Replica:
             # gets a head start, since it may have objects for which this backup had no memory.
             steps += HEAD_START_STEPS
             wait = max(wait, self.timing.slow_ns)
-            heard_ns = max(heard_ns, self._adopted_ns)
-        return now - heard_ns > wait + steps * self.timing.promote_step_ns
+            last_seen_ns = max(last_seen_ns, self._adopted_ns)
+        return now - last_seen_ns > wait + steps * self.timing.promote_step_ns
 
     def _rank(self, record: BucketRecord) -> int:
         backups = [m for m in (*record.in_sync, *record.eligible) if m != record.primary]
@@ -1183,7 +1183,7 @@ class Replica:
             if record is not None and record.epoch == self.primary_epoch:
                 missing = set(record.in_sync) - set(self.followers) - {self.me}
                 assert not missing, f"{self._name}: {missing} in sync but not in the ack set (I3)"
-            assert self.grantors == self.rivals(), f"{self._name}: asks the wrong grants (I7)"
+            assert self.grantors == self.candidates(), f"{self._name}: asks the wrong grants (I7)"
         else:
             assert not self.active, f"{self._name}: active without being primary"
             assert not self.followers, f"{self._name}: followers without being primary"

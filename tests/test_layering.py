@@ -22,9 +22,9 @@ ORDER = """
 """A module imports from its own package and from what stands before a ``<``."""
 ORDER_WITHIN = {
     "adapters": """
-        keys | logs | finite | reasons < failure_log < fingerprint | nodes | events < cache | watching
-        < exclusive < options | placement | hints < vllm | sglang | lmcache | mooncake
-        < shim | gpu_checks
+        keys | logs | finite | reasons < failure_log < fingerprint | nodes | events < cache |
+        watching < exclusive < options | placement | hints < vllm | sglang | lmcache | mooncake <
+        shim | gpu_checks
     """,
     "adapters.cache": """
         backlog | bounds | history | hits | outcomes | cost_model | sizes | usage

@@ -47,8 +47,8 @@ def _load() -> ctypes.PyDLL:
     try:
         library = ctypes.PyDLL(PATH)
     except OSError as e:
-        way_out = rebuild if _IN_CHECKOUT else "Install p2pkv again."
-        raise ImportError(f"p2pkv cannot load its native library: {e}. {way_out}") from None
+        remedy = rebuild if _IN_CHECKOUT else "Install p2pkv again."
+        raise ImportError(f"p2pkv cannot load its native library: {e}. {remedy}") from None
     if _IN_CHECKOUT and _string(library, "p2pkv_fingerprint") != _build.source_digest():
         raise ImportError(f"p2pkv's native library was built from other sources. {rebuild}")
     return library

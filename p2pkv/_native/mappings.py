@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from p2pkv._native.library import lib
-from p2pkv.host.finalizers import aside
+from p2pkv.host.finalizers import run_in_background
 
 HUGE_PAGE_BYTES: Final = mmap.PAGESIZE // 8 * mmap.PAGESIZE
 """A huge page replaces one page table, whose entries have 8 bytes. That makes 2 MiB on x86."""
@@ -52,7 +52,7 @@ class FileMapping:
         offset: int = 0,
         *,
         writable: bool = True,
-        run: Callable[[Callable[[], None]], None] = aside,
+        run: Callable[[Callable[[], None]], None] = run_in_background,
     ) -> None:
         if size <= 0 or not 0 <= offset <= os.fstat(fd).st_size - size:
             raise ValueError(f"the file does not have {size} bytes at offset {offset}")

@@ -159,8 +159,8 @@ static void count(_Atomic uint64_t *counted, uint64_t n) {
 
 /* Adds the results of index lookups to the counters of the nodes that gave them: as gets if
  * `values` is true, and otherwise as checks for presence. */
-static void count_answers(const struct maps *maps, const struct found *found, Py_ssize_t n,
-                          int values) {
+static void count_responses(const struct maps *maps, const struct found *found, Py_ssize_t n,
+                            int values) {
     for (size_t m = 0; m < maps->count; m++) {
         struct p2pkv_counts *counts = p2pkv_counts(maps->map[m].index);
         uint64_t of[2] = {0, 0}, bytes = 0;
@@ -198,7 +198,7 @@ P2PKV_EXPORT PyObject *p2pkv_py_exists(PyObject *self, PyObject *const *args, Py
         find_chunk(&maps, keys, first, some, found);
         keep_fresh(&maps, found, some);
         if (count < 3)
-            count_answers(&maps, found, some, 0);
+            count_responses(&maps, found, some, 0);
         for (Py_ssize_t i = 0; i < some; i++)
             flags[first + i] = found[i].map == NULL ? ASK : found[i].there ? THERE : ABSENT;
     }
@@ -538,7 +538,7 @@ static void reading_run(struct reading *r) {
         else
             p2pkv_note_read(map->index, found->lookup.entry, found->now);
     }
-    count_answers(&r->maps, r->found, r->n, 1);
+    count_responses(&r->maps, r->found, r->n, 1);
 }
 
 /* Returns the Python list of a get's results, whose values are not copied yet, or NULL with an
@@ -603,7 +603,7 @@ static void find_places(const struct maps *maps, PyObject *keys, Py_ssize_t firs
     for (Py_ssize_t i = 0; i < n; i++)
         if (!found[i].there)
             found[i].map = NULL;
-    count_answers(maps, found, n, 1);
+    count_responses(maps, found, n, 1);
     for (Py_ssize_t i = 0; i < n; i++)
         if (found[i].map != NULL)
             p2pkv_note_read(found[i].map->index, found[i].lookup.entry, found[i].now);

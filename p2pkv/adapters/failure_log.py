@@ -35,7 +35,7 @@ class FailureLog:
         """For each kind of error, when it was last logged and how often it has occurred since."""
         self._lock = threading.Lock()
 
-    def tell(self, what: str, kind: str, text: str) -> None:
+    def report(self, what: str, kind: str, text: str) -> None:
         """Logs that the call ``what`` hit an error of this ``kind``, unless that was logged
         recently."""
         now = clock.monotonic()
@@ -50,36 +50,36 @@ class FailureLog:
         again = f" (and {more} times more since this was told last)" if more else ""
         self._log.warning("%s: %s%s", what, text, again)
 
-    def tell_outcomes(self, what: str, outcomes: Sequence[Any]) -> None:
+    def report_outcomes(self, what: str, outcomes: Sequence[Any]) -> None:
         """Logs the first error of each kind among the outcomes of keys."""
         for kind in set(map(type, outcomes)):
             if issubclass(kind, P2PKVError):
                 first = next(o for o in outcomes if type(o) is kind)
-                self.tell(what, kind.__name__, str(first))
+                self.report(what, kind.__name__, str(first))
 
-    def tell_loads(self, outcomes: Sequence[Any], sizes: Sequence[int]) -> None:
+    def report_loads(self, outcomes: Sequence[Any], sizes: Sequence[int]) -> None:
         """Logs why loads failed after a lookup hit. ``sizes`` are the expected value sizes."""
         if outcomes == sizes:
             return
         what = "found and not loaded"
-        self.tell_outcomes(what, outcomes)
+        self.report_outcomes(what, outcomes)
         if None in outcomes:
-            self.tell(
+            self.report(
                 what, "gone", "it is not there any more: evicted, lost with its node, or late"
             )
         for got, size in zip(outcomes, sizes, strict=True):
             if isinstance(got, int) and got != size:
-                way_out = "give engines with another dtype or layout another namespace"
-                self.tell(what, "size", f"it has {got} bytes, not {size}: {way_out}")
+                remedy = "give engines with another dtype or layout another namespace"
+                self.report(what, "size", f"it has {got} bytes, not {size}: {remedy}")
                 break
 
-    def tell_declined(self) -> None:
-        way_out = "cache.compute_bytes_per_s = 0 loads them all the same"
-        self.tell("hits are computed", "slow", f"loading has been slower of late; {way_out}")
+    def report_declined(self) -> None:
+        remedy = "cache.compute_bytes_per_s = 0 loads them all the same"
+        self.report("hits are computed", "slow", f"loading has been slower of late; {remedy}")
 
-    def tell_nonfinite(self, blocks: int) -> None:
-        self.tell("save", "nonfinite", finite.warning(blocks))
+    def report_nonfinite(self, blocks: int) -> None:
+        self.report("save", "nonfinite", finite.warning(blocks))
 
-    def tell_dropped(self, job: str, why: str) -> None:
+    def report_dropped(self, job: str, why: str) -> None:
         """Logs that a job was dropped."""
-        self.tell(f"a {job} was dropped", why, why)
+        self.report(f"a {job} was dropped", why, why)

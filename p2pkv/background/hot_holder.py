@@ -1,7 +1,7 @@
 """Hot-key replication, holder side: stores extra copies of other nodes' frequently read values.
 
-A key's primary offers such a *hot copy* to this node (``background/hot_primary.py``). This node fetches
-the value, and keeps renewing the lease under which it may serve the copy.
+A key's primary offers such a *hot copy* to this node (``background/hot_primary.py``). This node
+fetches the value, and keeps renewing the lease under which it may serve the copy.
 """
 
 from __future__ import annotations
@@ -110,11 +110,11 @@ class HotHolder:
             asked = holder.ask(monotonic())
             self._reads += sum(asked.body.reads.values())
             request = Request(endpoint, Kind.RENEW_HOT, asked.body)
-            (answer,) = await self._driver.exchange([request], asked.at_ns + HOT_LEASE_NS)
-            if isinstance(answer, Reply) and answer.kind == Kind.HOT_LEASES:
-                if not answer.body.hot_leases:
+            (response,) = await self._driver.exchange([request], asked.at_ns + HOT_LEASE_NS)
+            if isinstance(response, Reply) and response.kind == Kind.HOT_LEASES:
+                if not response.body.hot_leases:
                     return
-                heard, missing = asked.at_ns, holder.take(asked, answer.body.hot_leases)
+                heard, missing = asked.at_ns, holder.take(asked, response.body.hot_leases)
                 if missing and (fetch is None or fetch.done()):
                     fetch = fetches.create_task(self._fetch(primary, holder, missing))
             await asyncio.sleep((asked.at_ns + RENEW_NS - monotonic()) / SECOND_NS)
@@ -132,20 +132,20 @@ class HotHolder:
         try:
             request = get.request(primary, range(len(items)))
             exchange = Exchange.between_nodes([request], monotonic(), TIMEOUT_NS)
-            (answer,) = await self._driver.carry_out(exchange)
-            if isinstance(answer, Reply):
+            (response,) = await self._driver.carry_out(exchange)
+            if isinstance(response, Reply):
                 with suppress(ProtocolError):
-                    get.absorb(range(len(items)), answer)
+                    get.absorb(range(len(items)), response)
             came = [
                 item for item, size in zip(items, get.results, strict=True) if size == item.size
             ]
-            self._count(primary, sum(item.size for item in came), answer)
+            self._count(primary, sum(item.size for item in came), response)
             holder.keep(list(set(came).difference(store.corrupt_among(came))), monotonic())
         finally:
             store.abort_batch(items)
 
-    def _count(self, primary: Member, size: int, answer: RequestResult) -> None:
-        located = min(size, answer.located_bytes) if isinstance(answer, Reply) else 0
+    def _count(self, primary: Member, size: int, response: RequestResult) -> None:
+        located = min(size, response.located_bytes) if isinstance(response, Reply) else 0
         self._fetched_bytes += size
         self._rdma_bytes += 0 if self._driver.shares_memory(primary) else located
         self._tcp_bytes += size - located

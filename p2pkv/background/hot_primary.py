@@ -44,7 +44,7 @@ SILENCE_NS = 5 * SECOND_NS
 @dataclass(slots=True)
 class _Peer:
     spare: wire.Spare
-    heard_ns: int
+    last_seen_ns: int
     renewal: wire.RenewHot = field(default_factory=lambda: wire.RenewHot({}, []))
     renewed_ns: int = 0
 
@@ -181,7 +181,7 @@ class HotPrimary:
         rules.discover(plain_load, rate_each * len(plain), plain, peers)
 
     def _known(self, load: float, size: int, now: int) -> KnownPeers:
-        self._peers = {m: p for m, p in self._peers.items() if now - p.heard_ns < SILENCE_NS}
+        self._peers = {m: p for m, p in self._peers.items() if now - p.last_seen_ns < SILENCE_NS}
         loads = {m.node: peer.spare.load for m, peer in self._peers.items()} | {self._me.node: load}
         spare = [m.node for m, peer in self._peers.items() if peer.spare.room >= extent_bytes(size)]
         hot_leases = sum(len(hot.fractions) - 1 for hot in self._rules.keys.values())
@@ -213,8 +213,8 @@ class HotPrimary:
             else Request(member, Kind.PING, wire.Empty())
             for member in others
         ]
-        answers = await self._driver.exchange(requests, now + SECOND_NS)
-        for member, answer in zip(others, answers, strict=True):
-            if isinstance(answer, Reply) and answer.kind == Kind.SPARE:
-                peer = self._peers.setdefault(member, _Peer(answer.body, now))
-                peer.spare, peer.heard_ns = answer.body, now
+        responses = await self._driver.exchange(requests, now + SECOND_NS)
+        for member, response in zip(others, responses, strict=True):
+            if isinstance(response, Reply) and response.kind == Kind.SPARE:
+                peer = self._peers.setdefault(member, _Peer(response.body, now))
+                peer.spare, peer.last_seen_ns = response.body, now

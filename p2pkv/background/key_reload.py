@@ -82,8 +82,10 @@ def tenant_versions(config: ClientConfig, endpoints: list[str]) -> dict[str, int
 def _ask(config: ClientConfig, endpoints: list[str], kind: wire.Kind) -> list[Reply | None]:
     def exchange() -> Operation[list[RequestResult]]:
         requests = [Request(endpoint, kind, wire.Empty()) for endpoint in endpoints]
-        answers: list[RequestResult] = yield Exchange(requests, clock.monotonic() + clock.SECOND_NS)
-        return answers
+        responses: list[RequestResult] = yield Exchange(
+            requests, clock.monotonic() + clock.SECOND_NS
+        )
+        return responses
 
     driver = SocketDriver(config, Router())
     try:

@@ -129,8 +129,8 @@ class LoadReporter:
                     await self._board.publish(self._cluster_view.me.node, self._report)
                 self._refused = False
             except (AuthorityUnavailable, Conflict) as e:
-                tell = log.debug if self._refused else log.warning
-                tell("this node's load is not balanced: %s", e)
+                notify = log.debug if self._refused else log.warning
+                notify("this node's load is not balanced: %s", e)
                 self._refused = True
                 await asyncio.sleep(REFUSED_ROUNDS * self._round_s)
 

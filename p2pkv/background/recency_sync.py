@@ -30,7 +30,7 @@ from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, AntiEntropy, RequestCarrier
+from p2pkv.replicas.anti_entropy import RESPONSE_TIMEOUT_NS, AntiEntropy, RequestCarrier
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
@@ -106,7 +106,7 @@ class RecencySync:
         places = list(dict.fromkeys(again + (read := self._store.take_uses(SWEEP_KEYS))))
         if not places:
             return False
-        unanswered, lacking, room = await self._tell(places)
+        unanswered, lacking, room = await self._notify(places)
 
         before = {p: self._unconfirmed.pop(p) for p in self._unconfirmed.keys() & places}
         just_read, open_places = set(read), [p for p in places if p in lacking or p in unanswered]
@@ -126,7 +126,7 @@ class RecencySync:
         self._repair(wanted, room)
         return True
 
-    async def _tell(
+    async def _notify(
         self, places: Sequence[Place]
     ) -> tuple[set[Place], dict[Place, list[Member]], Rooms]:
         """Sends these keys to their backups.
@@ -144,7 +144,7 @@ class RecencySync:
         unanswered: set[Place] = set()
         lacking: dict[Place, list[Member]] = {}
         room: Rooms = Counter()
-        deadline = self._now() + ANSWER_TIMEOUT_NS
+        deadline = self._now() + RESPONSE_TIMEOUT_NS
         replies = await self._driver.exchange(list(requests.values()), deadline) if requests else []
         for member, reply in zip(requests, replies, strict=True):
             if not isinstance(reply, Reply) or reply.kind != Kind.KEPT:

@@ -2,8 +2,9 @@
 
 A revocation removes a tenant, retires one of its access keys, or withdraws its right to use shared
 memory and RDMA. If etcd is restored from an older backup, running nodes write the current tenant
-record back to it (``placement/metadata_restore.py``). In case etcd is restored while no node is running,
-each node also keeps a copy of the record in a local file, and reapplies its revocations at startup.
+record back to it (``placement/metadata_restore.py``). In case etcd is restored while no node is
+running, each node also keeps a copy of the record in a local file, and reapplies its revocations at
+startup.
 """
 
 from __future__ import annotations

@@ -55,8 +55,8 @@ def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:
         seen = TenantView(table, stats, {})
         if key is not None and stats:
             asked = [Request(s.labels["endpoint"], Kind.TRACE, Trace(key)) for s in stats.values()]
-            answers = kv._driver.run(kv._ops.context(None).exchange(asked))
-            for who, answer in zip(stats, answers, strict=True):
-                if trace := document(answer, KeyTrace):
+            responses = kv._driver.run(kv._ops.context(None).exchange(asked))
+            for who, response in zip(stats, responses, strict=True):
+                if trace := document(response, KeyTrace):
                     seen.traces[who] = trace
         return seen

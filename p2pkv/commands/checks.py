@@ -255,15 +255,15 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     """Yields checks of the nodes and the ring, then the health findings with their remedies."""
     if seen.etcd_url and not seen.etcd_error:
         yield DoctorCheck("host of etcd", "ok", seen.etcd_host)
-    for who, answer in seen.nodes.items():
-        found = "answers" if answer.stats else answer.reason
-        if answer.round_trip_us:
-            found = f"{answer.round_trip_us / 1e3:.1f} ms"
+    for who, response in seen.nodes.items():
+        found = "answers" if response.stats else response.reason
+        if response.round_trip_us:
+            found = f"{response.round_trip_us / 1e3:.1f} ms"
         found += {"accept": ", accepts TLS", "true": ", requires TLS"}.get(
-            answer.label("encrypt"), ""
+            response.label("encrypt"), ""
         )
-        state = "ok" if answer.label("serving") == "true" else "failed"
-        if answer.label("serving") == "false":
+        state = "ok" if response.label("serving") == "true" else "failed"
+        if response.label("serving") == "false":
             found += ", but it is fenced"
         yield DoctorCheck(f"node {who}", state, f"{seen.places[who]}, {found}")
     if seen.view is not None:

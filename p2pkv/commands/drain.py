@@ -105,9 +105,9 @@ def progress_of(
     from p2pkv.commands import survey
 
     began = time.monotonic()
-    (answer,) = survey.ask_nodes(config, view.nodes[node].control[:1]).values()
+    (response,) = survey.ask_nodes(config, view.nodes[node].control[:1]).values()
     # A value that is both in memory and on disk moves only once.
-    value_bytes = max(answer.metric("value_bytes"), answer.metric("disk_value_bytes"))
+    value_bytes = max(response.metric("value_bytes"), response.metric("disk_value_bytes"))
     progress = DrainProgress(sum(held(view, node)), value_bytes, bytes_per_s, limit_s)
 
     def show(buckets: int) -> None:
@@ -148,13 +148,13 @@ def left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
 
     record, deadline = view.nodes[node], time.monotonic() + config.timeout_s
     while True:
-        (answer,) = survey.ask_nodes(config, record.control[:1]).values()
-        if answer.stats is None or answer.stats.member != Member(node, record.boot):
-            say(f"{node} cannot be asked: {answer.reason or 'it has started again meanwhile'}")
+        (response,) = survey.ask_nodes(config, record.control[:1]).values()
+        if response.stats is None or response.stats.member != Member(node, record.boot):
+            say(f"{node} cannot be asked: {response.reason or 'it has started again meanwhile'}")
             return None
         # Wait until the node has learned of its last handover, so that its count is final.
-        if not answer.metric("buckets_owned"):
-            return int(answer.metric("drain_values_left_behind"))
+        if not response.metric("buckets_owned"):
+            return int(response.metric("drain_values_left_behind"))
         if time.monotonic() > deadline:
             say(f"{node} has not heard from etcd that others have taken its buckets")
             return None

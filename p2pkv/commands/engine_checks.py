@@ -27,11 +27,11 @@ def engines() -> Iterator[DoctorCheck]:
 
 def _engine(engine: str) -> DoctorCheck:
     """Runs the engine's startup compatibility check. It reads files and imports nothing."""
-    answer: SimpleQueue[EngineVerdict] = SimpleQueue()
+    response: SimpleQueue[EngineVerdict] = SimpleQueue()
     # The engine may be on a hung file system. Only a daemon thread lets the command exit then.
-    threading.Thread(target=lambda: answer.put(verdict(engine)), daemon=True).start()
+    threading.Thread(target=lambda: response.put(verdict(engine)), daemon=True).start()
     try:
-        found = answer.get(timeout=READ_TIMEOUT_S)
+        found = response.get(timeout=READ_TIMEOUT_S)
     except Empty:
         late = f"the files of {SUPPORTED[engine].title} were not read in {READ_TIMEOUT_S:g} s"
         return DoctorCheck(engine, "note", late, "check the file system on which it is installed")

@@ -179,12 +179,12 @@ def path_to(config: ClientConfig, node: NodeStats) -> str | None:
     """Returns the transport that a client on this host uses for the node, or None if none works."""
 
     def greet() -> Operation[None]:
-        (answer,) = yield Exchange(
+        (response,) = yield Exchange(
             [Request(node.labels["endpoint"], Kind.ROUTES, Routes(0))], deadline
         )
-        if isinstance(answer, Lost) or answer.kind != Kind.TABLE:
+        if isinstance(response, Lost) or response.kind != Kind.TABLE:
             raise Unreachable(f"{node.member} did not send the ring")
-        router.install(answer.body)
+        router.install(response.body)
         for _ in range(WARM_UPS):
             yield Exchange([Request(node.member, Kind.PING, Empty())], deadline)
 

@@ -89,8 +89,10 @@ def _check_nodes(config: ClientConfig, view: View) -> None:
     from p2pkv.monitoring.observation import control_endpoints
 
     places = control_endpoints(view)
-    answers = survey.ask_nodes(config, list(places.values()))
+    responses = survey.ask_nodes(config, list(places.values()))
     for member, place in places.items():
-        answer = answers[place]
-        if answer.stats is None:
-            raise Failure(f"nothing was changed: {member} at {place}: {answer.reason}", UNREACHABLE)
+        response = responses[place]
+        if response.stats is None:
+            raise Failure(
+                f"nothing was changed: {member} at {place}: {response.reason}", UNREACHABLE
+            )

@@ -174,35 +174,37 @@ class ClusterObserver:
     async def _by_nodes(self, places: Sequence[str], etcd_error: str = "") -> Observation:
         """Takes a snapshot without etcd, using the metadata of the node that reached etcd last."""
         first = await self.ask(places)
-        view, answers = await self._with_records(first)
-        if _one_has_etcd(answers) and not _one_has_etcd(first):
+        view, responses = await self._with_records(first)
+        if _one_has_etcd(responses) and not _one_has_etcd(first):
             # The first nodes had stale metadata, but it listed a node that reaches etcd. Use that
             # node's metadata instead.
-            view, answers = await self._with_records(answers)
-        return self._observation(view, answers, etcd_error)
+            view, responses = await self._with_records(responses)
+        return self._observation(view, responses, etcd_error)
 
     async def _with_records(
-        self, answers: dict[str, NodeResponse]
+        self, responses: dict[str, NodeResponse]
     ) -> tuple[View | None, dict[str, NodeResponse]]:
-        """Fetches the freshest cluster metadata from the nodes in ``answers``.
+        """Fetches the freshest cluster metadata from the nodes in ``responses``.
 
         Returns it together with the responses of those nodes and of all nodes that it lists.
         """
-        able = [place for place, reply in answers.items() if reply.report.events]
+        able = [place for place, reply in responses.items() if reply.report.events]
         view = None
         if able:
-            best = min(able, key=lambda place: answers[place].metric("etcd_contact_age_s"))
+            best = min(able, key=lambda place: responses[place].metric("etcd_contact_age_s"))
             view = (await self._poller.inspect(best, records=True)).report.view
         if view is not None:
-            own = [reply.label("endpoint") for reply in answers.values() if reply.stats]
-            answers = await self.ask([*control_endpoints(view).values(), *own])
-        return view, answers
+            own = [reply.label("endpoint") for reply in responses.values() if reply.stats]
+            responses = await self.ask([*control_endpoints(view).values(), *own])
+        return view, responses
 
     def _observation(
-        self, view: View | None, answers: dict[str, NodeResponse], etcd_error: str = ""
+        self, view: View | None, responses: dict[str, NodeResponse], etcd_error: str = ""
     ) -> Observation:
         cluster, engines = self._config.cluster, dict(self._poller.engines)
-        return Observation(cluster, view, answers, etcd_error, engines, time.time(), self._etcd_url)
+        return Observation(
+            cluster, view, responses, etcd_error, engines, time.time(), self._etcd_url
+        )
 
     async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeResponse]:
         return await self._poller.latest(endpoints)
@@ -213,8 +215,10 @@ class ClusterObserver:
             self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
             for who in seen.answering
         )
-        answers = zip(seen.answering, await asyncio.gather(*asked), strict=True)
-        return {who: trace for who, answer in answers if (trace := document(answer, KeyTrace))}
+        responses = zip(seen.answering, await asyncio.gather(*asked), strict=True)
+        return {
+            who: trace for who, response in responses if (trace := document(response, KeyTrace))
+        }
 
 
 def _is_silent(seen: Observation) -> bool:
@@ -236,8 +240,8 @@ def _as_operator_of_host(config: ClientConfig) -> ClientConfig | None:
     return None
 
 
-def _one_has_etcd(answers: dict[str, NodeResponse]) -> bool:
-    return any(reply.stats and not reply.report.without_etcd for reply in answers.values())
+def _one_has_etcd(responses: dict[str, NodeResponse]) -> bool:
+    return any(reply.stats and not reply.report.without_etcd for reply in responses.values())
 
 
 def _node_here(cluster: str) -> list[str]:

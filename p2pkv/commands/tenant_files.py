@@ -117,5 +117,5 @@ class TenantFiles:
 
         found = {seed: resolve_blocking([seed], self._config.timeout_s) for seed in seeds}
         places = {seed: () if isinstance(f, Nowhere) else f for seed, f in found.items()}
-        answers = survey.ask_nodes(self._config, [p for some in places.values() for p in some])
-        return [seed for seed in seeds if not any(answers[p].stats for p in places[seed])]
+        responses = survey.ask_nodes(self._config, [p for some in places.values() for p in some])
+        return [seed for seed in seeds if not any(responses[p].stats for p in places[seed])]

@@ -27,8 +27,8 @@ def _labels(config: ClientConfig, view: View) -> Labels:
     An unregistered node is reported as AWAY if it still holds buckets or is restarting.
     """
     places = {node: record.control[0] for node, record in view.nodes.items() if record.control}
-    answers = survey.ask_nodes(config, list(places.values()))
-    said = {str(node): answers[place] for node, place in places.items()}
+    responses = survey.ask_nodes(config, list(places.values()))
+    said = {str(node): responses[place] for node, place in places.items()}
     expected = {member.node for member in holders(view)} | view.restarting.keys()
     away = {str(node): AWAY for node in sorted(expected - view.nodes.keys())}
     return {node: a.stats.labels if a.stats else a.reason for node, a in said.items()} | away

@@ -91,7 +91,7 @@ def _ask(config: ClientConfig, key: bytes) -> _Asked:
         raise _without_owner(bucket)
     record = seen.view.buckets[bucket].record
     members = str(record.primary), list(map(str, record.in_sync))
-    answering = {who: answer.stats for who, answer in seen.answering.items()}
+    answering = {who: response.stats for who, response in seen.answering.items()}
     return _Asked(bucket, record.epoch, record.generation, *members, answering, traces)
 
 

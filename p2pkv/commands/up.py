@@ -230,9 +230,9 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     logs = local_state.directory(name)
     running = local_state.read(name)
     endpoints = running.endpoints if running else local.endpoints
-    answers = _ask_nodes(local.config, endpoints)
-    http = [url for said in answers if (url := said.label("http"))]
-    blocks = int(sum(said.metric(kind) for said in answers for kind in _BLOCK_METRICS))
+    responses = _ask_nodes(local.config, endpoints)
+    http = [url for said in responses if (url := said.label("http"))]
+    blocks = int(sum(said.metric(kind) for said in responses for kind in _BLOCK_METRICS))
     paths = ", ".join(local.config.disk_path)
     if as_json:
         ready: dict[str, object] = {

@@ -192,10 +192,10 @@ class Disk:
         source = _memory(value, block, writable=False)
         fields = self._fields(block) | {"checksum": checksum, "moved": moved}
         begun = ffi.new("struct p2pkv_block *", fields)
-        answer = WriteOutcome(lib.p2pkv_disk_begin(self._disk, begun, now))
-        if answer is WriteOutcome.BEGUN:
+        response = WriteOutcome(lib.p2pkv_disk_begin(self._disk, begun, now))
+        if response is WriteOutcome.BEGUN:
             lib.p2pkv_disk_fill(self._disk, begun, source)
-        return answer
+        return response
 
     def flush(self) -> None:
         """Waits until all blocks written so far would survive a process crash."""

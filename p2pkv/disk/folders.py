@@ -121,7 +121,8 @@ class DiskIdentity(_Versioned, frozen=True):
 class DiskTrustRecords(NamedTuple):
     """The etcd records that decide whether a disk's blocks can be trusted.
 
-    ``receipt`` is the revision that detects an etcd rollback. See ``lifecycle/rollback_detection.py``.
+    ``receipt`` is the revision that detects an etcd rollback. See
+    ``lifecycle/rollback_detection.py``.
     """
 
     receipt: int = 0
@@ -159,7 +160,7 @@ def open_disk(
     bytes_per_s: int = 0,
     writes_per_day: float = 0,
     uring: bool = True,
-    testimony: DiskTrustRecords | None = None,
+    trust_records: DiskTrustRecords | None = None,
     index_limit_bytes: int = 0,
     wipe: bool = False,
     guarantees: Mapping[int, float] | None = None,
@@ -174,7 +175,7 @@ def open_disk(
     Raises ConfigError if a directory is in use, belongs to another node, has a newer format, or is
     not writable. It is also raised if these arguments would lose the existing blocks, unless
     ``wipe`` or ``wipe_unfit`` is set. Only ``wipe`` also overrides a drive that is not mounted, and
-    a ``testimony`` of None (access denied) for a disk that has relied on one.
+    a ``trust_records`` of None (access denied) for a disk that has relied on one.
     """
     per_day = min(math.ceil(writes_per_day * limit_bytes), 1 << 63)
     shape = shape_for(limit_bytes, len(paths), buckets)
@@ -202,8 +203,8 @@ def open_disk(
                 f"`p2pkv disk forget {' '.join(map(str, folders))}`",
             )
         if whole and not (is_new or why):
-            why = _why_outdated(whole, testimony)
-            if why and testimony is None and not wipe:
+            why = _why_outdated(whole, trust_records)
+            if why and trust_records is None and not wipe:
                 raise _refusal(
                     _name(folders),
                     f"{why}. Give the node's etcd user read and write access to that prefix again, "
@@ -422,17 +423,17 @@ def _why_unfit(
 
 
 def _why_outdated(
-    whole: tuple[DiskIdentity, list[Path]], testimony: DiskTrustRecords | None
+    whole: tuple[DiskIdentity, list[Path]], trust_records: DiskTrustRecords | None
 ) -> str:
     """Returns why the disk's blocks may be stale, or "" if they can be trusted."""
     receipt = max(map(_receipt_in, whole[1]))
-    if testimony is None:
+    if trust_records is None:
         denied = "etcd denies access to /p2pkv/CLUSTER:disk/, which shows if the blocks are current"
         return denied if receipt else ""
-    if whole[0].disk_id.encode() == testimony.failed:
+    if whole[0].disk_id.encode() == trust_records.failed:
         return "it has failed before"
-    needs_receipt = whole[0].disk_id != testimony.carried_over
-    if needs_receipt and receipt > testimony.receipt:
+    needs_receipt = whole[0].disk_id != trust_records.carried_over
+    if needs_receipt and receipt > trust_records.receipt:
         return "etcd has gone back behind what it knows, as after a restore"
     return ""
 

@@ -21,7 +21,7 @@ from p2pkv.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
 from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.errors import ClosedClient, P2PKVError, TooManyOpenFiles
-from p2pkv.host.finalizers import aside
+from p2pkv.host.finalizers import run_in_background
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.operations.abandoned_writes import in_order
 from p2pkv.operations.coalesced import after_orphans
@@ -349,14 +349,14 @@ class AsyncDriver:
 
     # -- for nodes
 
-    def post(self, request: Request, on_answer: Callable[[RequestResult], object]) -> Call:
-        """Send one request, and call ``on_answer`` once with its outcome, possibly before
+    def post(self, request: Request, on_response: Callable[[RequestResult], object]) -> Call:
+        """Send one request, and call ``on_response`` once with its outcome, possibly before
         returning.
 
         This is cheaper than ``exchange`` for many small requests, because it needs no asyncio task.
         The request has no deadline, so the caller must time it out with ``give_up``.
         """
-        call = Call(request, on_answer)
+        call = Call(request, on_response)
         if self.closed:
             call.answer(CLOSED)
         elif self._loop or self._be_here():
@@ -401,12 +401,12 @@ class AsyncDriver:
             return 0, 0
         return peer.connection.queued_total, peer.connection.arrived_total
 
-    def heard_ns(self, to: Peer) -> int:
+    def last_seen_ns(self, to: Peer) -> int:
         """Return when any byte last arrived from a peer, or 0 if none has."""
         peer = self._channel.peers.get(to)
         if peer is None:
             return 0
-        return max(peer.link.heard_ns, peer.connection.heard_ns if peer.connection else 0)
+        return max(peer.link.last_seen_ns, peer.connection.last_seen_ns if peer.connection else 0)
 
     # -- closing
 
@@ -450,13 +450,13 @@ class AsyncDriver:
         if wait or not memory.registrations:
             memory.close_registrations()
         else:  # Use another thread: this may be a finalizer that interrupted a memory registration.
-            aside(memory.close_registrations)
+            run_in_background(memory.close_registrations)
         self._channel.close()
         self._threads.shutdown(wait=False)
         if self._own_context and wait:
             self._shared.context.term()
         elif self._own_context:
-            aside(self._shared.context.term)
+            run_in_background(self._shared.context.term)
 
 
 async def _copies_ended(calls: Sequence[Call]) -> None:

@@ -26,7 +26,7 @@ from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.upkeep import Upkeep
 from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host import descriptors
-from p2pkv.host.finalizers import aside
+from p2pkv.host.finalizers import run_in_background
 from p2pkv.operations.abandoned_writes import in_order
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
@@ -264,7 +264,7 @@ class SocketDriver:
                 self._channels.give(checkout)
             if self._table is not self._shared.router.table:
                 self._table = self._shared.router.table
-                self._tell_idle_channels()
+                self._notify_idle_channels()
             if sound and channel.has_connected:
                 channel.has_connected = False
                 self._upkeep.start()
@@ -305,7 +305,7 @@ class SocketDriver:
         elif self._shared.router.neighbourhood.descriptors_max is not None:
             self._trim()
 
-    def _tell_idle_channels(self) -> None:
+    def _notify_idle_channels(self) -> None:
         """Close the idle channels' sessions with nodes that have left the ring. A channel that is
         never checked out again would otherwise keep those sessions open."""
         idle = self._channels.idle
@@ -366,7 +366,7 @@ class SocketDriver:
     def abort(self, reason: str) -> None:
         """Fail all calls with ClosedClient at their next step, and close the driver on a thread."""
         self._aborted = reason
-        aside(self.close)
+        run_in_background(self.close)
 
     def _end(self) -> None:
         """Terminate the ZeroMQ context, which waits until all its sockets are closed.
@@ -381,4 +381,4 @@ class SocketDriver:
                 context.term()
         elif not self._ended:
             self._ended = True
-            aside(context.term)
+            run_in_background(context.term)

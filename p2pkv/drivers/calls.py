@@ -29,10 +29,10 @@ inactivity timeout."""
 
 
 class Call:
-    """A request in flight. ``on_answer`` is called once, with its outcome."""
+    """A request in flight. ``on_response`` is called once, with its outcome."""
 
     __slots__ = (
-        "_on_answer",
+        "_on_response",
         "awaits",
         "cancel",
         "copying",
@@ -54,7 +54,7 @@ class Call:
     def __init__(
         self,
         request: Request,
-        on_answer: Callable[[RequestResult], object],
+        on_response: Callable[[RequestResult], object],
         deadline_ns: int = 0,
         ends_ns: int = 0,
     ) -> None:
@@ -88,18 +88,18 @@ class Call:
         """For a get over TCP: the connection's received-byte count and the time when the get
         started. Hedging uses them to measure the node's speed."""
         self.flow: ResponseProgress | None = None
-        self._on_answer = on_answer
+        self._on_response = on_response
 
     def answer(self, answer: RequestResult) -> None:
         if not self.ended:
             self.ended, self.outcome = True, answer
-            self._on_answer(answer)
+            self._on_response(answer)
 
-    def redirect(self, on_answer: Callable[[RequestResult], object]) -> None:
-        """Replaces ``on_answer``, and calls the new one now if the call has ended."""
-        self._on_answer = on_answer
+    def redirect(self, on_response: Callable[[RequestResult], object]) -> None:
+        """Replaces ``on_response``, and calls the new one now if the call has ended."""
+        self._on_response = on_response
         if self.ended:
-            on_answer(self.outcome)
+            on_response(self.outcome)
 
     def stop_steps(self) -> None:
         steps, self.steps = self.steps, None

@@ -242,7 +242,7 @@ class Channel:
         for to in peers & self.peers.keys():
             connection = self.peers[to].connection
             if connection and (silence_ns := connection.silence_ns(now)) >= delay_ns:
-                if connection.in_mid_answer and silence_ns < GAP_MAX_NS:
+                if connection.in_mid_response and silence_ns < GAP_MAX_NS:
                     continue
                 hedging.overdue(to, silence_ns, now)
                 self._overdue.add(to)

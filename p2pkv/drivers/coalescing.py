@@ -240,10 +240,10 @@ class _CallBatch:
         request = self._request = op.request(node, range(self._waiting))
         self._driver.begin(Call(request, self._take, self._last_ns, self._last_ns))
 
-    def _take(self, answer: RequestResult) -> None:
+    def _take(self, response: RequestResult) -> None:
         if self._task is not None or not self._calls:
             return
-        results = coalesced.plain_results(self._coalescer.ops, self._op, answer)
+        results = coalesced.plain_results(self._coalescer.ops, self._op, response)
         if results is not None:
             self._complete(self._close(is_done=True), results)
         elif self._calls[0].get_loop().is_closed():

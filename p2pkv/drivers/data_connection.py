@@ -124,7 +124,7 @@ class DataConnection(Stream):
         """True if the connection was never established."""
         self.refused: list[tuple[Call, Reply]] = []
         """The calls that have not run, since the node has forgotten the session."""
-        self.heard_ns = self._asked_ns = self._received = 0
+        self.last_seen_ns = self._asked_ns = self._received = 0
         self._worked_ns = 0
         """The time at which a copy or a transfer by UCX last ended."""
         self._arrived = self._backlog_moved_ns = 0
@@ -148,7 +148,7 @@ class DataConnection(Stream):
         if preface:
             self._queue(OutgoingMessage(preface))
         if self._prover is None:
-            self.tell(Kind.PING, wire.Empty())  # A wrong token gets no error, only a hang-up.
+            self.notify(Kind.PING, wire.Empty())  # A wrong token gets no error, only a hang-up.
         else:
             self._send()
 
@@ -157,7 +157,7 @@ class DataConnection(Stream):
         self.lose(f"no answer within {CONNECT_TIMEOUT_S:g} s")
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         return len(self._protocol.awaited) + self._working
 
     def silence_ns(self, now: int) -> int:
@@ -169,10 +169,10 @@ class DataConnection(Stream):
             return 0
         unread = select.poll()
         unread.register(self._fd, select.POLLIN)
-        return 0 if unread.poll(0) else now - max(self.heard_ns, self._asked_ns)
+        return 0 if unread.poll(0) else now - max(self.last_seen_ns, self._asked_ns)
 
     @property
-    def in_mid_answer(self) -> bool:
+    def in_mid_response(self) -> bool:
         """Returns True if a part of a response's payload has come, and the rest has not."""
         return self._protocol.arriving is not None
 
@@ -192,7 +192,7 @@ class DataConnection(Stream):
             call.delivered = delivered
             if delivered >= call.queued_until:
                 call.queued_until = call.delivered = None
-        return max(self.heard_ns, self._worked_ns, call.moved_ns)
+        return max(self.last_seen_ns, self._worked_ns, call.moved_ns)
 
     @property
     def idle_ns(self) -> int | None:
@@ -286,14 +286,14 @@ class DataConnection(Stream):
         self._working -= 1
         self._settle()
 
-    def _finish(self, call: Call, answer: RequestResult) -> None:
+    def _finish(self, call: Call, response: RequestResult) -> None:
         call.stop_steps()
         self._end_flow(call)
-        if isinstance(answer, Reply) and _has_no_session(answer) and not self.closed:
+        if isinstance(response, Reply) and _has_no_session(response) and not self.closed:
             self.ready = False
-            self.refused.append((call, answer))
+            self.refused.append((call, response))
         else:
-            call.answer(answer)
+            call.answer(response)
         self._settle()
 
     def _settle(self) -> None:
@@ -304,12 +304,12 @@ class DataConnection(Stream):
         elif self.ready:
             self.native.busy = bool(self._working or self._outgoing) or not self._protocol.idle
             self._owner.connection_freed()
-        elif self.refused and not self.under_way:  # No earlier request can still run.
+        elif self.refused and not self.in_flight:  # No earlier request can still run.
             self.lose("the node has forgotten the session")
 
     # -- sending
 
-    def tell(self, kind: Kind, body: wire.Body) -> None:
+    def notify(self, kind: Kind, body: wire.Body) -> None:
         if not self.closed:
             self._transmit(Request("", kind, body), at_once=True)
 
@@ -403,10 +403,10 @@ class DataConnection(Stream):
             return False
         protocol = self._protocol
         before = self._slice_bytes
-        answer = protocol.next_answer() or self._receive()
+        answer = protocol.next_response() or self._receive()
         while answer is not None:
             self._take(*answer)
-            answer = None if self.closed else protocol.next_answer()
+            answer = None if self.closed else protocol.next_response()
         # Keep reading, because uvloop reports a reset only once, possibly in the same event as
         # these bytes.
         return self._slice_bytes > before and bool(protocol.awaited) and not self._blocking
@@ -428,10 +428,10 @@ class DataConnection(Stream):
             raise
         self._note(count)
         self._received += count
-        self.heard_ns = self.progress_ns
+        self.last_seen_ns = self.progress_ns
         self.native.busy = 1
         protocol.received(count)
-        return protocol.next_answer()
+        return protocol.next_response()
 
     def _take(self, id: int, reply: Reply) -> None:
         if id == self.native.allocating:
@@ -458,9 +458,9 @@ class DataConnection(Stream):
             self.ready = self.proven = True
             self._owner.connection_ready()
         elif reply.kind == Kind.ALLOCATED:
-            self.tell(Kind.ABORT, wire.Abort([id for id in reply.body.ids if id]))
+            self.notify(Kind.ABORT, wire.Abort([id for id in reply.body.ids if id]))
         elif reply.kind == Kind.OPENED:
-            self.tell(Kind.RELEASE, wire.Release([id for id in reply.body.tokens if id]))
+            self.notify(Kind.RELEASE, wire.Release([id for id in reply.body.tokens if id]))
 
     # -- closing
 
@@ -481,7 +481,7 @@ class DataConnection(Stream):
         """Returns True if, for SILENCE_NS, the node has sent nothing and the outgoing backlog has
         made no progress."""
         self._look_at_backlog(now)
-        return now - max(self.heard_ns, self._asked_ns, self._backlog_moved_ns) > SILENCE_NS
+        return now - max(self.last_seen_ns, self._asked_ns, self._backlog_moved_ns) > SILENCE_NS
 
     def _look_at_backlog(self, now: int) -> int:
         """Returns how many bytes have reached the node. The rest may be in the kernel's buffer,

@@ -312,12 +312,12 @@ class NativeRoutes:
         number: int,
         results: list[Any],
         left: list[int],
-        under_way: list[tuple[int, list[int], bytes, bytes]],
+        in_flight: list[tuple[int, list[int], bytes, bytes]],
         began_ns: int,
     ) -> PartialResult:
         """Hands the requests that a native call left unfinished to their connections."""
         sent = []
-        for member, items, unsent, unread in under_way:
+        for member, items, unsent, unread in in_flight:
             connection = self._connections[member]
             assert connection is not None
             connection.adopt(connection.native.allocating or number, unsent, unread, began_ns)

@@ -78,12 +78,12 @@ class Lanes:
             except BatchError as e:
                 return list(e.results)
 
-        def read_aside(part: range) -> list[Any]:
+        def read_in_background(part: range) -> list[Any]:
             with writing[part]:
                 return [] if ended else read_part(part)
 
         try:
-            others = [self._threads.submit(read_aside, part) for part in parts[1:]]
+            others = [self._threads.submit(read_in_background, part) for part in parts[1:]]
             results = read_part(parts[0])
             return all_of(results + [result for other in others for result in other.result()])
         finally:  # No thread may write to a buffer after the call, even after an interrupt.

@@ -28,7 +28,7 @@ from p2pkv.errors import ConfigError, DeviceError, P2PKVError, ProtocolError, To
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
-from p2pkv.protocol.node_limits import for_answers
+from p2pkv.protocol.node_limits import for_responses
 from p2pkv.protocol.requests import DECLINED, Lost, Peer, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind
 from p2pkv.transport import paths, tls
@@ -95,14 +95,14 @@ class NodePeer:
         cause no traffic on it.
         """
         connection, has_link = self.connection, not self.link.closed
-        idle_ns = now - max(self.link.heard_ns, self.connecting_ns)
+        idle_ns = now - max(self.link.last_seen_ns, self.connecting_ns)
         has_blocks = self.router.neighbourhood.has_blocks(self._to, now)
         if connection is None or not connection.ready:
             return PeerUse(idle_ns, has_link, False, has_blocks)
         if connection.transfers.address:
             return PeerUse(0, has_link, True, is_exempt=True)
         if (data_ns := connection.idle_ns) is None:
-            data_ns = now - connection.heard_ns
+            data_ns = now - connection.last_seen_ns
         if has_blocks and self._skipped_ucx:
             return PeerUse(idle_ns, has_link, True, lacks_route=True)
         welcome = self.link.welcome
@@ -111,11 +111,11 @@ class NodePeer:
 
     @property
     def idle(self) -> bool:
-        return not (self.backlog or self._under_way)
+        return not (self.backlog or self._in_flight)
 
     @property
-    def _under_way(self) -> int:
-        return len(self.waiting) + (self.connection.under_way if self.connection else 0)
+    def _in_flight(self) -> int:
+        return len(self.waiting) + (self.connection.in_flight if self.connection else 0)
 
     @property
     def path(self) -> str:
@@ -164,7 +164,7 @@ class NodePeer:
 
     def _send(self, call: Call) -> bool:
         """Sends the call. Returns False if it has to wait."""
-        if self._under_way >= self.link.credit:
+        if self._in_flight >= self.link.credit:
             return False
         if call.request.kind == Kind.CANCEL:
             self._cancel = call
@@ -345,12 +345,12 @@ class NodePeer:
         self._poke()
         return bool(numbers)
 
-    def _end_all(self, answer: RequestResult) -> None:
+    def _end_all(self, response: RequestResult) -> None:
         calls = [*self.waiting.values(), *self.backlog]
         self.waiting.clear()
         self.backlog.clear()
         for call in calls:
-            call.answer(answer)
+            call.answer(response)
 
     def _lose_link(self, lost: RequestResult) -> None:
         """Closes the control link and ends its calls. The next request that needs it reconnects."""
@@ -379,10 +379,12 @@ class NodePeer:
             return
         arena = arena_of(welcome, home.config.key_file) if wanted == "auto" else None
         if arena is not None:
-            lessor = partial(
+            view_connection = partial(
                 ViewConnection, arena, welcome, self.link.session.id, home.config.limits
             )
-            self._open_data(welcome, SharedTransfers(arena, lessor, home.loop, home.threads))
+            self._open_data(
+                welcome, SharedTransfers(arena, view_connection, home.loop, home.threads)
+            )
             return
         there = paths.Ability(welcome.ucx)
         if wanted == "ucx":
@@ -401,7 +403,7 @@ class NodePeer:
 
     def _open_data(self, welcome: wire.Welcome, transfers: Transfers) -> None:
         home = self._home
-        limits = for_answers(welcome, home.config.limits)
+        limits = for_responses(welcome, home.config.limits)
         try:
             self.connection = DataConnection(
                 welcome, self.link.session, limits, transfers, self, home.loop, home.blocking
@@ -453,14 +455,16 @@ class NodePeer:
         request = Request("", Kind.ATTACH, use.rdma.introduction)
         self._attaching = self._send_control(Call(request, partial(self._attached, welcome, use)))
 
-    def _attached(self, welcome: wire.Welcome, use: RdmaUse, answer: RequestResult) -> None:
+    def _attached(self, welcome: wire.Welcome, use: RdmaUse, response: RequestResult) -> None:
         self._attaching = False
-        if isinstance(answer, Lost):  # The link is lost, and all waiting calls have ended with it.
+        if isinstance(
+            response, Lost
+        ):  # The link is lost, and all waiting calls have ended with it.
             return
         try:
-            if answer.kind != Kind.ATTACHED:
-                raise ProtocolError(getattr(answer.body, "message", "no answer to ATTACH"))
-            route = use.rdma.route(str(self._to), answer.body, use.may_emulate)
+            if response.kind != Kind.ATTACHED:
+                raise ProtocolError(getattr(response.body, "message", "no answer to ATTACH"))
+            route = use.rdma.route(str(self._to), response.body, use.may_emulate)
         except P2PKVError as e:
             self._without_ucx(str(e))
             return
@@ -493,7 +497,7 @@ class NodePeer:
         blocking = self._home.blocking and why is LATE
         if any(call.request.payload for call in sent) or (blocking and by_link):
             self._lose_link(Lost("a request with a payload ended early"))
-        if blocking and self.connection is not None and self.connection.under_way:
+        if blocking and self.connection is not None and self.connection.in_flight:
             self.connection.lose(LATE.reason)
         for call in calls:
             if self.connection is not None:
@@ -509,7 +513,7 @@ class NodePeer:
         welcome = self.link.welcome
         takes_bye = self.link.closed and welcome and welcome.abilities.hosts and self.idle
         if takes_bye and self.connection is not None and not self.connection.native.busy:
-            self.connection.tell(Kind.BYE, wire.Empty())
+            self.connection.notify(Kind.BYE, wire.Empty())
         if self.connection is not None:  # This notifies the node that its memory is no longer used.
             self.connection.lose(CLOSED.reason)
         self._unwatch()

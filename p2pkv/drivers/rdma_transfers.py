@@ -97,7 +97,7 @@ class RdmaTransfers(Transfers):
         failure = (yield from self._move(call, arena, put.run)) if put.made else None
         if failure is None:
             return put
-        carrier.tell(Kind.ABORT, wire.Abort(put.ids, late=failure.posted))
+        carrier.notify(Kind.ABORT, wire.Abort(put.ids, late=failure.posted))
         if self.needs_route:
             call.answer(Lost(str(failure)))
         return None

@@ -3,8 +3,8 @@
 A put works in one of two ways. Either its bytes follow the message, or the client reserves, fills
 and commits node memory. That memory is either a *reservation*, which the node has set aside for the
 connection's next put (the messages RESERVE and FILLED), or is allocated for this put alone (ALLOC
-and COMMIT). ``_native/client/ways.c`` makes the choice. Puts of values larger than a message, and
-those of ``Operations.put_slice``, are marked ``in_place``. They must write directly into node
+and COMMIT). ``_native/client/put_method.c`` makes the choice. Puts of values larger than a message,
+and those of ``Operations.put_slice``, are marked ``in_place``. They must write directly into node
 memory, so no message size limit applies. If the node's memory cannot be written directly, such a
 put is declined, and its caller sends the bytes in messages instead.
 
@@ -59,7 +59,7 @@ class Carrier(Protocol):
     session: ClientSession
     closed: bool
 
-    def tell(self, kind: Kind, body: wire.Body) -> None:
+    def notify(self, kind: Kind, body: wire.Body) -> None:
         """Sends a request and ignores its response."""
 
 
@@ -118,8 +118,8 @@ class Transfers:
         """Puts the values by ALLOC and COMMIT where that is worthwhile, and otherwise sends
         them."""
         request = call.request
-        way = lib.p2pkv_client_way(carrier.native, sum(put.sizes), 0)
-        if way == lib.P2PKV_WAY_SEND and not request.in_place:
+        method = lib.p2pkv_client_put_method(carrier.native, sum(put.sizes), 0)
+        if method == lib.P2PKV_PUT_METHOD_SEND and not request.in_place:
             return (yield from ask(request))
         return (yield from self._allocate_and_fill(carrier, call, put))
 
@@ -141,11 +141,11 @@ class Transfers:
         if filled is None:
             return call.outcome if call.ended else (yield from _send(request))
         if filled.unused:
-            carrier.tell(Kind.ABORT, wire.Abort(filled.unused))
+            carrier.notify(Kind.ABORT, wire.Abort(filled.unused))
         if not filled.made:
             return filled.reply()
         if call.ended:
-            carrier.tell(Kind.ABORT, wire.Abort(filled.ids))
+            carrier.notify(Kind.ABORT, wire.Abort(filled.ids))
             return LATE
         reply = yield from ask(in_place_of(request, carrier, Kind.COMMIT, filled.commit()))
         return filled.reply(reply) if reply.kind == Kind.STATUSES else reply
@@ -170,14 +170,14 @@ class SharedTransfers(Transfers):
     def __init__(
         self,
         arena: SharedArena,
-        new_lessor: Callable[[], ViewConnection],
+        new_view_connection: Callable[[], ViewConnection],
         loop: AbstractEventLoop,
         threads: Executor | None,
     ) -> None:
         self.arena = arena
         self.address, self.size, self.owner = arena.address, arena.size, arena.owner
-        self._new_lessor = new_lessor
-        self._lessor: ViewConnection | None = None
+        self._new_view_connection = new_view_connection
+        self._view_connection: ViewConnection | None = None
         self._loop = loop
         self._threads = threads
         self._view_thread = threads and ThreadPool(1, "p2pkv-views")
@@ -185,8 +185,8 @@ class SharedTransfers(Transfers):
         requests to other nodes."""
 
     def stop(self) -> None:
-        if self._lessor is not None:
-            self._lessor.end()
+        if self._view_connection is not None:
+            self._view_connection.end()
         if self._view_thread is not None:
             self._view_thread.shutdown(wait=False)
 
@@ -203,9 +203,9 @@ class SharedTransfers(Transfers):
         return self._run(self._threads if call.copying else None, job)
 
     def _view(self, carrier: Carrier, call: Call, keys: list[bytes]) -> Steps[RequestResult]:
-        if self._lessor is None or self._lessor.broken:
-            self._lessor = self._new_lessor()
-        take = partial(self._lessor.call, keys, call.deadline_ns)
+        if self._view_connection is None or self._view_connection.broken:
+            self._view_connection = self._new_view_connection()
+        take = partial(self._view_connection.call, keys, call.deadline_ns)
         return (yield from self._run(self._view_thread, take))
 
     def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[RequestResult]:
@@ -221,15 +221,15 @@ class SharedTransfers(Transfers):
         native, request = carrier.native, call.request
         extents = [(size + HEADER_BYTES + GRANULE - 1) & -GRANULE for size in put.sizes]
         size, needed = sum(put.sizes), sum(extents) if request.source is None else 0
-        way = lib.p2pkv_client_way(native, size, needed)
+        method = lib.p2pkv_client_put_method(native, size, needed)
         wanted = lib.p2pkv_client_note_put(native, size, needed)
-        if way == lib.P2PKV_WAY_LEASE:
+        if method == lib.P2PKV_PUT_METHOD_LEASE:
             self.arena.allow_writes()  # Native calls fill the reservation too.
             yield Request(request.to, Kind.RESERVE, wire.Reserve(wanted))
-            way = lib.p2pkv_client_way(native, size, needed)
-            if wanted and way != lib.P2PKV_WAY_FILL:
-                native.room.passes = lib.P2PKV_WAY_PASSES
-        if way != lib.P2PKV_WAY_FILL:
+            method = lib.p2pkv_client_put_method(native, size, needed)
+            if wanted and method != lib.P2PKV_PUT_METHOD_FILL:
+                native.room.passes = lib.P2PKV_PUT_METHOD_PASSES
+        if method != lib.P2PKV_PUT_METHOD_FILL:
             return (yield from super()._put(carrier, call, put))
         start = native.room.start
         offsets = list(accumulate(extents[:-1], initial=start + HEADER_BYTES))

@@ -50,9 +50,9 @@ Metadata = tuple[tuple[str, str], ...]
 class Rpc(Generic[Answer]):
     """A method of etcd: its path and the type of its response."""
 
-    def __init__(self, path: str, answer: Callable[[], Answer]) -> None:
+    def __init__(self, path: str, response: Callable[[], Answer]) -> None:
         self.path = f"/etcdserverpb.{path}"
-        self.answer: Any = answer
+        self.answer: Any = response
 
     def bind(self, connect: Callable[..., Any]) -> Any:
         return connect(
@@ -64,10 +64,10 @@ class Rpc(Generic[Answer]):
     def _decode(self, data: bytes) -> Answer | None:
         """Decodes a response. Returns None if the bytes are not an etcd response."""
         try:
-            answer: Answer = self.answer.FromString(data)
+            response: Answer = self.answer.FromString(data)
         except DecodeError:
             return None
-        return answer
+        return response
 
 
 class Channels:

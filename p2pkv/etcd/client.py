@@ -253,8 +253,8 @@ class EtcdClient:
 
     async def get(self, key: bytes, revision: int = 0) -> pb.KeyValue | None:
         """Reads one key linearizably, or as it was at ``revision``, which may raise Compacted."""
-        answer, _ = await self._unary(_RANGE, pb.RangeRequest(key=key, revision=revision))
-        return answer.kvs[0] if answer.kvs else None
+        response, _ = await self._unary(_RANGE, pb.RangeRequest(key=key, revision=revision))
+        return response.kvs[0] if response.kvs else None
 
     async def may_read(self, key: bytes) -> bool:
         """Returns true if our user may read the key. A rejection is final even after ``endure``."""
@@ -279,12 +279,12 @@ class EtcdClient:
         kvs: list[pb.KeyValue] = []
         while True:
             request = pb.RangeRequest(key=start, range_end=end, limit=PAGE_KEYS, revision=revision)
-            answer, _ = await self._unary(_RANGE, request)
-            revision = revision or answer.header.revision
-            kvs.extend(answer.kvs)
-            if not answer.more or not answer.kvs:
+            response, _ = await self._unary(_RANGE, request)
+            revision = revision or response.header.revision
+            kvs.extend(response.kvs)
+            if not response.more or not response.kvs:
                 return Range(revision, kvs)
-            start = answer.kvs[-1].key + b"\0"
+            start = response.kvs[-1].key + b"\0"
 
     async def children(self, prefix: bytes, most: int) -> list[bytes]:
         """Returns up to ``most`` names between ``prefix`` and the next slash, at one read each."""
@@ -292,22 +292,22 @@ class EtcdClient:
         start, end = prefix, prefix_end(prefix)
         while len(names) < most:
             request = pb.RangeRequest(key=start, range_end=end, limit=1, keys_only=True)
-            answer, _ = await self._unary(_RANGE, request)
-            if not answer.kvs:
+            response, _ = await self._unary(_RANGE, request)
+            if not response.kvs:
                 break
-            names.append(answer.kvs[0].key.removeprefix(prefix).partition(b"/")[0])
+            names.append(response.kvs[0].key.removeprefix(prefix).partition(b"/")[0])
             start = prefix_end(prefix + names[-1] + b"/")
         return names
 
     async def put(self, key: bytes, value: bytes, lease: int = 0) -> int:
         """Writes a key and returns the revision. The write may be executed more than once."""
-        answer, _ = await self._unary(_PUT, pb.PutRequest(key=key, value=value, lease=lease))
-        return answer.header.revision
+        response, _ = await self._unary(_PUT, pb.PutRequest(key=key, value=value, lease=lease))
+        return response.header.revision
 
     async def delete(self, key: bytes) -> int:
         """Deletes a key and returns the revision. The delete may be executed more than once."""
-        answer, _ = await self._unary(_DELETE, pb.DeleteRangeRequest(key=key))
-        return answer.header.revision
+        response, _ = await self._unary(_DELETE, pb.DeleteRangeRequest(key=key))
+        return response.header.revision
 
     async def txn(
         self,
@@ -321,9 +321,9 @@ class EtcdClient:
         the guards. Raises LeaseLost if a put names a lease that is gone.
         """
         request = pb.TxnRequest(compare=guards, success=success, failure=failure)
-        answer, repeated = await self._unary(_TXN, request)
-        reads = [list(r.response_range.kvs) for r in answer.responses]
-        return Txn(answer.succeeded, answer.header.revision, reads, repeated)
+        response, repeated = await self._unary(_TXN, request)
+        reads = [list(r.response_range.kvs) for r in response.responses]
+        return Txn(response.succeeded, response.header.revision, reads, repeated)
 
     async def compact(self, revision: int) -> None:
         """Discards all history before ``revision``. Raises Compacted if that is done already."""
@@ -335,8 +335,8 @@ class EtcdClient:
         Not every user may request this, so a rejection is always final.
         """
         attempt = _unary_attempt(_STATUS, pb.StatusRequest())
-        answer, _ = await self._retry(_STATUS.path, attempt, counts=False, enduring=False)
-        return answer
+        response, _ = await self._retry(_STATUS.path, attempt, counts=False, enduring=False)
+        return response
 
     # -- leases
 
@@ -345,8 +345,8 @@ class EtcdClient:
 
         If a response is lost, an unused lease is left behind to expire.
         """
-        answer, _ = await self._unary(_GRANT, pb.LeaseGrantRequest(TTL=ttl_s))
-        return EtcdLease(answer.ID, answer.TTL)
+        response, _ = await self._unary(_GRANT, pb.LeaseGrantRequest(TTL=ttl_s))
+        return EtcdLease(response.ID, response.TTL)
 
     async def revoke(self, lease: int) -> None:
         """Revokes a lease and deletes its keys. It is not an error if the lease is gone already."""
@@ -376,8 +376,8 @@ class EtcdClient:
             self._renewals = {channel: call}
             return renewed
 
-        answer, _ = await self._retry(_KEEP_ALIVE.path, attempt, total_s)
-        return max(0, answer.TTL)
+        response, _ = await self._retry(_KEEP_ALIVE.path, attempt, total_s)
+        return max(0, response.TTL)
 
     async def hold(
         self,
@@ -485,7 +485,7 @@ class EtcdClient:
                 metadata = await self._metadata(left_s) if authenticate else (_REQUIRE_LEADER,)
                 sent = self._clock()
                 timeout_s = min(self._config.attempt_timeout_s, (end - sent) / SECOND_NS)
-                answer = await attempt(self._channel(index), max(timeout_s, 0.001), metadata)
+                response = await attempt(self._channel(index), max(timeout_s, 0.001), metadata)
             except _FAILURES as e:
                 trouble = self._judge(e)
                 # An attempt that the call's deadline has cut short must not hide the real cause.
@@ -499,7 +499,7 @@ class EtcdClient:
                 self._outage.answered(call)
                 if counts:
                     self._last_contact_ns = max(sent, self._last_contact_ns or sent)
-                return answer, failures > 0
+                return response, failures > 0
             failures += 1
             left_s = (end - self._clock()) / SECOND_NS
             await self._move_on(call, index, tried, left_s, enduring)
@@ -625,8 +625,8 @@ class EtcdClient:
                     raise
                 return pb.AuthenticateResponse()
 
-        answer, _ = await self._retry(_AUTHENTICATE.path, attempt, total_s, authenticate=False)
-        return answer.token
+        response, _ = await self._retry(_AUTHENTICATE.path, attempt, total_s, authenticate=False)
+        return response.token
 
     def _judge_denial(self, error: Denied, denials: int) -> EtcdDiagnosis:
         """Classifies a denied watch. The first denials may only mean that our token is stale."""
@@ -677,30 +677,30 @@ def _wants_token(details: str) -> bool:
     return "auth store is old" in details or "user name is empty" in details
 
 
-def _genuine(answer: Answer | None) -> Answer:
+def _genuine(response: Answer | None) -> Answer:
     """Returns the response, or raises Broken if it comes from a service that is not etcd."""
-    if answer is None or not answer.header.cluster_id:  # type: ignore[attr-defined]
+    if response is None or not response.header.cluster_id:  # type: ignore[attr-defined]
         raise Broken("what answers is no etcd: correct etcd.endpoints")
-    return answer
+    return response
 
 
 async def _exchange(stream: Any, request: object, timeout_s: float) -> Any:
     try:
         async with asyncio.timeout(timeout_s):
             await stream.write(request)
-            answer = await stream.read()
+            response = await stream.read()
     except TimeoutError:
         raise Broken("no answer to a keep-alive") from None
-    if answer is grpc.aio.EOF:
+    if response is grpc.aio.EOF:
         raise Broken("the keep-alive stream ended without an answer")
-    return _genuine(answer)
+    return _genuine(response)
 
 
 def _unary_attempt(rpc: Rpc[Answer], request: object) -> Attempt[Answer]:
     async def attempt(channel: Any, timeout_s: float, metadata: Metadata) -> Answer:
         call = rpc.bind(channel.unary_unary)
-        answer: Answer | None = await call(request, timeout=timeout_s, metadata=metadata)
-        return _genuine(answer)
+        response: Answer | None = await call(request, timeout=timeout_s, metadata=metadata)
+        return _genuine(response)
 
     return attempt
 

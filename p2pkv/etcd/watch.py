@@ -43,7 +43,7 @@ class WatchStream:
 
     def __init__(self, channel: Any, metadata: Metadata, config: EtcdConfig) -> None:
         self._call = _WATCH.bind(channel.stream_stream)(metadata=metadata)
-        self._answer_s = config.attempt_timeout_s
+        self._response_s = config.attempt_timeout_s
         self._idle_s = 2 * config.attempt_timeout_s
         self._reading: asyncio.Future[Any] | None = None
         self._tail: list[pb.Event] = []
@@ -58,7 +58,7 @@ class WatchStream:
             fragment=True,
         )
         await self._write(pb.WatchRequest(create_request=request))
-        if not await self._readable(self._answer_s):
+        if not await self._readable(self._response_s):
             raise Broken("no answer to the request for a watch")
         self._take()
 
@@ -85,7 +85,7 @@ class WatchStream:
         if await self._readable(self._idle_s):
             return
         await self._write(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
-        if not await self._readable(self._answer_s):
+        if not await self._readable(self._response_s):
             raise Broken("no answer to a request for progress")
 
     async def _readable(self, timeout_s: float) -> bool:
@@ -99,7 +99,7 @@ class WatchStream:
         # anyway. ``asyncio.wait_for`` is avoided because, in Python 3.11, it loses a cancellation
         # that arrives together with the result.
         try:
-            async with asyncio.timeout(self._answer_s):
+            async with asyncio.timeout(self._response_s):
                 await self._call.write(request)
         except TimeoutError:
             raise Broken("not connected") from None

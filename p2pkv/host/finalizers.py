@@ -1,7 +1,7 @@
 """Non-blocking finalizers for objects that a program drops without closing them.
 
 The garbage collector may finalize an object in any thread, whatever locks that thread holds. Work
-that may block therefore runs on a separate thread, through ``aside``.
+that may block therefore runs on a separate thread, through ``run_in_background``.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import zmq
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.host import descriptors
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ DESCRIPTORS: Final = 12
 """A context takes six descriptors and a monitored socket four. Two are spare for other threads."""
 
 
-def aside(end: Callable[[], object]) -> None:
+def run_in_background(end: Callable[[], object]) -> None:
     """Runs ``end`` on a daemon thread, which not even the interpreter's exit waits for.
 
     ``Thread.start`` blocks until the thread runs, and takes locks that a finalizer's caller may
@@ -111,4 +112,7 @@ class ZmqContext(zmq.Context[zmq.Socket[bytes]]):
 
     def __del__(self) -> None:
         if self._made_by and not self.closed and self.usable:
-            aside(self.term)
+            run_in_background(self.term)
+
+
+keep_old_names(__name__)

@@ -48,12 +48,12 @@ class DiskFailureRecorder:
         """
         while self._disk.await_failure():
             with suppress(P2PKVError, OSError):
-                asyncio.run(self._tell_failure())
+                asyncio.run(self._record_failure())
                 return
             time.sleep(RETRY_S)
 
-    async def _tell_failure(self) -> None:
+    async def _record_failure(self) -> None:
         config, disk = self._config, self._disk
         async with EtcdClient(config.etcd, patient=False) as client:
-            await DiskBoard(client, config.cluster).tell_failed(config.node_id, disk.id)
+            await DiskBoard(client, config.cluster).report_failed(config.node_id, disk.id)
             disk.witnessed()

@@ -72,7 +72,7 @@ class EtcdSwitchover:
         self._foundings = asyncio.Queue[tuple[Term, Term, View]]()
         """Take-overs to complete as a founder: (old term, new term, last view of the old etcd)."""
         self._random = Random()
-        self._view, self._census, self._revision = View(), BucketIndex(), 0
+        self._view, self._bucket_index, self._revision = View(), BucketIndex(), 0
         self.must_rejoin = False
         """True if the node has missed a take-over, and must deregister and rejoin empty."""
 
@@ -257,10 +257,10 @@ class EtcdSwitchover:
         view = self._view
         if view.revision != self._revision:
             self._revision = view.revision
-            self._census.catch_up(view.buckets)
+            self._bucket_index.catch_up(view.buckets)
             self._peers = self._peers.updated(
                 {node: record.control[0] for node, record in view.nodes.items() if record.control},
-                voters_of(view, self._census),
+                voters_of(view, self._bucket_index),
                 {node for node, record in view.nodes.items() if record.draining},
             )
 

@@ -30,7 +30,7 @@ class FinalShutdown:
         self,
         authority: Authority,
         store: Store,
-        keeping: WarmRestart,
+        warm_restart: WarmRestart,
         receipts: RollbackDetector,
         budget: EtcdBudget,
     ) -> None:
@@ -41,7 +41,7 @@ class FinalShutdown:
         self.keeps_memory = False
         self._authority = authority
         self._store = store
-        self._keeping = keeping
+        self._warm_restart = warm_restart
         self._receipts = receipts
         self._budget = budget
 
@@ -56,7 +56,7 @@ class FinalShutdown:
             await parts.close()
             if self.keeps_memory:
                 boot = parts.cluster_view.me.boot
-                await asyncio.to_thread(self._keeping.freeze, self._store, boot)
+                await asyncio.to_thread(self._warm_restart.freeze, self._store, boot)
         except BaseException:
             # The memory cannot be kept without a record of the regions that clients may still write
             # to.
@@ -67,7 +67,9 @@ class FinalShutdown:
         if self.keeps_memory or self._store.tier:
             await self._quietly(self._receipts.take(parts.cluster_view.view))
         elif self._receipts.last and not self._authority.superseded:
-            await self._quietly(self._authority.disks.tell_nothing_left(parts.cluster_view.me.node))
+            await self._quietly(
+                self._authority.disks.report_nothing_left(parts.cluster_view.me.node)
+            )
 
     async def deregister(self) -> None:
         await self._quietly(self._authority.resign())
@@ -75,18 +77,18 @@ class FinalShutdown:
 
     async def leave_values(self) -> None:
         """Records which values the next process may serve. The store must no longer change."""
-        store, keeping, parts = self._store, self._keeping, self.parts
+        store, warm_restart, parts = self._store, self._warm_restart, self.parts
         if parts is None:
             store.backlog.finish()
             # A start that has failed or was stopped leaves the memory for the next attempt.
-            self.keeps_memory = keeping.adopted is not None
+            self.keeps_memory = warm_restart.adopted is not None
             if self.member:
                 store.expect_inheritance(self.member.boot)
         elif self.in_order and (self.keeps_memory or store.tier):
             parts.replicas.bequeath(clock.monotonic())
-            self._receipts.distrust_uncovered(parts.cluster_view.view)
+            self._receipts.taint_uncovered(parts.cluster_view.view)
         if self.keeps_memory:
-            await asyncio.to_thread(keeping.list_values, store, self._receipts.last)
+            await asyncio.to_thread(warm_restart.list_values, store, self._receipts.last)
 
     async def _quietly(self, call: Awaitable[None]) -> None:
         try:

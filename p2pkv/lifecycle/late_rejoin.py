@@ -135,12 +135,12 @@ class LateRejoin:
         requests = [Request(to, Kind.RECLAIM, wire.Reclaim(each)) for to, each in asking.items()]
         if not requests:
             return {}
-        answers = await self._driver.exchange(requests, clock.monotonic() + ANSWER_NS)
+        responses = await self._driver.exchange(requests, clock.monotonic() + ANSWER_NS)
         statuses: dict[BucketId, int] = {}
-        for epochs, answer in zip(asking.values(), answers, strict=True):
-            if isinstance(answer, Reply) and answer.kind == Kind.STATUSES:
-                statuses.update(zip(map(BucketId, epochs), answer.body.statuses, strict=False))
-            elif isinstance(answer, Reply):
+        for epochs, response in zip(asking.values(), responses, strict=True):
+            if isinstance(response, Reply) and response.kind == Kind.STATUSES:
+                statuses.update(zip(map(BucketId, epochs), response.body.statuses, strict=False))
+            elif isinstance(response, Reply):
                 statuses.update(dict.fromkeys(map(BucketId, epochs), Status.MISS))
         return statuses
 

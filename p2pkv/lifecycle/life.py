@@ -4,21 +4,21 @@
 reverse. ``Lifecycle.leave`` handles SIGTERM in ``p2pkv node``, and ``Lifecycle.exit`` handles the
 exit of a program that embeds a node. These modules of the package implement the steps:
 
-    starting      reads the cluster metadata, opens the store and registers the node
-    following     switches the node to the new etcd after a take-over (a manual etcd failover)
-    term_exchange queries other nodes for the current etcd
-    noting        saves a local copy of the metadata, for a take-over while the node is stopped
-    returning     reconciles that copy and the disk with the new etcd
-    signals       turns SIGTERM and SIGINT into a shutdown request
-    program_end   stops an embedded node when its program exits or receives SIGTERM
-    exit_limits   bounds how long an embedded node then waits for etcd and for peers
-    draining      moves all buckets and their values to other nodes
-    restarting    announces a restart to the cluster, and hands over to the backups
-    farewell      makes the last calls to etcd, and preserves the values for the next process
-    keeping       passes the memory to the next process (warm restart)
-    receipts      lets the next process detect that etcd has lost data
-    disk_witness  records a disk failure in etcd
-    late_return   reclaims the buckets that were reset while the node was down
+    starting            reads the cluster metadata, opens the store and registers the node
+    etcd_switchover     switches the node to the new etcd after a take-over (a manual etcd failover)
+    term_exchange       queries other nodes for the current etcd
+    metadata_backup     saves the metadata locally, for a take-over while the node is stopped
+    startup_recovery    reconciles that copy and the disk with the new etcd
+    signals             turns SIGTERM and SIGINT into a shutdown request
+    exit_hooks          stops an embedded node when its program exits or receives SIGTERM
+    exit_limits         bounds how long an embedded node then waits for etcd and for peers
+    draining            moves all buckets and their values to other nodes
+    restarting          announces a restart to the cluster, and hands over to the backups
+    final_shutdown      makes the last calls to etcd, and keeps the values for the next process
+    warm_restart        passes the memory to the next process
+    rollback_detection  lets the next process detect that etcd has lost data
+    disk_failures       records a disk failure in etcd
+    late_rejoin         reclaims the buckets that were reset while the node was down
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Lifecycle:
         self._ready = asyncio.Event()
         self._renewed = asyncio.Event()
         self._stopping = asyncio.Event()
-        self._told_to_stop = False
+        self._stop_requested = False
         self._restart_prepared = False
         self._budget = EtcdBudget()
         self._main: asyncio.Task[None] | None = None
@@ -178,7 +178,7 @@ class Lifecycle:
         return self._restart_prepared and await self._restarting.prepare()
 
     async def stop(self) -> None:
-        self._told_to_stop = True
+        self._stop_requested = True
         self._stopping.set()
         if self._main is not None:
             await self._main
@@ -282,7 +282,7 @@ class Lifecycle:
             try:
                 async with AsyncExitStack() as at_stop:
                     await self._live(self._authority, key_file, may_wipe, at_stop)
-                if self._told_to_stop or not self._must_rejoin:
+                if self._stop_requested or not self._must_rejoin:
                     return
                 log.warning("etcd has moved without this node, which joins the cluster anew")
             except AuthorityUnavailable as e:
@@ -290,7 +290,7 @@ class Lifecycle:
                     raise AuthorityUnavailable(f"{e}; {advice}") from None
                 raise
             except _Refounded as e:
-                if given is not None or self._told_to_stop:
+                if given is not None or self._stop_requested:
                     raise
                 log.warning("%s", e)
             may_wipe = True  # The blocks on disk may belong to a replaced cluster.
@@ -324,21 +324,23 @@ class Lifecycle:
         # 3. It adopts its kept memory, or allocates new memory, and registers it for RDMA. Holding
         # the host lock proves that the previous process has written its final receipt (see
         # ``receipts``).
-        testimony = returning.for_disk(await authority.disks.testimony(config.node_id))
+        trust_records = returning.for_disk(await authority.disks.trust_records(config.node_id))
         is_first_start = config.node_id not in found.view.boots
-        keeping = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)
-        arena = await asyncio.to_thread(keeping.open_arena, testimony)
-        at_stop.push_async_callback(keeping.aclose)
+        warm_restart = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)
+        arena = await asyncio.to_thread(warm_restart.open_arena, trust_records)
+        at_stop.push_async_callback(warm_restart.aclose)
         leave_memory(arena)
         ucx = config.ucx if may_use_rdma(config) else "off"
         if fabric := await Fabric.open(ucx, config.rdma_devices, arena):
             at_stop.push_async_callback(fabric.close)
 
         # 4. It opens its disk and its store concurrently, since each may take minutes.
-        of_disk = meta.cluster_id, meta.bucket_count, testimony, may_wipe, found.view.tenants
+        of_disk = meta.cluster_id, meta.bucket_count, trust_records, may_wipe, found.view.tenants
         disk, store = await asyncio.gather(
             asyncio.to_thread(disk_of, config, *of_disk),
-            asyncio.to_thread(starting.open_store, config, found, keeping, arena, self._lineage),
+            asyncio.to_thread(
+                starting.open_store, config, found, warm_restart, arena, self._lineage
+            ),
             return_exceptions=True,
         )
         if isinstance(disk, Disk):
@@ -351,16 +353,18 @@ class Lifecycle:
         store.backlog.call_soon = asyncio.get_running_loop().call_soon
         starting.confirm_successions(store, config.node_id, found.view.buckets)
         receipts = RollbackDetector(
-            config, authority.disks, store, found.view, testimony, keeping.adopted
+            config, authority.disks, store, found.view, trust_records, warm_restart.adopted
         )
-        farewell = FinalShutdown(authority, store, keeping, receipts, self._budget)
-        at_stop.push_async_callback(farewell.leave_values)
+        shutdown = FinalShutdown(authority, store, warm_restart, receipts, self._budget)
+        at_stop.push_async_callback(shutdown.leave_values)
         if isinstance(disk, BaseException):
             raise disk  # Raised only now, so that ``leave_values`` keeps the adopted memory.
         await returning.carry_over(store, found.view)
         if config.published_index:
             store.publish()
-        if not keeping.adopted:  # A process that keeps its memory has waited for its own leases.
+        if (
+            not warm_restart.adopted
+        ):  # A process that keeps its memory has waited for its own leases.
             await starting.outlast_hot_leases(config.node_id, found.view, locked_ns)
         if self._following:
             await unless(self._stopping, self._following.look_again())
@@ -369,15 +373,15 @@ class Lifecycle:
 
         # 5. It binds its ports, and registers in etcd as a new member.
         listeners = at_stop.enter_context(closing(assembler.listen(key_file, found)))
-        farewell.member = member = await starting.register(config, authority, listeners)
-        at_stop.push_async_callback(farewell.deregister)
+        shutdown.member = member = await starting.register(config, authority, listeners)
+        at_stop.push_async_callback(shutdown.deregister)
 
         # 6. It creates its components from the current cluster metadata.
         resources = Resources(
             authority,
             meta,
             member,
-            keeping,
+            warm_restart,
             fabric,
             store,
             listeners,
@@ -387,18 +391,20 @@ class Lifecycle:
             found.view.buckets,
         )
         self._view = await authority.load()
-        farewell.parts = parts = assembler.compose(resources, self._view)
-        at_stop.push_async_callback(farewell.close_parts)
+        shutdown.parts = parts = assembler.compose(resources, self._view)
+        at_stop.push_async_callback(shutdown.close_parts)
 
         # 7. It serves until it is stopped. If an error stops it instead, it keeps no memory.
         jobs = self._jobs(resources, parts, receipts, lock, returning)
         if following := self._following:
             files, view = TermFiles(config.etcd), parts.cluster_view
-            noting = MetadataBackup(files, lambda: following.term, view, store, returning.noted)
-            jobs.append(noting.run(self.operator_has_acted))
-            at_stop.push_async_callback(noting.note)
+            metadata_backup = MetadataBackup(
+                files, lambda: following.term, view, store, returning.noted
+            )
+            jobs.append(metadata_backup.run(self.operator_has_acted))
+            at_stop.push_async_callback(metadata_backup.note)
         await self._serve(authority, parts, jobs)
-        farewell.in_order, farewell.keeps_memory = True, self.comes_back
+        shutdown.in_order, shutdown.keeps_memory = True, self.comes_back
 
     def _jobs(
         self,
@@ -410,7 +416,11 @@ class Lifecycle:
     ) -> list[Coroutine[Any, Any, None]]:
         """Creates the drain, restart and late-return components, and lists their jobs."""
         config, authority, store = self._config, resources.authority, resources.store
-        view, sessions, pause = parts.cluster_view, parts.sessions, parts.rhythm.for_chores(4)
+        view, sessions, pause = (
+            parts.cluster_view,
+            parts.sessions,
+            parts.timer_coalescer.for_background(4),
+        )
         self._draining = Draining(
             authority, view, sessions, parts.liveness, parts.left_behind, Random()
         )
@@ -424,15 +434,15 @@ class Lifecycle:
             resources.listeners,
             self._budget,
         )
-        late_return = LateRejoin(authority, view, store, parts.driver)
-        parts.handlers.answer_also({**self._draining.handlers, **late_return.handlers})
+        late_rejoin = LateRejoin(authority, view, store, parts.driver)
+        parts.handlers.answer_also({**self._draining.handlers, **late_rejoin.handlers})
 
         async def get_buckets_back() -> None:
             await returning.await_resets(store, view.view)
-            await late_return.run()
+            await late_rejoin.run()
 
         jobs = [self._draining.run(), get_buckets_back(), _watch_backlog(store.backlog)]
-        jobs.append(_watch_files(resources.keeping, lock, pause))
+        jobs.append(_watch_files(resources.warm_restart, lock, pause))
         if self._following:
             parts.handlers.answer_also(self._following.handlers)
             jobs += self._following.jobs(authority, view.view, parts.fencing, self._stopping)
@@ -459,7 +469,7 @@ class Lifecycle:
             # ``asyncio.run`` cancels all tasks when its main coroutine returns, and then waits for
             # them, so the shutdown time must be bounded.
             self._budget.limit()
-            self._told_to_stop = True
+            self._stop_requested = True
             await self._stop_serving(parts)
         except ExceptionGroup as failed:
             if isinstance(first := failed.exceptions[0], ConfigError):
@@ -476,7 +486,7 @@ class Lifecycle:
                 f"node {self._config.node_id!r} was started elsewhere or forgotten by an operator; "
                 "this process has stopped"
             )
-        if parts.cluster_view.is_refounded and not self._told_to_stop:
+        if parts.cluster_view.is_refounded and not self._stop_requested:
             raise _Refounded(
                 f"cluster {self._config.cluster!r}: another one with this name has its place in "
                 "etcd, as when etcd had lost its data and nodes of before write them back; this "
@@ -506,10 +516,10 @@ async def _watch_backlog(backlog: BucketBacklog) -> None:
     backlog.check()
 
 
-async def _watch_files(keeping: WarmRestart, lock: HostLock, pause: Pause) -> None:
+async def _watch_files(warm_restart: WarmRestart, lock: HostLock, pause: Pause) -> None:
     while True:
         lock.restore()
-        keeping.look_at_files()
+        warm_restart.look_at_files()
         await pause(FILES_EVERY_S)
 
 

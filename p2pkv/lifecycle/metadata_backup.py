@@ -30,7 +30,7 @@ NOTE_S = 2.0
 
 @dataclass
 class LocalCopy:
-    """The local metadata file ``records``, shared by startup, ``MetadataBackup`` and status reports."""
+    """The file ``records``, shared by startup, ``MetadataBackup`` and status reports."""
 
     cluster: str
     records: LocalMetadata | None = None

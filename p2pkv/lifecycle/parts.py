@@ -37,7 +37,7 @@ class Resources(NamedTuple):
     authority: Authority
     meta: Meta
     member: Member
-    keeping: WarmRestart
+    warm_restart: WarmRestart
     fabric: Fabric | None
     store: Store
     listeners: Listeners
@@ -61,7 +61,7 @@ class NodeParts(NamedTuple):
     driver: AsyncDriver
     liveness: FailureDetector
     fencing: Fencing
-    rhythm: TimerCoalescer
+    timer_coalescer: TimerCoalescer
     left_behind: LeftBehind
     copier: Copier
     planner: ElectedPlanner

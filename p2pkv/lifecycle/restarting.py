@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, Conflict
@@ -34,7 +35,7 @@ HAND_OVER_NS = 2 * SECOND_NS
 """The handover times out if no further bucket is handed over for this long."""
 FORGOTTEN_MAX_NS = 400 * MILLISECOND_NS
 """The longest wait for clients to learn the new primaries."""
-UNDER_WAY_NS = 500 * MILLISECOND_NS
+IN_FLIGHT_NS = 500 * MILLISECOND_NS
 """The longest wait for the requests that were admitted before the node stopped serving."""
 
 
@@ -115,7 +116,7 @@ class Restarting:
         next process.
         """
         self._replicas.close(monotonic())
-        end, done = monotonic() + UNDER_WAY_NS, False
+        end, done = monotonic() + IN_FLIGHT_NS, False
         while not done:
             done = not self._has_open_requests() or monotonic() >= end
             await asyncio.sleep(POLL_S)  # Responses that have just become ready are sent meanwhile.
@@ -127,3 +128,6 @@ class Restarting:
             or (tier is not None and not tier.disk.settled)
             or any(replicas.by_bucket[bucket].log for bucket in replicas.shared)
         )
+
+
+keep_old_names(__name__)

@@ -44,10 +44,10 @@ class RollbackDetector:
         board: DiskBoard,
         store: Store,
         view: View,
-        testimony: folders.DiskTrustRecords | None,
+        trust_records: folders.DiskTrustRecords | None,
         adopted: Description | None,
     ) -> None:
-        self.are_allowed = testimony is not None
+        self.are_allowed = trust_records is not None
         """False if the etcd user lacks permission to write receipts. The node then uses none."""
         self.last = adopted.receipt if adopted else 0
         self._covered = dict(view.buckets) if adopted else {}
@@ -81,7 +81,7 @@ class RollbackDetector:
                 tier.threads, self._write, self.last, frozenset(self._store.buckets)
             )
 
-    def distrust_uncovered(self, view: View) -> None:
+    def taint_uncovered(self, view: View) -> None:
         """Makes the next process drop kept memory of buckets whose epoch postdates the receipt.
 
         It could not detect an etcd rollback that undoes such an epoch.

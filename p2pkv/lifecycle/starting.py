@@ -90,12 +90,12 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
 def open_store(
     config: NodeConfig,
     found: FoundCluster,
-    keeping: WarmRestart,
+    warm_restart: WarmRestart,
     arena: Arena,
     lineage: Callable[[], Lineage],
 ) -> Store:
     """Returns the node's store, with the values of its last process. The call blocks."""
-    with keeping.earlier() as earlier:
+    with warm_restart.earlier() as earlier:
         store = Store(
             arena,
             metadata_limit_bytes=config.metadata_bytes,
@@ -108,7 +108,7 @@ def open_store(
             earlier=earlier,
             tenants=found.view.tenants,
         )
-    keeping.log_adoption(store)
+    warm_restart.log_adoption(store)
     return store
 
 

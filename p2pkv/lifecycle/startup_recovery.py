@@ -130,15 +130,15 @@ class StartupRecovery:
             await asyncio.sleep(POLL_S)
         return await board.read(self._marks) is not None
 
-    def for_disk(self, testimony: DiskTrustRecords | None) -> DiskTrustRecords | None:
+    def for_disk(self, trust_records: DiskTrustRecords | None) -> DiskTrustRecords | None:
         """Exempts the disk from the rollback check if it may keep buckets across a take-over.
 
         The disk's receipt is from the old etcd, so the check would otherwise drop all its blocks.
         """
-        if self.noted.records and self._kept and testimony and not testimony.receipt:
-            return testimony._replace(carried_over=self.noted.records.disk_id)
+        if self.noted.records and self._kept and trust_records and not trust_records.receipt:
+            return trust_records._replace(carried_over=self.noted.records.disk_id)
         self._kept = {}
-        return testimony
+        return trust_records
 
     async def carry_over(self, store: Store, view: View) -> None:
         """After a missed take-over, drops the disk blocks that may not be kept.

@@ -16,6 +16,7 @@ import msgspec
 from xxhash import xxh3_128_hexdigest
 
 from p2pkv import clock
+from p2pkv._renamed import keep_old_names
 from p2pkv.config import ClientConfig, NodeConfig, build
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import P2PKVError
@@ -28,7 +29,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Request, RequestResult
 from p2pkv.protocol.wire import Fault, Kind
 
-ANSWER_S = 2.0
+RESPONSE_S = 2.0
 ASKED_AT_A_START = 16
 FOREIGN = "has another cluster key: give it this one, or --yes if it has left the cluster"
 
@@ -72,7 +73,7 @@ class TermExchange:
         self._key = ROOT + config.cluster.encode() + b":term"
 
     async def ask(
-        self, endpoints: Iterable[str], term: Term, timeout_s: float = ANSWER_S
+        self, endpoints: Iterable[str], term: Term, timeout_s: float = RESPONSE_S
     ) -> dict[str, TermReport | str]:
         """Sends the term to nodes. Returns each node's report or rejection reason, by endpoint.
 
@@ -87,24 +88,28 @@ class TermExchange:
         driver = AsyncDriver(build(ClientConfig, fields | {"path": "tcp"}), Router())
         try:
             requests = [Request(place, Kind.TERM, body) for place in places]
-            answers = await driver.exchange(requests, clock.monotonic() + clock.seconds(timeout_s))
+            responses = await driver.exchange(
+                requests, clock.monotonic() + clock.seconds(timeout_s)
+            )
         finally:
             await driver.aclose()
-        said = zip(places, (self._report_in(answer, *noted) for answer in answers), strict=True)
+        said = zip(
+            places, (self._report_in(response, *noted) for response in responses), strict=True
+        )
         return {place: report for place, report in said if report}
 
-    def _report_in(self, answer: RequestResult, term: Term, peers: Peers) -> TermReport | str:
-        if isinstance(answer, Lost):
-            return FOREIGN if answer.wrong_key else ""
-        if answer.kind == Kind.DOCUMENT:
-            report = self.files.verified(answer.body.content, TermReport)
+    def _report_in(self, response: RequestResult, term: Term, peers: Peers) -> TermReport | str:
+        if isinstance(response, Lost):
+            return FOREIGN if response.wrong_key else ""
+        if response.kind == Kind.DOCUMENT:
+            report = self.files.verified(response.body.content, TermReport)
             if report and report.is_as_noted:
                 return msgspec.structs.replace(report, term=term, peers=peers)
             return report or "has another key for etcd: run `p2pkv join --renew` there"
-        if wire.is_about_key(answer.body):
+        if wire.is_about_key(response.body):
             return FOREIGN
-        if answer.kind == Kind.ERROR and answer.body.fault != Fault.BAD_REQUEST:
-            return f"refuses: {answer.body.message!r}"
+        if response.kind == Kind.ERROR and response.body.fault != Fault.BAD_REQUEST:
+            return f"refuses: {response.body.message!r}"
         return "is too old for a take-over: upgrade it first"
 
     async def highest_among(self, endpoints: Sequence[str], count: int, own: Term) -> Term:
@@ -141,5 +146,8 @@ class TermExchange:
         return False
 
     def _etcd_of(self, term: Term) -> EtcdClient:
-        config = msgspec.structs.replace(self._config.etcd, total_timeout_s=ANSWER_S)
+        config = msgspec.structs.replace(self._config.etcd, total_timeout_s=RESPONSE_S)
         return EtcdClient(config, patient=False, term=term)
+
+
+keep_old_names(__name__)

@@ -117,10 +117,10 @@ class WarmRestart:
 
     # -- adopting
 
-    def open_arena(self, testimony: DiskTrustRecords | None) -> Arena:
+    def open_arena(self, trust_records: DiskTrustRecords | None) -> Arena:
         """Returns the kept memory as an arena, or else a new one. The call blocks."""
         config = self._config
-        file = self._take_file(testimony) if self._find_file() else None
+        file = self._take_file(trust_records) if self._find_file() else None
         size = self._lent.arena_bytes(config.memory_limit_bytes)
         if cut := config.memory_limit_bytes - size:
             message = (
@@ -165,7 +165,7 @@ class WarmRestart:
             _, self.path = max(found)
         return bool(found)
 
-    def _take_file(self, testimony: DiskTrustRecords | None) -> EarlierFile | None:
+    def _take_file(self, trust_records: DiskTrustRecords | None) -> EarlierFile | None:
         fd = None
         try:
             fd = kept_memory.open_locked(self.path)
@@ -174,7 +174,7 @@ class WarmRestart:
             for part in lent.take_returned(fd):
                 if part[0] >= contents.description.memory_bytes:
                     pages.free(fd, *part)
-            self._check(contents.description, testimony)
+            self._check(contents.description, trust_records)
             size = lent.arena_bytes(self._config.memory_limit_bytes)
             self._check_lent(lent, fd, size)
             taken = lent.take_pages(fd, contents.description.backed_bytes, size)
@@ -193,10 +193,10 @@ class WarmRestart:
         pages_id = read_behind(fd, size)[2] if size == self.adopted.memory_bytes else b""
         return EarlierFile(self.path, fd, taken, pages_id)
 
-    def _check(self, kept: Description, testimony: DiskTrustRecords | None) -> None:
+    def _check(self, kept: Description, trust_records: DiskTrustRecords | None) -> None:
         if kept.cluster_id != self._cluster_id:
             raise Unusable("it belongs to another cluster of this name")
-        if testimony is not None and testimony.receipt < kept.receipt:
+        if trust_records is not None and trust_records.receipt < kept.receipt:
             raise Unusable("etcd has lost data since, so nobody knows what was deleted")
         if kept.host_boot != host_id() or _listed_at(kept) is None:
             raise Unusable("its times to live go by a clock that this process cannot read")

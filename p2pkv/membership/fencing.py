@@ -219,17 +219,17 @@ class _Peer:
         "contact_at_ns",
         "contact_name",
         "echo_ns",
-        "heard_ns",
         "heard_sent_ns",
         "informed_since_ns",
         "informed_until_ns",
+        "last_seen_ns",
         "quiet",
         "revision",
     )
 
     def __init__(self, boot: BootId) -> None:
         self.boot = boot
-        self.heard_ns = _NEVER
+        self.last_seen_ns = _NEVER
         self.heard_sent_ns = 0
         """The ``sent_ns`` of this peer's newest heartbeat, on the peer's clock."""
         self.contact_name = 0
@@ -308,7 +308,7 @@ class Fencing:
         """The voter sets that this node's record may have held since its last etcd contact. Each
         maps to the time by which it had certainly been replaced.
         """
-        self._absences: dict[Member, _Absence] = {}
+        self._failing_nodes: dict[Member, _Absence] = {}
 
         self._own_contact_ns = _NEVER
         self._in_contact_since_ns = _NEVER
@@ -336,8 +336,10 @@ class Fencing:
             self._history_from = revision
             for span in self._registrations.values():
                 span.gone_ns = None
-            self._absences.clear()
-        self._absences = {m: a for m, a in self._absences.items() if m.node not in current}
+            self._failing_nodes.clear()
+        self._failing_nodes = {
+            m: a for m, a in self._failing_nodes.items() if m.node not in current
+        }
         self._revision = revision
         for node in self._registered.keys() - current.keys():
             self._registrations[node].left = revision
@@ -392,7 +394,7 @@ class Fencing:
         return {Member(node, peer.boot) for node, peer in self._peers.items()}
 
     def _fresh(self, peer: _Peer, now: int) -> bool:
-        return now - peer.heard_ns <= self._seen_ns
+        return now - peer.last_seen_ns <= self._seen_ns
 
     # -- this node's voters
 
@@ -524,7 +526,7 @@ class Fencing:
         peer = self._peers[sender.node]
         if sender.boot < peer.boot or heartbeat.sent_ns <= peer.heard_sent_ns:
             return False
-        peer.heard_ns, peer.heard_sent_ns = now, heartbeat.sent_ns
+        peer.last_seen_ns, peer.heard_sent_ns = now, heartbeat.sent_ns
         self.note_revision(sender, Revision(heartbeat.revision))
         peer.quiet = True
         for report in heartbeat.reports:
@@ -612,7 +614,7 @@ class Fencing:
         method at least as often as ``beat``, and read the ``unread_voters``.
         """
         absent = [owner for owner in owners if owner.node not in self._registered]
-        self._absences = {m: self._absences.get(m) or _Absence(now) for m in absent}
+        self._failing_nodes = {m: self._failing_nodes.get(m) or _Absence(now) for m in absent}
         if absent:
             self._asking_until_ns = now + self._seen_ns
         return {
@@ -623,13 +625,13 @@ class Fencing:
 
     def unread_voters(self) -> list[Member]:
         """Returns the absent owners whose voters have to be read in etcd."""
-        return [owner for owner, absence in self._absences.items() if absence.read_ns is None]
+        return [owner for owner, absence in self._failing_nodes.items() if absence.read_ns is None]
 
     def note_voters(
         self, owner: Member, voters: Set[NodeId] | None, asked_ns: int, now: int
     ) -> None:
         """Stores an owner's voters (None if it has no record), requested at ``asked_ns``."""
-        absence = self._absences.get(owner)
+        absence = self._failing_nodes.get(owner)
         if absence is not None and absence.noticed_ns <= asked_ns:
             absence.voters, absence.read_ns = voters, now
 
@@ -639,7 +641,7 @@ class Fencing:
         return silent and not self.may_serve(now, last_etcd_contact_ns)
 
     def _is_lost_by_voters(self, owner: Member, now: int) -> bool:
-        voters, read_ns = self._absences[owner].voters, self._absences[owner].read_ns
+        voters, read_ns = self._failing_nodes[owner].voters, self._failing_nodes[owner].read_ns
         if voters is None or read_ns is None or not self._lasted(read_ns, now):
             return False
         informed = sum(self._is_informed(node, now) for node in voters if node != owner.node)

@@ -41,14 +41,14 @@ class Heartbeats:
         self._every_s = every_s
         self._is_newest = is_newest
 
-    async def run(self, rhythm: TimerCoalescer, at_rest_s: float) -> None:
+    async def run(self, timer_coalescer: TimerCoalescer, at_rest_s: float) -> None:
         """Polls the other nodes about their etcd contacts whenever needed, until cancelled.
 
         An idle node checks every ``at_rest_s`` whether it has to poll.
         """
         pause = (
-            rhythm.stretched(at_rest_s / self._every_s)
-            if rhythm.beat_s <= at_rest_s
+            timer_coalescer.stretched(at_rest_s / self._every_s)
+            if timer_coalescer.beat_s <= at_rest_s
             else asyncio.sleep
         )
         was_vouched = False
@@ -61,7 +61,7 @@ class Heartbeats:
             # During a long etcd outage, let the other periodic tasks stay at their idle rate while
             # a majority vouches. Wake them when the outage is over or the vouching grows old.
             if (due or was_vouched) and not is_vouched:
-                rhythm.wake()
+                timer_coalescer.wake()
             was_vouched = is_vouched
             self.sent_total += bool(due)
             for member, heartbeat in due.items():
@@ -72,7 +72,7 @@ class Heartbeats:
         """Handles another node's heartbeat. Raises ProtocolError if it is malformed."""
         heartbeat, now = decode(frame), clock.monotonic()
         if self._is_newest(heartbeat.sender) and self._fencing.heard(heartbeat, now):
-            answer = self._fencing.answer(heartbeat, now, self._contact_ns())
-            if answer is not None:
+            response = self._fencing.answer(heartbeat, now, self._contact_ns())
+            if response is not None:
                 self.sent_total += 1
-                self._gossip.send(heartbeat.sender, HEARTBEAT, encode(answer))
+                self._gossip.send(heartbeat.sender, HEARTBEAT, encode(response))

@@ -117,7 +117,7 @@ class ReadLeases:
         held = self._held.get(member)
         return held.until_ns if held and held.claims is claims and not held.refused else 0
 
-    def heard_ns(self, member: Member) -> int:
+    def last_seen_ns(self, member: Member) -> int:
         """Returns the send time of the last beacon to which ``member`` responded."""
         held = self._held.get(member)
         return _NEVER if held is None else held.until_ns - self.lease_ns

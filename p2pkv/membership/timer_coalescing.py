@@ -17,7 +17,7 @@ IDLE_BEATS = 8
 """A node becomes idle after this many beats without client requests."""
 REST_BEATS = 3
 """An idle node rests after this many beats without a ``wake``."""
-CHORES_GRID_S = 0.1
+BACKGROUND_GRID_S = 0.1
 """Background tasks round their wake-up times to multiples of this, so that they wake together."""
 
 Pause = Callable[[float], Awaitable[None]]
@@ -91,12 +91,12 @@ class TimerCoalescer:
         self.doze(seconds * stretch, woken.set)
         await woken.wait()
 
-    async def pause_chore(self, seconds: float, stretch: float = 1) -> None:
-        """Works like ``pause``, but may be off by half of ``CHORES_GRID_S`` to share a wake-up."""
+    async def pause_background(self, seconds: float, stretch: float = 1) -> None:
+        """Like ``pause``, but may be off by half of ``BACKGROUND_GRID_S`` to share a wake-up."""
         await self.pause(seconds if self.resting else self._on_grid(seconds), stretch)
 
     async def nap(self, seconds: float) -> None:
-        """Sleeps for ``seconds``, aligned to ``CHORES_GRID_S``, or until ``wake`` is called."""
+        """Sleeps for ``seconds``, aligned to ``BACKGROUND_GRID_S``, or until ``wake`` is called."""
         woken = asyncio.Event()
         self._sleepers[woken.set] = math.inf
         timer = self.timers.call_later(self._on_grid(seconds), woken.set)
@@ -107,10 +107,10 @@ class TimerCoalescer:
             self._sleepers.pop(woken.set, None)
 
     def _on_grid(self, seconds: float) -> float:
-        if seconds < CHORES_GRID_S:
+        if seconds < BACKGROUND_GRID_S:
             return seconds
         now = self.timers.time()
-        return round((now + seconds) / CHORES_GRID_S) * CHORES_GRID_S - now
+        return round((now + seconds) / BACKGROUND_GRID_S) * BACKGROUND_GRID_S - now
 
     def doze(self, seconds: float, wake: Callable[[], None]) -> None:
         self._sleepers[wake] = self.beats + int(seconds / self.beat_s)
@@ -118,8 +118,8 @@ class TimerCoalescer:
     def stretched(self, stretch: float) -> Pause:
         return lambda seconds: self.pause(seconds, stretch)
 
-    def for_chores(self, stretch: float) -> Pause:
-        return lambda seconds: self.pause_chore(seconds, stretch)
+    def for_background(self, stretch: float) -> Pause:
+        return lambda seconds: self.pause_background(seconds, stretch)
 
     def for_events(self, in_use: float, at_rest: float) -> Pause:
         """Returns a sleep function for a task whose work comes from ``wake``, not from requests.
@@ -130,7 +130,7 @@ class TimerCoalescer:
         return lambda seconds: (
             self.nap(seconds * in_use)
             if self.undisturbed and not self.idle
-            else self.pause_chore(seconds, at_rest)
+            else self.pause_background(seconds, at_rest)
         )
 
     def wake(self) -> None:

@@ -64,14 +64,14 @@ Findings = Iterator[Finding]
 
 def findings(seen: Observation) -> list[Finding]:
     """Returns all findings, the most severe first, and causes before their effects."""
-    is_away = _is_etcd_away(seen)
+    is_away = _is_etcd_unavailable(seen)
     found = [
         msgspec.structs.replace(finding, remedy="") if is_away and rule in _NEED_ETCD else finding
         for rule in _RULES
         for finding in rule(seen)
     ]
     if is_away:
-        found.insert(0, _etcd_away(seen, found))
+        found.insert(0, _etcd_unavailable(seen, found))
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
@@ -251,13 +251,13 @@ def _way_out(seen: Observation) -> str:
     return if_host_is_lost(seen.etcd_url)
 
 
-def _is_etcd_away(seen: Observation) -> bool:
+def _is_etcd_unavailable(seen: Observation) -> bool:
     if not seen.answering:
         return bool(seen.etcd_error)
     return all(said.report.without_etcd for _, said in _each(seen))
 
 
-def _etcd_away(seen: Observation, others: list[Finding]) -> Finding:
+def _etcd_unavailable(seen: Observation, others: list[Finding]) -> Finding:
     """Returns the finding for an etcd outage. It is an error only if one of ``others`` is."""
     message = "neither etcd nor any node answers, and no node can start without etcd"
     if seen.answering:
@@ -297,7 +297,7 @@ def _take_over(seen: Observation) -> Findings:
 
 
 def _etcd(seen: Observation) -> Findings:
-    if _is_etcd_away(seen):
+    if _is_etcd_unavailable(seen):
         return
     without = {node: said for node, said in _each_not_shut_out(seen) if said.report.without_etcd}
     if without:

@@ -138,8 +138,8 @@ class _Connection:
         try:
             while isinstance(request := self._receive(), h11.Request):
                 self._http.next_event()  # This consumes the end of the request.
-                answer = _answer(request, self._peer, respond)
-                self._send(answer, with_body=request.method != b"HEAD")
+                response = _answer(request, self._peer, respond)
+                self._send(response, with_body=request.method != b"HEAD")
                 if set(self._http.states.values()) != {h11.DONE}:
                     return
                 self._http.start_next_cycle()
@@ -153,17 +153,17 @@ class _Connection:
             self._http.receive_data(self._sock.recv(HEAD_BYTES_MAX))
         return event
 
-    def _send(self, answer: HttpResponse, with_body: bool) -> None:
+    def _send(self, response: HttpResponse, with_body: bool) -> None:
         headers = [
-            ("Content-Type", answer.content_type),
-            ("Content-Length", str(len(answer.body))),
+            ("Content-Type", response.content_type),
+            ("Content-Length", str(len(response.body))),
             ("Cache-Control", "no-store"),
             ("X-Content-Type-Options", "nosniff"),
-            *answer.headers,
+            *response.headers,
         ]
-        reason = HTTPStatus(answer.status).phrase
-        head = h11.Response(status_code=answer.status, headers=headers, reason=reason)
-        events = head, h11.Data(answer.body if with_body else b""), h11.EndOfMessage()
+        reason = HTTPStatus(response.status).phrase
+        head = h11.Response(status_code=response.status, headers=headers, reason=reason)
+        events = head, h11.Data(response.body if with_body else b""), h11.EndOfMessage()
         self._sock.settimeout(self._deadline_s)
         self._sock.sendall(b"".join(self._http.send(event) or b"" for event in events))
 

@@ -82,13 +82,13 @@ class Metrics:
     detector: FailureDetector
     heartbeats: Heartbeats
     store: Store
-    keeping: WarmRestart
+    warm_restart: WarmRestart
     journal: Journal
     copier: Copier
     left_behind: LeftBehind
     learning: SnapshotReceiver
     anti_entropy: AntiEntropy
-    used_values: RecencySync
+    recency_sync: RecencySync
     listeners: Listeners
     frontend: Frontend
     handlers: Handlers
@@ -187,7 +187,7 @@ class Metrics:
             "host": self.config.host,
             "zone": self.config.zone,
             "arena": str(self.store.arena.path),
-            "memory_not_kept": self.keeping.why_empty(self.store),
+            "memory_not_kept": self.warm_restart.why_empty(self.store),
             "ucx": (Ability.NONE if fabric is None else fabric.ability).name.lower(),
             "keys": ",".join(ids(self.listeners.guard.keys)),
             "tenants_version": str(self.listeners.guard.tenants.version),
@@ -229,8 +229,8 @@ class Metrics:
             "buckets_served": len(replicas.served),
             "buckets_waiting": len(replicas.waiting),
             "buckets_lacking_copies": replicas.lacking(factor),
-            "buckets_copying": self.copier.under_way,
-            "buckets_learning": len(self.learning.under_way),
+            "buckets_copying": self.copier.in_flight,
+            "buckets_learning": len(self.learning.in_flight),
             "buckets_taken_away_total": replicas.lost_buckets,
             "buckets_copied_total": self.copier.copied_total,
             "buckets_copied_bytes_total": self.copier.copied_bytes_total,
@@ -248,7 +248,7 @@ class Metrics:
             "copies_dropped_total": self.journal.copies_dropped,
             "copies_missing": self.anti_entropy.missing,
             "copies_found_missing": self.anti_entropy.found_missing,
-            **self.used_values.metrics(),
+            **self.recency_sync.metrics(),
             "copies_compared_total": self.anti_entropy.compared_total,
             "copies_differing_total": self.anti_entropy.differing_total,
             "copies_stale_total": self.anti_entropy.stale_total,
@@ -319,10 +319,10 @@ class Metrics:
             "memory_dormant_bytes": store.dormant_bytes,
             "memory_recovered_total": kept.recovered if kept else 0,
             "memory_outdated_total": kept.outdated if kept else 0,
-            "memory_lent_bytes": self.keeping.lent_bytes,
-            "memory_stranded_bytes": self.keeping.stranded_bytes,
+            "memory_lent_bytes": self.warm_restart.lent_bytes,
+            "memory_stranded_bytes": self.warm_restart.stranded_bytes,
             "memory_file_removed": int(self.store.arena.is_removed),
-            "memory_not_kept": int(bool(self.keeping.why_empty(self.store))),
+            "memory_not_kept": int(bool(self.warm_restart.why_empty(self.store))),
             "memory_fragmentation_ratio": store.fragmentation,
             "hard_pinned_bytes": store.hard_pinned_bytes,
             "hard_pin_quota_bytes": store.hard_pin_quota_bytes,

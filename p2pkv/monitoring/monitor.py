@@ -235,9 +235,9 @@ class Monitor:
             restarts=dict(view.restarts),
         )
         places = control_endpoints(view) | {self._me: self._parts.listeners.control_endpoint}
-        answers = await self._poller.latest(places.values(), self._changed_ns)
+        responses = await self._poller.latest(places.values(), self._changed_ns)
         earlier = dict(self._poller.engines)
-        return Observation(self._parts.config.cluster, view, answers, "", earlier, time.time())
+        return Observation(self._parts.config.cluster, view, responses, "", earlier, time.time())
 
     # -- queries
 

@@ -55,10 +55,10 @@ Overview = dict[str, Any]
 
 
 def overview(seen: Observation) -> Overview:
-    view, found, answers = seen.view, findings(seen), seen.answering.values()
+    view, found, responses = seen.view, findings(seen), seen.answering.values()
     heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
-    totals = {name: int(sum(said.metric(name) for said in answers)) for name in _SUMMED}
-    tenants = tenant_metrics.summed(said.stats.figures for said in answers if said.stats)
+    totals = {name: int(sum(said.metric(name) for said in responses)) for name in _SUMMED}
+    tenants = tenant_metrics.summed(said.stats.figures for said in responses if said.stats)
     shown: Overview = {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -75,7 +75,9 @@ def overview(seen: Observation) -> Overview:
         "moves": _moves(seen),
         "balance": _balance(totals),
         "totals": totals,
-        "rates": {name: sum(said.report.rates.get(name, 0) for said in answers) for name in RATES},
+        "rates": {
+            name: sum(said.report.rates.get(name, 0) for said in responses) for name in RATES
+        },
         "engines": seen.engines,
         "savings": savings(seen.engines),
         "local_share": local_fraction(seen.engines),

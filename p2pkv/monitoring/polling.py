@@ -38,11 +38,11 @@ REMEMBERED_MAX = 4096
 """The engine usage of at most this many members is remembered."""
 
 
-def document(answer: RequestResult, kind: type[T]) -> T | None:
-    if isinstance(answer, Lost) or answer.kind != Kind.DOCUMENT:
+def document(response: RequestResult, kind: type[T]) -> T | None:
+    if isinstance(response, Lost) or response.kind != Kind.DOCUMENT:
         return None
     try:
-        return msgspec.msgpack.decode(answer.body.content, type=kind)
+        return msgspec.msgpack.decode(response.body.content, type=kind)
     except msgspec.DecodeError:
         return None
 
@@ -112,26 +112,26 @@ class Poller:
         report = Request(endpoint, Kind.INSPECT, wire.Inspect(records))
         # When polling many nodes, send both requests together. Opening a connection to another node
         # closes idle connections, so this one might not survive between the requests.
-        answer, *more = await self._exchange([stats, report] if self._is_crowded else [stats])
-        if isinstance(answer, Lost):
-            if answer.wrong_key:
-                return NodeResponse(None, answer.reason, refuses=True, wants_key=True)
-            return NodeResponse(None, answer.reason, unconnected=answer.unconnected)
-        if answer.kind != Kind.NODE_STATS:
-            reason = getattr(answer.body, "message", "an unexpected answer")
+        response, *more = await self._exchange([stats, report] if self._is_crowded else [stats])
+        if isinstance(response, Lost):
+            if response.wrong_key:
+                return NodeResponse(None, response.reason, refuses=True, wants_key=True)
+            return NodeResponse(None, response.reason, unconnected=response.unconnected)
+        if response.kind != Kind.NODE_STATS:
+            reason = getattr(response.body, "message", "an unexpected answer")
             return NodeResponse(
-                None, reason, refuses=True, wants_key=wire.is_about_key(answer.body)
+                None, reason, refuses=True, wants_key=wire.is_about_key(response.body)
             )
         began = clock.monotonic()
         (second,) = more or await self._exchange([report])
         round_trip_us = 0.0 if more else (clock.monotonic() - began) / 1e3
         return NodeResponse(
-            answer.body, "", round_trip_us, document(second, NodeReport) or NodeReport()
+            response.body, "", round_trip_us, document(second, NodeReport) or NodeReport()
         )
 
     async def ask(self, endpoint: str, kind: Kind, body: wire.Body) -> RequestResult:
-        (answer,) = await self._exchange([Request(endpoint, kind, body)])
-        return answer
+        (response,) = await self._exchange([Request(endpoint, kind, body)])
+        return response
 
     async def _exchange(self, requests: list[Request]) -> list[RequestResult]:
         async with self._slots:

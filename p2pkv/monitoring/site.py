@@ -84,8 +84,8 @@ class Site:
         async def ask() -> Any:
             if self._closed:
                 raise asyncio.CancelledError
-            answer = question()
-            return await answer if asyncio.iscoroutine(answer) else answer
+            response = question()
+            return await response if asyncio.iscoroutine(response) else response
 
         if self._closed:
             raise CancelledError

@@ -77,18 +77,18 @@ class Abandoned(dict[tuple[Peer, bytes, int], None]):
         ]
 
     def take(
-        self, cancels: Sequence[Request], answers: Sequence[RequestResult]
+        self, cancels: Sequence[Request], responses: Sequence[RequestResult]
     ) -> dict[Peer, Lost]:
         """Forgets the writes whose CANCEL was acknowledged.
 
         Returns the failure for each node that did not acknowledge its CANCEL.
         """
         uninformed: dict[Peer, Lost] = {}
-        for cancel, answer in zip(cancels, answers, strict=True):
-            if isinstance(answer, Lost):
-                uninformed[cancel.to] = answer
-            elif answer.kind == Kind.ERROR:
-                uninformed[cancel.to] = Lost(answer.body.message)
+        for cancel, response in zip(cancels, responses, strict=True):
+            if isinstance(response, Lost):
+                uninformed[cancel.to] = response
+            elif response.kind == Kind.ERROR:
+                uninformed[cancel.to] = Lost(response.body.message)
             else:
                 body: Any = cancel.body
                 for number in body.requests:
@@ -147,22 +147,22 @@ def _write(
         return (yield from _send(effect, unsure))
     cancels = abandoned.cancels({request.to for request in requests})
     full = {cancel.to for cancel in cancels if _is_full(cancel)}
-    answers: dict[Request, RequestResult] = {}
+    responses: dict[Request, RequestResult] = {}
     for wave in (
         [request for request in requests if request.to not in full],
         [request for request in requests if request.to in full],
     ):
-        wave = [request for request in wave if request not in answers]
+        wave = [request for request in wave if request not in responses]
         if not wave and not cancels:
             continue
         got = yield from _send(replace(effect, requests=[*cancels, *wave], hedge=None), unsure)
-        answers |= zip(wave, got[len(cancels) :], strict=True)
+        responses |= zip(wave, got[len(cancels) :], strict=True)
         uninformed = abandoned.take(cancels, got[: len(cancels)])
-        answers |= {
-            r: uninformed[r.to] for r in requests if r.to in uninformed and r not in answers
+        responses |= {
+            r: uninformed[r.to] for r in requests if r.to in uninformed and r not in responses
         }
         cancels = []
-    return [answers[request] for request in requests]
+    return [responses[request] for request in requests]
 
 
 def _is_full(cancel: Request) -> bool:
@@ -174,10 +174,10 @@ def _send(effect: Exchange, unsure: dict[Request, None]) -> Operation[Sequence[R
     """Returns the responses of an exchange, and keeps in ``unsure`` the writes that may still
     run."""
     unsure.update(dict.fromkeys(effect.requests))
-    answers: Sequence[RequestResult] = yield effect
-    note_lost(effect.requests, answers)
-    for request, answer in zip(effect.requests, answers, strict=True):
+    responses: Sequence[RequestResult] = yield effect
+    note_lost(effect.requests, responses)
+    for request, response in zip(effect.requests, responses, strict=True):
         # A request that is rejected now may have run at an earlier attempt.
-        if not (request.unsure and (isinstance(answer, Lost) or answer.kind == Kind.ERROR)):
+        if not (request.unsure and (isinstance(response, Lost) or response.kind == Kind.ERROR)):
             del unsure[request]
-    return answers
+    return responses

@@ -3,9 +3,9 @@
 ``Operations`` builds the generator of each call, which checks the arguments against the limits
 before it sends anything. ``Client`` and ``AsyncClient`` run these generators.
 
-An ordinary put, get or delete first tries the native fast path (``drivers/fast_path.py``), which also
-reads the local nodes' shared-memory indexes. The generator runs only if that path does not complete
-the call, and receives its partial result in the argument ``begun``.
+An ordinary put, get or delete first tries the native fast path (``drivers/fast_path.py``), which
+also reads the local nodes' shared-memory indexes. The generator runs only if that path does not
+complete the call, and receives its partial result in the argument ``begun``.
 
 The *stored* form of a tenant's key, which nodes see, starts with the tenant's prefix. Arguments of
 the type ``Key`` are as the caller gave them, and those of the type ``bytes`` are stored keys.
@@ -679,17 +679,17 @@ class Operations:
         ctx = self.context(None)
         (member,) = yield from self._chosen(ctx, node_names("node", [node]))
         body = wire.DrainWithin(int(limit_s * 1000))
-        answer = yield from ctx.ask(Request(member, Kind.DRAIN_WITHIN, body))
-        return isinstance(answer, Reply) and answer.kind == Kind.PONG
+        response = yield from ctx.ask(Request(member, Kind.DRAIN_WITHIN, body))
+        return isinstance(response, Reply) and response.kind == Kind.PONG
 
     def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:
         """Makes a node hand over all its buckets, or lets it take buckets again."""
         ctx = self.context(timeout)
         (member,) = yield from self._chosen(ctx, node_names("node", [node]))
-        answer = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(bool(draining))))
-        _raise_if_denied([answer], "drain")
-        if not isinstance(answer, Reply) or answer.kind != Kind.PONG:
-            why = answer.reason if isinstance(answer, Lost) else answer.body
+        response = yield from ctx.ask(Request(member, Kind.DRAIN, wire.Drain(bool(draining))))
+        _raise_if_denied([response], "drain")
+        if not isinstance(response, Reply) or response.kind != Kind.PONG:
+            why = response.reason if isinstance(response, Lost) else response.body
             raise Unreachable(
                 f"node {node!r} did not take the request to drain ({why}): ask it again"
             )
@@ -705,11 +705,11 @@ class Operations:
         body = wire.Scrub(whole_number("bytes_per_s", bytes_per_s, 0, OFFSET_MAX))
         ctx = self.context(timeout)
         chosen = yield from self._chosen(ctx, node_names("nodes", nodes))
-        answers = yield from ctx.exchange([Request(m, Kind.SCRUB, body) for m in chosen])
-        _raise_if_denied(answers, "scrub")
+        responses = yield from ctx.exchange([Request(m, Kind.SCRUB, body) for m in chosen])
+        _raise_if_denied(responses, "scrub")
         return {
             str(m): a.body
-            for m, a in zip(chosen, answers, strict=True)
+            for m, a in zip(chosen, responses, strict=True)
             if isinstance(a, Reply) and a.kind == Kind.SCRUBBED
         }
 
@@ -726,12 +726,12 @@ class Operations:
         members = [m for m in members if m.node in own] or members
         to = next((m for m in members if m == self._reports_to), ctx.random.choice(members))
         request = Request(table.endpoints[to][0], Kind.USAGE, usage)
-        (answer,) = yield Exchange([request], ctx.deadline)
-        if isinstance(answer, Reply) and answer.kind == Kind.PONG:
+        (response,) = yield Exchange([request], ctx.deadline)
+        if isinstance(response, Reply) and response.kind == Kind.PONG:
             self._reports_to, self._report_failed_at = to, None
             return True
         self._reports_to, self._report_failed_at = None, to
-        return isinstance(answer, Lost) and request.sent and not answer.unconnected
+        return isinstance(response, Lost) and request.sent and not response.unconnected
 
     def stats(
         self, timeout: float | None = None, nodes: Iterable[str] = ()
@@ -742,10 +742,10 @@ class Operations:
         return (yield from stats_of(ctx, members))
 
 
-def _raise_if_denied(answers: Iterable[RequestResult], what: str) -> None:
-    for answer in answers:
-        if isinstance(answer, Reply) and getattr(answer.body, "fault", 0) == wire.Fault.DENIED:
-            raise refusal(answer.body, what)
+def _raise_if_denied(responses: Iterable[RequestResult], what: str) -> None:
+    for response in responses:
+        if isinstance(response, Reply) and getattr(response.body, "fault", 0) == wire.Fault.DENIED:
+            raise refusal(response.body, what)
 
 
 def _put_small(

@@ -165,12 +165,12 @@ def flag_batch(keys: list[bytes], kind: int) -> BatchOperation:
     return FlagBatch(Kind(kind), keys, (), wire.Delete if kind == Kind.DELETE else wire.Exists)
 
 
-def plain_results(ops: Operations, op: BatchOperation, answer: RequestResult) -> list[Any] | None:
+def plain_results(ops: Operations, op: BatchOperation, response: RequestResult) -> list[Any] | None:
     """Returns the results of a batch, or None if its response needs ``first_attempt``."""
-    if type(answer) is not Reply or (type(answer.body) is wire.Values and answer.body.once):
+    if type(response) is not Reply or (type(response.body) is wire.Values and response.body.once):
         return None
     try:
-        statuses = op.absorb(range(len(op.keys)), answer)
+        statuses = op.absorb(range(len(op.keys)), response)
     except ProtocolError:
         return None
     if statuses:
@@ -180,7 +180,7 @@ def plain_results(ops: Operations, op: BatchOperation, answer: RequestResult) ->
             if status:
                 op.settle(item, status)
     router = ops.router
-    router.hear(answer.revision)
+    router.hear(response.revision)
     if router.near is not None and op.mutating:
         router.near.discard(op.keys)
     return op.results

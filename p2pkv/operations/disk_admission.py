@@ -1,10 +1,10 @@
 """Requests disk admission for a prompt's blocks from nodes that have a write backlog. Does no I/O.
 
 These nodes' disks cannot write every block, so they admit or decline whole prompts
-(``store/disk_admission.py``). The code calls the request an *offer*. Since it is often declined, the first
-message contains only the first and last key of each *span* (consecutive blocks in one bucket). The
-full key lists follow only if all queried nodes admit the prompt. Nothing is retried, since a prompt
-that is not written to disk only causes a later miss.
+(``store/disk_admission.py``). The code calls the request an *offer*. Since it is often declined,
+the first message contains only the first and last key of each *span* (consecutive blocks in one
+bucket). The full key lists follow only if all queried nodes admit the prompt. Nothing is retried,
+since a prompt that is not written to disk only causes a later miss.
 """
 
 from __future__ import annotations
@@ -55,8 +55,10 @@ def offer(ctx: CallContext, prompt: PromptOffer, behind: Container[Member]) -> O
         ends = [tenant + key for span in sample for key in (span.first, span.last)]
         body = wire.Prompt(ends, prompt.name, prompt.has_returned)
         requests.append(Request(node, Kind.PROMPT, body))
-    answers = (yield Exchange(requests, ctx.deadline)) if requests else []
-    wanted = {node: _wanted(held[node], answer) for node, answer in zip(held, answers, strict=True)}
+    responses = (yield Exchange(requests, ctx.deadline)) if requests else []
+    wanted = {
+        node: _wanted(held[node], response) for node, response in zip(held, responses, strict=True)
+    }
     if None in wanted.values():
         return False
     for node, some in wanted.items():
@@ -78,15 +80,15 @@ def _by_node(
     return held
 
 
-def _statuses(answer: RequestResult) -> bytes | None:
-    if isinstance(answer, Reply) and isinstance(answer.body, wire.Statuses):
-        return answer.body.statuses
+def _statuses(response: RequestResult) -> bytes | None:
+    if isinstance(response, Reply) and isinstance(response.body, wire.Statuses):
+        return response.body.statuses
     return None
 
 
-def _wanted(spans: Sequence[PromptSpan], answer: RequestResult) -> list[PromptSpan] | None:
+def _wanted(spans: Sequence[PromptSpan], response: RequestResult) -> list[PromptSpan] | None:
     """Returns the spans that a node wants listed, or None if it does not admit the prompt."""
-    statuses = _statuses(answer)
+    statuses = _statuses(response)
     if statuses is None or not {Status.OK, Status.DEFERRED}.issuperset(statuses):
         return None
     if not statuses:
@@ -98,7 +100,7 @@ def _list(ctx: CallContext, node: Member, spans: Iterable[PromptSpan]) -> Operat
     """Sends the keys in one message after the other, so that they are written in order."""
     keys, tenant = chain.from_iterable(span.keys() for span in spans), ctx.router.tenant
     while some := [tenant + key for key in islice(keys, ctx.limits.batch_keys_max)]:
-        (answer,) = yield Exchange([Request(node, Kind.PROMPT, wire.Prompt(some))], ctx.deadline)
-        if _statuses(answer) != b"":
+        (response,) = yield Exchange([Request(node, Kind.PROMPT, wire.Prompt(some))], ctx.deadline)
+        if _statuses(response) != b"":
             return False
     return True

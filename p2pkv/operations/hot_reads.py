@@ -23,7 +23,7 @@ def holders_for(
     """Chooses the keys to read from hot copies instead of their primaries. Returns their indexes,
     grouped by the node that holds the copy."""
     router, now = ctx.router, ctx.clock()
-    unfit = router.hedging.late(now).union(router.resting(now) if router.absences else ())
+    unfit = router.hedging.late(now).union(router.resting(now) if router.failing_nodes else ())
     owned = {table.members[owner]: items for owner, items in by_owner.items() if owner >= 0}
     yield from _refresh(ctx, [primary for primary in owned if primary not in unfit])
     lists, chosen = router.hot.lists, dict[Member, list[int]]()
@@ -48,7 +48,7 @@ def _refresh(ctx: CallContext, primaries: Sequence[Member]) -> Operation[None]:
     for primary, known in due.items():
         hot.take(primary, known.holders, now)  # Other calls go on with the old list meanwhile.
     until = now + min(USUAL_MIN_NS, (ctx.deadline - now) // WAIT_PARTS)
-    answers = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
-    for primary, answer in zip(due, answers, strict=True):
-        if isinstance(answer, Reply) and answer.kind == Kind.HOT_HOLDERS:
-            hot.take(primary, answer.body.holders, now)
+    responses = yield Exchange([Request(p, Kind.HOLDERS, wire.Empty()) for p in due], until)
+    for primary, response in zip(due, responses, strict=True):
+        if isinstance(response, Reply) and response.kind == Kind.HOT_HOLDERS:
+            hot.take(primary, response.body.holders, now)

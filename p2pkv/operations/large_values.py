@@ -150,16 +150,16 @@ def _read_pieces(
     for wave in range(0, len(starts), WAVE):
         part = [(at, min(piece, size - at)) for at in starts[wave : wave + WAVE]]
         requests = [_read(owner, token, first + at, cut(target, at, n)) for at, n in part]
-        answers = yield from ctx.exchange(requests)
-        for (at, n), answer in zip(part, answers, strict=True):
-            if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
-                return reason_of(answer)
-            body: wire.Values = expect(answer, Kind.VALUES)
+        responses = yield from ctx.exchange(requests)
+        for (at, n), response in zip(part, responses, strict=True):
+            if isinstance(response, Lost) or response.kind == Kind.ERROR:
+                return reason_of(response)
+            body: wire.Values = expect(response, Kind.VALUES)
             if body.statuses.strip(b"\0"):
                 return "the token ended"
-            if answer.delivered:
+            if response.delivered:
                 continue
-            view = _only(payloads.packed(answer.frames, body.sizes))
+            view = _only(payloads.packed(response.frames, body.sizes))
             if len(view) != n:
                 raise ProtocolError(f"{len(view)} bytes for a read of {n}")
             fill(cut(target, at, n), view, copy)
@@ -183,17 +183,17 @@ def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts
             for at in starts[wave : wave + WAVE]
             if (part := cut(value, at, min(piece, size - at)))
         ]
-        for answer in (yield from ctx.exchange(requests)):
-            if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
-                return reason_of(answer)
-            body: wire.Statuses = expect(answer, Kind.STATUSES)
+        for response in (yield from ctx.exchange(requests)):
+            if isinstance(response, Lost) or response.kind == Kind.ERROR:
+                return reason_of(response)
+            body: wire.Statuses = expect(response, Kind.STATUSES)
             if body.statuses.strip(b"\0"):
                 return "the allocation ended"
     return ""
 
 
 def _ask_owner(
-    ctx: CallContext, key: bytes, kind: Kind, body: wire.Body, answer_kind: Kind
+    ctx: CallContext, key: bytes, kind: Kind, body: wire.Body, response_kind: Kind
 ) -> Operation[tuple[Member, Any]]:
     """Sends a request that is safe to repeat to the key's primary, and retries until it is accepted
     or the deadline passes.
@@ -206,12 +206,12 @@ def _ask_owner(
         owner = table.owner(ring.bucket_of(key, table.bucket_count))
         reason, answered = "no owner", False
         if owner is not None:
-            answer = yield from ctx.ask(Request(owner, kind, body))
-            answered = isinstance(answer, Reply)
-            if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
-                reason = reason_of(answer)
+            response = yield from ctx.ask(Request(owner, kind, body))
+            answered = isinstance(response, Reply)
+            if isinstance(response, Lost) or response.kind == Kind.ERROR:
+                reason = reason_of(response)
             else:
-                asked = expect(answer, answer_kind)
+                asked = expect(response, response_kind)
                 status = _only_status(asked.statuses)
                 if status not in RETRY:
                     return owner, asked

@@ -42,7 +42,7 @@ class Neighbourhood:
         """The nodes that the adapter polls regularly. They are also preferred for ring
         refreshes."""
         self.descriptors_max: int | None = None
-        """The file descriptor limit above which ``drivers.idle_connections`` closes connections, or None."""
+        """The file descriptor limit above which idle connections are closed, or None."""
         self.ring_pause_ns = 0
         self._blocks_ns: Mapping[Member, int] = {}
         self._same_ring: tuple[frozenset[Peer], int] = frozenset(), 0

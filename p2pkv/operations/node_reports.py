@@ -17,11 +17,11 @@ from p2pkv.types import Member
 
 def stats_of(ctx: CallContext, members: Sequence[Member]) -> Operation[dict[str, wire.NodeStats]]:
     """Returns the statistics of each member that responds, by ``node@boot``."""
-    answers = yield from ctx.exchange([Request(m, Kind.STATS, wire.Empty()) for m in members])
+    responses = yield from ctx.exchange([Request(m, Kind.STATS, wire.Empty()) for m in members])
     return {
-        str(member): answer.body
-        for member, answer in zip(members, answers, strict=True)
-        if isinstance(answer, Reply) and answer.kind == Kind.NODE_STATS
+        str(member): response.body
+        for member, response in zip(members, responses, strict=True)
+        if isinstance(response, Reply) and response.kind == Kind.NODE_STATS
     }
 
 
@@ -37,7 +37,7 @@ def hosts_of(ctx: CallContext, members: list[Member]) -> Operation[dict[Member, 
     for member in ctx.best_first(able)[:ROUTES_PEERS_MAX]:
         request = Request(member, Kind.HOSTS, wire.Hosts(members))
         silence_ns = min(ROUTES_TIMEOUT_NS, (ctx.deadline - ctx.clock()) // 2)
-        (answer,) = yield Exchange([request], ctx.deadline, None, silence_ns)
-        if isinstance(answer, Reply) and answer.kind == Kind.HOST_LIST:
-            return dict(zip(members, answer.body.hosts, strict=False))
+        (response,) = yield Exchange([request], ctx.deadline, None, silence_ns)
+        if isinstance(response, Reply) and response.kind == Kind.HOST_LIST:
+            return dict(zip(members, response.body.hosts, strict=False))
     return {}

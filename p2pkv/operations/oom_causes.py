@@ -45,11 +45,11 @@ def name_obstacles(ctx: CallContext, op: PutBatch) -> Operation[None]:
         smallest = min(items, key=op.sizes.__getitem__)
         body = wire.NoRoom(op.keys[smallest], op.sizes[smallest])
         requests.append(Request(owner, wire.Kind.OBSTACLE, body))
-    answers: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, SILENCE_NS)
-    for (owner, items), answer in zip(groups.items(), answers, strict=True):
-        if isinstance(answer, Reply) and isinstance(answer.body, wire.Explained):
+    responses: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, SILENCE_NS)
+    for (owner, items), response in zip(groups.items(), responses, strict=True):
+        if isinstance(response, Reply) and isinstance(response.body, wire.Explained):
             for i in items:
                 results[i] = OutOfMemory(
                     f"{name_of(op.keys[i])} found no room for {op.sizes[i]} bytes on node "
-                    f"{owner.node}: {answer.body.cause}"
+                    f"{owner.node}: {response.body.cause}"
                 )

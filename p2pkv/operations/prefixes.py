@@ -48,9 +48,12 @@ class Locator:
         unknown = set(map(table.owner, match.buckets)) - loads.keys()
         ctx.riders = {Request(to, Kind.STATS, wire.Empty()): None for to in unknown if to}
         yield from keyed(ctx, match)
-        for request, answer in ctx.riders.items():
-            if isinstance(answer, Reply) and answer.kind == Kind.NODE_STATS:
-                loads[request.to] = answer.body.figures.get("load_ratio"), ctx.began + LOAD_KEPT_NS
+        for request, response in ctx.riders.items():
+            if isinstance(response, Reply) and response.kind == Kind.NODE_STATS:
+                loads[request.to] = (
+                    response.body.figures.get("load_ratio"),
+                    ctx.began + LOAD_KEPT_NS,
+                )
         self._loads, table, blocks = loads, ctx.router.table or table, match.count()
         owners = Counter(filter(None, map(table.owner, match.buckets[:blocks])))
         return Prefix(

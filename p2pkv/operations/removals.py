@@ -37,12 +37,12 @@ class RemovalCursor:
     buckets: Collection[int] | None = None
     """Only the nodes that hold these buckets are queried. None stands for all nodes."""
 
-    def advance(self, member: Member, answer: RequestResult) -> list[int] | None:
+    def advance(self, member: Member, response: RequestResult) -> list[int] | None:
         """Advances the cursor, and returns the hashes of the node's removed keys. Returns None if
         removals may have been missed, as when the node stops or resumes responding."""
-        if isinstance(answer, Reply) and isinstance(answer.body, wire.Removed):
-            self.positions[member] = answer.body.position
-            return answer.body.hashes
+        if isinstance(response, Reply) and isinstance(response.body, wire.Removed):
+            self.positions[member] = response.body.position
+            return response.body.hashes
         return [] if self.positions.pop(member, None) is None else None
 
 
@@ -62,14 +62,14 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
         for m in members
     ]
     silence_ns = (ctx.deadline - ctx.clock()) // 2
-    answers: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, silence_ns)
-    revisions = [answer.revision for answer in answers if isinstance(answer, Reply)]
+    responses: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, silence_ns)
+    revisions = [response.revision for response in responses if isinstance(response, Reply)]
     wants_any = cursor.buckets is None or bool(cursor.buckets)
     if wants_any and (not revisions or max(revisions) > table.revision):
         yield from ctx.refresh(
-            {m: isinstance(answer, Reply) for m, answer in zip(members, answers, strict=True)}
+            {m: isinstance(response, Reply) for m, response in zip(members, responses, strict=True)}
         )
-    told = list(map(cursor.advance, members, answers))
+    told = list(map(cursor.advance, members, responses))
     before, cursor.ring = cursor.ring, (table.cluster_id, table.revision)
     cursor.positions = {m: cursor.positions[m] for m in members if m in cursor.positions}
     hashes = [one for some in told for one in some or ()]

@@ -207,8 +207,8 @@ def _rounds(
 ) -> Operation[None]:
     table = ctx.router.table
     # The responses to requests in flight are claimed immediately.
-    under_way = begun is not None and bool(begun.sent or begun.posted)
-    if table is None or (ctx.router.silent and not under_way and not _copies_first(ctx, op, table)):
+    in_flight = begun is not None and bool(begun.sent or begun.posted)
+    if table is None or (ctx.router.silent and not in_flight and not _copies_first(ctx, op, table)):
         table = yield from ctx.table()
     if not op.mutating and table.backups:
         ctx.hurry(op.any_copy and op.kind == Kind.GET and not op.within_ms)
@@ -222,12 +222,12 @@ def _rounds(
     if op.any_copy and table.backups:
         ctx.be_brief()
         run.may_hedge = op.kind == Kind.GET
-        if ctx.router.absences and not under_way:
+        if ctx.router.failing_nodes and not in_flight:
             run.lost = dict.fromkeys(ctx.router.resting(ctx.clock()), 1)
-    if op.hot and ctx.router.hot.lists and not under_way:
+    if op.hot and ctx.router.hot.lists and not in_flight:
         yield from run.choose_holders(table)
     while True:
-        answers: list[RequestResult] = []
+        responses: list[RequestResult] = []
         if run.lost and op.any_copy and table.backups and run.is_old(table):
             yield from ctx.refresh(dict.fromkeys(run.lost, False))
             table = run.follow_ring(table)
@@ -236,15 +236,15 @@ def _rounds(
         if sent := run.requests(table):
             began, run.brief = ctx.clock(), ctx.is_brief
             hedge = partial(run.hedge, table, sent) if run.may_hedge else None
-            answers = yield from ctx.exchange([s.request for s in sent], hedge)
+            responses = yield from ctx.exchange([s.request for s in sent], hedge)
             run.at_once = ctx.clock() - began < AT_ONCE_NS
-        run.take(sent, answers, table)
+        run.take(sent, responses, table)
         if not (run.pending or run.unanswered):
             return
         if run.disturbed and not run.may_ask_copies(table):
             yield from ctx.backoff()
             try:
-                yield from ctx.refresh(_who_answered(sent, answers))
+                yield from ctx.refresh(_responder(sent, responses))
             except P2PKVError as e:
                 run.end(e)
                 return
@@ -260,13 +260,11 @@ def _copies_first(ctx: CallContext, op: BatchOperation, table: RoutingTable) -> 
     """Returns True if backups should be queried before the ring is refreshed, as no node is known
     to be responsive."""
     router = ctx.router
-    return op.any_copy and bool(table.backups and router.absences) and router.heard is None
+    return op.any_copy and bool(table.backups and router.failing_nodes) and router.heard is None
 
 
-def _who_answered(
-    sent: Sequence[SentRequest], answers: Sequence[RequestResult]
-) -> dict[Peer, bool]:
-    return {s.request.to: isinstance(a, Reply) for s, a in zip(sent, answers, strict=True)}
+def _responder(sent: Sequence[SentRequest], responses: Sequence[RequestResult]) -> dict[Peer, bool]:
+    return {s.request.to: isinstance(a, Reply) for s, a in zip(sent, responses, strict=True)}
 
 
 class _Run:
@@ -286,7 +284,7 @@ class _Run:
         """By item, the nodes that have declined to serve it."""
         self.hits_only = ctx.reads.hits_only and op.any_copy
         self.bypassed = ctx.reads.bypassed if self.hits_only else ()
-        self.revision_heard = ctx.router.revision_heard
+        self.revision_seen = ctx.router.revision_seen
         self.freshly_lost = False
         self.at_once = True
         self.brief = False
@@ -372,10 +370,10 @@ class _Run:
         if not self.why:  # No item is being retried.
             hedging.asked(len(groups))
         if self.late and not old:
-            detours = self._split(table, self.pending, self.late)
-            if detours != groups and hedging.spend(len(detours) - len(groups)):
+            avoidance = self._split(table, self.pending, self.late)
+            if avoidance != groups and hedging.spend(len(avoidance) - len(groups)):
                 self.detoured = True
-                return detours
+                return avoidance
         return groups
 
     def _split(
@@ -392,7 +390,7 @@ class _Run:
         The router's current revision is also checked, because it is reset when the cluster is
         recreated.
         """
-        return table.revision < min(self.revision_heard, self.ctx.router.revision_heard)
+        return table.revision < min(self.revision_seen, self.ctx.router.revision_seen)
 
     def find_late(self, table: RoutingTable) -> Operation[RoutingTable]:
         """Records the slow nodes that hedging bypasses, and returns the ring for finding their
@@ -442,22 +440,22 @@ class _Run:
         return fresh and self.op.any_copy and bool(table.backups)
 
     def take(
-        self, sent: Sequence[SentRequest], answers: Sequence[RequestResult], table: RoutingTable
+        self, sent: Sequence[SentRequest], responses: Sequence[RequestResult], table: RoutingTable
     ) -> None:
-        for one, answer in zip(sent, answers, strict=True):
-            if answer is OVERDUE:
+        for one, response in zip(sent, responses, strict=True):
+            if response is OVERDUE:
                 self._again(one.items, DEADLINE)
             elif one.hot:
-                self._take_hot(one, answer)
-            elif isinstance(answer, Lost):
-                self._lost(one, answer)
-            elif answer.kind == Kind.ERROR:
-                self._refused(one, answer.body)
+                self._take_hot(one, response)
+            elif isinstance(response, Lost):
+                self._lost(one, response)
+            elif response.kind == Kind.ERROR:
+                self._refused(one, response.body)
             else:
                 try:
-                    statuses = self.op.absorb(one.items, answer)
-                    if self.op.hot and wire.HOT_LEASED in answer.body.once:
-                        self._note_hot_leased(one, answer.body.once)
+                    statuses = self.op.absorb(one.items, response)
+                    if self.op.hot and wire.HOT_LEASED in response.body.once:
+                        self._note_hot_leased(one, response.body.once)
                     if statuses:
                         self._settle(one, statuses, table)
                 except ProtocolError as e:
@@ -468,37 +466,37 @@ class _Run:
         keys = [self.op.keys[i] for i, flag in rows if flag == wire.HOT_LEASED]
         self.ctx.router.hot.heard_of(one.request.to, keys, self.ctx.clock())
 
-    def _take_hot(self, one: SentRequest, answer: RequestResult) -> None:
+    def _take_hot(self, one: SentRequest, response: RequestResult) -> None:
         left = one.items
-        if isinstance(answer, Reply):
+        if isinstance(response, Reply):
             with suppress(ProtocolError):
-                left = list(compress(left, self.op.absorb(left, answer)))
+                left = list(compress(left, self.op.absorb(left, response)))
         if left:
             for i in left:
                 self.op.results[i] = None  # The hot copy may have been corrupt.
             self.ctx.router.hot.failed(one.request.to, self.op.keys_of(left))
             self._again(left, DEADLINE)
 
-    def _lost(self, one: SentRequest, answer: Lost) -> None:
+    def _lost(self, one: SentRequest, response: Lost) -> None:
         self.disturbed = True
         if self.op.mutating and (one.unsure or one.request.sent):
             one.unsure = True
             self.op.prepare_repeat(one.request, one.items)
-            if answer.unconnected:
+            if response.unconnected:
                 one.losses += LOSSES_MAX
-            elif not answer.deadline:
+            elif not response.deadline:
                 one.losses += 1
-            if not answer.deadline:
-                one.why = answer.reason
-            if not answer.deadline and (excess := self._excess(one)):
-                self._fail(one.items, f"{answer.reason}: {excess}")
+            if not response.deadline:
+                one.why = response.reason
+            if not response.deadline and (excess := self._excess(one)):
+                self._fail(one.items, f"{response.reason}: {excess}")
             else:
                 self.unanswered.append(one)
         else:
             self.freshly_lost |= one.request.to not in self.lost
-            soon = self.brief or (self.at_once and not answer.deadline)
+            soon = self.brief or (self.at_once and not response.deadline)
             self.lost[one.request.to] = ROUNDS_WITHOUT if soon else ROUNDS_WITHOUT_SILENT
-            self._again(one.items, reason_of(answer))
+            self._again(one.items, reason_of(response))
 
     def _excess(self, one: SentRequest) -> str:
         """Returns an error message if the request exceeds a ``message_bytes_max`` that the client

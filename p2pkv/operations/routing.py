@@ -74,20 +74,20 @@ ABSENT, THERE, ASK, NOT_IN_MEMORY = range(4)
 node. ``Reads.blocks`` also reports if only the node's disk can have it."""
 
 
-def reason_of(answer: RequestResult) -> str:
+def reason_of(response: RequestResult) -> str:
     """Returns why a request has to be retried.
 
     Raises P2PKVError if that would change nothing.
     """
-    if isinstance(answer, Lost):
-        return DEADLINE if answer.deadline else answer.reason
-    if answer.body.fault not in PASSING_FAULTS:
-        raise refusal(answer.body, "the request")
-    return str(answer.body.message)
+    if isinstance(response, Lost):
+        return DEADLINE if response.deadline else response.reason
+    if response.body.fault not in PASSING_FAULTS:
+        raise refusal(response.body, "the request")
+    return str(response.body.message)
 
 
-def _table_in(answer: RequestResult) -> wire.Table | None:
-    return answer.body if isinstance(answer, Reply) and answer.kind == Kind.TABLE else None
+def _table_in(response: RequestResult) -> wire.Table | None:
+    return response.body if isinstance(response, Reply) and response.kind == Kind.TABLE else None
 
 
 # --- the ring, as the client knows it
@@ -292,7 +292,7 @@ class Router:
         self.hedging = Hedging()
         self.neighbourhood = Neighbourhood()
         self.ring_checks = RingChecks()
-        self.revision_heard = 0
+        self.revision_seen = 0
         """The highest revision of the ring that any response has carried."""
         self.published: Reads | None = None
         """The shared indexes of the nodes on this host, if the client maps any."""
@@ -306,11 +306,11 @@ class Router:
 
         While the set is not empty, the cached ring may be stale.
         """
-        self.absences = FailingNodes()
+        self.failing_nodes = FailingNodes()
         self.failures: dict[str, tuple[int, int]] = {}
         """Each endpoint's number of consecutive failures, and the time of the last one. Unlike
-        ``absences``, these entries do not expire, so ring refreshes try a briefly slow node before
-        a host that is down."""
+        ``failing_nodes``, these entries do not expire, so ring refreshes try a briefly slow node
+        before a host that is down."""
         self.heard: Peer | None = None
         """A node that has responded since another node started failing. Ring refreshes prefer it,
         because it is known to be alive."""
@@ -327,8 +327,8 @@ class Router:
         self.welcomes.add(welcome, self.table.endpoints if self.table else ())
 
     def hear(self, revision: int) -> None:
-        if revision > self.revision_heard:
-            self.revision_heard = revision
+        if revision > self.revision_seen:
+            self.revision_seen = revision
 
     def is_local(self, member: Peer) -> bool:
         """Returns True if the member is known to be on this host."""
@@ -342,7 +342,7 @@ class Router:
     def absence(self, peer: Peer, now: int) -> NodeFailure | None:
         """Returns the recent failures of a peer, or None if it responded when it was last
         queried."""
-        return self.absences.of(self.endpoint(peer) or "", now)
+        return self.failing_nodes.of(self.endpoint(peer) or "", now)
 
     def resting(self, now: int) -> list[Member]:
         """Returns the members that failed so recently that their backups should be queried
@@ -356,7 +356,7 @@ class Router:
 
         A tenant's client reports none, since nodes would count that as a forbidden request.
         """
-        if self.tenant or not self.absences or self.table is None or now < self._report_due_ns:
+        if self.tenant or not self.failing_nodes or self.table is None or now < self._report_due_ns:
             return []
         members = [
             m for m in self.table.members if (a := self.absence(m, now)) and a.outlasts(0, now)
@@ -365,22 +365,22 @@ class Router:
             self._report_due_ns = now + REPORT_INTERVAL_NS
         return members
 
-    def note(self, peer: Peer, answer: RequestResult, began: int, now: int) -> None:
+    def note(self, peer: Peer, response: RequestResult, began: int, now: int) -> None:
         """Records the response or the timeout of a request that was sent at ``began``."""
         endpoint = self.endpoint(peer)
-        if isinstance(answer, Reply):
-            self.absences.pop(endpoint or "", None)
+        if isinstance(response, Reply):
+            self.failing_nodes.pop(endpoint or "", None)
             self.failures.pop(endpoint or "", None)
-            self.heard = peer if self.absences else None
+            self.heard = peer if self.failing_nodes else None
         else:
             self.silent = self.silent.union((peer,))
-            if endpoint not in self.absences:
+            if endpoint not in self.failing_nodes:
                 self.heard = None
             if endpoint is not None:
-                self.absences.note(endpoint, answer.reason, answer.unconnected, began, now)
+                self.failing_nodes.note(endpoint, response.reason, response.unconnected, began, now)
                 times, _ = self.failures.get(endpoint, (0, 0))
                 self.failures[endpoint] = min(times + 1, FAILURES_MAX), now
-        self.absences.prune(now)
+        self.failing_nodes.prune(now)
 
     def moved(self, peer: Peer, endpoint: str) -> bool:
         """Returns True if the peer has another endpoint now, as after a cluster was recreated."""
@@ -404,10 +404,12 @@ class Router:
             return False
         if old and old.cluster_id != table.cluster_id:
             log.warning("the cluster was made anew: what the former one held is gone")
-            self.revision_heard = 0
+            self.revision_seen = 0
         self.table = table
         if self.failures:
-            for gone in set(self.failures).difference(*table.endpoints.values(), [*self.absences]):
+            for gone in set(self.failures).difference(
+                *table.endpoints.values(), [*self.failing_nodes]
+            ):
                 self.failures.pop(gone, None)
         return True
 
@@ -513,12 +515,12 @@ class CallContext:
         if not pings or self.expired():
             return
         began = self.clock()
-        answers = yield Exchange(pings, min(self.deadline, began + WAIT_CUT_OFF_NS))
-        for ping, answer in zip(pings, answers, strict=True):
+        responses = yield Exchange(pings, min(self.deadline, began + WAIT_CUT_OFF_NS))
+        for ping, response in zip(pings, responses, strict=True):
             # Such a short attempt does not prove the peer unavailable, and must not postpone the
             # next full attempt.
-            if not (isinstance(answer, Lost) and answer.unconnected):
-                self.router.note(ping.to, answer, began, self.clock())
+            if not (isinstance(response, Lost) and response.unconnected):
+                self.router.note(ping.to, response, began, self.clock())
 
     def try_again(self, owner: Member | None, answered: bool, what: str) -> Operation[None]:
         """Pauses and refreshes the ring. Raises Unreachable if it still names a cut-off primary."""
@@ -542,29 +544,29 @@ class CallContext:
 
         An unresponsive peer's response is a Lost.
         """
-        spared = self._spared(requests) if self.router.absences else None
+        spared = self._spared(requests) if self.router.failing_nodes else None
         asked = [r for r in requests if r.to not in spared] if spared else requests
         began = self.clock()
         silence_ns = self.brief or self.silence_ns
-        if failover := bool(self.router.absences) and self._await_failover(asked, began):
+        if failover := bool(self.router.failing_nodes) and self._await_failover(asked, began):
             silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
         exchange = Exchange(asked, self.deadline, hedge, silence_ns, self.reads.hits_only)
-        answers = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
-        self._note(asked, answers, began, cut_short=failover)
+        responses = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
+        self._note(asked, responses, began, cut_short=failover)
         if not spared:
-            return answers
-        got = iter(answers)
+            return responses
+        got = iter(responses)
         return [spared[r.to] if r.to in spared else next(got) for r in requests]
 
     def _with_riders(self, exchange: Exchange) -> Operation[list[RequestResult]]:
         asked = exchange.requests
         peers = {request.to for request in asked}
-        riders = [r for r, answer in self.riders.items() if answer is None and r.to in peers]
-        answers: list[RequestResult] = yield replace(
+        riders = [r for r, response in self.riders.items() if response is None and r.to in peers]
+        responses: list[RequestResult] = yield replace(
             exchange, requests=[*asked, *riders], hedge=None
         )
-        self.riders.update(zip(riders, answers[len(asked) :], strict=True))
-        return answers[: len(asked)]
+        self.riders.update(zip(riders, responses[len(asked) :], strict=True))
+        return responses[: len(asked)]
 
     def ask(self, request: Request) -> Operation[RequestResult]:
         """Sends one request as ``exchange`` does, and returns its response."""
@@ -573,8 +575,10 @@ class CallContext:
     def _await_failover(self, requests: Sequence[Request], now: int) -> bool:
         """Returns True if every request goes to a node that a failover may be about to replace."""
         table = self.router.table
-        absences = (self.router.absence(request.to, now) for request in requests)
-        return bool(table and table.backups) and all(a and a.awaits_failover(now) for a in absences)
+        failing_nodes = (self.router.absence(request.to, now) for request in requests)
+        return bool(table and table.backups) and all(
+            a and a.awaits_failover(now) for a in failing_nodes
+        )
 
     def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
         """Returns an immediate failure for each cut-off peer that is still in its backoff period.
@@ -589,21 +593,23 @@ class CallContext:
     def _note(
         self,
         requests: Sequence[Request],
-        answers: Sequence[RequestResult],
+        responses: Sequence[RequestResult],
         began: int,
         cut_short: bool = False,
     ) -> None:
         lost = False
-        for answer in answers:
-            if isinstance(answer, Lost):
-                lost |= answer is not OVERDUE
+        for response in responses:
+            if isinstance(response, Lost):
+                lost |= response is not OVERDUE
             else:
-                self.router.hear(answer.revision)
-        if lost or self.router.absences or self.router.failures:
+                self.router.hear(response.revision)
+        if lost or self.router.failing_nodes or self.router.failures:
             now = self.clock()
-            for peer, answer in {r.to: a for r, a in zip(requests, answers, strict=True)}.items():
-                if answer is not OVERDUE and answer is not DECLINED:
-                    self.router.note(peer, answer, began, now)
+            for peer, response in {
+                r.to: a for r, a in zip(requests, responses, strict=True)
+            }.items():
+                if response is not OVERDUE and response is not DECLINED:
+                    self.router.note(peer, response, began, now)
         if lost and not (self.is_brief or cut_short):
             self.silence_ns *= 2
         if self.brief is not None:
@@ -663,7 +669,7 @@ class CallContext:
         router, table = self.router, self.router.table
         # Never skip the refresh if there are backups, since a failover may provide a new primary at
         # any moment.
-        is_current = table and not table.backups and router.revision_heard <= table.revision
+        is_current = table and not table.backups and router.revision_seen <= table.revision
         if is_current and router.neighbourhood.ring_can_wait(asked, self.clock()):
             router.silent = router.silent.difference(asked)
             return False
@@ -739,11 +745,11 @@ class CallContext:
         for peer in peers:
             if self.expired():
                 break
-            answer = yield from self._routes_of(peer)
-            failure = self._take_routes(peer, answer)
+            response = yield from self._routes_of(peer)
+            failure = self._take_routes(peer, response)
             if failure is None:
                 yield from self._report_unreached(peer)
-                if (body := _table_in(answer)) and body.is_unsure and self.may_check_ring():
+                if (body := _table_in(response)) and body.is_unsure and self.may_check_ring():
                     yield from self._check_ring(peer)
                 return None
             failed.append(failure)
@@ -794,12 +800,12 @@ class CallContext:
         """
         for revision in table.revision, 0:
             request = Request(endpoint, Kind.ROUTES, wire.Routes(revision))
-            answers: list[RequestResult] = yield Exchange((request,), until)
-            if (body := _table_in(answers[0])) is None or body.is_unsure:
+            responses: list[RequestResult] = yield Exchange((request,), until)
+            if (body := _table_in(responses[0])) is None or body.is_unsure:
                 return False
             if body.members or body.cluster_id == table.cluster_id:
                 break  # Otherwise the cluster was recreated, and its revisions are below ours.
-        return self._take_routes(endpoint, answers[0]) is None
+        return self._take_routes(endpoint, responses[0]) is None
 
     def _report_unreached(self, to: Peer) -> Operation[None]:
         """Reports to a node which members this client cannot connect to, since those members cannot
@@ -816,34 +822,34 @@ class CallContext:
         table = None if whole else self.router.table
         request = Request(peer, Kind.ROUTES, wire.Routes(table.revision if table else 0))
         began = self.clock()
-        answers: list[RequestResult] = yield Exchange(
+        responses: list[RequestResult] = yield Exchange(
             (request,), self.deadline, None, ROUTES_TIMEOUT_NS
         )
-        answer = answers[0]
-        self.router.note(peer, answer, began, self.clock())
-        if table and isinstance(answer, Reply) and answer.kind == Kind.TABLE:
-            anew = answer.body.cluster_id != table.cluster_id
-            if anew and not answer.body.members:  # The new cluster's revisions are below ours.
+        response = responses[0]
+        self.router.note(peer, response, began, self.clock())
+        if table and isinstance(response, Reply) and response.kind == Kind.TABLE:
+            anew = response.body.cluster_id != table.cluster_id
+            if anew and not response.body.members:  # The new cluster's revisions are below ours.
                 return (yield from self._routes_of(peer, whole=True))
-        return answer
+        return response
 
-    def _take_routes(self, peer: Peer, answer: RequestResult) -> Nowhere | None:
-        if isinstance(answer, Lost):
-            named = str(peer) in answer.reason
-            why = answer.reason if named else f"{peer}: {answer.reason}"
-            return Nowhere(why, passing=answer.deadline or answer.stands_still)
-        if answer.kind == Kind.ERROR:
-            why = f"{peer}: {answer.body.message}"
-            if wire.is_about_key(answer.body):
+    def _take_routes(self, peer: Peer, response: RequestResult) -> Nowhere | None:
+        if isinstance(response, Lost):
+            named = str(peer) in response.reason
+            why = response.reason if named else f"{peer}: {response.reason}"
+            return Nowhere(why, passing=response.deadline or response.stands_still)
+        if response.kind == Kind.ERROR:
+            why = f"{peer}: {response.body.message}"
+            if wire.is_about_key(response.body):
                 self.mismatch = why
-            elif answer.body.fault == wire.Fault.CLUSTER:
+            elif response.body.fault == wire.Fault.CLUSTER:
                 self.mismatch = f"{why}: correct cluster, or seeds"
-            return Nowhere(why, passing=answer.body.fault in PASSING_FAULTS)
-        if answer.kind != Kind.TABLE:
-            return Nowhere(f"{peer}: an answer of kind {answer.kind} in place of the ring")
+            return Nowhere(why, passing=response.body.fault in PASSING_FAULTS)
+        if response.kind != Kind.TABLE:
+            return Nowhere(f"{peer}: an answer of kind {response.kind} in place of the ring")
         try:
-            if answer.body.members:
-                self.router.install(answer.body)
+            if response.body.members:
+                self.router.install(response.body)
         except ProtocolError as e:
             return Nowhere(f"{peer}: {e}")
         if self.router.table is None:

@@ -117,16 +117,16 @@ def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[byte
     while not cursor.done:
         member, buckets = yield from _next_owner(ctx, cursor)
         body = wire.Scan(buckets, cursor.after, cursor.prefix, cursor.limit)
-        answer = yield from ctx.ask(Request(member, Kind.SCAN, body))
-        if isinstance(answer, Reply) and answer.kind != Kind.ERROR:
-            page: wire.Page = expect(answer, Kind.PAGE)
+        response = yield from ctx.ask(Request(member, Kind.SCAN, body))
+        if isinstance(response, Reply) and response.kind != Kind.ERROR:
+            page: wire.Page = expect(response, Kind.PAGE)
             cursor.advance(buckets, page)
             if page.keys:
                 return list(zip(page.keys, page.sizes, strict=True))
             if _made_progress(ctx, page):
                 ctx.count_from(ctx.clock())  # on a large disk, minutes may pass between two keys
                 continue
-        yield from _again(ctx, answer, member, cursor)
+        yield from _again(ctx, response, member, cursor)
     return []
 
 
@@ -145,16 +145,16 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
             request = Request(
                 member, Kind.DELETE_RANGE, wire.DeleteRange(buckets, cursor.prefix, cursor.limit)
             )
-            answer, maybe_run = yield from _insist(ctx, request)
+            response, maybe_run = yield from _insist(ctx, request)
             unsure = unsure or maybe_run
-            if isinstance(answer, Reply) and answer.kind != Kind.ERROR:
-                deleted: wire.Deleted = expect(answer, Kind.DELETED)
+            if isinstance(response, Reply) and response.kind != Kind.ERROR:
+                deleted: wire.Deleted = expect(response, Kind.DELETED)
                 count += deleted.count
                 cursor.finish(buckets, deleted.finished)
                 if _made_progress(ctx, deleted):
                     ctx.count_from(ctx.clock())
                     continue
-            yield from _again(ctx, answer, member, cursor)
+            yield from _again(ctx, response, member, cursor)
     except P2PKVError as e:
         if count or unsure:
             raise Indeterminate(
@@ -170,16 +170,16 @@ def _insist(ctx: CallContext, request: Request) -> Operation[tuple[RequestResult
     Returns the last response or failure, and whether the write may have run without being
     acknowledged.
     """
-    answer = yield from ctx.ask(request)
-    maybe_run = request.sent and isinstance(answer, Lost)
-    while isinstance(answer, Lost) and maybe_run and not ctx.expired():
+    response = yield from ctx.ask(request)
+    maybe_run = request.sent and isinstance(response, Lost)
+    while isinstance(response, Lost) and maybe_run and not ctx.expired():
         yield from ctx.backoff()
         yield from ctx.refresh({request.to: False})
         table = yield from ctx.table()
         if ctx.expired() or request.to not in table.endpoints:
             break
-        answer = yield from ctx.ask(request)
-    return answer, maybe_run and (isinstance(answer, Lost) or answer.kind == Kind.ERROR)
+        response = yield from ctx.ask(request)
+    return response, maybe_run and (isinstance(response, Lost) or response.kind == Kind.ERROR)
 
 
 def _next_owner(ctx: CallContext, cursor: ScanCursor) -> Operation[tuple[Member, list[int]]]:
@@ -209,15 +209,15 @@ def _made_progress(ctx: CallContext, body: wire.Page | wire.Deleted) -> bool:
 
 
 def _again(
-    ctx: CallContext, answer: RequestResult, member: Member, cursor: ScanCursor
+    ctx: CallContext, response: RequestResult, member: Member, cursor: ScanCursor
 ) -> Operation[None]:
-    if isinstance(answer, Lost) or answer.kind == Kind.ERROR:
-        reason = reason_of(answer)
-    elif answer.body.status in RETRY:
-        reason = Status(answer.body.status).name.lower()
+    if isinstance(response, Lost) or response.kind == Kind.ERROR:
+        reason = reason_of(response)
+    elif response.body.status in RETRY:
+        reason = Status(response.body.status).name.lower()
     else:
-        raise ProtocolError(f"{cursor.name}: got the unexpected status {answer.body.status}")
+        raise ProtocolError(f"{cursor.name}: got the unexpected status {response.body.status}")
     if not ctx.expired():
-        yield from ctx.try_again(member, isinstance(answer, Reply), cursor.name)
+        yield from ctx.try_again(member, isinstance(response, Reply), cursor.name)
     if ctx.expired():
         raise ctx.gave_up(reason, cursor.name)

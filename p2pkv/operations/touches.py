@@ -75,7 +75,7 @@ def touch(
     for prompt in prompts:
         for span in prompt:
             lacking += [len(span.heads)] * span.block_count
-    answers: dict[Member, wire.Touched] = {}
+    responses: dict[Member, wire.Touched] = {}
     # A node's messages are sent sequentially, since each continues the previous one.
     while due := {node: left.pop(0) for node, left in messages.items() if left}:
         bodies = (wire.Touch([p.span for p in due[n]], engine, caches.get(n, 0)) for n in due)
@@ -83,12 +83,12 @@ def touch(
         replies = yield Exchange(requests, ctx.deadline)
         for node, reply in zip(due, replies, strict=True):
             if isinstance(reply, Reply) and isinstance(reply.body, wire.Touched):
-                answers[node] = reply.body
+                responses[node] = reply.body
                 _subtract_found(due[node], reply.body.found, lacking)
             else:
                 del messages[node]
-                answers.pop(node, None)
-    return TouchResult([not keys for keys in lacking], answers)
+                responses.pop(node, None)
+    return TouchResult([not keys for keys in lacking], responses)
 
 
 def _by_node(
@@ -143,8 +143,8 @@ def _messages(parts: Iterable[_Part], keys_max: int) -> Iterator[list[_Part]]:
 
 
 def _subtract_found(parts: Iterable[_Part], found: bytes, lacking: list[int]) -> None:
-    answers = iter(found)
+    responses = iter(found)
     for span, start in parts:
-        for at, is_there in zip(range(span.block_count), answers, strict=False):
+        for at, is_there in zip(range(span.block_count), responses, strict=False):
             if is_there and start is not None:
                 lacking[start + at] -= len(span.heads)

@@ -79,14 +79,16 @@ class BucketIndex:
             self.in_flight.discard(bucket)
 
 
-def voters_of(view: View, census: BucketIndex) -> frozenset[NodeId]:
+def voters_of(view: View, bucket_index: BucketIndex) -> frozenset[NodeId]:
     """Returns the nodes that are registered, hold a copy or are assigned one (``fencing``)."""
-    return frozenset((*view.nodes, *census.assigned, *(member.node for member in census.held)))
+    return frozenset(
+        (*view.nodes, *bucket_index.assigned, *(member.node for member in bucket_index.held))
+    )
 
 
-def members_of(view: View, census: BucketIndex) -> set[Member]:
+def members_of(view: View, bucket_index: BucketIndex) -> set[Member]:
     """Returns the latest boot of each node that is registered or holds a copy."""
-    boots = {member.node: member.boot for member in sorted(census.held)}
+    boots = {member.node: member.boot for member in sorted(bucket_index.held)}
     boots.update((node, record.boot) for node, record in view.nodes.items())
     return {Member(node, boot) for node, boot in boots.items()}
 

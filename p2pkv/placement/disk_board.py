@@ -6,7 +6,7 @@ writes ``receipt`` to obtain an etcd revision, by which it later detects a rollb
 
 Under ``/p2pkv/<cluster>:disk/<id>/``::
 
-    receipt    empty, or NOTHING_LEFT; the node saves its revision (``lifecycle/rollback_detection.py``)
+    receipt    empty, or NOTHING_LEFT; the node saves its revision (``RollbackDetector``)
     failed     the id of the node's most recently failed disk
 """
 
@@ -33,7 +33,7 @@ class DiskBoard:
     def _key(self, node: str, name: bytes) -> bytes:
         return b"/".join((self._prefix, node.encode(), name))
 
-    async def testimony(self, node: str) -> DiskTrustRecords | None:
+    async def trust_records(self, node: str) -> DiskTrustRecords | None:
         """Returns what etcd knows of the node's disk, or None if the user may not read it."""
         keys = [self._key(node, name) for name in (b"receipt", b"failed")]
         if not await self._client.may_read(keys[0]):
@@ -61,9 +61,9 @@ class DiskBoard:
     async def new_receipt(self, node: str) -> int:
         return await self._client.put(self._key(node, b"receipt"), b"")
 
-    async def tell_nothing_left(self, node: str) -> None:
+    async def report_nothing_left(self, node: str) -> None:
         """Records that the node has stopped without leaving values on disk or in kept memory."""
         await self._client.put(self._key(node, b"receipt"), NOTHING_LEFT)
 
-    async def tell_failed(self, node: str, disk_id: str) -> None:
+    async def report_failed(self, node: str, disk_id: str) -> None:
         await self._client.put(self._key(node, b"failed"), disk_id.encode())

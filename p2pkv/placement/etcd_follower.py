@@ -78,7 +78,7 @@ class EtcdFollower:
         self._client = client
         self._keys = keys
         self._decoder = decoder
-        self._glance = Decoder(keys, quiet=True)
+        self._read_view_once = Decoder(keys, quiet=True)
         self._clock = clock
         self._rng = rng
         self._remembers = remembers
@@ -160,7 +160,7 @@ class EtcdFollower:
             if attempt:
                 await asyncio.sleep(self._rng.uniform(0.05, 0.15))
             found, index = await self._load()
-            fresh = self._glance.view(*found, self._state)
+            fresh = self._read_view_once.view(*found, self._state)
             if not continues(self._state, fresh) or fresh.revision < self._answered:
                 raise Replaced
             if index >= min(self._raft_index, found.revision + UNREVISED_MIN):

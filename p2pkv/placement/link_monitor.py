@@ -105,7 +105,7 @@ class _Link(msgspec.Struct):
     """What is known of one peer. Times are those of ``LinkMonitor._now``."""
 
     granted_ns: int
-    """The value of ``ReadLeases.heard_ns`` for the peer at the last tick."""
+    """The value of ``ReadLeases.last_seen_ns`` for the peer at the last tick."""
     met_ns: int
     order: int
     """A per-node tie-breaker for round-robin probing, so that nodes start with different peers."""
@@ -179,7 +179,7 @@ class LinkMonitor:
         self._now = 0
         """This clock stops while the process is paused, so that a pause counts against no peer."""
         self._ticked_ns = now
-        self._heard_ns = 0
+        self._last_seen_ns = 0
         """The time at which any peer last responded to a beacon."""
         self._questions = 0
         self._written: LinkReport | None = None
@@ -232,7 +232,7 @@ class LinkMonitor:
 
     def _new_link(self, member: Member) -> _Link:
         order = xxh3_64_intdigest(f"{self._me.node} {member.node}".encode())
-        return _Link(self._replicas.leases.heard_ns(member), self._now, order)
+        return _Link(self._replicas.leases.last_seen_ns(member), self._now, order)
 
     @property
     def _reported(self) -> LinkReport | None:
@@ -248,14 +248,14 @@ class LinkMonitor:
             (m, link) for m, link in self._monitored.items() if link.question or link.asks
         )
         unheard = tuple((m, link.question) for m, link in links if link.question)
-        answers = tuple((m, link.asks) for m, link in links if link.asks)
-        if not unheard and not answers:
+        responses = tuple((m, link.asks) for m, link in links if link.asks)
+        if not unheard and not responses:
             return None
         return LinkReport(
             boot=self._me.boot,
             unheard=unheard,
             refusing=tuple(m for m, link in links if link.refuses),
-            answers=answers,
+            answers=responses,
             clients=self._clients,
         )
 
@@ -375,9 +375,9 @@ class LinkMonitor:
 
     def _listen(self, member: Member, link: _Link) -> None:
         """Starts challenging an unresponsive peer, or stops when it responds again."""
-        granted_ns = self._replicas.leases.heard_ns(member)
+        granted_ns = self._replicas.leases.last_seen_ns(member)
         if granted_ns > link.granted_ns:
-            link.granted_ns, link.beacon_ns, self._heard_ns = granted_ns, _NEVER, self._now
+            link.granted_ns, link.beacon_ns, self._last_seen_ns = granted_ns, _NEVER, self._now
         mute_since = self._now - self._timeouts.mute_ns * self._leniency(link)
         if link.beacon_ns > mute_since and member in self._replicas.dead:
             link.beacon_ns = mute_since
@@ -407,7 +407,7 @@ class LinkMonitor:
             link.spoke_ns = min(link.spoke_ns, now + self._head_start(member, link))
             if link.question and partner and now - link.asked_ns > timeouts.slow_ns:
                 self._ask(link)  # The peer may have died since its last acknowledgement.
-        elif now - link.asked_ns > self._time_to_answer(link):
+        elif now - link.asked_ns > self._response_time(link):
             link.tried, link.spoke_ns = True, _NEVER
             return LinkVerdict.SILENT
         return self._rank(member, link)
@@ -433,14 +433,14 @@ class LinkMonitor:
         early = link.refuses or (theirs is not None and self._me in theirs.refusing)
         return self._timeouts.mute_ns if early else 0
 
-    def _time_to_answer(self, link: _Link) -> int:
+    def _response_time(self, link: _Link) -> int:
         """Returns how long the peer may take to respond in etcd before it counts as unresponsive.
 
         The short timeout applies if this node's own links are known to work, because some peer
         responded to a beacon after the challenge. Reports alone do not show this: a refused
         connection is noticed long before the other links of the same failure are reported.
         """
-        hears_others = self._heard_ns > link.questioned_ns or len(self._peers) == 1
+        hears_others = self._last_seen_ns > link.questioned_ns or len(self._peers) == 1
         if hears_others and not self.links.is_cut_off(self._me.node):
             return self._timeouts.answer_ns
         return self._timeouts.slow_ns

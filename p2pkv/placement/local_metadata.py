@@ -2,10 +2,10 @@
 
 A *take-over* (``p2pkv init --take-over``) starts an empty etcd in place of a lost one. Running
 nodes write their cached bucket records back to the new etcd (``placement/histories.py``). Each node
-also keeps a local copy of the cluster metadata on its host (``LocalMetadata``, its *notes*), in case
-a take-over happens while the node is stopped. If no node was running, the node on etcd's new host
-recreates the cluster from its notes, without bucket records, and declares that etcd has lost data
-(a new *history*). Every bucket is then *reset*, that is, recreated in a new epoch
+also keeps a local copy of the cluster metadata on its host (``LocalMetadata``, its *notes*), in
+case a take-over happens while the node is stopped. If no node was running, the node on etcd's new
+host recreates the cluster from its notes, without bucket records, and declares that etcd has lost
+data (a new *history*). Every bucket is then *reset*, that is, recreated in a new epoch
 (``placement/provisional.py``).
 
 A stopped node cannot know what was written after it last saved its notes. It keeps only the

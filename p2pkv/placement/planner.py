@@ -139,7 +139,7 @@ class Planner:
         provisional: Provisional | None = None,
     ) -> None:
         self.limits = limits or PlannerLimits()
-        self.census = BucketIndex()
+        self.bucket_index = BucketIndex()
         self.placement = Placement(0)
         self.astray: set[int] = set()
         """The buckets whose assigned nodes differ from the plan."""
@@ -155,7 +155,7 @@ class Planner:
         self._planning: Iterator[None] = iter(())
         self._settle_ns = seconds(self.limits.settle_s)
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
-        self.detours = PartitionAvoidance(self._rebuild_ns)
+        self.avoidance = PartitionAvoidance(self._rebuild_ns)
         self._gone_since: dict[NodeId, int] = {}
         """Since when each node that should hold copies has been absent."""
         self._reset_ns = seconds(self.limits.reset_after_s)
@@ -177,7 +177,7 @@ class Planner:
     @property
     def holders(self) -> Collection[Member]:
         """The members that hold a copy, as of the last step."""
-        return self.census.held.keys()
+        return self.bucket_index.held.keys()
 
     def wish(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
         """Overrides the plan for one bucket with ``nodes``, primary first.
@@ -225,12 +225,14 @@ class Planner:
             if not self._finishes(self._planning):
                 return []
         self.rounds += 1
-        self.detours.adopt(view, now)
+        self.avoidance.adopt(view, now)
         round_ = _Round(self, view, members, present, set(lost), orphans, expected, now)
         changes = round_.changes()
         waits = round_.waits or not present.issuperset(self.holders)
-        unplaced = changes or waits or self.astray or self.missing or self.census.in_flight
-        self.at_rest = not (unplaced or self.pending or expected or restarting or self.detours.ends)
+        unplaced = changes or waits or self.astray or self.missing or self.bucket_index.in_flight
+        self.at_rest = not (
+            unplaced or self.pending or expected or restarting or self.avoidance.ends
+        )
         untried = untried - view.restarts.keys()  # They were reached before their restart.
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
@@ -258,7 +260,7 @@ class Planner:
     def _follow(self, view: View) -> Iterator[None]:
         while self._wished:
             self._compare(view, self._wished.pop())
-        for bucket in self.census.follow(view.buckets):
+        for bucket in self.bucket_index.follow(view.buckets):
             if bucket < len(self.target):
                 self._compare(view, bucket)
                 self._overtaken |= self._is_reclaimed(view, bucket)
@@ -270,7 +272,7 @@ class Planner:
         This is how a node that returns late reclaims its former buckets. Without replanning, those
         buckets would move on, and other buckets would arrive and evict the node's values.
         """
-        if bucket not in self.astray or self.detours.ends or view.restarting:
+        if bucket not in self.astray or self.avoidance.ends or view.restarting:
             return False
         record = view.buckets[BucketId(bucket)].record
         expected = (record.primary.node, *self.target[bucket][:1])
@@ -304,7 +306,7 @@ class Planner:
 
     def _orphans(self, view: View, lost: Collection[Member], now: int) -> set[int]:
         """Returns buckets whose copies are all gone, and which wait for no restart."""
-        held, restarting = self.census.held, view.restarting
+        held, restarting = self.bucket_index.held, view.restarting
         gone = {member for member in held if _superseded(view, member)}.union(lost)
         # etcd has lost the voters of members that were absent then, so ``provisional`` decides when
         # they are lost.
@@ -336,10 +338,10 @@ class Planner:
         """
         if view.replication_factor == 1:
             return set()
-        named, since = self.census.assigned.keys(), self._gone_since
+        named, since = self.bucket_index.assigned.keys(), self._gone_since
         self._gone_since = {node: since.get(node, now) for node in named - members.keys()}
         delay_ns = min(self._rebuild_ns, self._reset_ns) if orphans else self._rebuild_ns
-        for member, buckets in self.census.held.items():
+        for member, buckets in self.bucket_index.held.items():
             if not _superseded(view, member) and not orphans.isdisjoint(buckets):
                 delay_ns = 0
         absent = self.provisional.absent_since if orphans else {}
@@ -350,12 +352,12 @@ class Planner:
         if inputs == self._inputs:
             self._changed_ns = None
             return self._overtaken
-        known = inputs.nodes.keys() == self.census.assigned.keys()
+        known = inputs.nodes.keys() == self.bucket_index.assigned.keys()
         if self._inputs is None and known and view.restarts:
             return True  # The last planner has restarted, and its buckets wait for this plan.
         if self._changed_ns is None:
             self._changed_ns, self._joined = now, 0
-        joined = len(inputs.nodes.keys() - self.census.assigned.keys())
+        joined = len(inputs.nodes.keys() - self.bucket_index.assigned.keys())
         if joined > self._joined:
             self._joined, self._joined_ns = joined, now
         rush = now - self._joined_ns < self._settle_ns * min(RUSH, joined // RUSH)
@@ -422,7 +424,7 @@ class _Round:
         self.planner = planner
         self.limits = planner.limits
         self.target = planner.target
-        self.detours = planner.detours
+        self.avoidance = planner.avoidance
         self.view = view
         self.members = members
         """The members that are registered and heard from. They may be given buckets."""
@@ -446,12 +448,16 @@ class _Round:
         self.targets: Counter[NodeId] = Counter()
 
     def changes(self) -> list[BucketChange]:
-        planner, census = self.planner, self.planner.census
-        doubtful = (census.assigned.keys() - self.takers - self.expected) | self.detours.ends
-        hindered = census.in_flight & of_any(census.assigned, doubtful)
-        due = (planner.astray | self.detours.concerned(planner.placement.held)) - census.in_flight
+        planner, bucket_index = self.planner, self.planner.bucket_index
+        doubtful = (
+            bucket_index.assigned.keys() - self.takers - self.expected
+        ) | self.avoidance.ends
+        hindered = bucket_index.in_flight & of_any(bucket_index.assigned, doubtful)
+        due = (
+            planner.astray | self.avoidance.concerned(planner.placement.held)
+        ) - bucket_index.in_flight
         if hindered or due:
-            moving = census.in_flight - of_any(census.assigned, self.awaited)
+            moving = bucket_index.in_flight - of_any(bucket_index.assigned, self.awaited)
             for _, versioned in self._owned(moving):
                 self._count(versioned.record, versioned.record.assigned, 1)
         changes = [self._move(*found) for found in self._owned(hindered | due)]
@@ -472,7 +478,7 @@ class _Round:
             wanted = tuple(dict.fromkeys((last, *wanted)))[: len(wanted)]
         wanted = self._around_restarts(bucket, versioned.record if versioned else None, wanted)
         wanted = tuple(sorted(wanted, key=self.restarting.__contains__))
-        wanted = self.detours.around(bucket, None, wanted, self.takers)
+        wanted = self.avoidance.around(bucket, None, wanted, self.takers)
         home = self.members.get(wanted[0]) if wanted else None
         if home is None:
             return None  # The next plan will name a node that is present.
@@ -539,7 +545,7 @@ class _Round:
     def _move(self, bucket: BucketId, versioned: Versioned) -> BucketChange | None:
         record = versioned.record
         wanted = self._around_restarts(bucket, record, self.target[bucket])
-        wanted = self.detours.around(bucket, record, wanted, self.takers)
+        wanted = self.avoidance.around(bucket, record, wanted, self.takers)
         if not wanted:
             return None
         if in_flight(record, record.assigned):
@@ -566,7 +572,7 @@ class _Round:
         reserved = self._reserved(record)
         needed = set(record.assigned) - reserved if reserved else _incoming(record, record.assigned)
         there = self.takers.issuperset(needed - self.expected)
-        blocked = wanted != record.assigned and self.detours.blocks(record, record.assigned)
+        blocked = wanted != record.assigned and self.avoidance.blocks(record, record.assigned)
         if there and not blocked:
             return record.assigned
         self._count(record, record.assigned, -1)
@@ -588,7 +594,7 @@ class _Round:
         )
 
     def _count(self, record: BucketRecord, assigned: tuple[NodeId, ...], by: int) -> None:
-        waits = self.awaited.intersection(assigned) or self.detours.blocks(record, assigned)
+        waits = self.awaited.intersection(assigned) or self.avoidance.blocks(record, assigned)
         if in_flight(record, assigned) and not waits:
             self.moves += by
             self.sources[record.primary.node] += by

@@ -96,23 +96,25 @@ def awaited_idle_voters(view: View) -> tuple[Member, ...]:
 
 def idle_voters(known: View) -> tuple[Member, ...]:
     """Returns the voters without a bucket, for the history that follows ``known``."""
-    census = BucketIndex()
-    census.catch_up(known.buckets)
+    bucket_index = BucketIndex()
+    bucket_index.catch_up(known.buckets)
     # While records are provisional, a partitioned node may still count the previous history's
     # voters, so they are carried over.
     boots = {member.node: member.boot for member in awaited_idle_voters(known)}
     boots |= {node: record.boot for node, record in known.nodes.items()}
-    idle = boots.keys() - {member.node for member in census.held}
+    idle = boots.keys() - {member.node for member in bucket_index.held}
     return tuple(Member(node, boots[node]) for node in sorted(idle))
 
 
 def _voters(view: View, registered: Iterable[NodeId]) -> dict[NodeId, BootId]:
     """Returns the voters, each with the newest boot that holds a copy, or else its last one."""
-    census = BucketIndex()
-    census.catch_up(view.buckets)
-    others = {node: view.boots.get(node, BootId(0)) for node in (*registered, *census.assigned)}
+    bucket_index = BucketIndex()
+    bucket_index.catch_up(view.buckets)
+    others = {
+        node: view.boots.get(node, BootId(0)) for node in (*registered, *bucket_index.assigned)
+    }
     idle = {member.node: member.boot for member in view.history.idle_voters}
-    return idle | others | {member.node: member.boot for member in sorted(census.held)}
+    return idle | others | {member.node: member.boot for member in sorted(bucket_index.held)}
 
 
 class Provisional:

@@ -63,7 +63,7 @@ class Voting:
         self._fencing = fencing
         self._every_s = every_s
         self._provisional = provisional or Provisional()
-        self._census = BucketIndex()
+        self._bucket_index = BucketIndex()
         self._wanted = asyncio.Event()
         self._recorded: tuple[str, frozenset[NodeId], bool] | None = None
         """This node's voter record in etcd: the history's mark, the voters, and whether they are
@@ -90,7 +90,7 @@ class Voting:
 
     def lost(self, now: int) -> set[Member]:
         """Returns the holders that the Reset rule declares lost."""
-        return self._fencing.lost(now, self._census.held.keys())
+        return self._fencing.lost(now, self._bucket_index.held.keys())
 
     async def run(self) -> None:
         """Runs a round after each change, until cancelled."""
@@ -109,7 +109,7 @@ class Voting:
     async def _round(self) -> bool:
         """Returns True if no further round is needed until something changes."""
         view, me = self._cluster_view.view, self._cluster_view.me
-        self._census.catch_up(view.buckets)
+        self._bucket_index.catch_up(view.buckets)
         is_recorded = not self._authority.voters.is_allowed or await self._record(view)
         if view.planner != me and not is_deputy(view, me.node):
             return is_recorded
@@ -120,13 +120,13 @@ class Voting:
             if voters is None and self._authority.voters.is_allowed:
                 voters = self._provisional.former_voters(member)
             self._fencing.note_voters(member, voters, asked_ns, clock.monotonic())
-        return is_recorded and all(member.node in view.nodes for member in self._census.held)
+        return is_recorded and all(member.node in view.nodes for member in self._bucket_index.held)
 
     async def _record(self, view: View) -> bool:
         """Updates this node's voter record. Returns False if the shared list is still missing."""
         board, me = self._authority.voters, self._cluster_view.me
         history, revision = view.history.mark, view.revision - view.history.base
-        voters = voters_of(view, self._census)
+        voters = voters_of(view, self._bucket_index)
         by_hash = len(voters) > SPELLED_OUT_MAX and await self._are_all_upgraded(view)
         if self._recorded == (history, voters, by_hash):
             return True
@@ -146,7 +146,7 @@ class Voting:
 
     async def _are_all_upgraded(self, view: View) -> bool:
         """Returns True if all nodes support shared lists, even absent replicas that may return."""
-        members = members_of(view, self._census)
+        members = members_of(view, self._bucket_index)
         if members != self._members:
             self._all_read_lists = await self._authority.voters.all_read_lists(members)
             self._members = members

@@ -9,6 +9,7 @@ from collections.abc import Container
 
 import msgspec
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.config import Limits
 from p2pkv.protocol.wire import Welcome
 from p2pkv.types import Member
@@ -50,8 +51,11 @@ def limit_of(welcome: Welcome | None, name: str, own: Limits) -> int:
     return told if told > 0 else int(getattr(own, name))
 
 
-def for_answers(welcome: Welcome, own: Limits) -> Limits:
+def for_responses(welcome: Welcome, own: Limits) -> Limits:
     """Returns the limits to apply to a node's responses. ``message_bytes_max`` is the larger of the
     client's and the node's, because the node sizes responses by its own limit."""
     most = max(own.message_bytes_max, limit_of(welcome, "message_bytes_max", own))
     return msgspec.structs.replace(own, message_bytes_max=most)
+
+
+keep_old_names(__name__)

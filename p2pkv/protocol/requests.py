@@ -168,10 +168,10 @@ Hedge = Callable[[Sequence[Request]], bool]
 abandons them with the result OVERDUE, so that other replicas can be queried."""
 
 
-def note_lost(requests: Sequence[Request], answers: Sequence[RequestResult]) -> None:
+def note_lost(requests: Sequence[Request], responses: Sequence[RequestResult]) -> None:
     """Marks the requests of an exchange that were sent but got no response, and so may have run."""
-    for request, answer in zip(requests, answers, strict=True):
-        if isinstance(answer, Lost) and request.sent:
+    for request, response in zip(requests, responses, strict=True):
+        if isinstance(response, Lost) and request.sent:
             request.unsure = True
 
 

@@ -32,12 +32,12 @@ class Deferred:
         for act in waiting:
             act(response)
 
-    def follow(self, answer: Response | Deferred) -> None:
+    def follow(self, response: Response | Deferred) -> None:
         """Completes with this response, now or as soon as it is there."""
-        if isinstance(answer, Deferred):
-            answer.then(self.complete)
+        if isinstance(response, Deferred):
+            response.then(self.complete)
         else:
-            self.complete(answer)
+            self.complete(response)
 
 
 def mapped(

@@ -29,6 +29,7 @@ from random import Random
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv import clock
+from p2pkv._renamed import keep_old_names
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
@@ -58,7 +59,7 @@ from p2pkv.types import BucketId, Member
 
 log = logging.getLogger("p2pkv.comparing")
 
-ANSWER_TIMEOUT_NS = 2 * clock.SECOND_NS
+RESPONSE_TIMEOUT_NS = 2 * clock.SECOND_NS
 ASKED_MAX = 16
 """How often a member's digest is requested before the comparison continues without it."""
 RESEND_KEYS = 256
@@ -150,7 +151,7 @@ class AntiEntropy:
             )
             pause = asyncio.sleep if urgent else dawdle
             await pause(self._random.uniform(0.9 * every, 1.1 * every))
-            await self.tell_dropped()
+            await self.report_dropped()
             in_step = self.in_step()
             self._missing.retain(in_step)
             bucket = self._schedule.next(in_step)
@@ -184,7 +185,7 @@ class AntiEntropy:
             return
         self.compared_total += 1
         note = copies.note
-        differing = [m for m, answer in copies.answers.items() if answer.digest != note.digest]
+        differing = [m for m, response in copies.answers.items() if response.digest != note.digest]
         if differing:
             self.differing_total += not (self._store.tier or all(map(self._has_disk, differing)))
             resent = self.resent_total
@@ -195,8 +196,8 @@ class AntiEntropy:
         elif len(copies.answers) == len(members):
             self._missing.set(bucket, {})
             self._note_lacking(bucket)
-        for member, answer in copies.answers.items():
-            if answer.room:
+        for member, response in copies.answers.items():
+            if response.room:
                 for other in self._missing.buckets(member)[:SUSPECTS_BETWEEN]:
                     self._schedule.doubt(other)
 
@@ -230,7 +231,7 @@ class AntiEntropy:
         """Adds the members' digests to ``copies``. Returns the members that have none yet."""
         body = wire.Compare(bucket, copies.note.position)
         requests = [Request(m, Kind.COMPARE, body) for m in members]
-        replies = await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
+        replies = await self._driver.exchange(requests, self._now() + RESPONSE_TIMEOUT_NS)
         later: list[Member] = []
         for member, reply in zip(members, replies, strict=True):
             if not isinstance(reply, Reply) or reply.kind != Kind.COMPARED:
@@ -289,7 +290,7 @@ class AntiEntropy:
         for at in range(0, len(items), RESEND_KEYS):
             offer = wire.Offer(bucket, {o.key: o.stamp for o in items[at : at + RESEND_KEYS]})
             request = Request(member, Kind.OFFER, offer)
-            [reply] = await self._driver.exchange((request,), self._now() + ANSWER_TIMEOUT_NS)
+            [reply] = await self._driver.exchange((request,), self._now() + RESPONSE_TIMEOUT_NS)
             for key in offer.stamps.keys() - kept_of(offer, reply):
                 del stamps[key_hash(key)]
 
@@ -317,12 +318,12 @@ class AntiEntropy:
 
     def _resend(self, bucket: int, hashes: set[int], copies: ComparedCopies) -> None:
         """Replicates the objects with these key hashes again, if they fit on all replicas."""
-        answers = copies.answers.values()
-        free_bytes = min(answer.room for answer in answers)
-        largest = min(answer.largest for answer in answers)
+        responses = copies.answers.values()
+        free_bytes = min(response.room for response in responses)
+        largest = min(response.largest for response in responses)
         rooms: dict[int, int] = {}
-        for answer in answers:
-            rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in answer.rooms.items()}
+        for response in responses:
+            rooms |= {slot: min(n, rooms.get(slot, n)) for slot, n in response.rooms.items()}
         fitting: list[Object] = []
         for item in self._store.with_hashes(bucket, hashes, self._now()):
             slot = slot_of(item.key)
@@ -452,7 +453,7 @@ class AntiEntropy:
         self, bucket: int, member: Member, hashes: Sequence[int], values: bool, start: int = 0
     ) -> tuple[list[wire.Entry], bytes]:
         request = Request(member, Kind.FETCH, wire.Fetch(bucket, list(hashes), values, start))
-        exchange = Exchange.between_nodes((request,), self._now(), ANSWER_TIMEOUT_NS)
+        exchange = Exchange.between_nodes((request,), self._now(), RESPONSE_TIMEOUT_NS)
         [reply] = await self._driver.carry_out(exchange)
         if not isinstance(reply, Reply) or reply.kind != Kind.FETCHED:
             return [], b""
@@ -460,7 +461,7 @@ class AntiEntropy:
 
     # -- as backup
 
-    async def tell_dropped(self) -> None:
+    async def report_dropped(self) -> None:
         """Reports to each primary how many copies this node has dropped.
 
         A report is not repeated: if it is lost, comparing finds the missing copies.
@@ -473,7 +474,7 @@ class AntiEntropy:
                 by_primary.setdefault(replica.record.primary, {})[bucket] = count
         requests = [Request(m, Kind.DROPPED, wire.DroppedCopies(d)) for m, d in by_primary.items()]
         if requests:
-            await self._driver.exchange(requests, self._now() + ANSWER_TIMEOUT_NS)
+            await self._driver.exchange(requests, self._now() + RESPONSE_TIMEOUT_NS)
 
     def on_dropped(self, member: Member, body: wire.DroppedCopies) -> Response:
         """Handles a backup's report of how many copies it has dropped."""
@@ -491,8 +492,8 @@ class AntiEntropy:
         if note is None or self._store.erasing:
             return Kind.COMPARED, wire.Compared(Status.MOVING), ()
         fields, rooms = (note.objects, note.digest, *self._free_space()), self._tenant_rooms()
-        answer = wire.Compared(Status.OK, *fields, rooms)
-        return Kind.COMPARED, answer, (pack(note.stamps),) if note.stamps else ()
+        response = wire.Compared(Status.OK, *fields, rooms)
+        return Kind.COMPARED, response, (pack(note.stamps),) if note.stamps else ()
 
     def _free_space(self) -> tuple[int, int]:
         """Returns how many bytes fit without an eviction, and the largest free extent's size."""
@@ -549,7 +550,10 @@ async def _wait_for_status(outcome: RequestOutcome) -> Status:
 
     outcome.then(resolve)
     try:
-        async with asyncio.timeout(ANSWER_TIMEOUT_NS / 1e9):
+        async with asyncio.timeout(RESPONSE_TIMEOUT_NS / 1e9):
             return Status(await future)
     except TimeoutError:
         return Status.STALLED
+
+
+keep_old_names(__name__)

@@ -15,7 +15,7 @@ from p2pkv import clock
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.anti_entropy import ANSWER_TIMEOUT_NS, RESEND_KEYS, RequestCarrier
+from p2pkv.replicas.anti_entropy import RESEND_KEYS, RESPONSE_TIMEOUT_NS, RequestCarrier
 from p2pkv.replicas.snapshots import kept_of
 from p2pkv.store.store import Store
 from p2pkv.types import Member
@@ -115,7 +115,7 @@ class BackupCheck:
             return {}
         offer = wire.Offer(bucket, stamps)
         request = Request(member, Kind.OFFER, offer)
-        [reply] = await self._driver.exchange((request,), clock.monotonic() + ANSWER_TIMEOUT_NS)
+        [reply] = await self._driver.exchange((request,), clock.monotonic() + RESPONSE_TIMEOUT_NS)
         if not isinstance(reply, Reply) or reply.kind != Kind.STATUSES:
             self._silent.add(member)
             self.is_complete = False

@@ -88,7 +88,7 @@ class Copier:
         """The number of values that learners could not store, over all completed copies."""
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         return len(self._running)
 
     @property
@@ -144,7 +144,7 @@ class Copier:
             (lambda _: False) if self._store.tier and self._store.tier.off else self._has_disk,
             self._pulling,
             self._abilities,
-            lambda rate, now: self._has_time_for_disk(rate * max(1, self.under_way), now),
+            lambda rate, now: self._has_time_for_disk(rate * max(1, self.in_flight), now),
         )
 
     async def _wait(self, call: Callable[[], object]) -> object:

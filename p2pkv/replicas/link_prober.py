@@ -77,14 +77,14 @@ class LinkProber:
         for member in link_monitor.tick(now, late):
             if member not in self._pings:
                 request = Request(member, Kind.PING, wire.Empty())
-                posted = self._driver.post(request, partial(self._take_answer, member))
+                posted = self._driver.post(request, partial(self._take_response, member))
                 self._pings[member] = _Ping(posted, now)
         if link_monitor.is_report_due():
             self._due.set()
         return link_monitor.verdicts
 
-    def _take_answer(self, member: Member, answer: RequestResult) -> None:
-        if isinstance(answer, Reply):
+    def _take_response(self, member: Member, response: RequestResult) -> None:
+        if isinstance(response, Reply):
             self._link_monitor.take_pong(member)
 
     def _follow(self, member: Member, ping: _Ping, now: int) -> None:
@@ -92,7 +92,7 @@ class LinkProber:
 
         A PING whose connection has stalled for ``PING_TIMEOUT_NS`` is abandoned.
         """
-        moved = self._driver.heard_ns(member) > ping.moved_ns
+        moved = self._driver.last_seen_ns(member) > ping.moved_ns
         with suppress(OSError):  # The connection reports its errors through its own events.
             queued, arrived = self._driver.sent_to(member)
             moved |= 0 < ping.arrived < arrived < queued

@@ -210,7 +210,7 @@ class Replicas:
         """True if the next tick has nothing to do but renew leases."""
         return not (self._restless or self._unheard or self.dead) and self._writing_ticks < 2
 
-    def has_rivals(self, bucket: int) -> bool:
+    def has_backups(self, bucket: int) -> bool:
         """Returns True if other members hold copies of the bucket that could be promoted."""
         replica = self.by_bucket.get(bucket)
         return replica is not None and bool(replica.grantors)
@@ -315,11 +315,11 @@ class Replicas:
     def _follow_up(self, replica: Replica) -> None:
         restless = replica.restless
         (self._restless.add if restless else self._restless.discard)(replica.bucket)
-        rivals_restart = self._settings.restarting and replica.grantors
-        ticks = restless and (replica.followers or not replica.serving or rivals_restart)
+        candidates_restart = self._settings.restarting and replica.grantors
+        ticks = restless and (replica.followers or not replica.serving or candidates_restart)
         (self._ticking.add if ticks else self._ticking.discard)(replica.bucket)
         self._queued.pop(replica.bucket, None)
-        is_busy = replica.copying or replica.proposing or rivals_restart
+        is_busy = replica.copying or replica.proposing or candidates_restart
         if ticks and not is_busy and replica.serving and replica.missing(self._verdicts):
             self._queued[replica.bucket] = None
 
@@ -422,7 +422,11 @@ class Replicas:
     # -- time
 
     def tick(
-        self, now: int, etcd_answers: bool = True, verdicts: Verdicts = ALL_WELL, idle: bool = False
+        self,
+        now: int,
+        etcd_responds: bool = True,
+        verdicts: Verdicts = ALL_WELL,
+        idle: bool = False,
     ) -> None:
         """Sends beacons, checks timeouts, and starts promotions and copies.
 
@@ -442,7 +446,7 @@ class Replicas:
             ticking = ticking.difference(islice(self._queued, QUEUED_TICKS_MAX // 4, None))
         for bucket in ticking.union(self._copying, written, self._unheard):
             replica = self.by_bucket[bucket]
-            replica.tick(now, self.dead, etcd_answers, verdicts)
+            replica.tick(now, self.dead, etcd_responds, verdicts)
             self._follow_up(replica)
         if self._renewing or now - self._beacon_ns >= self._pace.beacon_ns:
             self._beacon_ns = now
@@ -465,7 +469,7 @@ class Replicas:
         slow_ns = self._settings.timing.slow_ns
         self._unheard.clear()
         for member, claims in self._buckets_by_peer.claimed.items():
-            overdue = member in self.dead or now - self.leases.heard_ns(member) > slow_ns
+            overdue = member in self.dead or now - self.leases.last_seen_ns(member) > slow_ns
             if goes_on_without(self._verdicts.get(member), primary=True, overdue=overdue):
                 self._unheard.update(claims)
 
@@ -499,11 +503,11 @@ class Replicas:
                     self.leases.beacon(member, claims, now)
                 )
             if member not in self._informed:
-                self._tell_commits(member, claims, self._committed, now)
+                self._notify_commits(member, claims, self._committed, now)
                 if not self._commit_unacked.get(member) and self._grants_all_until(member):
                     self._informed.add(member)
 
-    def _tell_commits(
+    def _notify_commits(
         self, member: Member, claims: Mapping[int, int], committed: Sequence[int], now: int
     ) -> None:
         """Queues a commit notice for each bucket whose commit index ``member`` may not know."""
@@ -623,7 +627,7 @@ class Replicas:
     def late(self, now: int, limit_ns: int) -> set[Member]:
         """Returns the partners that were unresponsive or granted nothing for over ``limit_ns``."""
         not_granting = (
-            m for m in self._buckets_by_peer.claimed if now - self.leases.heard_ns(m) > limit_ns
+            m for m in self._buckets_by_peer.claimed if now - self.leases.last_seen_ns(m) > limit_ns
         )
         return {*not_granting, *self.silent(now, limit_ns)}
 

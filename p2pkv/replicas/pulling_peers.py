@@ -95,9 +95,9 @@ class PullingPeers:
         self._driver.post(request, partial(_take, known))
 
 
-def _take(known: _Known, answer: RequestResult) -> None:
+def _take(known: _Known, response: RequestResult) -> None:
     known.asking = False
-    if isinstance(answer, Reply) and answer.kind == Kind.PULL_STATE:
-        known.up = answer.body.up
-        if answer.body.busy:
+    if isinstance(response, Reply) and response.kind == Kind.PULL_STATE:
+        known.up = response.body.up
+        if response.body.busy:
             known.busy_ns = known.asked_ns

@@ -118,7 +118,7 @@ class QuorumLeases:
         self._after_ns = after_ns
         self._term_min_ns = term_ns
         self._round = 0
-        self._bond: QuorumPromise | None = None
+        self._promise: QuorumPromise | None = None
         self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
         """The last lease message of each member, and when it arrived."""
         self._sent_state: object = None
@@ -131,17 +131,17 @@ class QuorumLeases:
 
     @property
     def bound(self) -> bool:
-        return self._bond is not None
+        return self._promise is not None
 
     # -- lease messages
 
     def tick(self, view: View, now: int) -> list[LeaseMessage]:
         """Returns the lease messages that are due. Call it several times per message interval."""
         self._uncounted = 0
-        if self._bond is not None:
-            self._bond.upheld_until_ns = None
-            self._work_off(self._bond, view, now)
-        if self._bond is None:
+        if self._promise is not None:
+            self._promise.upheld_until_ns = None
+            self._work_off(self._promise, view, now)
+        if self._promise is None:
             term_ns = self._term_among(len(view.nodes))
             self._heard = {m: h for m, h in self._heard.items() if now - h[1] < term_ns}
             if not self._lacks_etcd(view, now):
@@ -150,17 +150,17 @@ class QuorumLeases:
             witnesses, circle = self._circle_of(view)
             if all(m == self._me or self._lease_message_of(m, circle) for m in witnesses.values()):
                 self._bind(witnesses, circle)
-        if self._bond is not None:
-            witnesses, term_ns = self._bond.witnesses, self._bond.term_ns
-            circle = self._bond.circle if self._bond.round == self._round else 0
-        state = self._round, circle, self._bond is None
+        if self._promise is not None:
+            witnesses, term_ns = self._promise.witnesses, self._promise.term_ns
+            circle = self._promise.circle if self._promise.round == self._round else 0
+        state = self._round, circle, self._promise is None
         if (
             state == self._sent_state
             and now - self._last_sent_ns < term_ns // LEASE_MESSAGES_PER_TERM
         ):
             return []
         self._sent_state, self._last_sent_ns = state, now
-        records = self._bond.records if self._bond and circle else {}
+        records = self._promise.records if self._promise and circle else {}
         return [
             self._lease_message(to, now, asks=True, circle=circle, records=records.get(to, {}))
             for to in witnesses.values()
@@ -233,40 +233,40 @@ class QuorumLeases:
                 replica.quorum_leased = True
                 records.setdefault(member, {})[bucket] = replica.revision
         term_ns = self._term_among(len(witnesses))
-        self._bond = QuorumPromise(
+        self._promise = QuorumPromise(
             self._round, witnesses, circle, term_ns, self._contact_ns(), records
         )
 
     def _unbind(self) -> None:
-        self._bond = None
+        self._promise = None
         for replica in self._replicas.by_bucket.values():
             replica.quorum_leased = False
 
-    def _work_off(self, bond: QuorumPromise, view: View, now: int) -> None:
-        if self._contact_ns() > bond.contact_ns:
-            self._round = max(self._round, bond.round + 1)
-        if self._round == bond.round:
+    def _work_off(self, promise: QuorumPromise, view: View, now: int) -> None:
+        if self._contact_ns() > promise.contact_ns:
+            self._round = max(self._round, promise.round + 1)
+        if self._round == promise.round:
             return
-        behind = [n for n, m in bond.witnesses.items() if not self._has_left(m, bond, view)]
-        if bond.free_ns is None and not _is_majority(len(behind), bond):
-            bond.free_ns = now + grace_ns(bond.term_ns)
-        if not behind or (bond.free_ns is not None and now > bond.free_ns):
+        behind = [n for n, m in promise.witnesses.items() if not self._has_left(m, promise, view)]
+        if promise.free_ns is None and not _is_majority(len(behind), promise):
+            promise.free_ns = now + grace_ns(promise.term_ns)
+        if not behind or (promise.free_ns is not None and now > promise.free_ns):
             self._unbind()
-        elif bond.warn_ns is None:
-            bond.warn_ns = now + bond.term_ns
-        elif bond.free_ns is None and now > bond.warn_ns:
-            bond.warn_ns = now + 30 * bond.term_ns
+        elif promise.warn_ns is None:
+            promise.warn_ns = now + promise.term_ns
+        elif promise.free_ns is None and now > promise.warn_ns:
+            promise.warn_ns = now + 30 * promise.term_ns
             log.warning(
                 "no bucket changes hands here: %s may still serve reads, as promised while etcd "
                 "was away; start them again or, if they are dead, run `p2pkv forget` for each",
                 ", ".join(behind),
             )
 
-    def _has_left(self, member: Member, bond: QuorumPromise, view: View) -> bool:
+    def _has_left(self, member: Member, promise: QuorumPromise, view: View) -> bool:
         """Returns True if the witness no longer responds in the bond's round."""
         if member == self._me or view.boots.get(member.node, 0) > member.boot:
             return True
-        return member in self._heard and self._heard[member][0].round > bond.round
+        return member in self._heard and self._heard[member][0].round > promise.round
 
     # -- reading
 
@@ -275,32 +275,34 @@ class QuorumLeases:
 
         The node is then in sync, and no write can commit without it.
         """
-        bond, replica = self._bond, self._replicas.get(bucket)
-        if bond is None or replica is None or (record := replica.record) is None:
+        promise, replica = self._promise, self._replicas.get(bucket)
+        if promise is None or replica is None or (record := replica.record) is None:
             return False
-        parties = _parties(record, bond.witnesses)
+        parties = _parties(record, promise.witnesses)
         return (
             replica.synced == record.epoch
-            and all(self._quorum_leased(m, bucket, bond) == replica.revision for m in parties)
-            and self._is_upheld(bond, now)
+            and all(self._quorum_leased(m, bucket, promise) == replica.revision for m in parties)
+            and self._is_upheld(promise, now)
         )
 
-    def _quorum_leased(self, member: Member, bucket: int, bond: QuorumPromise) -> int | None:
+    def _quorum_leased(self, member: Member, bucket: int, promise: QuorumPromise) -> int | None:
         """Returns the revision of the record that ``member`` promised not to change, or None."""
         if member == self._me:
-            return bond.records.get(member, {}).get(bucket)
-        lease_message = self._lease_message_of(member, bond.circle)
+            return promise.records.get(member, {}).get(bucket)
+        lease_message = self._lease_message_of(member, promise.circle)
         return lease_message.records.get(bucket) if lease_message else None
 
-    def _is_upheld(self, bond: QuorumPromise, now: int) -> bool:
-        if (self._round, self._contact_ns()) != (bond.round, bond.contact_ns):
+    def _is_upheld(self, promise: QuorumPromise, now: int) -> bool:
+        if (self._round, self._contact_ns()) != (promise.round, promise.contact_ns):
             return False
-        if bond.upheld_until_ns is None:
-            messages = (self._lease_message_of(m, bond.circle) for m in bond.witnesses.values())
-            ends = sorted(m.echo_ns + bond.term_ns for m in messages if m and m.echo_ns)
-            others = len(bond.witnesses) // 2  # With this node, they are a majority.
-            bond.upheld_until_ns = ends[-others] if others <= len(ends) else now
-        return now < bond.upheld_until_ns and self._may_serve(now)
+        if promise.upheld_until_ns is None:
+            messages = (
+                self._lease_message_of(m, promise.circle) for m in promise.witnesses.values()
+            )
+            ends = sorted(m.echo_ns + promise.term_ns for m in messages if m and m.echo_ns)
+            others = len(promise.witnesses) // 2  # With this node, they are a majority.
+            promise.upheld_until_ns = ends[-others] if others <= len(ends) else now
+        return now < promise.upheld_until_ns and self._may_serve(now)
 
 
 def _parties(record: BucketRecord, witnesses: Witnesses) -> set[Member]:
@@ -323,8 +325,8 @@ def _lease_holders(replica: Replica, witnesses: Witnesses) -> Collection[Member]
     return [m for m in record.in_sync if m in proposed.in_sync or proposed.epoch > record.epoch]
 
 
-def _is_majority(count: int, bond: QuorumPromise) -> bool:
-    return 2 * count > len(bond.witnesses)
+def _is_majority(count: int, promise: QuorumPromise) -> bool:
+    return 2 * count > len(promise.witnesses)
 
 
 keep_old_names(__name__)

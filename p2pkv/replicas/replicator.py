@@ -83,7 +83,7 @@ class Replicator:
         link_prober: LinkProber,
         authority: Authority,
         random: Random,
-        rhythm: TimerCoalescer,
+        timer_coalescer: TimerCoalescer,
         on_granted: Callable[[], None],
         quorum_leases: QuorumLeases,
         pulling: PullingPeers,
@@ -97,10 +97,10 @@ class Replicator:
         self._driver = driver
         self._sockets = sockets
         self._copier = copier
-        self._ticker = Ticker(replicas, link_prober, rhythm, config.beacon_s)
+        self._ticker = Ticker(replicas, link_prober, timer_coalescer, config.beacon_s)
         self._authority = authority
         self._random = random
-        self._rhythm = rhythm
+        self._timer_coalescer = timer_coalescer
         self._on_granted = on_granted
         self._quorum_leases = quorum_leases
         self._proposing = self._decided_ns = 0
@@ -120,18 +120,20 @@ class Replicator:
                 while True:
                     self._tick(clock.monotonic())
                     if self._ticker.may_nap:
-                        await self._rhythm.nap(NAP_TICKS * tick_s)
+                        await self._timer_coalescer.nap(NAP_TICKS * tick_s)
                     else:
-                        await self._rhythm.pause(tick_s, self._ticker.stretch)
+                        await self._timer_coalescer.pause(tick_s, self._ticker.stretch)
             finally:
                 self._group = None  # from here on it takes no tasks
 
     def _tick(self, now: int) -> None:
-        rhythm, beacon_s = self._rhythm, self._config.beacon_s
+        timer_coalescer, beacon_s = self._timer_coalescer, self._config.beacon_s
         self._say(self._quorum_leases.tick(self._cluster_view.view, now))
-        if self._ticker.tick(now, self._etcd_answers(now)):
+        if self._ticker.tick(now, self._etcd_responds(now)):
             self._tcp_probe(
-                now, (rhythm.beat_s if rhythm.idle else beacon_s) + LATE_BEACONS * beacon_s
+                now,
+                (timer_coalescer.beat_s if timer_coalescer.idle else beacon_s)
+                + LATE_BEACONS * beacon_s,
             )
         self._learning.reap(now)
         for member in self._senders.keys() - self._replicas.partners:
@@ -194,7 +196,7 @@ class Replicator:
         for lease_message in words:
             self._sockets.send(lease_message.to, QUORUM_LEASE, encode(lease_message))
         if self._quorum_leases.bound:
-            self._rhythm.wake()
+            self._timer_coalescer.wake()
 
     def broke(self, member: Member) -> None:
         """Probes a peer whose connection has broken, to see whether it is gone."""
@@ -219,7 +221,7 @@ class Replicator:
 
     # -- etcd
 
-    def _etcd_answers(self, now: int) -> bool:
+    def _etcd_responds(self, now: int) -> bool:
         contact = self._authority.last_contact_ns
         return contact is not None and now - contact <= CONTACT_MAX_NS
 
@@ -298,7 +300,7 @@ class Replicator:
                 level = logging.INFO if record.draining else logging.WARNING
                 log.log(level, "%s is gone: it refuses connections", member)
                 self._replicas.suspect(member)
-                self._rhythm.wake()
+                self._timer_coalescer.wake()
             except (OSError, TimeoutError, ValueError):
                 pass  # The peer may only be distant or slow, or its address may be invalid.
             if writer is not None:

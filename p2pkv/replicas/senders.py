@@ -163,7 +163,7 @@ class BatchSender:
     async def _send_staged(self, batch: Batch) -> None:
         """Sends a value that is too large for a message in pieces, and then its operation."""
         to, [prepare], [value] = self._to, batch.body.prepares, batch.payload
-        answer: RequestResult | None = None
+        response: RequestResult | None = None
 
         def still(filled: int) -> bool:
             now = clock.monotonic()
@@ -174,12 +174,12 @@ class BatchSender:
             if await self._driver.run(pieces):
                 request = Request(to, Kind.REPLICATE, batch.body)
                 exchange = Exchange.between_nodes((request,), clock.monotonic(), BATCH_TIMEOUT_NS)
-                [answer] = await self._driver.carry_out(exchange)
+                [response] = await self._driver.carry_out(exchange)
         finally:
             self._staging.discard(prepare.bucket)
-            self._end(batch, answer)
+            self._end(batch, response)
 
-    def _end(self, batch: Batch, answer: RequestResult | None) -> None:
+    def _end(self, batch: Batch, response: RequestResult | None) -> None:
         now = clock.monotonic()
         self._logs.release(batch)
         self._posted = [call for call in self._posted if not call.ended]
@@ -187,10 +187,10 @@ class BatchSender:
         if self._drained and not self._posted:
             self._drained.set()
         self._wake()
-        if isinstance(answer, Reply) and answer.kind != Kind.REPLICATED:
+        if isinstance(response, Reply) and response.kind != Kind.REPLICATED:
             self._apart_ns = now + APART_NS
-        elif isinstance(answer, Reply):
-            acks = answer.body.acks
+        elif isinstance(response, Reply):
+            acks = response.body.acks
             self._replicas.take_prepare_acks(self._to, acks, now)
             if not batch.body.staged or (acks and acks[0].last >= batch.body.prepares[0].first):
                 return

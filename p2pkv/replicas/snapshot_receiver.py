@@ -24,7 +24,7 @@ class SnapshotReceiver:
     """
 
     def __init__(self, store: Store, replicas: Replicas, check: bool = False) -> None:
-        self.under_way: dict[int, Incoming] = {}
+        self.in_flight: dict[int, Incoming] = {}
         self.corrupt_arrivals = 0
         """The number of pieces that arrived with a wrong checksum."""
         self.rdma_bytes = self.tcp_bytes = 0
@@ -75,7 +75,7 @@ class SnapshotReceiver:
 
     def _attempt_of(self, body: wire.Snapshot, sender: Member | None, now: int) -> Incoming | None:
         """Returns the valid attempt that a piece belongs to or begins, or None."""
-        session, learned = SyncSession(body.epoch, body.nonce), self.under_way.get(body.bucket)
+        session, learned = SyncSession(body.epoch, body.nonce), self.in_flight.get(body.bucket)
         if learned is None or learned.session != session or learned.source != sender:
             learned = self._begin(body, sender, session, now) if body.seq == 0 else None
         if learned is not None and not learned.complete and body.bucket in self._store.backlog:
@@ -88,7 +88,7 @@ class SnapshotReceiver:
         During a snapshot, unverified disk blocks with a matching write stamp become valid again,
         and an extra OUT_OF_MEMORY status is appended if the disk is full.
         """
-        learned, tier = self.under_way.get(body.bucket), self._store.tier
+        learned, tier = self.in_flight.get(body.bucket), self._store.tier
         if (
             tier
             and learned
@@ -130,7 +130,7 @@ class SnapshotReceiver:
 
     def _expects(self, body: wire.OfferValues | wire.TombstonesAtCut, sender: Member) -> bool:
         """Returns False for a late message, which would undo what a later piece has done."""
-        learned = self.under_way.get(body.bucket)
+        learned = self.in_flight.get(body.bucket)
         return (
             learned is not None
             and (learned.session, learned.source) == (body.session, sender)
@@ -148,7 +148,7 @@ class SnapshotReceiver:
             return None  # Each further attempt would only add jobs.
         self._forget(bucket)
         self._replicas.begin_learning(bucket, session, now)
-        learned = self.under_way[bucket] = Incoming(
+        learned = self.in_flight[bucket] = Incoming(
             self._store, bucket, sender, session, self._check
         )
         return learned
@@ -181,13 +181,13 @@ class SnapshotReceiver:
         return self._replicas.learned(learned.bucket, learned.session, base, now)
 
     def _forget(self, bucket: int) -> None:
-        old = self.under_way.pop(bucket, None)
+        old = self.in_flight.pop(bucket, None)
         if old is not None:
             old.give_up_large()
 
     def reap(self, now: int) -> None:
         """Forgets the attempts that are complete or no longer valid."""
-        for bucket, learned in list(self.under_way.items()):
+        for bucket, learned in list(self.in_flight.items()):
             if learned.complete or not self._still(learned):
                 self._forget(bucket)
 

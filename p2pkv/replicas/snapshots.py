@@ -336,14 +336,14 @@ class OutgoingSnapshot:
             size = sum(max(entry.size, 0) for entry in entries)
             request = Request(self.target, Kind.LOCATED_SNAPSHOT, body)
             timeout_ns = pull_timeout_ns(size) + ACK_TIMEOUT_NS
-            [answer] = yield Exchange.between_nodes((request,), began, timeout_ns)
-        acknowledged = isinstance(answer, Reply) and answer.kind == Kind.SNAPSHOT_ACK
-        stalled = acknowledged and answer.body.status == Status.STALLED
+            [response] = yield Exchange.between_nodes((request,), began, timeout_ns)
+        acknowledged = isinstance(response, Reply) and response.kind == Kind.SNAPSHOT_ACK
+        stalled = acknowledged and response.body.status == Status.STALLED
         if stalled or not acknowledged:
             pulling.note_failure(self.target)
         if stalled:
             return []
-        yield from self._end_piece(answer, entries, size, began, clock, throttled)
+        yield from self._end_piece(response, entries, size, began, clock, throttled)
         return entries
 
     def _send_large(self, clock: Clock, key: bytes, throttled: bool) -> Steps:
@@ -390,9 +390,9 @@ class OutgoingSnapshot:
         entries = [entry_of(item.key, item, now) for item in page]
         offer = wire.OfferValues(self.bucket, self.session, self._seq, entries)
         request = Request(self.target, Kind.OFFER_VALUES, offer)
-        [answer] = yield Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
+        [response] = yield Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
         self._take_changes()
-        kept = _accepted(keys, answer)
+        kept = _accepted(keys, response)
         return [key for key in keys if key not in kept]
 
     def _send_tombstones(self, clock: Clock) -> Steps:
@@ -436,10 +436,10 @@ class OutgoingSnapshot:
             stamps = {block.key: block.stamp for block in page if not block.expires_at}
             offer = wire.Offer(self.bucket, stamps, self.session)
             request = Request(self.target, Kind.OFFER, offer)
-            [answer] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
+            [response] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
             self._take_changes()
-            kept = kept_of(offer, answer)
-            is_full |= _is_disk_full(offer, answer)
+            kept = kept_of(offer, response)
+            is_full |= _is_disk_full(offer, response)
             has_kept |= bool(kept)
             for block in page:
                 if block.key not in kept:
@@ -505,8 +505,8 @@ class OutgoingSnapshot:
     ) -> Steps:
         began, body = clock(), self._body(entries, last)
         request = Request(self.target, Kind.SNAPSHOT, body, [payload] if payload else [])
-        [answer] = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
-        yield from self._end_piece(answer, entries, len(payload), began, clock, throttled)
+        [response] = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
+        yield from self._end_piece(response, entries, len(payload), began, clock, throttled)
 
     def _body(self, entries: list[Entry], last: bool) -> Snapshot:
         epoch, nonce = self.session.epoch, self.session.nonce
@@ -514,7 +514,7 @@ class OutgoingSnapshot:
 
     def _end_piece(
         self,
-        answer: RequestResult,
+        response: RequestResult,
         entries: list[Entry],
         size: int,
         began: int,
@@ -522,7 +522,7 @@ class OutgoingSnapshot:
         throttled: bool,
     ) -> Steps:
         """Takes the response to a piece with ``size`` bytes of values, and keeps the rate limit."""
-        self._check(answer, entries)
+        self._check(response, entries)
         self._take_changes()
         self._seq += 1
         self.sent_bytes += size
@@ -531,12 +531,14 @@ class OutgoingSnapshot:
         if throttled and rest > 0:
             yield Pause(rest)
 
-    def _check(self, answer: object, entries: Sequence[Entry]) -> None:
-        if not isinstance(answer, Reply):
-            raise Failed(f"{self.target} does not answer: {getattr(answer, 'reason', answer)}")
-        if answer.kind != Kind.SNAPSHOT_ACK:
-            raise Failed(f"{self.target} refused: {getattr(answer.body, 'message', answer.kind)}")
-        ack: wire.SnapshotAck = answer.body
+    def _check(self, response: object, entries: Sequence[Entry]) -> None:
+        if not isinstance(response, Reply):
+            raise Failed(f"{self.target} does not answer: {getattr(response, 'reason', response)}")
+        if response.kind != Kind.SNAPSHOT_ACK:
+            raise Failed(
+                f"{self.target} refused: {getattr(response.body, 'message', response.kind)}"
+            )
+        ack: wire.SnapshotAck = response.body
         if ack.status in (Status.MOVING, Status.NOT_PRIMARY) and self._seq == 0:
             raise NotYet(f"{self.target} does not know of it yet")
         if ack.status == Status.CORRUPT:
@@ -568,15 +570,15 @@ def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
         yield run
 
 
-def kept_of(offer: wire.Offer, answer: object) -> set[bytes]:
+def kept_of(offer: wire.Offer, response: object) -> set[bytes]:
     """Returns the offered keys whose writes the other node says it has."""
-    return _accepted(offer.stamps, answer)
+    return _accepted(offer.stamps, response)
 
 
-def _accepted(keys: Iterable[bytes], answer: object) -> set[bytes]:
-    if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
+def _accepted(keys: Iterable[bytes], response: object) -> set[bytes]:
+    if not isinstance(response, Reply) or response.kind != Kind.STATUSES:
         return set()
-    rows = zip(keys, answer.body.statuses, strict=False)
+    rows = zip(keys, response.body.statuses, strict=False)
     return {key for key, status in rows if not status}
 
 
@@ -590,11 +592,11 @@ def _written_after(newest_kept: int, lacking: Sequence[Block]) -> list[Block]:
     return [block for block in lacking if block.stamp > newest_kept or block.expires_at]
 
 
-def _is_disk_full(offer: wire.Offer, answer: object) -> bool:
+def _is_disk_full(offer: wire.Offer, response: object) -> bool:
     """Returns whether the learner says that it would have to evict blocks for those offered."""
-    if not isinstance(answer, Reply) or answer.kind != Kind.STATUSES:
+    if not isinstance(response, Reply) or response.kind != Kind.STATUSES:
         return False
-    return Status.OUT_OF_MEMORY in answer.body.statuses[len(offer.stamps) :]
+    return Status.OUT_OF_MEMORY in response.body.statuses[len(offer.stamps) :]
 
 
 def _ttl_ms(expires_at: int, now: int) -> int:

@@ -75,9 +75,9 @@ def send_staged(
     while True:
         requests = [_request(to, prepare, value, at, n) for at, n in pieces]
         began = clock()
-        answers = yield Exchange.between_nodes(requests, began, WAVE_SILENCE_NS)
+        responses = yield Exchange.between_nodes(requests, began, WAVE_SILENCE_NS)
         took = clock() - began
-        staged = [_staged(answer) for answer in answers]
+        staged = [_staged(response) for response in responses]
         if any(s is not None and s.status == Status.OUT_OF_MEMORY for s in staged):
             return True
         reached = max((s.filled for s in staged if s is not None and not s.status), default=-1)
@@ -100,9 +100,9 @@ def _request(to: Member, prepare: Prepare, value: memoryview, at: int, length: i
     return Request(to, Kind.STAGE, body, [value[at : at + length]] if length else [])
 
 
-def _staged(answer: RequestResult) -> wire.Staged | None:
-    known = isinstance(answer, Reply) and answer.kind == Kind.STAGED
-    return answer.body if known else None  # type: ignore[union-attr]
+def _staged(response: RequestResult) -> wire.Staged | None:
+    known = isinstance(response, Reply) and response.kind == Kind.STAGED
+    return response.body if known else None  # type: ignore[union-attr]
 
 
 class _Value:

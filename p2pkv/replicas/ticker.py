@@ -25,14 +25,18 @@ class LinkMonitorDriver(Protocol):
 
 
 class Ticker:
-    """Runs the ticks. Its only clock is ``rhythm``, so the simulator can run it too."""
+    """Runs the ticks. Its only clock is ``timer_coalescer``, so the simulator can run it too."""
 
     def __init__(
-        self, replicas: Replicas, prober: LinkMonitorDriver, rhythm: TimerCoalescer, beacon_s: float
+        self,
+        replicas: Replicas,
+        prober: LinkMonitorDriver,
+        timer_coalescer: TimerCoalescer,
+        beacon_s: float,
     ) -> None:
         self._replicas = replicas
         self._prober = prober
-        self._rhythm = rhythm
+        self._timer_coalescer = timer_coalescer
         self._leeway_s = beacon_s / 2
         self._beats = 0
         self._watchdog: Timer | None = None
@@ -45,26 +49,30 @@ class Ticker:
 
     @property
     def may_nap(self) -> bool:
-        """True if a node that is not idle may tick less often, until the next ``TimerCoalescer.wake``.
+        """True if a node that is not idle may tick less often, until ``TimerCoalescer.wake``.
 
         The node then shares no bucket, so it has no lease to renew and no write to send again.
         A tick that finds anything amiss calls ``wake``, which restores the full pace.
         """
-        return self._rhythm.undisturbed and not (self._rhythm.idle or self._replicas.partners)
+        return self._timer_coalescer.undisturbed and not (
+            self._timer_coalescer.idle or self._replicas.partners
+        )
 
-    def tick(self, now: int, etcd_answers: bool) -> bool:
+    def tick(self, now: int, etcd_responds: bool) -> bool:
         """Ticks the link monitor and the replicas. Returns True if a partner may be down."""
-        replicas, rhythm = self._replicas, self._rhythm
-        idle = rhythm.idle
-        late = replicas.late(now, seconds(rhythm.beat_s + self._leeway_s)) if idle else None
-        if idle and self._beats != rhythm.beats:
-            self._beats = rhythm.beats
+        replicas, timer_coalescer = self._replicas, self._timer_coalescer
+        idle = timer_coalescer.idle
+        late = (
+            replicas.late(now, seconds(timer_coalescer.beat_s + self._leeway_s)) if idle else None
+        )
+        if idle and self._beats != timer_coalescer.beats:
+            self._beats = timer_coalescer.beats
             replicas.renew_leases()
-        replicas.tick(now, etcd_answers, self._prober.tick(now, late), idle)
+        replicas.tick(now, etcd_responds, self._prober.tick(now, late), idle)
         if late or not (replicas.calm and self._prober.calm):
-            rhythm.wake()
-        elif rhythm.resting and replicas.unanswered:
-            self._watchdog = rhythm.timers.call_later(self._leeway_s, rhythm.wake)
+            timer_coalescer.wake()
+        elif timer_coalescer.resting and replicas.unanswered:
+            self._watchdog = timer_coalescer.timers.call_later(self._leeway_s, timer_coalescer.wake)
         return bool(late) or not idle
 
     def take_control_message(self, control_message: ControlMessage, now: int) -> bool:
@@ -73,10 +81,10 @@ class Ticker:
         Returns True if the node is idle, and the message granted the last outstanding read lease.
         """
         self._replicas.take_control_message(control_message, now)
-        if not self._rhythm.idle:
+        if not self._timer_coalescer.idle:
             return False
         if control_message.beacon:
-            self._rhythm.join_in()
+            self._timer_coalescer.join_in()
         renewed = control_message.grant is not None and not self._replicas.unanswered
         if renewed and self._watchdog:
             self._watchdog.cancel()

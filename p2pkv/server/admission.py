@@ -105,7 +105,7 @@ class Admission:
         """
         replicas = self._replicas
         status = replicas.status(bucket, now)
-        if not status and not self.may_serve(now) and not replicas.has_rivals(bucket):
+        if not status and not self.may_serve(now) and not replicas.has_backups(bucket):
             return Status.STALLED
         if status == Status.MOVING and replicas.by_bucket[bucket].provisional:
             # A record can stay provisional (I17) for as long as a member is unavailable, so it is

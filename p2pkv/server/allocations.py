@@ -111,7 +111,7 @@ class AllocationHandlers:
             return "too much memory is in quarantine"
         if self._store.awaits(sum(body.sizes)):
             return "memory for it is being taken"
-        self._sessions.holdings.check(session.tenant, body.sizes)
+        self._sessions.held_memory.check(session.tenant, body.sizes)
         return ""
 
     def _refusals(self, body: wire.Alloc, now: int) -> bytes:

@@ -89,7 +89,7 @@ class ServerCore:
         """Sets whether native threads may allocate for RDMA writers without calling Python."""
         self._service.admits_remote = admitted
 
-    def tell_revision(self, revision: int) -> None:
+    def publish_revision(self, revision: int) -> None:
         """Sets the revision of the ring that responses on data connections carry from now on."""
         self._service.revision = revision
 
@@ -101,8 +101,8 @@ class ServerCore:
         ``attached`` is True if the client reads values by UCX (``Session.attached``).
         """
         result = self._call(_read, kind, body, refused, now, attached)
-        answer, answer_kind, found = _READ.decode(result)
-        return answer_kind, wire.decode_body(answer_kind, answer), found
+        response, response_kind, found = _READ.decode(result)
+        return response_kind, wire.decode_body(response_kind, response), found
 
     def stage(
         self, put: wire.Put, frames: Frames, refused: bytes, now: int

@@ -163,7 +163,7 @@ class DataServer:
             raise ConfigError(f"read_threads = {self._options[0]}: {e.strerror}") from None
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._fd, self._poll_events)
-        self._linger = BusyPoller(self._loop, self._fd)
+        self._busy_poller = BusyPoller(self._loop, self._fd)
         self._acceptors = [Acceptor(listener, self._accept) for listener in self._listeners]
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
@@ -287,7 +287,7 @@ class DataServer:
                 except Exception:  # Continue, or the other connections' events would stall.
                     log.exception("an event of a data connection failed")
         if served in self._peers:
-            self._linger.after(served, self._peers[served].session[:1] != NODE)
+            self._busy_poller.after(served, self._peers[served].session[:1] != NODE)
 
     def _take(self, event: events.Event) -> None:
         if isinstance(event, events.LogsWait):
@@ -320,7 +320,7 @@ class DataServer:
         """Closes the connections that have stalled in the middle of a request or a response, and
         the slow transfers of tenants that hold too much memory. Expires shared allocations."""
         _sweep(self._server, now)
-        self._handlers.sessions.holdings.enforce(self._held_by_tenants(), now)
+        self._handlers.sessions.held_memory.enforce(self._held_by_tenants(), now)
 
     def _held_by_tenants(self) -> list[Held]:
         rows = _HELD.decode(_held(self._server)) if self._of_tenants else []

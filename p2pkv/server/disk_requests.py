@@ -101,14 +101,14 @@ class DiskRequests:
     def _after(
         self, threads: Executor, job: Callable[[], Any], then: Callable[[Any], Answer]
     ) -> Answer:
-        answer = Deferred()
+        response = Deferred()
 
         def go_on(done: asyncio.Future[Any]) -> None:
             if self._store.address:
-                answer.follow(then(done.result()))
+                response.follow(then(done.result()))
 
         asyncio.wrap_future(threads.submit(job)).add_done_callback(go_on)
-        return answer
+        return response
 
     def settle(self, keys: Sequence[bytes] | None, response: Response) -> Answer:
         """Delays a write's response until a power failure cannot restore its keys' old values.
@@ -162,14 +162,14 @@ class DiskRequests:
         handler = partial(self._handle_loaded, kind, given_up)
         if not sizes:
             return run(handler, now)
-        answer = Deferred()
+        response = Deferred()
 
         def go_on(lacking: list[bytes]) -> None:
             if sizes and self._store.address:
                 sizes.clear()
                 timer.cancel()
                 given_up.update(lacking)
-                answer.follow(run(handler, monotonic()))
+                response.follow(run(handler, monotonic()))
 
         def overdue(finished: int) -> None:
             if not self._store.address:
@@ -182,7 +182,7 @@ class DiskRequests:
         wait_s = (within_ms or TIMEOUT_MS) / 1000
         timer = asyncio.get_running_loop().call_later(wait_s, overdue, self._tier.loads.finished)
         self._tier.loads.ask(sizes, go_on, now)
-        return answer
+        return response
 
     def _handle_loaded(
         self, kind: int, given_up: set[bytes], session: Session, body: Any, frames: Frames, now: int
@@ -192,7 +192,7 @@ class DiskRequests:
         never = Status.OUT_OF_MEMORY if kind in wire.MUTATING else Status.MISS
 
         def amend(response: Response) -> Response:
-            answer_kind, content, payload = response
+            response_kind, content, payload = response
             statuses = bytearray(content.statuses)
             missed = [i for i, status in enumerate(statuses) if status == Status.MISS]
             keys = [body.keys[i] for i in missed]
@@ -205,30 +205,30 @@ class DiskRequests:
                 for i, key in enumerate(body.keys):
                     if statuses[i] == Status.STALLED and key in coming:
                         statuses[i] = again
-            return answer_kind, replace(content, statuses=bytes(statuses)), payload
+            return response_kind, replace(content, statuses=bytes(statuses)), payload
 
         return mapped(self._handlers[kind](session, body, frames, now), amend)
 
     def _look_up(self, kind: int, body: Any, run: Run, now: int) -> Answer:
-        answer = run(self._handlers[kind], now)
-        assert not isinstance(answer, Deferred)
-        answer_kind, content, _ = answer
-        if not (body.prefetch or body.within_ms) or answer_kind == Kind.ERROR:
-            return answer
+        response = run(self._handlers[kind], now)
+        assert not isinstance(response, Deferred)
+        response_kind, content, _ = response
+        if not (body.prefetch or body.within_ms) or response_kind == Kind.ERROR:
+            return response
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
         sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
         if body.prefetch and sizes and not (body.defers_loads and kind == Kind.EXISTS):
             self._tier.loads.prefetch(sizes, now)
             self._has_prefetched.set()
         if not late:
-            return answer
+            return response
         if kind == Kind.MATCH:
             first_late = [key in late for key in keys].index(True)
-            return answer_kind, wire.Matched(first_late, Status.MISS), ()
+            return response_kind, wire.Matched(first_late, Status.MISS), ()
         rows = zip(keys, content.statuses or bytes(len(keys)), strict=True)
         hits, miss = (Status.OK, Status.ON_DISK), Status.MISS
         statuses = [miss if status in hits and key in late else status for key, status in rows]
-        return answer_kind, wire.Statuses(bytes(statuses)), ()
+        return response_kind, wire.Statuses(bytes(statuses)), ()
 
     # -- range requests, which must list the keys on disk
 
@@ -286,10 +286,10 @@ class DiskRequests:
 
         def delete(others: int) -> Answer:
             def amend(response: Response) -> Response:
-                answer_kind, content, payload = response
-                if answer_kind != Kind.DELETED or content.status:
+                response_kind, content, payload = response
+                if response_kind != Kind.DELETED or content.status:
                     return response
-                return answer_kind, replace(content, count=content.count + others), payload
+                return response_kind, replace(content, count=content.count + others), payload
 
             return mapped(run(partial(self._ranges.delete, stored=stored), monotonic()), amend)
 
@@ -324,14 +324,14 @@ class DiskRequests:
             return ack
 
         def amend(response: Response) -> Response:
-            answer_kind, content, payload = response
-            if answer_kind != Kind.SNAPSHOT_ACK or content.status:
+            response_kind, content, payload = response
+            if response_kind != Kind.SNAPSHOT_ACK or content.status:
                 return response
             find, later = self._tier.disk.find, monotonic()
             waited_ms = (later - now) // MILLISECOND_NS + 1
             lasting = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
             lacking = sum(not find(body.bucket, entry.key, later) for entry in lasting)
-            return answer_kind, replace(content, dropped=max(content.dropped, lacking)), payload
+            return response_kind, replace(content, dropped=max(content.dropped, lacking)), payload
 
         def poll(queued: int) -> None:
             if not self._store.address:

@@ -232,18 +232,18 @@ class Handlers:
             write = partial(self.writing.commit_sealed, put, now)
             try:
                 keys = [item.key for item in put.made if isinstance(item, Object)]
-                answer = self._settled(keys, _run_claimed(session, put.request, write))
-                return responses.with_reservation(answer, put.reservation)
+                response = self._settled(keys, _run_claimed(session, put.request, write))
+                return responses.with_reservation(response, put.reservation)
             except Exception as e:
                 instead = self._failed(put.kind, e)
         self.core.store.abort_batch([item for item in put.made if isinstance(item, Object)])
         return self._settled(None, instead or self._no_session())
 
     def _settled(
-        self, keys: Sequence[bytes] | None, answer: Response | Deferred
+        self, keys: Sequence[bytes] | None, response: Response | Deferred
     ) -> Response | Deferred:
         """Delays a write's response until a power loss can no longer restore the old value."""
-        return mapped(answer, partial(self.disk.settle, keys)) if self.disk else answer
+        return mapped(response, partial(self.disk.settle, keys)) if self.disk else response
 
     def member_of(self, id: bytes, now: int) -> Member | None:
         """Keeps the session alive, and returns its member, or None if it is not a node's."""
@@ -298,9 +298,9 @@ def _run_claimed(
     session: Session, request: int, write: Callable[[], Response | Deferred]
 ) -> Response | Deferred:
     try:
-        answer = write()
+        response = write()
     except BaseException:
         session.disclaim(request)
         raise
-    session.remember(request, answer)
-    return answer
+    session.remember(request, response)
+    return response

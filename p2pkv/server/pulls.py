@@ -73,7 +73,7 @@ class Pulls:
         self._learning = learning
         self._is_pulling = is_pulling
         self._threads = ThreadPool(THREADS, "p2pkv-pull")
-        self._under_way: dict[asyncio.Future[int], Any] = {}
+        self._in_flight: dict[asyncio.Future[int], Any] = {}
         """The pulls on the threads, each with its ``p2pkv_rdma_limits``."""
         self._pinged: set[Member] = set()
         self._closed = False
@@ -102,10 +102,10 @@ class Pulls:
     async def close(self) -> None:
         """Cancels the pulls of snapshots, and returns once they no longer write to the arena."""
         self._closed = True
-        for limits in self._under_way.values():
+        for limits in self._in_flight.values():
             routes.cancel(limits)
-        if self._under_way:
-            await asyncio.wait(self._under_way)
+        if self._in_flight:
+            await asyncio.wait(self._in_flight)
         self._threads.shutdown(wait=False)
 
     def _on_can_pull(
@@ -158,8 +158,8 @@ class Pulls:
         places = ffi.new("p2pkv_pulled[]", values)
         arguments = route.native, self._store.arena.address, places, len(values), limits
         pull = asyncio.wrap_future(self._threads.submit(lib.p2pkv_rdma_pull, *arguments))
-        self._under_way[pull] = limits
-        pull.add_done_callback(self._under_way.pop)
+        self._in_flight[pull] = limits
+        pull.add_done_callback(self._in_flight.pop)
         pull.add_done_callback(lambda _: route.close())
         return pull
 

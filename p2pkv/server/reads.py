@@ -85,17 +85,17 @@ class ReadHandlers:
             self._store.release_batch(filter(None, held))
 
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        kind, answer, _ = self._ask_core(session, Kind.EXISTS, body, now)
-        if body.any_copy and answer.statuses.strip(_HIT_OR_MISS):
-            return responses.statuses(self._with_copies(session, body.keys, answer.statuses, now))
-        return kind, answer, ()
+        kind, response, _ = self._ask_core(session, Kind.EXISTS, body, now)
+        if body.any_copy and response.statuses.strip(_HIT_OR_MISS):
+            return responses.statuses(self._with_copies(session, body.keys, response.statuses, now))
+        return kind, response, ()
 
     def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        kind, answer, _ = self._ask_core(session, Kind.MATCH, body, now)
-        if body.any_copy and answer.status not in _HIT_OR_MISS:
+        kind, response, _ = self._ask_core(session, Kind.MATCH, body, now)
+        if body.any_copy and response.status not in _HIT_OR_MISS:
             rest = self._exists(session, body, frames, now)[1].statuses.lstrip(b"\0")
-            answer = wire.Matched(len(body.keys) - len(rest), rest[0] if rest else Status.MISS)
-        return kind, answer, ()
+            response = wire.Matched(len(body.keys) - len(rest), rest[0] if rest else Status.MISS)
+        return kind, response, ()
 
     def _with_copies(
         self, session: Session, keys: Sequence[bytes], statuses: bytes, now: int

@@ -73,7 +73,7 @@ class ReplyState(IntEnum):
     """The state of a write in the reply cache."""
 
     NEW = 0
-    UNDER_WAY = 1
+    IN_FLIGHT = 1
     ANSWERED = 2
     CANCELLED = 3
     FORGOTTEN = 4
@@ -173,7 +173,7 @@ class Session:
         """The views of the current request's data connection. None on the control connection."""
         self.allocations: dict[int, Allocation] = {}
         self.tokens: dict[int, Token] = {}
-        self._under_way: dict[int, Deferred] = {}
+        self._in_flight: dict[int, Deferred] = {}
         self._repeats: dict[int, Deferred] = {}
         self._table = table
         self._place = table.call("begin", id, self.token, used, answers_max, int(suspended))
@@ -237,34 +237,34 @@ class Session:
         call ``remember`` or ``disclaim`` afterwards. For a duplicate or cancelled write, returns
         the response to send instead.
         """
-        known = self._call("claim", request, ReplyState.UNDER_WAY)
+        known = self._call("claim", request, ReplyState.IN_FLIGHT)
         if not known:
             return None
         reply_state, kind, body = known
         if reply_state == ReplyState.ANSWERED:
             return kind, decode_body(kind, body), ()
-        if reply_state == ReplyState.UNDER_WAY:
-            return self._under_way.get(request) or self._repeats.setdefault(request, Deferred())
+        if reply_state == ReplyState.IN_FLIGHT:
+            return self._in_flight.get(request) or self._repeats.setdefault(request, Deferred())
         return CANCELLED if reply_state == ReplyState.CANCELLED else FORGOTTEN
 
     def answer_repeats(self) -> None:
         """Responds to retries of writes that a native thread has finished in the meantime."""
         for request in list(self._repeats):
-            if not isinstance(answer := self.claim(request), Deferred):
-                self._repeats.pop(request).complete(answer or FORGOTTEN)
+            if not isinstance(response := self.claim(request), Deferred):
+                self._repeats.pop(request).complete(response or FORGOTTEN)
 
     def disclaim(self, request: int) -> None:
         """Forgets a claimed write that was rejected as a whole, so that it may be retried."""
         self._call("remember", request, ReplyState.NEW, 0, b"")
 
-    def remember(self, request: int, answer: Response | Deferred) -> None:
+    def remember(self, request: int, response: Response | Deferred) -> None:
         """Caches a write's response, in case the request is retried."""
-        if isinstance(answer, Deferred):
-            self._under_way[request] = answer
-            answer.then(partial(self.remember, request))
+        if isinstance(response, Deferred):
+            self._in_flight[request] = response
+            response.then(partial(self.remember, request))
         else:
-            self._under_way.pop(request, None)
-            self._call("remember", request, ReplyState.ANSWERED, answer[0], encode(answer[1]))
+            self._in_flight.pop(request, None)
+            self._call("remember", request, ReplyState.ANSWERED, response[0], encode(response[1]))
 
     def cancel(self, requests: Iterable[int]) -> None:
         """Cancels these writes unless they have started, whichever connection they arrive on."""
@@ -298,7 +298,7 @@ class Sessions:
         self._table = _Table(store)
         self.address = self._table.address
         shared = partial(self._table.call, "shared")
-        self.holdings = HeldMemoryQuota(self.guard, store.arena.size, read_ns, shared)
+        self.held_memory = HeldMemoryQuota(self.guard, store.arena.size, read_ns, shared)
         self.ttl_ns = ttl_ns
         self.alloc_ns = alloc_ns
         self._read_ns = read_ns
@@ -478,12 +478,12 @@ class Sessions:
             ids.append(self._next_id)
             if session.tenant is not None:
                 abort = partial(self.abort, session, (self._next_id,))
-                self.holdings.add(session.tenant, self._next_id, (item.size,), now, abort)
+                self.held_memory.add(session.tenant, self._next_id, (item.size,), now, abort)
         return ids
 
     def take_allocations(self, session: Session, ids: Sequence[int]) -> list[Allocation | None]:
         """Removes allocations from their session. The caller commits or aborts them."""
-        self.holdings.remove(id for id in ids if id in session.allocations)
+        self.held_memory.remove(id for id in ids if id in session.allocations)
         taken = [session.allocations.pop(id, None) for id in ids]
         for allocation in taken:
             if allocation is not None and allocation.drop_writer is not None:
@@ -507,13 +507,13 @@ class Sessions:
 
     def open(self, session: Session, items: Sequence[Object], now: int) -> list[int]:
         """Returns a read token per object, which stays valid if the key is changed or deleted."""
-        self.holdings.check(session.tenant, [item.size for item in items])
+        self.held_memory.check(session.tenant, [item.size for item in items])
         ids = []
         for item in items:
             ids.append(id := self._hold(session, item, now))
             if session.tenant is not None:
                 release = partial(self.release, session, (id,))
-                self.holdings.add(session.tenant, id, (item.size,), now, release)
+                self.held_memory.add(session.tenant, id, (item.size,), now, release)
         return ids
 
     def _hold(self, session: Session, item: Object, now: int) -> int:
@@ -532,7 +532,7 @@ class Sessions:
         return token
 
     def release(self, session: Session, ids: Sequence[int]) -> list[Status]:
-        self.holdings.remove(id for id in ids if id in session.tokens)
+        self.held_memory.remove(id for id in ids if id in session.tokens)
         tokens = [session.tokens.pop(id, None) for id in ids]
         self._store.release_batch([t.item for t in tokens if t is not None])
         return [Status.CONFLICT if t is None else Status.OK for t in tokens]

@@ -54,9 +54,9 @@ class SharedExtents:
         tokens, sizes, offsets = [0] * count, [0] * count, [0] * count
         quota = self._view_quota_bytes or self._store.stats().size_bytes // 4
         quota_left = quota - sum([o.extent_bytes for o in shared.values()])
-        holdings = self._sessions.holdings
+        held_memory = self._sessions.held_memory
         if session.tenant is not None:
-            quota_left = min(quota_left, holdings.bytes_left(session.tenant))
+            quota_left = min(quota_left, held_memory.bytes_left(session.tenant))
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             nonlocal quota_left
@@ -77,18 +77,18 @@ class SharedExtents:
             for (i, item), id in zip(viewed, self._sessions.numbers(len(viewed)), strict=True):
                 shared[id] = item
                 self.views += 1
-                holdings.add(session.tenant, id, (item.size,), now)
+                held_memory.add(session.tenant, id, (item.size,), now)
                 tokens[i], sizes[i], offsets[i] = id, item.size, item.offset
             return statuses
 
-        _, answer, _ = self._admission.each(body.keys, now, run, reads=True)
-        return Kind.OPENED, wire.Opened(answer.statuses, tokens, sizes, offsets=offsets), ()
+        _, response, _ = self._admission.each(body.keys, now, run, reads=True)
+        return Kind.OPENED, wire.Opened(response.statuses, tokens, sizes, offsets=offsets), ()
 
     def release_views(self, shared: Shared, ids: Iterable[int]) -> bool:
         """Releases the views among ``ids``, and returns True if there were any."""
         views = {id for id in ids if id in shared}
         if views:
-            self._sessions.holdings.remove(views)
+            self._sessions.held_memory.remove(views)
             self.views -= len(views)
             self._store.release_batch([shared.pop(id) for id in views])
         return bool(views)

@@ -59,15 +59,15 @@ class Traffic:
         body: Any,
         over: str,
         began: int,
-        answer: Response | Deferred,
+        response: Response | Deferred,
         attached: bool = False,
     ) -> None:
         """Counts one request when it completes. ``attached`` is ``Session.attached``."""
         operation = _OPERATIONS.get(kind)
         if operation is None:
             return
-        if isinstance(answer, Deferred):
-            answer.then(lambda late: self.count(kind, body, over, began, late, attached))
+        if isinstance(response, Deferred):
+            response.then(lambda late: self.count(kind, body, over, began, late, attached))
             return
         flow, took = (
             self._flows[operation, _transport(kind, body, over, attached)],
@@ -79,10 +79,10 @@ class Traffic:
         if isinstance(body, Sealed):
             flow.keys += len(body.made)
             flow.bytes += sum([item.size for item in body.made if isinstance(item, Object)])
-        elif answer[0] != Kind.ERROR:
+        elif response[0] != Kind.ERROR:
             flow.keys += len(getattr(body, "keys", ()))
             if operation in ("get", "put"):
-                flow.bytes += _moved(body if operation == "put" else answer[1], answer[1])
+                flow.bytes += _moved(body if operation == "put" else response[1], response[1])
 
     def flows(self, request_counters: Iterable[RequestCounters], readers: ReaderCounts) -> Flows:
         """Returns the counts of all three sources, added up.
@@ -102,12 +102,12 @@ class Traffic:
         return flows | {("read", "shm"): TrafficFlow(readers.calls, keys, readers.bytes)}
 
 
-def _moved(values: Any, answer: Any) -> int:
+def _moved(values: Any, response: Any) -> int:
     """Returns the bytes of the values whose status is OK.
 
     A repeated request gets its first response, which may be of a kind that has no statuses.
     """
-    outcomes = zip_longest(values.sizes, getattr(answer, "statuses", b""), fillvalue=0)
+    outcomes = zip_longest(values.sizes, getattr(response, "statuses", b""), fillvalue=0)
     return sum([size for size, failed in outcomes if not failed])
 
 

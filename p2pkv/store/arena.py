@@ -216,7 +216,7 @@ class Arena:
         elif size:
             self.view[offset : offset + size] = view.cast("B")
 
-    def tell_taken(self, taken: int) -> None:
+    def publish_taken(self, taken: int) -> None:
         """Writes the arena's trailer: ``proof``, the page-backed size ``taken``, and the pages id.
 
         Clients register at most ``taken`` bytes with a GPU.

@@ -453,8 +453,8 @@ class Arrival:
 
     def accept(self) -> wire.Replicated:
         """Appends the operations to the logs, and returns the response. All bytes must be there."""
-        answer: wire.Replicated = self._end(accept=True)
-        return answer
+        response: wire.Replicated = self._end(accept=True)
+        return response
 
     def detach(self) -> int:
         """Returns the ``struct p2pkv_arrival`` address. The caller must accept or abort it."""

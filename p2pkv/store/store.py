@@ -254,7 +254,7 @@ class Store:
                 pages.reach(min(pages.size, self._call("tail") + more_bytes))
             taken = pages.taken
             if taken > self._backed:
-                self.arena.tell_taken(taken)
+                self.arena.publish_taken(taken)
             self._backed = self._extend(taken)
 
     def _extend(self, taken: int) -> int:

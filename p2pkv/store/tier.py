@@ -39,7 +39,7 @@ def disk_of(
     config: NodeConfig,
     cluster_id: str,
     buckets: int,
-    testimony: DiskTrustRecords | None,
+    trust_records: DiskTrustRecords | None,
     wipe: bool,
     tenants: Tenants,
 ) -> Disk | None:
@@ -54,7 +54,7 @@ def disk_of(
         buckets=buckets,
         bytes_per_s=config.disk_write_bytes_per_s * len(config.disk_path),
         writes_per_day=config.disk_writes_per_day,
-        testimony=testimony,
+        trust_records=trust_records,
         index_limit_bytes=config.disk_index_limit_bytes,
         wipe=config.disk_wipe,
         wipe_unfit=wipe,

@@ -32,7 +32,7 @@ from typing import Any, Protocol
 
 from p2pkv.errors import DeviceError
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.host.finalizers import aside
+from p2pkv.host.finalizers import run_in_background
 from p2pkv.host.forks import after_fork
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda
@@ -300,7 +300,7 @@ def unused() -> list[GpuArena]:
 
 def _end_unless_deferred(arena: GpuArena) -> None:
     if _relieved is None:
-        aside(arena.end)
+        run_in_background(arena.end)
 
 
 def covered_bytes() -> int:

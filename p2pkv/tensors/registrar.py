@@ -131,7 +131,7 @@ class ArenaRegistrar:
         self._stopped = threading.Event()
         self._relieved: threading.Event | None = None
         self._thread: threading.Thread | None = None
-        self._has_told_of_budget = False
+        self._has_logged_budget = False
         self.is_paused = False
         """While True, ``step`` neither registers nor unregisters memory."""
 
@@ -194,7 +194,7 @@ class ArenaRegistrar:
             return None
         mappings = self.mappings()
         arenas = list(map(gpu_arena.of, mappings))
-        self._tell_of_budget(sum(arena.size for arena in arenas))
+        self._log_budget(sum(arena.size for arena in arenas))
         allowed = min(STEP_BYTES, self._bytes_max - gpu_arena.covered_bytes())
         # Unregistering an exited node's pages takes priority, because the host cannot reuse them
         # while they are pinned.
@@ -205,9 +205,9 @@ class ArenaRegistrar:
         needs_budget = allowed < mmap.PAGESIZE and any(a.covered < a.size for a in arenas)
         return _unregister(self.pace, needs_budget=needs_budget)
 
-    def _tell_of_budget(self, size: int) -> None:
-        if size > self._bytes_max and not self._has_told_of_budget:
-            self._has_told_of_budget = True
+    def _log_budget(self, size: int) -> None:
+        if size > self._bytes_max and not self._has_logged_budget:
+            self._has_logged_budget = True
             log.info(
                 "this host's nodes have %d MiB, of which the GPU may reach %d, so the CPU "
                 "copies the other values: set gpu_registered_bytes_max, or start the engine "

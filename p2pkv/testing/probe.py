@@ -72,12 +72,12 @@ class Probe:
             number += 1
             return self._kv.put(key, f"{self._tag}.{number}", VALUE_BYTES)
 
-        self._until_answered(write, self.first_ack_s)
+        self._until_response(write, self.first_ack_s)
 
     def _read(self, key: str) -> None:
-        self._until_answered(lambda: self._kv.get(key), self.first_read_s)
+        self._until_response(lambda: self._kv.get(key), self.first_read_s)
 
-    def _until_answered(self, ask: Callable[[], Record], times_s: list[float]) -> None:
+    def _until_response(self, ask: Callable[[], Record], times_s: list[float]) -> None:
         while (clock.monotonic() - self._since_ns) / 1e9 < GIVE_UP_S:
             record = ask()
             if record.acknowledged:

@@ -190,11 +190,11 @@ def make_client(config: ClientConfig, asynchronous: bool) -> Any:
 
 
 def work(
-    job: WorkloadJob, ended: Callable[[float], bool], tell: Callable[[dict[str, Any]], None]
+    job: WorkloadJob, ended: Callable[[float], bool], notify: Callable[[dict[str, Any]], None]
 ) -> bool:
     """Runs the job's client threads. Returns True if none of them crashed or hung.
 
-    ``ended(timeout_s)`` waits for the stop signal, and returns True once it has arrived. ``tell``
+    ``ended(timeout_s)`` waits for the stop signal, and returns True once it has arrived. ``notify``
     receives the progress reports.
     """
     stopped = threading.Event()
@@ -204,14 +204,14 @@ def work(
     for caller in callers:
         caller.thread.start()
     while not ended(REPORT_S):
-        tell(progress(callers))
+        notify(progress(callers))
     stopped.set()
     deadline = time.monotonic() + JOIN_S
     for caller in callers:
         caller.thread.join(max(0.0, deadline - time.monotonic()))
     stuck = [f"{c.name}: a call has not ended" for c in callers if c.thread.is_alive()]
     failures = stuck + [c.failure for c in callers if c.failure]
-    tell({**progress(callers), "failures": failures})
+    notify({**progress(callers), "failures": failures})
     if not stuck:
         kv.close()
     return not failures

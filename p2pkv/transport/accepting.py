@@ -54,7 +54,7 @@ class Shortage:
         self.last_ns = 0
         """When a connection was last refused, or 0."""
 
-    def tell(self, why: str) -> None:
+    def report(self, why: str) -> None:
         now, self.last_ns = time.monotonic(), clock.monotonic()
         if now - self._logged_s >= LOG_EVERY_S:
             self._logged_s = now
@@ -99,12 +99,12 @@ class Acceptor:
                 sock, _ = self._listener.accept()
             except OSError as e:
                 if e.errno in _SHORTAGES:
-                    shortage.tell((e.strerror or str(e)).lower())
+                    shortage.report((e.strerror or str(e)).lower())
                     self._pause_accepting()
                 return
             place = descriptors.place(sock.fileno())
             if place is not descriptors.DescriptorUse.FREE:
-                shortage.tell("too many open files")
+                shortage.report("too many open files")
                 self._pause_accepting()
             if place is descriptors.DescriptorUse.OWN:
                 sock.close()

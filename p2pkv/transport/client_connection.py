@@ -2,7 +2,7 @@
 
 Requests are pipelined, and identified by their numbers. The socket's owner sends the bytes that
 ``send`` returns, followed by the request's payload. It receives into ``buffers``, passes the byte
-count to ``received``, and calls ``next_answer`` until that returns None. Values thus arrive
+count to ``received``, and calls ``next_response`` until that returns None. Values thus arrive
 directly in their final location, except for the bytes that were received together with the
 response's head. ``transport/stream.py`` defines the framing.
 """
@@ -69,7 +69,8 @@ class ClientConnection:
         self.awaited, self.arriving, self._targets = {}, None, []
 
     def buffers(self) -> list[memoryview]:
-        """Returns the buffers for the next bytes. Call it only when there is no ``next_answer``."""
+        """Returns the buffers for the next bytes. Call it only when there is no
+        ``next_response``."""
         if self._targets:
             return self._targets
         if self._start == self._end or self._end == len(self._buffer):
@@ -90,14 +91,14 @@ class ClientConnection:
         else:
             self._end += count
 
-    def next_answer(self) -> tuple[int, Reply] | None:
+    def next_response(self) -> tuple[int, Reply] | None:
         """Returns a complete response with its request's number, or None. Raises ProtocolError."""
-        answer = self.arriving = self.arriving or self._take_head()
-        if answer is None or self._targets:
+        response = self.arriving = self.arriving or self._take_head()
+        if response is None or self._targets:
             return None
         self.arriving = None
-        del self.awaited[answer[0]]
-        return answer
+        del self.awaited[response[0]]
+        return response
 
     def _take_head(self) -> tuple[int, Reply] | None:
         begin = self._start + SIZES.size

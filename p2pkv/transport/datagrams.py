@@ -249,7 +249,7 @@ class GossipSocket:
                     return
         except (TooManyOpenFiles, zmq.ZMQError) as e:
             if isinstance(e, TooManyOpenFiles):
-                shortage.tell(str(e))
+                shortage.report(str(e))
             self._changed.add(member)
             if not self._peers[member].up:  # The peer is added again later.
                 self._peers.pop(member).close(0)

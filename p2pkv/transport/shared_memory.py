@@ -54,7 +54,7 @@ from p2pkv.transport.stream import inline_sizes, is_here
 
 log = logging.getLogger("p2pkv.client")
 
-SHARED_PUT_MIN: int = lib.P2PKV_WAY_ALLOC_MIN
+SHARED_PUT_MIN: int = lib.P2PKV_PUT_METHOD_ALLOC_MIN
 """Puts of fewer bytes go over the connection, which takes one round trip instead of two."""
 
 ON_THIS_HOST = "the node is on this host"
@@ -346,10 +346,10 @@ def why_not_mapped(welcome: wire.Welcome, key_file: str = "") -> str:
         raise_if_interrupt(e)
         return f"{but} cannot be looked at: {e}"
     if not _is_trusted(owner, key_file):
-        way_out = "run both as one user"
+        remedy = "run both as one user"
         if os.geteuid() == 0 and key_file:
-            way_out += f", or let {_user(owner)} own the key file"
-        return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: {way_out}"
+            remedy += f", or let {_user(owner)} own the key file"
+        return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: {remedy}"
     if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK):
         return f"{but} is closed to root: give the container the capability DAC_OVERRIDE"
     return f"{but} cannot be mapped, or was replaced: see its mode, `ulimit -v` and `ulimit -n`"
@@ -448,19 +448,19 @@ class SharedPut:
         """Returns the COMMIT that makes the values visible."""
         return wire.Commit(self.ids, True, self._checksums)
 
-    def reply(self, answer: Reply | None = None) -> Reply:
+    def reply(self, response: Reply | None = None) -> Reply:
         """Returns the reply for the whole put, given the response to its COMMIT if one was sent."""
         statuses = bytearray(self._statuses)
-        committed = (answer.body.statuses if answer else b"") or bytes(len(self.made))
+        committed = (response.body.statuses if response else b"") or bytes(len(self.made))
         if len(committed) != len(self.made):
             raise ProtocolError(f"{len(committed)} statuses for {len(self.made)} commits")
         for i, status in zip(self.made, committed, strict=True):
             # An ``in_place`` put keeps its CONFLICT, because its large allocation would expire
             # again on a retry. It falls back to chunks, which renew the allocation.
             statuses[i] = status if self._in_place else status_of_commit(status)
-        copies = self._copies(answer.body.copies if answer else b"")
+        copies = self._copies(response.body.copies if response else b"")
         body = wire.Statuses(bytes(statuses) if any(statuses) else b"", copies)
-        return Reply(Kind.STATUSES, body, (), answer.revision if answer else 0)
+        return Reply(Kind.STATUSES, body, (), response.revision if response else 0)
 
     def _copies(self, committed: bytes) -> bytes:
         """Returns the number of copies of each key, or empty bytes if each has one."""
@@ -528,7 +528,7 @@ class LocatedValues:
         A value that changed during the copy gets the status DEFERRED, so that it is requested
         again.
         """
-        answer, body, values = self._answer, self._answer.body, self._values
+        response, body, values = self._answer, self._answer.body, self._values
         whole = msgspec.structs.replace(
             body, statuses=self._statuses(), starts=[], offsets=[], versions=[]
         )
@@ -537,7 +537,7 @@ class LocatedValues:
         sums = [found.get(i, 0) for i in range(len(self._keys))] if found else ()
         delivered = values is None
         return Reply(
-            answer.kind, whole, frames, answer.revision, values, delivered, sums, self.nbytes
+            response.kind, whole, frames, response.revision, values, delivered, sums, self.nbytes
         )
 
     def changed(self) -> list[int]:

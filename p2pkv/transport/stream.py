@@ -210,8 +210,8 @@ def wait_for_ever(sock: socket.socket) -> None:
 
 def unacknowledged(sock: socket.socket) -> int:
     """Returns the sent bytes that the peer's kernel has not acknowledged. Raises OSError."""
-    answer = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-    return int.from_bytes(answer, sys.byteorder)
+    response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+    return int.from_bytes(response, sys.byteorder)
 
 
 def moved_ago_ns(descriptor: int) -> int | None:

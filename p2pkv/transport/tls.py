@@ -56,8 +56,8 @@ def _load(files: Sequence[str]) -> str:
             f"this host's {refusing} refuses TLS 1.3 with a pre-shared key and AES-128-GCM; allow "
             "that in openssl.cnf (see MaxProtocol), or set OPENSSL_CONF to a file that does"
         )
-    way_out = "install OpenSSL 3 or 4 (Debian: libssl3, Red Hat: openssl-libs)"
-    return f"this host has no usable libssl; {way_out}: {'; '.join(reasons)}"
+    remedy = "install OpenSSL 3 or 4 (Debian: libssl3, Red Hat: openssl-libs)"
+    return f"this host has no usable libssl; {remedy}: {'; '.join(reasons)}"
 
 
 def _refuses_handshakes() -> bool:

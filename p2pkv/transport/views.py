@@ -22,7 +22,7 @@ from p2pkv._renamed import keep_old_names
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
-from p2pkv.host.finalizers import aside
+from p2pkv.host.finalizers import run_in_background
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
@@ -39,7 +39,7 @@ RELEASE_BATCH: Final = 64
 RELEASE_DELAY_S: Final = 0.02
 """A smaller batch of dropped views is released with the next request, when the last view is
 dropped, or after this delay."""
-LATE_ANSWER_NS: Final = 300 * SECOND_NS
+LATE_RESPONSE_NS: Final = 300 * SECOND_NS
 """How long to wait for the response to an abandoned call. If the response arrives later, its views
 stay held until all other views are released."""
 LATE_LOOK_NS: Final = SECOND_NS // 4
@@ -119,18 +119,18 @@ class ViewConnection:
             if self.broken or self._ended:
                 self._flush()
             if self._opening and self.views:
-                aside(self._give_back_late)
+                run_in_background(self._give_back_late)
 
     def _give_back_late(self) -> None:
         """Releases the views in the late response to an abandoned call, which would otherwise stay
         held."""
-        deadline_ns = monotonic() + LATE_ANSWER_NS
+        deadline_ns = monotonic() + LATE_RESPONSE_NS
         while self._opening and self.views and monotonic() < deadline_ns:
             with self._lock:
-                self._take_late_answer()
+                self._take_late_response()
             self._flush()  # Views may have gone while the lock was held.
 
-    def _take_late_answer(self) -> None:
+    def _take_late_response(self) -> None:
         try:
             reply = self._answer(self._opening, monotonic() + LATE_LOOK_NS)
         except TimeoutError:
@@ -161,14 +161,14 @@ class ViewConnection:
         return reply
 
     def _answer(self, number: int, deadline_ns: int) -> Reply:
-        while (answer := self._protocol.next_answer()) is None or answer[0] != number:
-            if answer is None:
+        while (response := self._protocol.next_response()) is None or response[0] != number:
+            if response is None:
                 self._wait_until(deadline_ns)
                 count = self._socket.recv_into(self._protocol.buffers()[0])
                 if not count:
                     raise ConnectionError("the node closed the connection of the views")
                 self._protocol.received(count)
-        return answer[1]
+        return response[1]
 
     def _send(self, kind: Kind, body: wire.Body, deadline_ns: int) -> None:
         request = Request("", kind, body)
@@ -223,7 +223,7 @@ class ViewConnection:
             self._release_soon()
             return memoryview(b"")
         memory: Any = (ctypes.c_char * size).from_address(self.address + offset)
-        memory.lessor = self  # Mapping and connection must outlive the client.
+        memory.view_connection = self  # Mapping and connection must outlive the client.
         self._live[token] = weakref.ref(memory, self._returned(token))
         return memoryview(memory).cast("B").toreadonly()
 
@@ -241,7 +241,7 @@ class ViewConnection:
         """Schedules a release, since the node can neither evict nor move a value that is viewed."""
         if self._gone and not self._release_due:
             self._release_due = True
-            aside(self._release_after_delay)
+            run_in_background(self._release_after_delay)
 
     def _release_after_delay(self) -> None:
         time.sleep(RELEASE_DELAY_S)

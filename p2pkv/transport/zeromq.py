@@ -273,7 +273,7 @@ class ZmqLink:
         self.connected = False
         self.welcome: wire.Welcome | None = None
         """The peer's WELCOME for this session, once it has arrived."""
-        self.heard_ns = 0
+        self.last_seen_ns = 0
         self._opened_ns = monotonic()
         self._accepted = self._ended = False
         self._descriptor = -1
@@ -353,7 +353,7 @@ class ZmqLink:
         """
         if not self.connected and request.kind in wire.MUTATING:
             return True
-        return bool(self._key_file.path) and not self.heard_ns
+        return bool(self._key_file.path) and not self.last_seen_ns
 
     def send(self, request: Request) -> bool:
         """Sends a request, or returns False if it has to wait for the peer or for a full queue."""
@@ -387,7 +387,7 @@ class ZmqLink:
             elif len(frames) > 1 and self._trailers is None and self._key_file.path:
                 continue  # This link has requested nothing yet, and cannot check the frames.
             head = wire.decode(frames[0], self._limits.head_bytes_max)
-            self.heard_ns = monotonic()
+            self.last_seen_ns = monotonic()
             if head.kind == Kind.WELCOME:
                 self._take_welcome(head.body)
             self.connected = True
@@ -434,7 +434,7 @@ class ZmqLink:
         """Returns when bytes last moved, or 0. ZeroMQ reports only whole messages, so the kernel is
         queried."""
         ago_ns = None if self.closed or self._ended else moved_ago_ns(self._descriptor)
-        return self.heard_ns if ago_ns is None else max(self.heard_ns, now - ago_ns)
+        return self.last_seen_ns if ago_ns is None else max(self.last_seen_ns, now - ago_ns)
 
     def refusal(self) -> Reply | None:
         """Returns the error reply for a client whose keys were rejected, or None.

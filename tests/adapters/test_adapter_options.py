@@ -65,7 +65,7 @@ def test_options_without_effect_are_told(caplog: pytest.LogCaptureFixture) -> No
 
 
 def test_each_cause_of_a_failed_load_is_told(caplog: pytest.LogCaptureFixture) -> None:
-    FailureLog(logging.getLogger("loads")).tell_loads(
+    FailureLog(logging.getLogger("loads")).report_loads(
         [8, None, 3, Stalled("fenced"), None], [8] * 5
     )
     causes = [line.split(": ")[1] for line in caplog.messages]

@@ -232,16 +232,16 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
     monkeypatch.setattr(clock, "monotonic", lambda: now[0])
     notices = FailureLog(logging.getLogger("notices"), every_ns=100)
     for _ in range(5):
-        notices.tell("get", "Unreachable", "no route")
-    notices.tell("get", "Stalled", "fenced")
-    notices.tell("put", "Unreachable", "no route")
+        notices.report("get", "Unreachable", "no route")
+    notices.report("get", "Stalled", "fenced")
+    notices.report("put", "Unreachable", "no route")
     assert [r.getMessage() for r in caplog.records] == [
         "get: no route",
         "get: fenced",
         "put: no route",
     ]
     now[0] += 100
-    notices.tell("get", "Unreachable", "no route")
+    notices.report("get", "Unreachable", "no route")
     assert (
         caplog.records[-1].getMessage()
         == "get: no route (and 4 times more since this was told last)"
@@ -251,7 +251,7 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
 def test_kinds_of_trouble_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
     notices = FailureLog(logging.getLogger("notices"))
     for i in range(1000):
-        notices.tell("get", f"kind {i}", "text")
+        notices.report("get", f"kind {i}", "text")
     assert len(notices._logged) <= 256
 
 

@@ -10,7 +10,7 @@ from p2pkv.adapters.nodes.circuit_breaker import CircuitBreakers, NodeState
 from p2pkv.clock import MILLISECOND_NS as MS
 from p2pkv.config import CacheConfig
 
-HEALTHY, READ_ONLY, AWAY = NodeState
+HEALTHY, READ_ONLY, UNAVAILABLE = NodeState
 CONFIG = CacheConfig(failures_max=2, open_first_s=0.1, open_last_s=1.0)
 
 
@@ -26,30 +26,36 @@ def after(*events, seed=1):
 
 
 def state_of(health):
-    return AWAY if "a" in health.away else READ_ONLY if "a" in health.failing else HEALTHY
+    return (
+        UNAVAILABLE
+        if "a" in health.unavailable
+        else READ_ONLY
+        if "a" in health.failing
+        else HEALTHY
+    )
 
 
 @pytest.mark.parametrize(
     ("events", "state"),
     [
-        ([AWAY], HEALTHY),
-        ([AWAY, AWAY], AWAY),
-        ([AWAY, [AWAY], AWAY], HEALTHY),
-        ([AWAY, READ_ONLY], HEALTHY),
-        ([READ_ONLY, [AWAY], READ_ONLY], READ_ONLY),
-        ([READ_ONLY, READ_ONLY, [AWAY], [READ_ONLY]], READ_ONLY),
-        ([READ_ONLY, READ_ONLY, AWAY, AWAY], AWAY),
-        ([AWAY, AWAY, READ_ONLY, READ_ONLY, [AWAY]], AWAY),
+        ([UNAVAILABLE], HEALTHY),
+        ([UNAVAILABLE, UNAVAILABLE], UNAVAILABLE),
+        ([UNAVAILABLE, [UNAVAILABLE], UNAVAILABLE], HEALTHY),
+        ([UNAVAILABLE, READ_ONLY], HEALTHY),
+        ([READ_ONLY, [UNAVAILABLE], READ_ONLY], READ_ONLY),
+        ([READ_ONLY, READ_ONLY, [UNAVAILABLE], [READ_ONLY]], READ_ONLY),
+        ([READ_ONLY, READ_ONLY, UNAVAILABLE, UNAVAILABLE], UNAVAILABLE),
+        ([UNAVAILABLE, UNAVAILABLE, READ_ONLY, READ_ONLY, [UNAVAILABLE]], UNAVAILABLE),
     ],
 )
 def test_failures_in_a_row_change_the_state_and_no_call_changes_it_back(events, state):
     health = after(*events)
     assert state_of(health) is state
-    assert health.away <= health.failing <= {"a"}
+    assert health.unavailable <= health.failing <= {"a"}
     assert health.left_healthy_total == (state is not HEALTHY)
 
 
-@pytest.mark.parametrize("before", [READ_ONLY, AWAY])
+@pytest.mark.parametrize("before", [READ_ONLY, UNAVAILABLE])
 @pytest.mark.parametrize("found", NodeState)
 def test_a_probe_decides_the_state(before, found):
     health = after(before, before)
@@ -59,25 +65,25 @@ def test_a_probe_decides_the_state(before, found):
 
 
 def test_calls_that_were_under_way_do_not_put_the_probe_off():
-    health = after(AWAY, AWAY)
+    health = after(UNAVAILABLE, UNAVAILABLE)
     due = health.next_probe
-    assert not health.failed("a", AWAY, 0, "late", due - 1)
+    assert not health.failed("a", UNAVAILABLE, 0, "late", due - 1)
     assert (health.due(due - 1), health.due(due), health.records["a"].bucket) == ([], ["a"], 7)
 
 
 def test_the_pause_between_probes_doubles_up_to_a_bound_and_has_jitter():
-    health = after(AWAY, AWAY)
+    health = after(UNAVAILABLE, UNAVAILABLE)
     for most in (200, 400, 800, *[1000] * 2000):
-        health.probed("a", AWAY, "still late", 0)
+        health.probed("a", UNAVAILABLE, "still late", 0)
         assert most * MS // 2 <= health.next_probe <= most * MS
-    assert len({after(AWAY, AWAY, seed=seed).next_probe for seed in range(20)}) == 20
+    assert len({after(UNAVAILABLE, UNAVAILABLE, seed=seed).next_probe for seed in range(20)}) == 20
 
 
 def test_a_node_that_has_left_keeps_no_record():
-    once, away = after(AWAY), after(AWAY, AWAY)
-    for health in (once, away):
+    once, unavailable = after(UNAVAILABLE), after(UNAVAILABLE, UNAVAILABLE)
+    for health in (once, unavailable):
         health.keep_only({"b"})
-    assert (list(once.records), away.due(1000 * MS)) == ([], ["a"])
+    assert (list(once.records), unavailable.due(1000 * MS)) == ([], ["a"])
 
 
 @given(st.lists(st.tuples(st.sampled_from(["fail", "ok", "probe"]), st.sampled_from(NodeState))))

@@ -221,9 +221,9 @@ def test_a_lookup_from_the_arrival_is_repeated_if_it_no_longer_holds(change):
     engine.put(chain(6))
     engine.scheduler.queued(asking, lookups=(lookups := engine.scheduler.arriving(asking, 8, 0)))
     if change == "weights":  # They changed while the request was on its way to the scheduler.
-        under_way = lookups.under_way
+        in_flight = lookups.in_flight
         engine.scheduler.move_to(replace(FINGERPRINT, model="other"))
-        lookups.under_way = under_way
+        lookups.in_flight = in_flight
     elif change == "tokens":
         asking.block_hashes = chain(10, seed=1)
     engine.store.late = []

@@ -35,7 +35,7 @@ IN_STEP = """
 import os, pathlib, runpy, sys
 from p2pkv.commands.hosts import taking_over
 from p2pkv.testing.waiting import wait_for
-folder, tell = pathlib.Path(sys.argv.pop(1)), taking_over._tell_founders
+folder, tell = pathlib.Path(sys.argv.pop(1)), taking_over._notify_founders
 def meet(place):
     (folder / f"{place}.{os.getpid()}").touch()
     wait_for(lambda: len(list(folder.glob(f"{place}.*"))) == 2, "the rival", timeout_s=120)
@@ -45,7 +45,7 @@ def tell_together(*arguments):
         return tell(*arguments)
     finally:
         meet("after")
-taking_over._tell_founders = tell_together
+taking_over._notify_founders = tell_together
 runpy.run_module("p2pkv", run_name="__main__")
 """
 """Two commands tell the nodes their terms at once, and neither has started its etcd by then."""
@@ -99,7 +99,7 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
 
 @pytest.mark.long
 def test_a_second_run_finishes_what_a_killed_one_has_begun(tmp_path):
-    steps = ["own_etcd.new_url", "taking_over._tell_founders", "own_etcd.write_settings"]
+    steps = ["own_etcd.new_url", "taking_over._notify_founders", "own_etcd.write_settings"]
     steps += ["taking_over._begin_term", "services.BackgroundServices.start_etcd"]
     steps += ["taking_over._settle"]
     with loopback_hosts(tmp_path, 2) as hosts:

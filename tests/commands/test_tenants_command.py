@@ -174,7 +174,7 @@ def test_a_restore_of_etcd_brings_back_no_tenant_and_no_key(cluster, tmp_path):
 
 
 @pytest.fixture
-def keeping(tmp_path, monkeypatch):
+def warm_restart(tmp_path, monkeypatch):
     """Returns the settings of nodes that keep their memory, and have a state of their own."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     return {"key_file": key_file(tmp_path / "key", OLD), "bucket_count": 4, "on_stop": "keep"}
@@ -185,8 +185,8 @@ def start(cluster, name, **changes):
     cluster.wait(lambda: cluster[name].serves, f"{name} serves")
 
 
-def test_a_change_is_not_complete_while_a_node_is_away(keeping):
-    with Cluster(2, **keeping) as cluster:
+def test_a_change_is_not_complete_while_a_node_is_away(warm_restart):
+    with Cluster(2, **warm_restart) as cluster:
         cluster.add_tenant("team", generation=1)
         cluster["n1"].terminate()
         assert run(cluster, "rotate", "team", "--retire")["pending"] == ["n1"]
@@ -196,8 +196,8 @@ def test_a_change_is_not_complete_while_a_node_is_away(keeping):
         assert run(cluster, "check") == {"pending": []}
 
 
-def test_a_node_without_buckets_may_have_values_until_it_is_forgotten(keeping):
-    with Cluster(1, **keeping) as cluster:
+def test_a_node_without_buckets_may_have_values_until_it_is_forgotten(warm_restart):
+    with Cluster(1, **warm_restart) as cluster:
         cluster.add_tenant("team")
 
         async def stop_long_ago():
@@ -212,9 +212,9 @@ def test_a_node_without_buckets_may_have_values_until_it_is_forgotten(keeping):
         assert run(cluster, "check") == {"pending": []}
 
 
-def test_files_and_running_clients_follow_the_nodes_to_other_addresses(keeping, tmp_path):
+def test_files_and_running_clients_follow_the_nodes_to_other_addresses(warm_restart, tmp_path):
     file = str(tmp_path / "team.key")
-    with Cluster(1, **keeping) as cluster:
+    with Cluster(1, **warm_restart) as cluster:
         run(cluster, "add", "team", "--out", file)
         config = load_config(ClientConfig, {"key_file": file, "timeout_s": TIMEOUT_S}, environ={})
         with Client.from_config(config) as kv, closing(Blocking(config)) as other:
@@ -227,8 +227,8 @@ def test_files_and_running_clients_follow_the_nodes_to_other_addresses(keeping, 
             assert kv.get("k") == other.get("k") == b"v"
 
 
-def test_a_node_without_a_key_leaves_the_tenants_values_alone(keeping):
-    with Cluster(1, **keeping) as cluster:
+def test_a_node_without_a_key_leaves_the_tenants_values_alone(warm_restart):
+    with Cluster(1, **warm_restart) as cluster:
         file, node = str(cluster.add_tenant("team")), cluster["n0"]
         with cluster.client(key_file=file) as kv:
             kv.put("k", b"v")
@@ -236,7 +236,7 @@ def test_a_node_without_a_key_leaves_the_tenants_values_alone(keeping):
         node.start(key_file="")
         assert node.wait() != 0
         assert "the cluster has tenants" in node.log()
-        start(cluster, "n0", key_file=key_file(Path(keeping["key_file"]), OLD, None))
+        start(cluster, "n0", key_file=key_file(Path(warm_restart["key_file"]), OLD, None))
         with cluster.client(key_file="") as kv, pytest.raises(ClusterMismatch):
             kv.get("k")
         with cluster.client(key_file=file) as kv:
@@ -252,7 +252,7 @@ async def test_a_node_without_a_key_stops_when_tenants_appear(cluster):
         await asyncio.wait_for(node.wait(), TIMEOUT_S)
 
 
-def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(keeping, tmp_path):
+def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(warm_restart, tmp_path):
     file = tmp_path / "team.key"
 
     def rotate():
@@ -270,7 +270,7 @@ def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(keeping, 
             with cluster.client(key_file=str(old)) as kv, pytest.raises(ClusterMismatch):
                 kv.get("k")
 
-    with Cluster(1, **keeping) as cluster:
+    with Cluster(1, **warm_restart) as cluster:
         gone, first = cluster.add_tenant("gone"), cluster.add_tenant("team")
         cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
         run(cluster, "remove", "gone")
@@ -288,8 +288,8 @@ def test_a_restore_while_no_node_runs_brings_back_no_tenant_and_no_key(keeping, 
         check_keys(first, leaked)
 
 
-def test_a_restore_and_further_changes_bring_back_no_trust(keeping, tmp_path):
-    with Cluster(1, **keeping) as cluster:
+def test_a_restore_and_further_changes_bring_back_no_trust(warm_restart, tmp_path):
+    with Cluster(1, **warm_restart) as cluster:
         cluster.add_tenant("team", trusted=True)
         cluster.etcd.ctl("snapshot", "save", str(tmp_path / "backup"))
         run(cluster, "set", "team", "--no-trusted")
@@ -302,12 +302,12 @@ def test_a_restore_and_further_changes_bring_back_no_trust(keeping, tmp_path):
         assert (team.trusted, team.memory_max) == (False, 0.5)
 
 
-def test_a_removal_is_complete_when_the_disk_has_no_block_left(keeping, tmp_path):
+def test_a_removal_is_complete_when_the_disk_has_no_block_left(warm_restart, tmp_path):
     def figure(name):
         return sum(stats.figures[name] for stats in admin.stats().values())
 
     disk = {"disk_path": [str(tmp_path / "disk")], "disk_limit": 64 << 20, "disk_writes_per_day": 0}
-    with Cluster(1, **keeping, **disk) as cluster, cluster.client() as admin:
+    with Cluster(1, **warm_restart, **disk) as cluster, cluster.client() as admin:
         with cluster.client(key_file=str(cluster.add_tenant("team"))) as kv:
             kv.batch_put({f"k{i}": bytes(1 << 16) for i in range(32)})
         cluster.wait(lambda: figure("disk_blocks") == 32, "all is written")

@@ -389,20 +389,20 @@ def test_it_counts_only_if_etcd_has_its_receipt_or_a_later_one(paths, receipt, k
     fill(paths)
     folders.keep_receipt(paths[1], 7)
     for told in (receipt, 7):
-        with opened(paths, testimony=folders.DiskTrustRecords(told, b"another disk")) as disk:
+        with opened(paths, trust_records=folders.DiskTrustRecords(told, b"another disk")) as disk:
             assert content(disk) == kept
 
 
 def test_denied_access_to_its_records_in_etcd_erases_nothing(paths):
     fill(paths)
-    with opened(paths, testimony=None) as disk:
+    with opened(paths, trust_records=None) as disk:
         assert content(disk) == VALUES, "it has never had access"
     folders.keep_receipt(paths[0], 7)
     with pytest.raises(ConfigError, match=r"denies access to \S+:disk/"):
-        opened(paths, testimony=None, wipe_unfit=True)
-    with opened(paths, testimony=folders.DiskTrustRecords(7)) as disk:
+        opened(paths, trust_records=None, wipe_unfit=True)
+    with opened(paths, trust_records=folders.DiskTrustRecords(7)) as disk:
         assert content(disk) == VALUES
-    with opened(paths, testimony=None, wipe=True) as disk:
+    with opened(paths, trust_records=None, wipe=True) as disk:
         assert not content(disk)
 
 

@@ -220,7 +220,7 @@ async def test_a_short_gap_in_an_answer_that_has_begun_is_not_hedged(
         connection = s.path
         assert connection is not None
         exchange = Exchange(
-            [get(b"k")], monotonic() + seconds(FOREVER_S), lambda _: connection.in_mid_answer
+            [get(b"k")], monotonic() + seconds(FOREVER_S), lambda _: connection.in_mid_response
         )
         (answer,) = await s.driver.carry_out(exchange)
         assert not isinstance(answer, Lost)
@@ -237,7 +237,7 @@ async def test_later_requests_that_a_kernel_takes_do_not_hide_the_silence_of_its
         exchange = Exchange([get(b"k")], monotonic() + seconds(FOREVER_S), None, 100 * MS)
         waiting = asyncio.create_task(s.driver.carry_out(exchange))
         while not waiting.done():
-            connection.tell(Kind.RELEASE, wire.Release([1]))
+            connection.notify(Kind.RELEASE, wire.Release([1]))
             await asyncio.sleep(0.002)
         assert waiting.result() == [Lost("no answer", deadline=True)]
 
@@ -317,7 +317,7 @@ async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -
         go_on.set()
         assert (await s.ask(put(b"v")))[0].kind == Kind.VALUES
         assert s.peer.data.connections == 1
-        await until(lambda: s.path.under_way == 0, "the late answer")  # type: ignore[union-attr]
+        await until(lambda: s.path.in_flight == 0, "the late answer")  # type: ignore[union-attr]
 
 
 @pytest.mark.timed
@@ -521,7 +521,7 @@ async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> No
         assert not mixed
         await s.ready()
         assert (await s.ask(ping()))[0].kind == Kind.PONG
-        await until(lambda: s.path.under_way == 0, "nothing is left")  # type: ignore[union-attr]
+        await until(lambda: s.path.in_flight == 0, "nothing is left")  # type: ignore[union-attr]
 
 
 # -- peers that go, stall, or talk nonsense
@@ -615,7 +615,7 @@ async def test_closing_the_driver_ends_calls_under_way() -> None:
     stay = threading.Event()
     async with setting(lambda peer: stay.wait(20) and None) as s:
         task = asyncio.create_task(s.ask(ping(), put(bytes(MIB))))
-        await until(lambda: s.path.under_way == 2, "the calls")  # type: ignore[union-attr]
+        await until(lambda: s.path.in_flight == 2, "the calls")  # type: ignore[union-attr]
         s.driver.close()
         assert all(isinstance(a, Lost) for a in await task)
         stay.set()

@@ -80,11 +80,11 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """The kinds of the messages that Python sends."""
     sent, transmit = Sent(), DataConnection._transmit
 
-    def noting(self: DataConnection, message: Request, at_once: bool) -> None:
+    def metadata_backup(self: DataConnection, message: Request, at_once: bool) -> None:
         sent.append(message.kind.name)
         transmit(self, message, at_once)
 
-    monkeypatch.setattr(DataConnection, "_transmit", noting)
+    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
     return sent
 
 
@@ -157,7 +157,7 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
 ) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(wire, "Reserve", lambda _, lease=wire.Reserve: lease(2 * MEMORY))
-        for _ in range(lib.P2PKV_WAY_PASSES):
+        for _ in range(lib.P2PKV_PUT_METHOD_PASSES):
             assert kv.put("k", bytes(4 * KIB)) == 1
     assert sent.take() == "RESERVE PUT"
     for _ in range(8):
@@ -270,7 +270,7 @@ async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
     held.go.set()
     with pytest.raises(asyncio.CancelledError):
         await call
-    await until(lambda: not connection_of(akv).under_way, "the abort")
+    await until(lambda: not connection_of(akv).in_flight, "the abort")
     assert (other.get("n"), figure(other, "allocations")) == (None, 0)
     assert await akv.put("n", buffer) == 1
 
@@ -282,7 +282,7 @@ async def test_what_the_node_holds_for_a_call_that_ended_is_given_back(
     for request in (put(bytes(MIB)), Request("", Kind.OPEN, wire.Open([b"warm"]))):
         request.to = akv.locate(["k"])[0].member
         akv._driver.give_up(akv._driver.post(request, lambda _: None))
-        await until(lambda: not connection_of(akv).under_way, "the answers")
+        await until(lambda: not connection_of(akv).in_flight, "the answers")
     assert (sent.take(), figure(other, "allocations")) == ("ALLOC ABORT OPEN RELEASE", 0)
 
 

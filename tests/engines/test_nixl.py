@@ -26,9 +26,9 @@ pytestmark = pytest.mark.timeout(1800)
 
 PAGE = Path(__file__).parents[2] / "docs" / "disaggregated-prefill.md"
 PORTS = "8000", "8100", "8200", "5600", "5601", "29000"
-PROMPT_BLOCKS, ANSWER_BLOCKS = 3, 4
-PROMPT_TOKENS, ANSWER_TOKENS = PROMPT_BLOCKS * BLOCK + 10, ANSWER_BLOCKS * BLOCK
-TURN_BLOCKS = PROMPT_BLOCKS + ANSWER_BLOCKS
+PROMPT_BLOCKS, OUTPUT_BLOCKS = 3, 4
+PROMPT_TOKENS, ANSWER_TOKENS = PROMPT_BLOCKS * BLOCK + 10, OUTPUT_BLOCKS * BLOCK
+TURN_BLOCKS = PROMPT_BLOCKS + OUTPUT_BLOCKS
 LOADED = "vllm:p2pkv_loaded_blocks_total"
 
 
@@ -209,7 +209,7 @@ class TestBesideNixl:
     @pytest.mark.parametrize(
         ("seed", "change", "saved"),
         [
-            (2, unchanged, ANSWER_BLOCKS),
+            (2, unchanged, OUTPUT_BLOCKS),
             (3, of_unknown_origin, 0),
             (4, from_other_weights, 0),
             (5, failing, 0),

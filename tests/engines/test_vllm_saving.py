@@ -72,7 +72,7 @@ def test_a_request_is_looked_up_before_the_scheduler_has_it(llama, cluster):
         add, seen = core.add_request, []
 
         def add_later(request, *arguments):
-            seen.append(core.scheduler.connector._arriving[request].under_way.question.own_tokens)
+            seen.append(core.scheduler.connector._arriving[request].in_flight.question.own_tokens)
             return add(request, *arguments)
 
         core.add_request = add_later
@@ -188,7 +188,7 @@ def test_a_handover_is_saved_only_if_it_has_come_from_the_same_weights(llama, cl
 def test_a_handover_without_a_proof_stops_saves_only_until_it_is_evicted(llama, cluster, tmp_path):
     transfer = members(neighbour("Handover", folder=str(tmp_path)), connector(cluster))
 
-    def saves_answer(system, seed, **changes):
+    def saves_output(system, seed, **changes):
         asked = as_prompt(tokens(system, 100) + tokens(seed, 100))
         _, parameters = with_parameters(prefill, asked, {"do_remote_decode": True}, 1)
         before = stored(cluster)
@@ -197,8 +197,8 @@ def test_a_handover_without_a_proof_stops_saves_only_until_it_is_evicted(llama, 
 
     small = {"num_gpu_blocks_override": 20, "max_model_len": 512}
     with Engine(llama, transfer) as prefill, Engine(llama, transfer, **small) as decode:
-        assert not saves_answer(0, 10, p2pkv_origin=None)
-        assert not saves_answer(0, 11)
-        assert all(saves_answer(system, 12) for system in (1, 2, 3))
-        assert saves_answer(0, 13)
-        assert saves_answer(0, 14)
+        assert not saves_output(0, 10, p2pkv_origin=None)
+        assert not saves_output(0, 11)
+        assert all(saves_output(system, 12) for system in (1, 2, 3))
+        assert saves_output(0, 13)
+        assert saves_output(0, 14)

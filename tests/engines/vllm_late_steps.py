@@ -101,7 +101,7 @@ class Traffic:
         worker = core_of(llm).model_executor.driver_worker.worker
         worker.synchronize_device = gpu.drain
         self._prompts = [self._tokens(150) for _ in range(6)]
-        self._requests, self._under_way = {}, deque()
+        self._requests, self._in_flight = {}, deque()
 
     def _tokens(self, number):
         return self._chance.choices(range(2, 500), k=number)
@@ -134,13 +134,13 @@ class Traffic:
             mock.patch.object(cache, "load", load_or_fail),
             mock.patch.object(LocalValues, "unchanged", some_change),
         ):
-            while wants_more() or scheduler.has_requests() or self._under_way:
+            while wants_more() or scheduler.has_requests() or self._in_flight:
                 if wants_more() and len(scheduler.requests) < 5:
                     self._send()
                 if wanted:
                     self._disturb()
                 self._begin_step()
-                while len(self._under_way) > scheduler.has_requests():
+                while len(self._in_flight) > scheduler.has_requests():
                     self._end_step()
                 self._check_answers()
         pool = scheduler.kv_cache_manager.block_pool
@@ -197,7 +197,7 @@ class Traffic:
         self._stream.put(lambda: sampled.extend(self._model.step(work)))
         take = getattr(hooks, "transfer_results_taker", lambda: None)()  # It is new in 0.35.
         told = hooks.post_forward(step.finished_req_ids)
-        self._under_way.append((step, self._stream.mark(), sampled, told, take))
+        self._in_flight.append((step, self._stream.mark(), sampled, told, take))
 
     def _work(self, step, name, count):
         request, beginning = self._requests[name], None
@@ -211,7 +211,7 @@ class Traffic:
     def _end_step(self):
         from vllm.v1.outputs import ModelRunnerOutput
 
-        step, wait, sampled, told, take = self._under_way.popleft()
+        step, wait, sampled, told, take = self._in_flight.popleft()
         wait()
         names = list(step.num_scheduled_tokens)
         output = {"req_ids": names, "sampled_token_ids": sampled}

@@ -29,7 +29,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *bytes, size_t size) {
     sub.buffer_bytes = call_buffer_bytes(&call, &sub);
     sub.moved = least(size - 1, sub.buffer_bytes);
     sub.buffer = memcpy(malloc(sub.moved), bytes + 1, sub.moved);
-    if (call_read_answer(&call, &sub) > 0) {
+    if (call_read_response(&call, &sub) > 0) {
         uint64_t all = iov[0].iov_len;
         for (size_t i = 0; i < sub.count && call.kind == P2PKV_KIND_GET; i++) {
             assert(items[i].reported <= (items[i].found ? TARGET : 0));

@@ -52,7 +52,7 @@ class DataNode:
         **host: Any,
     ) -> None:
         self.host = Host(arena, limits, **host)
-        self.host.handlers.core.tell_revision(7)
+        self.host.handlers.core.publish_revision(7)
         self.store = self.host.store
         self.set_serving_deadlines()
         self.session = self.host.open_session(b"data", b"1", monotonic())

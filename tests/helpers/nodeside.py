@@ -209,7 +209,7 @@ class Host:
         self.replicas.take_control_message(ControlMessage(B, A, grant=Grant(beacon.sent_ns)), now)
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """Writes that wait for B."""
         return sum(len(r.log) for r in self.replicas.by_bucket.values())
 

@@ -62,12 +62,12 @@ def lookups_of(cache: Cache) -> list[tuple[list[Any], float]]:
     """Returns a list that gets the keys and the deadline of each lookup that this thread sends."""
     sent, exists, thread = [], cache.client.batch_exists, threading.current_thread()
 
-    def noting(keys: Any, *, timeout: float, **options: Any) -> Any:
+    def metadata_backup(keys: Any, *, timeout: float, **options: Any) -> Any:
         if threading.current_thread() is thread:
             sent.append((list(keys), timeout))
         return exists(keys, timeout=timeout, **options)
 
-    cache.client.batch_exists = noting
+    cache.client.batch_exists = metadata_backup
     return sent
 
 

@@ -185,7 +185,7 @@ def test_a_silent_node_makes_an_engine_ask_for_the_ring_only_now_and_then(engine
 
     while client._driver.run(client._ops.context(None).refresh({first: False})):
         pass
-    client.router.revision_heard = client.router.table.revision
+    client.router.revision_seen = client.router.table.revision
     assert not asks({first: False})
     assert asks({first: True})
     assert asks({second: False})

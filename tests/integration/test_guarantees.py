@@ -112,7 +112,7 @@ def test_each_caller_takes_the_way_that_it_is_named_after(
     caller, sent, transmit = callers[str(way)], [], DataConnection._transmit
     shared: set[str] = set()
 
-    def noting(connection: DataConnection, message: Request, at_once: bool) -> None:
+    def metadata_backup(connection: DataConnection, message: Request, at_once: bool) -> None:
         if connection.session.of_client:
             sent.append(message.kind.name)
             if len(getattr(message.body, "keys", ())) > 1:
@@ -125,7 +125,7 @@ def test_each_caller_takes_the_way_that_it_is_named_after(
         return " ".join(dict.fromkeys(sent))
 
     warmed_up(caller, "flat")
-    monkeypatch.setattr(DataConnection, "_transmit", noting)
+    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
     # A call leaves its way now and then: to renew a reservation, or when the node is slow.
     seen = set()
     for _ in range(200):

@@ -74,7 +74,7 @@ def test_a_copy_answers_for_a_stopped_node_whose_late_bytes_go_nowhere(
     cluster["n0"].pause()
     try:
         assert kv.get_into(key, target, timeout=15) == len(value)
-        assert (target, router_of(kv).absences) == (value, {})
+        assert (target, router_of(kv).failing_nodes) == (value, {})
         target[:] = bytes(len(value))
     finally:
         cluster["n0"].resume()

@@ -70,7 +70,7 @@ class Engine:
         tracked = RequestState(Request(os.urandom(8).hex(), tokens, block_hashes=names, **fields))
         tracked.hinted_tokens = hinted * BLOCK
         self.matcher.look_ahead(tracked, clock.monotonic(), own * BLOCK, is_due=True)
-        return tracked.lookups.under_way
+        return tracked.lookups.in_flight
 
     def find(self, names, own=0, **fields):
         found = self.begin(names, own, **fields)

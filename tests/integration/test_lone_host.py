@@ -166,8 +166,8 @@ def test_a_restarted_engine_finds_its_hosts_blocks_without_their_entries(lone):
         def hits_all_without_asking_the_absent():
             served = [again.serve([*p, bytes(16)], saves=False) for p in PROMPTS]
             assert not any(each.wrong for each in served)
-            away = {peer and peer.node for peer in again.cache.calls.health.away}
-            return away == {"b", "c"} and all(len(each.loaded) == 40 for each in served)
+            unavailable = {peer and peer.node for peer in again.cache.calls.health.unavailable}
+            return unavailable == {"b", "c"} and all(len(each.loaded) == 40 for each in served)
 
         wait_for(hits_all_without_asking_the_absent, "the engine misses")
 
@@ -186,7 +186,7 @@ def test_second_copies_hit_without_their_primary_also_while_records_are_provisio
 
         def only_b_fails():
             assert not any(cache.exists(missing))
-            return [peer.node for peer in cache.calls.health.away] == ["b"]
+            return [peer.node for peer in cache.calls.health.unavailable] == ["b"]
 
         wait_for(only_b_fails, "b is still asked")
         cache.config = PATIENT

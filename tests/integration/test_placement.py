@@ -233,7 +233,7 @@ def test_a_remote_hit_is_found_beside_a_silent_node(cluster, engine, paused):
 def test_a_node_that_sends_no_reports_is_not_asked_and_then_probed(cluster, engine, paused):
     a = engine(cluster, "a", cache={"probe_timeout_s": 0.2})
     paused("b")
-    is_away = lambda: [peer.node for peer in a.cache.calls.health.away] == ["b"]  # noqa: E731
+    is_away = lambda: [peer.node for peer in a.cache.calls.health.unavailable] == ["b"]  # noqa: E731
     wait_for(lambda: a.cache.survey.ask() or is_away(), "it is away")
     cluster["b"].resume()
     wait_for(lambda: not a.cache.failing_nodes, "a probe finds it")

@@ -190,7 +190,7 @@ def test_the_next_program_adopts_what_was_kept(
     fill(cluster)
     assert end(program) == code
     with NodeThread(msgspec.structs.replace(config, on_stop="drain")) as node:
-        assert node.node._resources.keeping.adopted
+        assert node.node._resources.warm_restart.adopted
         assert node.client(timeout=30).batch_get(list(VALUES)) == list(VALUES.values())
 
 

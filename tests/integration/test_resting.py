@@ -23,8 +23,10 @@ async def test_a_resting_node_takes_over_from_one_that_stops(etcd: EtcdCluster) 
             await asyncio.to_thread(cluster.wait_copied)
             kv, values = node.client(timeout=30), {f"k{i}": b"%d" % i for i in range(64)}
             await kv.batch_put(values)
-            await asyncio.to_thread(cluster.wait, lambda: not node._rhythm.idle, "it is in use")
-            await asyncio.to_thread(cluster.wait, lambda: node._rhythm.resting, "it rests")
+            await asyncio.to_thread(
+                cluster.wait, lambda: not node._timer_coalescer.idle, "it is in use"
+            )
+            await asyncio.to_thread(cluster.wait, lambda: node._timer_coalescer.resting, "it rests")
             peer.pause()
             await asyncio.to_thread(cluster.wait, lambda: not cluster.owned("n0"), "taken over")
             assert await kv.batch_get(list(values)) == list(values.values())
@@ -40,7 +42,7 @@ async def test_readers_in_shared_memory_are_use(etcd: EtcdCluster) -> None:
                 kv.put("k", b"v")
                 published = kv._ops.router.published
                 cluster.wait(lambda: kv.get("k") and published.reader, "the index is mapped")
-                cluster.wait(lambda: node._rhythm.resting, "it rests")
-                cluster.wait(lambda: kv.get("k") and not node._rhythm.idle, "it wakes")
+                cluster.wait(lambda: node._timer_coalescer.resting, "it rests")
+                cluster.wait(lambda: kv.get("k") and not node._timer_coalescer.idle, "it wakes")
 
         await asyncio.to_thread(read)

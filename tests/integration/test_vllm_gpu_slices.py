@@ -66,13 +66,13 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """Lists the requests about allocations, each with its number of blocks."""
     sent, transmit = [], DataConnection._transmit
 
-    def noting(connection: DataConnection, message: Request, at_once: bool) -> None:
+    def metadata_backup(connection: DataConnection, message: Request, at_once: bool) -> None:
         if message.kind in (Kind.ALLOC, Kind.COMMIT, Kind.ABORT):
             values = message.body.keys if message.kind == Kind.ALLOC else message.body.ids
             sent.append((message.kind.name, len(values) // SHARDS))
         transmit(connection, message, at_once)
 
-    monkeypatch.setattr(DataConnection, "_transmit", noting)
+    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
     return sent
 
 
@@ -204,11 +204,14 @@ def test_a_kernel_that_outlasts_the_timeout_fails_a_slice_only_if_the_node_stall
 def test_no_kernel_is_launched_for_the_first_time_after_startup(cache: Cache) -> None:
     launched, dispatch = set[str](), FakeTorchGpu.dispatch
 
-    def noting(shim: FakeTorchGpu, call: Any, *arguments: Any, **options: Any) -> Any:
+    def metadata_backup(shim: FakeTorchGpu, call: Any, *arguments: Any, **options: Any) -> Any:
         launched.add(call.__name__)
         return dispatch(shim, call, *arguments, **options)
 
-    with mock.patch.object(FakeTorchGpu, "dispatch", noting), a_rank(cache, checks=True) as rank:
+    with (
+        mock.patch.object(FakeTorchGpu, "dispatch", metadata_backup),
+        a_rank(cache, checks=True) as rank,
+    ):
         at_startup = launched | _VIEWS
         rank.spoil(BLOCKS - 1)
         rank.save()

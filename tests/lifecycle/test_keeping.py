@@ -52,12 +52,14 @@ class Life(Keyed):
         if etcd := limits.pop("etcd", None):
             fields["etcd"] = {"endpoints": [f"http://127.0.0.1:{etcd.getsockname()[1]}"]}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping = WarmRestart(config, cluster_id, is_first_start=limits.pop("is_first", True))
+        self.warm_restart = WarmRestart(
+            config, cluster_id, is_first_start=limits.pop("is_first", True)
+        )
         self.boot = boot
-        self.arena = self.keeping.open_arena(Receipt(receipt))
+        self.arena = self.warm_restart.open_arena(Receipt(receipt))
         limits.setdefault("metadata_limit_bytes", MIB)
-        with ExitStack() as failing, self.keeping.earlier() as earlier:
-            failing.callback(self.keeping.close)
+        with ExitStack() as failing, self.warm_restart.earlier() as earlier:
+            failing.callback(self.warm_restart.close)
             self.store = Store(
                 self.arena,
                 bucket_count=1,
@@ -66,7 +68,7 @@ class Life(Keyed):
                 **limits,
             )
             failing.pop_all()
-        self.keeping.log_adoption(self.store)
+        self.warm_restart.log_adoption(self.store)
         self.store.validate()
         self.buckets, self.now = 1, clock.monotonic()
 
@@ -77,14 +79,14 @@ class Life(Keyed):
         return self
 
     def stop(self):
-        self.keeping.freeze(self.store, self.boot)
+        self.warm_restart.freeze(self.store, self.boot)
         self.store.validate()
-        self.keeping.list_values(self.store, 9)
+        self.warm_restart.list_values(self.store, 9)
         self.close()
 
     def close(self):
         self.store.close()
-        self.keeping.close()
+        self.warm_restart.close()
 
     def map_as_client(self):
         with self.arena.path.open("r+b") as file:
@@ -367,7 +369,7 @@ def test_an_heir_that_stops_before_it_hears_of_its_bucket_passes_it_on(start, bo
     third = start()
     third.store.dormant.recovery.confirm_succession(0, Succession(boot, epoch=2, generation=2))
     assert third.serve(3).missing(KEYS) == ([] if inherits else KEYS)
-    assert ("gone on without it" in third.keeping.why_empty(third.store)) != inherits
+    assert ("gone on without it" in third.warm_restart.why_empty(third.store)) != inherits
 
 
 def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypatch):
@@ -376,13 +378,13 @@ def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypa
     first.fill(KEYS)
     with first.map_as_client() as mapping:
         lent, before = slice(8 * KIB, 12 * KIB), bytes(mapping)
-        first.keeping._lent.add([(lent.start, 4 * KIB)], first.boot)
+        first.warm_restart._lent.add([(lent.start, 4 * KIB)], first.boot)
         first.arena.path.unlink()
         first.stop()
         assert mapping[lent] == before[lent]
         assert not any(mapping[: lent.start] + mapping[lent.stop :])
         second = start().serve(2)
-        assert (second.missing(KEYS), second.keeping.lent_bytes) == ([], 0)
+        assert (second.missing(KEYS), second.warm_restart.lent_bytes) == ([], 0)
 
 
 def test_a_removed_file_that_cannot_be_moved_leaves_nothing(start, monkeypatch, caplog):
@@ -392,7 +394,7 @@ def test_a_removed_file_that_cannot_be_moved_leaves_nothing(start, monkeypatch, 
     first.stop()
     assert "could not be kept" in caplog.text
     assert not [*Path("/dev/shm").glob(f"p2pkv-n-{os.getpid()}-*")]
-    assert not first.keeping.path.exists()
+    assert not first.warm_restart.path.exists()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be two users")
@@ -401,9 +403,9 @@ def test_a_new_user_keeps_its_memory_beside_that_of_the_former(start, cluster):
     os.seteuid(12345)
     try:
         second = start().serve(2)
-        second.keeping.look_at_files()
-        assert second.keeping.stranded_bytes >= MEMORY
-        assert "not a file of this user" in second.keeping.why_empty(second.store)
+        second.warm_restart.look_at_files()
+        assert second.warm_restart.stranded_bytes >= MEMORY
+        assert "not a file of this user" in second.warm_restart.why_empty(second.store)
         second.fill(KEYS)
         second.stop()
         assert [f.node_id for f in kept_memory.find_all() if f.cluster == cluster] == ["n", "n"]
@@ -428,8 +430,8 @@ def test_clusters_of_one_name_each_keep_their_memory(start):
     for name in "bca":
         life = start(cluster_id=name, is_first=False).serve(2)
         assert not life.missing([name.encode()])
-        life.keeping.look_at_files()
-        assert life.keeping.stranded_bytes < MEMORY
+        life.warm_restart.look_at_files()
+        assert life.warm_restart.stranded_bytes < MEMORY
 
 
 @pytest.mark.parametrize("other", ["live", "deleted", "deleted later", "too large"])
@@ -445,7 +447,7 @@ def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(start, monk
         if other == "too large":
             monkeypatch.setattr("p2pkv.lifecycle.other_clusters.headroom", lambda: 0)
         start(cluster_id="new", is_first=other != "deleted later")
-        assert first.keeping.path.exists() == (other == "live")
+        assert first.warm_restart.path.exists() == (other == "live")
 
 
 # -- what is not
@@ -471,13 +473,13 @@ def test_values_do_not_count_in_another_history_of_etcd(start):
 def test_memory_that_cannot_be_trusted_is_freed_with_its_reason(start, caplog, change, why):
     stopped_full(start)
     second = start(**change)
-    assert (second.stats.dormant, second.keeping.path.exists()) == (0, False)
+    assert (second.stats.dormant, second.warm_restart.path.exists()) == (0, False)
     assert why in caplog.text
 
 
 def test_a_crash_after_an_adoption_leaves_nothing_to_adopt(start):
     stopped_full(start)
-    assert not start().keeping.path.exists()
+    assert not start().warm_restart.path.exists()
     assert start().stats.dormant == 0
 
 
@@ -552,13 +554,13 @@ def test_a_reservation_stays_unused_while_its_client_has_the_memory_mapped(start
         life = start().serve(epoch)
         life.fill(KEYS)
         client[reserved.start : reserved.start + reserved.size] = b"\xff" * reserved.size
-        life.keeping.release_returned(life.store)
+        life.warm_restart.release_returned(life.store)
         assert len(life.missing(KEYS)) == 2
-        assert life.keeping.lent_bytes == 8 * KIB
+        assert life.warm_restart.lent_bytes == 8 * KIB
         if epoch == 2:
             life.stop()
     client.close()
-    life.keeping.release_returned(life.store)
+    life.warm_restart.release_returned(life.store)
     life.fill(life.missing(KEYS))
     assert not life.missing(KEYS)
 
@@ -582,8 +584,8 @@ def test_what_a_client_without_locks_was_lent_is_never_reused(start):
     first.stop()
     start(memory=MIB).serve(2).stop()
     third = start(memory=MIB)
-    third.keeping.release_returned(third.store)
-    assert third.keeping.lent_bytes == 8 * KIB
+    third.warm_restart.release_returned(third.store)
+    assert third.warm_restart.lent_bytes == 8 * KIB
 
 
 @pytest.mark.parametrize("viewed", [slice(3, None, 8), slice(4, None, 7)])
@@ -602,7 +604,7 @@ def test_views_cost_no_value_when_a_lowered_limit_is_raised_again(start, viewed)
         assert third.missing(KEYS) == missing
         third.fill(named(range(2 * PAGES), "new"))
         assert all(client[o.offset : o.offset + PAGE] == value_of(o.key, PAGE) for o in views)
-    third.keeping.release_returned(third.store)
+    third.warm_restart.release_returned(third.store)
     third.fill(KEYS)
     assert not third.missing(KEYS)
 
@@ -613,10 +615,10 @@ def test_the_earlier_index_stays_readable_until_its_clients_have_gone(start):
     head = os.pread(first.arena.fd, 16, at)
     first.stop()
     second = start(memory=2 * MEMORY)
-    second.keeping.release_returned(second.store)
+    second.warm_restart.release_returned(second.store)
     assert os.pread(second.arena.fd, 16, at) == head != bytes(16)
     client.close()
-    second.keeping.release_returned(second.store)
+    second.warm_restart.release_returned(second.store)
     assert os.pread(second.arena.fd, 16, at) == bytes(16)
 
 

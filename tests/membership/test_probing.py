@@ -55,28 +55,28 @@ def test_without_others_there_is_no_target(roster: Roster) -> None:
 
 
 def test_probes_and_relays_are_due_at_their_times() -> None:
-    under_way = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
-    assert under_way.next_due_ns() is None
+    in_flight = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
+    assert in_flight.next_due_ns() is None
     a, b = OTHERS[:2]
     probe = PendingPing(a, indirect_ns=50, ends_ns=100)
-    seq = under_way.begin(probe)
-    relay_seq = under_way.relay(Relay(b, 9, 70))
-    assert under_way.is_probed(a)
-    assert not under_way.is_probed(b)
-    assert under_way.next_due_ns() == 50
-    assert under_way.due(49) == ([], [])
-    assert under_way.due(50) == ([(seq, probe)], [])
+    seq = in_flight.begin(probe)
+    relay_seq = in_flight.relay(Relay(b, 9, 70))
+    assert in_flight.is_probed(a)
+    assert not in_flight.is_probed(b)
+    assert in_flight.next_due_ns() == 50
+    assert in_flight.due(49) == ([], [])
+    assert in_flight.due(50) == ([(seq, probe)], [])
     probe.indirect_ns = None
-    probes, relays = under_way.due(70)
+    probes, relays = in_flight.due(70)
     assert probes == []
     assert [(s, relay.asker, relay.seq) for s, relay in relays] == [(relay_seq, b, 9)]
-    assert under_way.due(100)[0] == [(seq, probe)]
-    under_way.abandon()
-    assert under_way.next_due_ns() is None
+    assert in_flight.due(100)[0] == [(seq, probe)]
+    in_flight.abandon()
+    assert in_flight.next_due_ns() is None
 
 
 def test_only_so_many_probes_are_made_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probing, "RELAYS_MAX", 2)
-    under_way = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
-    numbers = [under_way.relay(Relay(OTHERS[0], i, 70)) for i in range(3)]
+    in_flight = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
+    numbers = [in_flight.relay(Relay(OTHERS[0], i, 70)) for i in range(3)]
     assert numbers == [1, 2, None]

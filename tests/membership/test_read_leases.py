@@ -31,7 +31,7 @@ def test_a_grant_counts_from_the_sending_of_the_beacon(leases: ReadLeases) -> No
     beacon = leases.beacon(PEER, {1: 4}, NOW)
     assert leases.take_grant(PEER, Grant(beacon.sent_ns))
     assert leases.held_until(PEER, 1, 4) == NOW + LEASE_NS
-    assert leases.heard_ns(PEER) == NOW
+    assert leases.last_seen_ns(PEER) == NOW
 
 
 @pytest.mark.parametrize(("bucket", "epoch"), [(1, 3), (1, 5), (2, 4)])
@@ -63,7 +63,7 @@ def test_a_grant_that_nobody_asked_for_counts_for_nothing(leases: ReadLeases) ->
     leases.beacon(PEER, {1: 4}, NOW)
     assert not leases.take_grant(PEER, Grant(NOW + 1))
     assert not leases.take_grant(OTHER, Grant(NOW))
-    assert leases.heard_ns(OTHER) < 0
+    assert leases.last_seen_ns(OTHER) < 0
 
 
 def test_only_the_last_beacons_are_remembered(leases: ReadLeases) -> None:

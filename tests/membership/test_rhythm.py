@@ -15,41 +15,41 @@ HOUR_S = 3600
 @pytest.mark.parametrize("cause", ["time", "wake", "client"])
 async def test_a_pause_at_rest_is_stretched_until_something_happens(cause: str) -> None:
     requests = 0
-    rhythm = TimerCoalescer(HOUR_S, lambda: requests)
+    timer_coalescer = TimerCoalescer(HOUR_S, lambda: requests)
     for _ in range(IDLE_BEATS + 1):
-        assert not rhythm.idle
-        rhythm.beat()
-    pause, cancelled = (asyncio.create_task(rhythm.pause(1, 3 * HOUR_S)) for _ in range(2))
+        assert not timer_coalescer.idle
+        timer_coalescer.beat()
+    pause, cancelled = (asyncio.create_task(timer_coalescer.pause(1, 3 * HOUR_S)) for _ in range(2))
     await asyncio.sleep(0)
     cancelled.cancel()
-    rhythm.beat()
+    timer_coalescer.beat()
     await asyncio.sleep(0)
     assert not pause.done()
 
     requests += cause == "client"
-    rhythm.beat()
+    timer_coalescer.beat()
     if cause == "time":
-        rhythm.beat()
+        timer_coalescer.beat()
     elif cause == "wake":
-        rhythm.wake()
+        timer_coalescer.wake()
     await asyncio.sleep(0)
     assert pause.done()
-    assert (rhythm.idle, rhythm.resting) == (cause != "client", cause == "time")
+    assert (timer_coalescer.idle, timer_coalescer.resting) == (cause != "client", cause == "time")
 
 
 async def test_a_nap_outlasts_the_requests_of_clients_and_ends_with_a_wake() -> None:
-    rhythm = TimerCoalescer(HOUR_S, object)  # The usage differs at each beat.
-    nap = asyncio.create_task(rhythm.nap(HOUR_S))
+    timer_coalescer = TimerCoalescer(HOUR_S, object)  # The usage differs at each beat.
+    nap = asyncio.create_task(timer_coalescer.nap(HOUR_S))
     for _ in range(IDLE_BEATS + 1):
         await asyncio.sleep(0)
-        rhythm.beat()
-    assert rhythm.undisturbed
+        timer_coalescer.beat()
+    assert timer_coalescer.undisturbed
     assert not nap.done()
 
-    rhythm.wake()
+    timer_coalescer.wake()
     await asyncio.sleep(0)
     assert nap.done()
-    assert not rhythm.undisturbed
+    assert not timer_coalescer.undisturbed
 
 
 async def test_naps_that_begin_at_different_times_end_together() -> None:
@@ -65,8 +65,8 @@ async def test_naps_that_begin_at_different_times_end_together() -> None:
 
     ends: list[float] = []
     timers = Timers()
-    rhythm = TimerCoalescer(HOUR_S, object, timers)
+    timer_coalescer = TimerCoalescer(HOUR_S, object, timers)
     for now, seconds in ((7.003, 0.5), (7.27, 0.25), (7.401, 0.1), (7.5, 0.02)):
         timers.now = now
-        await rhythm.nap(seconds)
+        await timer_coalescer.nap(seconds)
     assert ends == pytest.approx([7.5, 7.5, 7.5, 7.52])  # A short one is left as it is.

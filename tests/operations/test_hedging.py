@@ -134,7 +134,7 @@ def test_at_most_two_percent_more_requests(desk: Desk, of_copies: Any, pause_s: 
                 script.answer(values(b"v", b"v"))
         assert script.pass_time(pause_s).result == [b"v", b"v"]
     assert 2030 < requests <= 2040 + 1, "the last call may be in debt"
-    assert not desk.router.absences, "slow is not dead"
+    assert not desk.router.failing_nodes, "slow is not dead"
 
 
 def test_no_copy_is_asked_by_a_ring_older_than_a_delete(desk: Desk) -> None:

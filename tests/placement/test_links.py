@@ -257,34 +257,34 @@ def record_on(in_sync: tuple[NodeId, ...], assigned: tuple[NodeId, ...]) -> Buck
 
 
 def detours_of(view: View, after_ns: int) -> PartitionAvoidance:
-    detours = PartitionAvoidance(delay_ns=10)
-    detours.adopt(view, 0)
-    detours.adopt(view, after_ns)
-    return detours
+    avoidance = PartitionAvoidance(delay_ns=10)
+    avoidance.adopt(view, 0)
+    avoidance.adopt(view, after_ns)
+    return avoidance
 
 
 @pytest.mark.parametrize(("after_ns", "wanted"), [(9, (A, B)), (10, (A, D))])
 def test_a_copy_is_waited_for_and_then_made_on_another_host(after_ns: int, wanted: Pair) -> None:
     view = view_of(NODES, [(B, A)])
     view.nodes[A] = view.nodes[C] = NodeRecord(boot=BOOT, control=(), host="one")
-    detours, record = detours_of(view, after_ns), record_on((A,), (A, B))
-    assert {detours.around(BucketId(b), record, (A, B), NODES) for b in range(16)} == {wanted}
+    avoidance, record = detours_of(view, after_ns), record_on((A,), (A, B))
+    assert {avoidance.around(BucketId(b), record, (A, B), NODES) for b in range(16)} == {wanted}
 
 
 def test_no_bucket_starts_on_a_node_that_is_cut_off() -> None:
-    detours = detours_of(view_of("abc", [(A, C), (B, C)]), 0)
-    assert detours.around(BucketId(0), None, (C, A), (A, B, C)) == (A, B)
+    avoidance = detours_of(view_of("abc", [(A, C), (B, C)]), 0)
+    assert avoidance.around(BucketId(0), None, (C, A), (A, B, C)) == (A, B)
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
 def test_each_detour_comes_to_rest_with_all_copies_and_crosses_no_broken_link(copies: int) -> None:
     for broken in networks():
-        detours = detours_of(view_of(NODES, broken), 10)
+        avoidance = detours_of(view_of(NODES, broken), 10)
         for planned in permutations(NODES, copies):
             way = [NODES[:copies]]
             for _ in range(5):
                 here = way[-1]
-                way.append(detours.around(BucketId(0), record_on(here, here), planned, NODES))
+                way.append(avoidance.around(BucketId(0), record_on(here, here), planned, NODES))
                 crossed = set(combinations(sorted({here[0], *way[-1]}), 2)).intersection(broken)
                 assert way[-1] == here or not crossed
                 assert len(way[-1]) == copies

@@ -96,9 +96,9 @@ class Compared(Cluster):
             await task
             self.tick()
 
-    def tell_dropped(self) -> None:
+    def report_dropped(self) -> None:
         for side in self.sides.values():
-            asyncio.run(side.tell_dropped())
+            asyncio.run(side.report_dropped())
 
 
 @pytest.fixture
@@ -377,7 +377,7 @@ def test_no_more_is_remembered_of_what_was_given_up_than_so_much(
 def test_what_was_corrupt_at_a_copy_is_told_and_mended(cluster: Compared) -> None:
     b = cluster[B]
     find_corrupt(b, K)
-    cluster.tell_dropped()
+    cluster.report_dropped()
     assert cluster.sides[A].missing == 1
     side = cluster.compare(rounds=2)
     assert (side.missing, side.resent_total) == (0, 1)
@@ -476,7 +476,7 @@ def test_copies_that_are_given_up_are_counted_at_the_primary(tight: Compared) ->
     tight.settle()
     lacking = len(a.content().keys() - b.content().keys())
     assert lacking > 5
-    tight.tell_dropped()
+    tight.report_dropped()
     assert tight.sides[A].missing == lacking
     side = tight.compare()
     assert side.missing == lacking, "comparing finds the same"

@@ -111,12 +111,12 @@ async def test_all_copies_that_are_asked_for_are_made_side_by_side(setting: Sett
 
     def watch(body: wire.Snapshot) -> None:
         nonlocal most
-        most = max(most, setting.copier.under_way)
+        most = max(most, setting.copier.in_flight)
 
     setting.before = watch
     await setting.make(copies)
     assert most > 1
-    assert (setting.copier.under_way, setting.woken) == (0, BUCKETS)
+    assert (setting.copier.in_flight, setting.woken) == (0, BUCKETS)
     assert (setting.copier.copied_total, setting.copier.failed_total) == (BUCKETS, 0)
     assert setting.copier.copied_bytes_total == BUCKETS * 20_000
     setting.check()

@@ -110,7 +110,7 @@ def test_a_copy_under_way_that_leads_nowhere_is_dropped(
     learner.plan(*assigned, **fields)
     assert learner.takes(seq=1, last=True, revision=revision) is CONFLICT
     learner.learning.reap(learner.cluster.now)
-    assert not learner.learning.under_way
+    assert not learner.learning.in_flight
     assert K not in learner.node.store.buckets
     assert learner.node.store.stats().used_bytes == 0
 
@@ -128,7 +128,7 @@ def test_only_the_primary_may_teach(learner: Learner) -> None:
     assert learner.takes(source=C) is NOT_PRIMARY
     assert learner.takes(epoch=2) is NOT_PRIMARY
     assert learner.takes(bucket=3) is NOT_PRIMARY
-    assert not learner.learning.under_way
+    assert not learner.learning.in_flight
     assert learner.takes() is OK
 
 

@@ -200,7 +200,7 @@ def test_reads_stop_when_the_newest_rival_has_not_granted_even_if_others_have() 
     cluster.tick("ab", 0)
     cluster.carry_out(a.proposal())  # etcd has it; the answer is on its way
     cluster.now = granted + LEASE_NS + MILLISECOND_NS
-    assert b.me in a.replica.rivals()
+    assert b.me in a.replica.candidates()
     assert not a.serves
 
 
@@ -239,11 +239,11 @@ def test_what_may_be_read_without_asking_ends_with_grants_or_with_the_fence() ->
     alone, pair = Cluster("ab"), Cluster("ab")
     fence_ns = alone.now + 7
     first = alone.start("a").replicas
-    assert not first.has_rivals(BUCKET)
-    assert not first.has_rivals(BUCKET + 1)
+    assert not first.has_backups(BUCKET)
+    assert not first.has_backups(BUCKET + 1)
     assert first.served_until(fence_ns, 8)[BUCKET] == fence_ns
     second = pair.start("a", "b").replicas
-    assert second.has_rivals(BUCKET)
+    assert second.has_backups(BUCKET)
     assert second.served_until(fence_ns, 8)[BUCKET] == pair.now + LEASE_NS
     assert second.served_until(fence_ns, 8)[0] == 0
 

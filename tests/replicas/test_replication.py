@@ -388,7 +388,7 @@ def test_without_etcd_nothing_is_handed_over(pair: Cluster) -> None:
     a = pair["a"]
     pair.set_record(assigned=("b", "a"))
     a.learns_record()
-    a.replicas.tick(pair.now + BEACON_NS, etcd_answers=False)
+    a.replicas.tick(pair.now + BEACON_NS, etcd_responds=False)
     assert a.serves
 
 

@@ -624,11 +624,11 @@ def test_below_min_in_sync_writes_are_refused_and_those_under_way_are_told_so() 
         put = a.put(K, value=b"1")
         cluster.replicate()
         cluster.cut_off = {B}
-        under_way = a.put(K, value=b"2")
+        in_flight = a.put(K, value=b"2")
         deleted = a.delete(K)
-        cluster.run_until(lambda: not under_way.pending)
+        cluster.run_until(lambda: not in_flight.pending)
         assert put.copies == [2]
-        assert under_way.statuses == deleted.statuses == [Status.NOT_ENOUGH_REPLICAS]
+        assert in_flight.statuses == deleted.statuses == [Status.NOT_ENOUGH_REPLICAS]
         refused = a.put(L)
         assert refused.statuses == [Status.NOT_ENOUGH_REPLICAS]
         assert a.delete(L).statuses == [Status.NOT_ENOUGH_REPLICAS]

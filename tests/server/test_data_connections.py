@@ -623,7 +623,7 @@ def acknowledge(node: DataNode) -> None:
 async def test_a_put_under_way_when_the_bucket_is_lost_is_indeterminate(shared: DataNode) -> None:
     async with Greeted(shared) as raw:
         await raw.send(put_of(b"k", b"1", 5))
-        await until(lambda: shared.host.under_way, "the put is under way")
+        await until(lambda: shared.host.in_flight, "the put is under way")
         lost = {BucketId(b): owned(B, epoch=3, revision=3) for b in range(shared.host.BUCKETS)}
         shared.host.replicas.adopt(lost, monotonic())
         shared.server.flush()
@@ -656,7 +656,7 @@ async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(
 ) -> None:
     async with Greeted(shared) as first, Greeted(shared) as second:
         await first.send(put_of(b"k", b"1", 5))
-        await until(lambda: shared.host.under_way, "the put is under way")
+        await until(lambda: shared.host.in_flight, "the put is under way")
         await second.send(put_of(b"k", b"1", 5))
         await second.ask(Kind.PING, 6, wire.Empty())
         acknowledge(shared)
@@ -673,7 +673,7 @@ async def test_a_connection_that_is_gone_before_the_answer_does_no_harm(
 ) -> None:
     async with Greeted(shared) as raw:
         await raw.send(put_of(b"k", b"1", 5))
-        await until(lambda: shared.host.under_way, "the put is under way")
+        await until(lambda: shared.host.in_flight, "the put is under way")
         if reset:
             linger = struct.pack("ii", 1, 0)
             raw.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
@@ -688,7 +688,7 @@ async def test_a_connection_that_is_gone_before_the_answer_does_no_harm(
 async def test_a_late_answer_to_who_does_not_read_waits_in_its_turn(shared: DataNode) -> None:
     async with Greeted(shared, receive_buffer=64 * KIB) as raw:
         await raw.send(put_of(b"large", bytes(512 * KIB), 4))
-        await until(lambda: shared.host.under_way, "the put is under way")
+        await until(lambda: shared.host.in_flight, "the put is under way")
         acknowledge(shared)
         await raw.receive()
         await raw.send(put_of(b"k", b"1", 5))

@@ -208,7 +208,7 @@ def test_of_a_bucket_with_copies_the_answer_waits_for_them(client: Client, host:
     client.lease()
     run = client.served.run
     run(client.raw.send(message(Kind.FILLED, 99, 0, client.filled({key: b"1"}), 0)))
-    run(until(lambda: host.under_way, "it is in the log"))
+    run(until(lambda: host.in_flight, "it is in the log"))
     host.acknowledge(monotonic())
     body = run(client.raw.receive())[0].body
     assert (list(body.copies), body.room[1]) == ([2], ROOM)

@@ -120,7 +120,7 @@ async def test_a_commit_waits_for_the_copies_and_a_second_put_reports_them(node,
     node.set_serving_deadlines()
     values = dict.fromkeys(node.host.keys_in(1, 2), b"value")
     await writer.start(Kind.COMMIT, wire.Commit((await writer.fill(values, ONCE)).ids, True))
-    await until(lambda: node.host.under_way == 2, "the writes are in the log")
+    await until(lambda: node.host.in_flight == 2, "the writes are in the log")
     assert not any(map(node.host.find, values))
     node.host.acknowledge(monotonic())
     node.server.flush()

@@ -65,13 +65,13 @@ def first_end(transfers_at, tenants=BOTH):
     """
     guard, ended = AccessGuard(KeyFile()), []
     guard.tenants = tenants
-    holdings = HeldMemoryQuota(guard, 100, 30 * S)
+    held_memory = HeldMemoryQuota(guard, 100, 30 * S)
     for second in range(200):
         transfers = [
             Held(slot, size, (second - age) * S, lambda slot=slot: ended.append(slot))
             for slot, size, age in transfers_at(second)
         ]
-        holdings.enforce(transfers, second * S)
+        held_memory.enforce(transfers, second * S)
         if ended:
             return second, ended
     return None
@@ -211,16 +211,16 @@ async def test_an_allocation_in_shared_memory_counts_beyond_its_deadline(slow):
 
 @pytest.mark.parametrize("end", ["commit", "close"])
 async def test_shared_extents_count_across_connections_until_they_end(slow, end):
-    path, holdings = slow.connect(), slow.sessions.holdings
+    path, held_memory = slow.connect(), slow.sessions.held_memory
     await slow.put(path, KEYS[0])
-    before = holdings.bytes_left(SLOW)
+    before = held_memory.bytes_left(SLOW)
     alloc = wire.Alloc(KEYS[:4], [SIZE] * 4, wire.PutOptions(if_absent=True), shared=True)
     ids = (await slow.ask(path, Kind.ALLOC, alloc)).ids
-    assert holdings.bytes_left(SLOW) == before - weight_of(3 * SIZE, 3)
+    assert held_memory.bytes_left(SLOW) == before - weight_of(3 * SIZE, 3)
     assert (await slow.ask(slow.connect(), Kind.ALLOC, alloc)).fault == Fault.NOT_READY
     if end == "commit":
         assert not (await slow.ask(path, Kind.COMMIT, wire.Commit(ids[1:], True))).statuses
         assert slow.node.natively(Kind.COMMIT) == 1
     else:
         path.sock.close()
-    await until(lambda: holdings.bytes_left(SLOW) == before, "the tenant holds nothing")
+    await until(lambda: held_memory.bytes_left(SLOW) == before, "the tenant holds nothing")

@@ -43,9 +43,9 @@ class Host:
     def start_node(self, memory=MEMORY, node_id="n"):
         fields = {"cluster": self.cluster, "node_id": node_id, "on_stop": "keep", "prefault": True}
         config = msgspec.structs.replace(build(NodeConfig, fields), memory_limit_bytes=memory)
-        self.keeping, self.boot = WarmRestart(config, "id"), self.boot + 1
-        self.arena = self.keeping.open_arena(None)
-        with self.keeping.earlier() as earlier:
+        self.warm_restart, self.boot = WarmRestart(config, "id"), self.boot + 1
+        self.arena = self.warm_restart.open_arena(None)
+        with self.warm_restart.earlier() as earlier:
             limits = {"bucket_count": 1, "metadata_limit_bytes": MEMORY}
             self.store = Store(
                 self.arena, earlier=earlier, lineage=lambda: Lineage("", 0), **limits
@@ -53,10 +53,10 @@ class Host:
 
     def stop_node(self, keeps=True):
         if keeps:
-            self.keeping.freeze(self.store, self.boot)
-            self.keeping.list_values(self.store, 0)
+            self.warm_restart.freeze(self.store, self.boot)
+            self.warm_restart.list_values(self.store, 0)
         self.store.close()
-        self.keeping.close()
+        self.warm_restart.close()
         self.mappings.clear()
 
     def connect(self):
@@ -175,7 +175,7 @@ def test_values_that_have_moved_out_of_a_removed_file_are_registered_again(host)
     host.stop_node()
     host.start_node()
     host.connect()
-    assert host.keeping.adopted
+    assert host.warm_restart.adopted
     assert host.work() == (STEPS, STEPS)
 
 
@@ -203,7 +203,7 @@ def test_a_sleeping_engine_holds_kept_memory_until_that_is_freed(host):
     host.rank.stop()
     host.stop_node()
     assert host.gpu.registered_bytes == MEMORY
-    kept_memory.free(host.keeping.path)
+    kept_memory.free(host.warm_restart.path)
 
     def is_mapped():
         with open("/proc/self/maps") as maps:

@@ -35,13 +35,13 @@ def values(number: int, *each: bytes) -> bytes:
 
 
 def feed(connection: ClientConnection, data: bytes, step: int = 1 << 30) -> dict[int, Reply]:
-    answers, rest = dict(iter(connection.next_answer, None)), memoryview(data)
+    answers, rest = dict(iter(connection.next_response, None)), memoryview(data)
     while rest:
         buffer = connection.buffers()[0]
         count = min(step, len(buffer), len(rest))
         buffer[:count], rest = rest[:count], rest[count:]
         connection.received(count)
-        answers.update(iter(connection.next_answer, None))
+        answers.update(iter(connection.next_response, None))
     return answers
 
 

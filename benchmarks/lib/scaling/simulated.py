@@ -138,8 +138,8 @@ class SimulatedPeer(Node):
     def check_voters(self) -> None:
         self._voting.wake()
 
-    async def record_voters(self, census: BucketIndex) -> None:
-        self._voting._cluster_view, self._voting._census = self._shared, census
+    async def record_voters(self, bucket_index: BucketIndex) -> None:
+        self._voting._cluster_view, self._voting._bucket_index = self._shared, bucket_index
         await self._voting.run()
 
     def reads(self) -> float:
@@ -203,9 +203,9 @@ class PeerGroup:
                     await asyncio.sleep(STAGGER_S)
 
     async def record_voters(self) -> None:
-        census = BucketIndex()
+        bucket_index = BucketIndex()
         for peer in self._peers.values():
-            self._tasks.create_task(peer.record_voters(census))
+            self._tasks.create_task(peer.record_voters(bucket_index))
             await asyncio.sleep(4 * STAGGER_S)  # The first round reads a record of every node.
 
     async def have_voter(self, name: str) -> bool:

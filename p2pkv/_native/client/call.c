@@ -110,17 +110,17 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
  * large or needs a new reservation. */
 static int begin_put(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
-    sub->way = p2pkv_client_way(connection, sub->bytes, sub->extents);
-    int filled = sub->way == P2PKV_WAY_FILL;
-    sub->by_rdma = sub->way == P2PKV_WAY_ALLOC && may_move(call, connection);
+    sub->put_method = p2pkv_client_put_method(connection, sub->bytes, sub->extents);
+    int filled = sub->put_method == P2PKV_PUT_METHOD_FILL;
+    sub->by_rdma = sub->put_method == P2PKV_PUT_METHOD_ALLOC && may_move(call, connection);
     /* ALLOC and COMMIT take two round trips. A call on an event loop (`sleep_ns` is 0) must not
      * block for them, so it leaves such a put to Python. */
     int may_copy = connection->is_writable && call->routes->sleep_ns;
-    sub->allocates = sub->by_rdma || (sub->way == P2PKV_WAY_ALLOC && may_copy);
+    sub->allocates = sub->by_rdma || (sub->put_method == P2PKV_PUT_METHOD_ALLOC && may_copy);
     int copies = filled || (sub->allocates && !sub->by_rdma);
     uint64_t *total = copies ? &call->copied : &call->sent;
     uint64_t allowed = (copies ? call->routes->copied_max : call->routes->sent_max) - *total;
-    if ((!filled && !sub->allocates && sub->way != P2PKV_WAY_SEND) ||
+    if ((!filled && !sub->allocates && sub->put_method != P2PKV_PUT_METHOD_SEND) ||
         sub->bytes > least(allowed, call->routes->message_bytes_max) ||
         was_left(connection, call->began))
         return 0;
@@ -183,7 +183,7 @@ static int wait_for(struct call *call, int fd, short events, int64_t spin_ns) {
 
 /* Waits for a node's response, and busy-polls first if that has succeeded recently. Polling avoids
  * the wake-up latency of an idle core, but on busy cores it only takes time from other threads. */
-static int wait_for_answer(struct call *call, struct subrequest *sub) {
+static int wait_for_response(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
     uint32_t vain = connection->vain_spins++;
     int64_t spin_ns = call->routes->spin_ns + SPIN_KEY_NS * least(sub->count, SPIN_KEYS_MAX);
@@ -244,7 +244,8 @@ static void sum_values(const struct subrequest *sub) {
 }
 
 static void send_request(struct call *call, struct subrequest *sub) {
-    if (sub->way == P2PKV_WAY_FILL || (sub->kind == P2PKV_KIND_COMMIT && !sub->by_rdma))
+    if (sub->put_method == P2PKV_PUT_METHOD_FILL ||
+        (sub->kind == P2PKV_KIND_COMMIT && !sub->by_rdma))
         copy_to_arena(call, sub);
     else if ((sub->kind == P2PKV_KIND_PUT || sub->kind == P2PKV_KIND_COMMIT) &&
              call->routes->sums_puts)
@@ -270,7 +271,7 @@ static void leave_corrupt(const struct subrequest *sub) {
 static void finish(struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
     leave_corrupt(sub);
-    if (sub->way == P2PKV_WAY_FILL)
+    if (sub->put_method == P2PKV_PUT_METHOD_FILL)
         p2pkv_client_set_reservation(connection, sub->reservation_start, sub->reservation_size);
     sub->stage = ANSWERED;
     connection->unanswered = 0;
@@ -279,7 +280,7 @@ static void finish(struct subrequest *sub) {
 
 static void receive_head(struct call *call, struct subrequest *sub) {
     int taken = 0;
-    while (!taken && wait_for_answer(call, sub)) {
+    while (!taken && wait_for_response(call, sub)) {
         struct iovec rest = {sub->buffer + sub->moved, sub->buffer_bytes - sub->moved};
         ssize_t n = p2pkv_receive(sub->connection->fd, sub->connection->tls, &rest, 1);
         if (n < 0 && errno == EAGAIN) /* Only a part of a TLS record has arrived. */
@@ -287,7 +288,7 @@ static void receive_head(struct call *call, struct subrequest *sub) {
         if (n <= 0)
             return;
         sub->moved += (uint64_t)n;
-        taken = call_read_answer(call, sub);
+        taken = call_read_response(call, sub);
     }
     if (taken > 0 && sub->kind == P2PKV_KIND_ALLOC) {
         sub->connection->allocating = 0;
@@ -356,7 +357,7 @@ void call_ask(struct call *call) {
 }
 
 /* Finishes a get whose response is complete, unless values remain to be read by RDMA. */
-static void take_answer(struct subrequest *sub) {
+static void take_response(struct subrequest *sub) {
     if (sub->by_rdma)
         sub->stage = MOVING;
     else
@@ -381,7 +382,7 @@ uint64_t call_place(struct call *call) {
         p2pkv_copy_pieces(message, &received, head, sub->moved - head, 0);
         missing += message->bytes - sub->moved;
         if (sub->moved == message->bytes)
-            take_answer(sub);
+            take_response(sub);
     }
     return missing;
 }
@@ -394,7 +395,7 @@ void call_receive(struct call *call, size_t end) {
         while (part.count < sub->message.count && part.iov + part.count < call->iov + end)
             part.bytes += part.iov[part.count++].iov_len;
         if (move(call, sub, &part) && sub->moved == sub->message.bytes)
-            take_answer(sub);
+            take_response(sub);
     }
 }
 

@@ -46,7 +46,7 @@ struct subrequest {
     p2pkv_client_connection *connection;
     int32_t member;
     enum stage stage;
-    int stopped, way;
+    int stopped, put_method;
     int kind; /* This is the message kind of the request that is in flight to the node. */
     /* The values are transferred by RDMA, so a get requests their locations, and a put requests
      * allocations. */
@@ -132,7 +132,7 @@ void call_write_checksum(const struct subrequest *sub, size_t item, uint64_t che
 /* Parses as much of a node's response as has arrived. Returns 1 when the keys have their results
  * and `message` has the response's size, 0 if more bytes are needed, and -1 if Python has to handle
  * the response. */
-int call_read_answer(const struct call *call, struct subrequest *sub);
+int call_read_response(const struct call *call, struct subrequest *sub);
 
 /* -- call.c, whose functions are called in this order */
 

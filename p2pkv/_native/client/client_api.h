@@ -79,18 +79,18 @@ typedef struct {
 
 /* These are the ways in which a put's values can reach the node. */
 enum {
-    P2PKV_WAY_SEND,  /* The put's values follow its message on the socket. */
-    P2PKV_WAY_FILL,  /* The client copies the put's values into its reservation. */
-    P2PKV_WAY_LEASE, /* The client has to renew or return its reservation before the put. */
+    P2PKV_PUT_METHOD_SEND,  /* The put's values follow its message on the socket. */
+    P2PKV_PUT_METHOD_FILL,  /* The client copies the put's values into its reservation. */
+    P2PKV_PUT_METHOD_LEASE, /* The client has to renew or return its reservation before the put. */
     /* The client requests memory with ALLOC, writes the put's values there, and sends COMMIT. */
-    P2PKV_WAY_ALLOC
+    P2PKV_PUT_METHOD_ALLOC
 };
 
-/* Returns the transfer method (P2PKV_WAY_*) for a put whose values total `bytes`, and occupy
+/* Returns the transfer method (P2PKV_PUT_METHOD_*) for a put whose values total `bytes`, and occupy
  * `extents` bytes of the arena including headers and padding. Pass 0 for `extents` to rule out
  * using the reservation. */
-P2PKV_EXPORT int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes,
-                                  uint64_t extents);
+P2PKV_EXPORT int p2pkv_client_put_method(const p2pkv_client_connection *connection, uint64_t bytes,
+                                         uint64_t extents);
 
 /* Records the size of a put that is being sent. Returns how many bytes the client should request as
  * the reservation for the next put. */
@@ -104,9 +104,9 @@ P2PKV_EXPORT void p2pkv_client_set_reservation(p2pkv_client_connection *connecti
 
 enum {
     /* A put of fewer bytes than this uses no reservation, since the socket is as fast. */
-    P2PKV_WAY_FILL_MIN = 2048,
+    P2PKV_PUT_METHOD_FILL_MIN = 2048,
     /* A put of fewer bytes than this is not worth the extra round trip of an ALLOC. */
-    P2PKV_WAY_ALLOC_MIN = 131072,
+    P2PKV_PUT_METHOD_ALLOC_MIN = 131072,
     /* This many puts go without a reservation after the node has rejected one. */
-    P2PKV_WAY_PASSES = 64
+    P2PKV_PUT_METHOD_PASSES = 64
 };

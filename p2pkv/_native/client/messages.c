@@ -71,7 +71,7 @@ static uint8_t *pack_put(uint8_t *at, const struct call *call, const struct subr
     /* An ALLOC sets `shared`, since the client writes the values itself, and `remote` for RDMA. */
     if (sub->allocates)
         return mempcpy(at, (uint8_t[]){PACKED_TRUE, sub->by_rdma ? PACKED_TRUE : PACKED_FALSE}, 2);
-    if (sub->way == P2PKV_WAY_FILL)
+    if (sub->put_method == P2PKV_PUT_METHOD_FILL)
         at = p2pkv_pack_uint(p2pkv_pack_uint(at, sub->reservation_start), sub->reservation_size);
     return pack_checksums(at, call, sub);
 }
@@ -149,7 +149,7 @@ static uint8_t *pack_keys(const struct subrequest *sub, size_t fields) {
 }
 
 static void write_put(const struct call *call, struct subrequest *sub) {
-    int filled = sub->way == P2PKV_WAY_FILL;
+    int filled = sub->put_method == P2PKV_PUT_METHOD_FILL;
     size_t fields = filled ? P2PKV_FILLED_FIELDS : sub->allocates ? ALLOC_FIELDS : P2PKV_PUT_FIELDS;
     int kind = filled ? P2PKV_KIND_FILLED : sub->allocates ? P2PKV_KIND_ALLOC : P2PKV_KIND_PUT;
     frame(call, sub, kind, pack_put(pack_keys(sub, fields), call, sub));
@@ -338,7 +338,7 @@ static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, 
     return 0;
 }
 
-int call_read_answer(const struct call *call, struct subrequest *sub) {
+int call_read_response(const struct call *call, struct subrequest *sub) {
     const uint8_t *begin = sub->buffer;
     if (sub->moved < HEAD_AT)
         return 0;

@@ -180,7 +180,7 @@ static PyObject *part_of(const struct subrequest *sub, uint64_t start, uint64_t 
 
 /* Describes an unfinished request for Python to continue, as (member, positions of its keys, unsent
  * bytes of the request, bytes of the response). */
-static PyObject *under_way(const struct call *call, const struct subrequest *sub) {
+static PyObject *in_flight(const struct call *call, const struct subrequest *sub) {
     int sending = sub->stage == SENDING;
     PyObject *items = PyList_New(0);
     for (size_t i = 0; i < sub->count; i++)
@@ -198,7 +198,7 @@ static PyObject *unfinished(const struct call *call, PyObject *results) {
             unsent = with(unsent, PyLong_FromSize_t(i));
     FOR_EACH_SUBREQUEST(sub, call)
         if (sub->stage != UNSENT && sub->stage != ANSWERED)
-            requests = with(requests, under_way(call, sub));
+            requests = with(requests, in_flight(call, sub));
     return Py_BuildValue("NNNL", results, unsent, requests, (long long)call->began);
 }
 
@@ -241,7 +241,7 @@ static PyObject *carry_out(struct call *call, struct p2pkv_memory *memory, PyObj
 
 /* Runs a direct call. Returns the list of results if the call finished, or None if nothing was sent
  * and Python must run the whole call. Otherwise returns what Python needs to continue: (partial
- * results, positions of the keys still to send, in-flight requests as described at `under_way`,
+ * results, positions of the keys still to send, in-flight requests as described at `in_flight`,
  * start time). */
 P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, Py_ssize_t count) {
     if (count != ARGUMENTS)

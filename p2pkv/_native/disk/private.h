@@ -174,7 +174,7 @@ struct drive {
     /* A sync found the drive full, so it may lack bytes of the segment that it is writing. */
     bool must_rewrite;
     Read *this_pass, *next_pass;
-    uint64_t runs_under_way, runs_done;
+    uint64_t runs_in_flight, runs_done;
 };
 
 /* The syncs that make a bucket's changes durable, as values of the counter `syncs_asked`. */
@@ -313,7 +313,7 @@ struct p2pkv_disk {
 
     uint64_t queued_reads;
     uint32_t last_read_drive;
-    uint64_t runs_under_way, busy_since, busy_ns, busy_bytes;
+    uint64_t runs_in_flight, busy_since, busy_ns, busy_bytes;
     struct p2pkv_disk_metrics metrics;
 };
 

@@ -74,7 +74,7 @@ static struct drive *choose_drive(Disk *disk) {
     for (uint32_t i = 1; i <= disk->shape.devices; i++) {
         struct drive *drive = &disk->drives[(disk->last_read_drive + i) % disk->shape.devices];
         if ((drive->this_pass || drive->next_pass) &&
-            (best == NULL || drive->runs_under_way < best->runs_under_way))
+            (best == NULL || drive->runs_in_flight < best->runs_in_flight))
             best = drive;
     }
     disk->last_read_drive = best - disk->drives;
@@ -95,12 +95,12 @@ void disk_enqueue(Disk *disk, Read *read) {
 /* -- estimating how long reads take */
 
 static uint64_t busy_for(const Disk *disk) {
-    return disk->runs_under_way && disk->options.threads ? p2pkv_now_ns() - disk->busy_since : 0;
+    return disk->runs_in_flight && disk->options.threads ? p2pkv_now_ns() - disk->busy_since : 0;
 }
 
 static void count_begin(Disk *disk, struct drive *drive) {
-    drive->runs_under_way++;
-    if (disk->runs_under_way++ == 0)
+    drive->runs_in_flight++;
+    if (disk->runs_in_flight++ == 0)
         disk->busy_since = p2pkv_now_ns();
 }
 
@@ -109,8 +109,8 @@ static void count_end(Disk *disk, struct drive *drive, uint64_t bytes) {
     disk->busy_since += ns;
     disk->busy_ns += ns;
     disk->busy_bytes += disk->options.threads ? bytes + SEEK_BYTES : 0;
-    disk->runs_under_way--;
-    drive->runs_under_way--;
+    disk->runs_in_flight--;
+    drive->runs_in_flight--;
     drive->runs_done++;
     disk->metrics.reads++;
     disk->metrics.read_bytes += bytes;
@@ -263,15 +263,15 @@ static void end_run(Disk *disk, struct run *run, bool arrived) {
 /* Serves reads from disk until none is queued, or in flight on this thread. Without io_uring, it
  * makes one transfer at a time. */
 static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
-    for (uint64_t under_way = 0; under_way || has_queue(disk);) {
+    for (uint64_t in_flight = 0; in_flight || has_queue(disk);) {
         struct run *run = runs;
-        if (has_queue(disk) && under_way <= (DEPTH - 1) * RUN_BYTES) {
+        if (has_queue(disk) && in_flight <= (DEPTH - 1) * RUN_BYTES) {
             while (run->reads != NULL)
                 run++;
             if (!take_run(disk, run))
                 continue;
             if (start_run(disk, run, ring))
-                under_way += max(run->pages.iov_len, RUN_BYTES);
+                in_flight += max(run->pages.iov_len, RUN_BYTES);
             else
                 end_run(disk, run, false);
         } else {
@@ -279,7 +279,7 @@ static void serve(Disk *disk, struct run *runs, struct p2pkv_uring *ring) {
             unlock(disk);
             run = p2pkv_uring_wait(ring, &result);
             lock(disk);
-            under_way -= max(run->pages.iov_len, RUN_BYTES);
+            in_flight -= max(run->pages.iov_len, RUN_BYTES);
             end_run(disk, run, result == (int)run->pages.iov_len);
             /* Only the first run keeps an oversized buffer. Otherwise each of the thread's DEPTH
              * runs could retain a buffer as large as a segment. */

@@ -129,7 +129,7 @@ void *disk_watchdog(void *argument) {
         nap(disk, &disk->to_watch);
         for (uint32_t i = 0; i < disk->shape.devices; i++) {
             const struct drive *drive = &disk->drives[i];
-            silent[i] = drive->runs_under_way && drive->runs_done == done[i] ? silent[i] + 1 : 0;
+            silent[i] = drive->runs_in_flight && drive->runs_done == done[i] ? silent[i] + 1 : 0;
             done[i] = drive->runs_done;
             disk_check(disk, silent[i] > HUNG_NAPS ? ETIMEDOUT : 0);
         }

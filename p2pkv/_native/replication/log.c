@@ -49,7 +49,7 @@ void result_set(struct p2pkv_result *result, enum p2pkv_status status, uint8_t c
     result->copies = copies;
 }
 
-static void answer_committed(Logs *logs, struct log *log, struct entry *entry) {
+static void respond_committed(Logs *logs, struct log *log, struct entry *entry) {
     for (struct p2pkv_result *result; (result = entry->waiting);) {
         entry->waiting = result->next;
         /* If a replica was lost while the entry was in flight, the remaining members have committed
@@ -61,7 +61,7 @@ static void answer_committed(Logs *logs, struct log *log, struct entry *entry) {
     }
 }
 
-static void answer_unknown(Logs *logs, struct entry *entry) {
+static void respond_unknown(Logs *logs, struct entry *entry) {
     for (struct p2pkv_result *result; (result = entry->waiting);) {
         entry->waiting = result->next;
         if (MUTANT(abandonok))
@@ -75,7 +75,7 @@ static void answer_unknown(Logs *logs, struct entry *entry) {
 void p2pkv_abandon(Logs *logs, uint32_t bucket) {
     struct log *log = &logs->logs[bucket];
     for (uint64_t seq = log->applied + 1; seq <= log->last; seq++)
-        answer_unknown(logs, entry_at(log, seq));
+        respond_unknown(logs, entry_at(log, seq));
 }
 
 /* -- appending */
@@ -180,7 +180,7 @@ void log_commit(Logs *logs, struct log *log, uint64_t end, uint64_t now) {
         struct entry *entry = entry_at(log, log->applied + 1);
         log->applied++;
         apply(logs, log, entry, now);
-        answer_committed(logs, log, entry);
+        respond_committed(logs, log, entry);
         entry_end(logs, log, entry, true);
     }
 }
@@ -190,7 +190,7 @@ void log_truncate(Logs *logs, struct log *log, uint64_t last) {
         struct entry *entry = entry_at(log, log->last);
         *chain_of(log, &entry->op.key) = entry->earlier;
         p2pkv_abort(logs->store, entry->op.value);
-        answer_unknown(logs, entry);
+        respond_unknown(logs, entry);
         entry_end(logs, log, entry, false);
     }
 }

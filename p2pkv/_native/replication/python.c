@@ -143,7 +143,7 @@ LOGS(settled) {
         struct p2pkv_key key = row_key(c);
         p2pkv_ref ref = log_of(logs, key.bucket) ? p2pkv_find(c->store, &key, now) : 0;
         p2pkv_mark(c->store, ref, now);
-        p2pkv_add_object(&c->out, c->store, ref && !p2pkv_is_under_way(logs, &key) ? ref : 0);
+        p2pkv_add_object(&c->out, c->store, ref && !p2pkv_is_in_flight(logs, &key) ? ref : 0);
     }
 }
 
@@ -153,7 +153,7 @@ LOGS(keep) {
         struct p2pkv_key key = row_key(c);
         bool open = log_of(logs, key.bucket);
         enum p2pkv_status status = open ? p2pkv_keep(c->store, &key, now) : P2PKV_MOVING;
-        give(c, status == P2PKV_MISS && p2pkv_is_under_way(logs, &key) ? P2PKV_MOVING : status);
+        give(c, status == P2PKV_MISS && p2pkv_is_in_flight(logs, &key) ? P2PKV_MOVING : status);
         if (rows % P2PKV_PREFETCHED == 0)
             p2pkv_yield(c->store);
     }

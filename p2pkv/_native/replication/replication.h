@@ -254,7 +254,7 @@ void p2pkv_resend(struct p2pkv_logs *logs, uint32_t bucket, uint64_t sent_until)
 /* Returns true if this replica's value for the key may be stale: an uncommitted entry changes the
  * value or its expiry, and the primary may already have committed that entry. It always returns
  * true while the log is not synchronized with any primary, as on a learner. */
-bool p2pkv_is_under_way(struct p2pkv_logs *logs, const struct p2pkv_key *key);
+bool p2pkv_is_in_flight(struct p2pkv_logs *logs, const struct p2pkv_key *key);
 
 /* An *arrival* is a parsed REPLICATE message (a batch of log entries) on a backup. It points into
  * the message's body, which must stay valid until `p2pkv_arrival_stage` has been called. */

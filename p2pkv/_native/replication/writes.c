@@ -34,7 +34,7 @@ static bool changes_value(const struct entry *entry) {
 
 /* Returns the last uncommitted entry that sets or removes the key's value, or NULL. With `any`, the
  * key's other entries, such as EXPIRE and PIN, count too. */
-static struct entry *under_way(struct log *log, const struct p2pkv_key *key, bool any) {
+static struct entry *in_flight(struct log *log, const struct p2pkv_key *key, bool any) {
     struct entry *found = entry_at(log, *chain_of(log, key));
     while (found && !(is_of(found, key) && (any || changes_value(found))))
         found = entry_at(log, found->earlier);
@@ -47,12 +47,12 @@ static struct entry *under_way(struct log *log, const struct p2pkv_key *key, boo
     return MUTANT(onlycommitted) ? NULL : found;
 }
 
-bool p2pkv_is_under_way(Logs *logs, const struct p2pkv_key *key) {
+bool p2pkv_is_in_flight(Logs *logs, const struct p2pkv_key *key) {
     struct log *log = &logs->logs[key->bucket];
     const struct entry *entry = entry_at(log, *chain_of(log, key));
     while (entry && !(entry->op.kind == P2PKV_OP_EXPIRE && is_of(entry, key)))
         entry = entry_at(log, entry->earlier);
-    return !log->terms.epoch || entry || under_way(log, key, false);
+    return !log->terms.epoch || entry || in_flight(log, key, false);
 }
 
 /* A prospect is the state that a key will have once all prepared entries are committed. */
@@ -66,7 +66,7 @@ struct prospect {
 };
 
 static struct prospect prospect_of(Logs *logs, const struct p2pkv_key *key, uint64_t now) {
-    struct entry *entry = under_way(&logs->logs[key->bucket], key, false);
+    struct entry *entry = in_flight(&logs->logs[key->bucket], key, false);
     if (entry)
         return (struct prospect){entry->op.kind == P2PKV_OP_PUT, (uint32_t)entry->op.flags, entry};
     p2pkv_ref ref = p2pkv_find(logs->store, key, now);
@@ -150,7 +150,7 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
 /* Acquires a reference to the value of an EXPIRE. A block's expiry cannot be changed on disk, so
  * the value must not be evicted before the entry is applied. */
 static void acquire_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
-    const struct entry *put = under_way(log, &expiry->op.key, false);
+    const struct entry *put = in_flight(log, &expiry->op.key, false);
     p2pkv_ref value = put ? put->op.value : p2pkv_find(logs->store, &expiry->op.key, now);
     expiry->held = p2pkv_acquire(logs->store, value) ? value : 0;
 }
@@ -239,7 +239,7 @@ struct finding {
 
 static bool find_one(void *context, p2pkv_ref ref, const struct p2pkv_key *key) {
     struct finding *found = context;
-    const struct entry *by = under_way(&found->logs->logs[key->bucket], key, false);
+    const struct entry *by = in_flight(&found->logs->logs[key->bucket], key, false);
     uint64_t end = p2pkv_object_of(found->logs->store, ref).expires_at;
     if (by ? by->op.kind != P2PKV_OP_PUT : end && end <= found->now)
         return true;
@@ -274,7 +274,7 @@ static uint64_t count_prepared(struct log *log, const struct p2pkv_op *range) {
     for (uint64_t seq = log->applied + 1; seq <= log->last; seq++) {
         const struct entry *entry = entry_at(log, seq);
         count += entry->op.kind == P2PKV_OP_PUT && is_within(range, &entry->op.key) &&
-                 under_way(log, &entry->op.key, false) == entry;
+                 in_flight(log, &entry->op.key, false) == entry;
     }
     return count;
 }
@@ -310,7 +310,7 @@ bool p2pkv_submit_range(Logs *logs, const struct p2pkv_key *prefix, uint64_t lim
 
 bool p2pkv_repair(Logs *logs, const struct p2pkv_key *key, p2pkv_ref value, uint64_t now) {
     struct log *log = log_of(logs, key->bucket);
-    if (p2pkv_refusal(logs, key->bucket, 1) || !log->followers || under_way(log, key, true))
+    if (p2pkv_refusal(logs, key->bucket, 1) || !log->followers || in_flight(log, key, true))
         return false;
     p2pkv_ref there = p2pkv_find(logs->store, key, now);
     if (there ? value != there : value && !p2pkv_is_allocated(logs->store, value))

@@ -147,7 +147,7 @@ bool p2pkv_resume(Connection *c, const struct iovec *targets, size_t count) {
 static enum p2pkv_step answer(Connection *c, uint8_t kind) {
     struct iovec body = {c->body.bytes, c->body.length};
     bool queued = !c->body.failed && p2pkv_queue(c, kind, c->frame.number, body, NULL, 0);
-    return queued ? P2PKV_STEP_ANSWERED : P2PKV_STEP_BROKEN;
+    return queued ? P2PKV_STEP_RESPONDED : P2PKV_STEP_BROKEN;
 }
 
 static bool is_new(const Connection *c, const struct p2pkv_session *session) {
@@ -174,17 +174,18 @@ static void pack_outcome(Connection *c, uint64_t now) {
     p2pkv_add_outcome(&c->body, &c->request, p2pkv_next_reservation(c, now));
 }
 
-static enum p2pkv_step answer_outcome(Connection *c, uint64_t now) {
+static enum p2pkv_step respond_outcome(Connection *c, uint64_t now) {
     pack_outcome(c, now);
     return answer(c, P2PKV_KIND_STATUSES);
 }
 
-static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
+static enum p2pkv_step respond_to_write(Connection *c, struct p2pkv_session *session,
+                                        uint64_t now) {
     /* The response in the reply cache names no reservation, since that memory may be another
      * client's by the time the write is retried. */
     p2pkv_add_outcome(&c->body, &c->request, (struct p2pkv_reservation){0});
     enum p2pkv_reply_state reply_state =
-        c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+        c->body.failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_RESPONDED;
     p2pkv_remember(session, c->frame.number, reply_state, P2PKV_KIND_STATUSES, c->body.bytes,
                    c->body.length);
     uint64_t sync = 0;
@@ -194,13 +195,13 @@ static enum p2pkv_step answer_write(Connection *c, struct p2pkv_session *session
     if (!sync || c->body.failed)
         return answer(c, P2PKV_KIND_STATUSES);
     p2pkv_answer_after_sync(c, c->frame.number, &c->body, sync);
-    return P2PKV_STEP_ANSWERED;
+    return P2PKV_STEP_RESPONDED;
 }
 
 static bool log_write(Connection *c, struct p2pkv_session *session, uint64_t now) {
     bool logged = p2pkv_log_write(c, now);
     if (logged)
-        p2pkv_remember(session, c->frame.number, P2PKV_WRITE_UNDER_WAY, 0, NULL, 0);
+        p2pkv_remember(session, c->frame.number, P2PKV_WRITE_IN_FLIGHT, 0, NULL, 0);
     return logged;
 }
 
@@ -210,7 +211,7 @@ static enum p2pkv_step run_read(Connection *c, const struct p2pkv_session *sessi
         !p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
     uint8_t kind = p2pkv_answer_read(c->service, &c->request, &c->body, now);
-    return p2pkv_queue_values(c, kind) ? P2PKV_STEP_ANSWERED : P2PKV_STEP_BROKEN;
+    return p2pkv_queue_values(c, kind) ? P2PKV_STEP_RESPONDED : P2PKV_STEP_BROKEN;
 }
 
 static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, uint64_t now) {
@@ -222,7 +223,7 @@ static enum p2pkv_step run_delete(Connection *c, struct p2pkv_session *session, 
     if (!p2pkv_look_up(c->service, &c->request, now))
         return P2PKV_STEP_PASSED;
     p2pkv_delete_values(store, &c->request, now);
-    return answer_write(c, session, now);
+    return respond_to_write(c, session, now);
 }
 
 /* Begins a put whose bytes follow as payload. A put that cannot get memory immediately goes to
@@ -319,7 +320,7 @@ static enum p2pkv_step take_extents(Connection *c, const struct p2pkv_session *s
     struct p2pkv_items quarantined = {0};
     p2pkv_extents_abort(c->service, &c->request, &quarantined);
     pass_quarantined(c, &quarantined, true);
-    return permitted && !commits ? answer_outcome(c, now) : P2PKV_STEP_PASSED;
+    return permitted && !commits ? respond_outcome(c, now) : P2PKV_STEP_PASSED;
 }
 
 static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
@@ -337,7 +338,7 @@ static enum p2pkv_step begin_request(Connection *c, uint64_t now) {
         p2pkv_add_array(&c->body, 0);
         return answer(c, P2PKV_KIND_PONG);
     case P2PKV_KIND_RESERVE:
-        return asks_for_pages(c, c->request.wants) ? P2PKV_STEP_WAITS : answer_outcome(c, now);
+        return asks_for_pages(c, c->request.wants) ? P2PKV_STEP_WAITS : respond_outcome(c, now);
     case P2PKV_KIND_PUT:
         return is_new(c, session) ? begin_put(c, now) : P2PKV_STEP_PASSED;
     case P2PKV_KIND_FILLED:
@@ -377,7 +378,7 @@ static enum p2pkv_step finish_put(Connection *c, uint64_t now) {
     if (!p2pkv_may_commit(c->service->store, &c->request, now))
         return log_write(c, session, now) ? P2PKV_STEP_LOGGED : pass_sealed(c, now);
     p2pkv_commit_values(c->service->store, &c->request, now);
-    return answer_write(c, session, now);
+    return respond_to_write(c, session, now);
 }
 
 /* -- between nodes */

@@ -51,7 +51,7 @@ enum p2pkv_step {
     /* The connection made progress, and may make more. */
     P2PKV_STEP_WENT_ON,
     /* The connection's current request is done, and its response is queued or awaits a sync. */
-    P2PKV_STEP_ANSWERED,
+    P2PKV_STEP_RESPONDED,
     /* The write is in the log. The response is sent once the replicas have it. */
     P2PKV_STEP_LOGGED,
     /* The connection has passed the request to Python, which handles it. */

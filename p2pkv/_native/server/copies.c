@@ -108,7 +108,7 @@ bool p2pkv_answer_finished(struct p2pkv_service *service, struct p2pkv_asker *as
     p2pkv_add_uints(body, (uint64_t[]){0, 0}, 2);
     struct p2pkv_session *session = &service->sessions->all[asker->session_index];
     enum p2pkv_reply_state reply_state =
-        body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_ANSWERED;
+        body->failed ? P2PKV_WRITE_FORGOTTEN : P2PKV_WRITE_RESPONDED;
     if (session->open && !memcmp(session->id, asker->session, sizeof session->id))
         p2pkv_remember(session, asker->number, reply_state, P2PKV_KIND_STATUSES, body->bytes,
                        body->length);

@@ -20,7 +20,7 @@ static bool copy_will_do(const struct p2pkv_service *service, const struct p2pkv
     p2pkv_ref ref = request->any_copy ? p2pkv_find(service->store, key, now) : 0;
     return ref &&
            (quorum_leased || p2pkv_object_of(service->store, ref).flags & P2PKV_WRITE_ONCE) &&
-           !(service->logs && p2pkv_is_under_way(service->logs, key));
+           !(service->logs && p2pkv_is_in_flight(service->logs, key));
 }
 
 /* For a GET, returns the key's hot copy (a temporary replica of a frequently read value), or 0.

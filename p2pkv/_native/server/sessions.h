@@ -24,9 +24,9 @@ enum p2pkv_reply_state {
     /* The node has not run a write with this request number yet. */
     P2PKV_WRITE_NEW,
     /* The write has begun, and has no response yet. */
-    P2PKV_WRITE_UNDER_WAY,
+    P2PKV_WRITE_IN_FLIGHT,
     /* The write is done, and its response is cached in case the client retries it. */
-    P2PKV_WRITE_ANSWERED,
+    P2PKV_WRITE_RESPONDED,
     /* The client has cancelled the write, so it must not run. */
     P2PKV_WRITE_CANCELLED,
     /* The write is too old for the node to remember whether it has run. */

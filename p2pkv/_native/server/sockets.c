@@ -80,7 +80,7 @@ static enum ending work(struct peer *peer, struct poller *by, uint64_t now) {
             return DROPPED;
         case P2PKV_STEP_WENT_ON:
             break;
-        case P2PKV_STEP_ANSWERED:
+        case P2PKV_STEP_RESPONDED:
             now = p2pkv_now_ns();
             count_duration(by, peer, peer->connection.request.kind, now - peer->connection.began);
             /* fall through */

@@ -37,9 +37,9 @@ static enum obstacle obstacle_of(const Store *store, uint32_t id) {
     if (record->state == RETIRED)
         return HOLD;
     if (record->state == SEALED)
-        return UNDER_WAY;
+        return IN_FLIGHT;
     if (record->state == ALLOCATED)
-        return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? UNDER_WAY : STUCK;
+        return (uint16_t)(p2pkv_second(store->now) - record->written) < STUCK_S ? IN_FLIGHT : STUCK;
     if (record->refcount)
         return HOLD;
     if (record->flags & P2PKV_SOFT_PIN && !(record->flags & HARD))
@@ -187,7 +187,7 @@ uint32_t window_for(const Store *store, uint64_t length, enum obstacle worst, Sl
 
 uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, Slots spared) {
     static const uint32_t BITS[BUSY + 1] = {
-        [UNDER_WAY] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
+        [IN_FLIGHT] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
         [HOLD] = P2PKV_OBSTACLE_HELD_VALUE,
         [STUCK] = P2PKV_OBSTACLE_UNFINISHED_WRITE,
         [RESERVATION] = P2PKV_OBSTACLE_RESERVATION,

@@ -882,7 +882,7 @@ enum obstacle {
     LARGE,
     /* The value has a soft pin, so it can be moved, but is evicted only as a last resort. */
     SOFT,
-    UNDER_WAY, /* The value is being written, and will be committed shortly. */
+    IN_FLIGHT, /* The value is being written, and will be committed shortly. */
     /* Somebody holds a reference to the value, so it can be neither moved nor freed. */
     HOLD,
     STUCK,       /* The value was allocated long ago, and is still not complete. */

@@ -202,7 +202,7 @@ bool has_space_soon(const Store *store, const struct claim *claim, bool was_inte
     bool all_pass = lacks_memory || store->tier.refcount || was_interrupted;
     return store->growing ||
            (!is_too_long(store, claim) &&
-            has_window(store, claim, all_pass ? BUSY : UNDER_WAY, shares_spared(store, claim)));
+            has_window(store, claim, all_pass ? BUSY : IN_FLIGHT, shares_spared(store, claim)));
 }
 
 /* -- making a hole */

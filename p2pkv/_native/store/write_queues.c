@@ -1,11 +1,12 @@
 /* Manages the disk write queues, and detects when a queue has a write backlog (`behind` in the
  * code).
  *
- * During a backlog, the disk admits a tenant's blocks only as whole prompts (store/disk_admission.py). At
- * the rate of a small daily write budget, a long prompt would be evicted from memory before all of
- * it was written. An admitted prompt is therefore written immediately, ahead of the budget, and its
- * bytes become the queue's *debt*. The queue then uses its round-robin turns to charge that debt to
- * the budget, just as if it were writing the blocks then. */
+ * During a backlog, the disk admits a tenant's blocks only as whole prompts
+ * (store/disk_admission.py). At the rate of a small daily write budget, a long prompt would be
+ * evicted from memory before all of it was written. An admitted prompt is therefore written
+ * immediately, ahead of the budget, and its bytes become the queue's *debt*. The queue then uses
+ * its round-robin turns to charge that debt to the budget, just as if it were writing the blocks
+ * then. */
 
 #include "private.h"
 

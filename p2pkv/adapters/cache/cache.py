@@ -48,7 +48,7 @@ from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
-from p2pkv.host.finalizers import aside, watch
+from p2pkv.host.finalizers import run_in_background, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
 from p2pkv.operations.neighbourhood import NEIGHBOURS, RANK_DESCRIPTORS_MAX
 from p2pkv.protocol.requests import Source
@@ -156,7 +156,7 @@ class Cache:
         pools = self.store_pool, self.offer_pool, self.load_pool, self._lookups, self._prefetches
         self._parts = (*pools, self.fetch_pool, calls.prober, self._announcer, self.usage)
         end = partial(_close, self._parts, self.survey, client if owned else None, CLOSE_TIMEOUT_S)
-        self._watch = watch(self, partial(aside, end))
+        self._watch = watch(self, partial(run_in_background, end))
 
     def connect(self, timeout_s: float) -> None:
         """Connects to the cluster, with a timeout of ``timeout_s`` seconds.
@@ -255,7 +255,9 @@ class Cache:
         each = len(keys_of_one) or max(1, len(keys) // max(1, len(outcomes)))
         self.usage.count(keys_of_one or keys, found=found * each, missed=missed * each)
         if unavailable:
-            self._notices.tell_outcomes("lookup", [o for o in outcomes if type(o) is not NotAsked])
+            self._notices.report_outcomes(
+                "lookup", [o for o in outcomes if type(o) is not NotAsked]
+            )
         if report:
             log.info("%s", report)
         return found, missed
@@ -525,12 +527,12 @@ class Cache:
         done: Done,
     ) -> bool:
         def drop(why: str) -> None:
-            self._notices.tell_dropped("read", why)
+            self._notices.report_dropped("read", why)
             done([NotAsked(f"not asked for: {why}")] * len(keys))
 
         taken = pool.submit(Job(lambda: done(attempt(keys, call)), drop), size)
         if not taken:
-            self._notices.tell_dropped("read", "too many were waiting")
+            self._notices.report_dropped("read", "too many were waiting")
         return taken
 
     # -- custom calls
@@ -561,7 +563,7 @@ class Cache:
 
     def _dropped(self, keys: Sequence[Key], why: str) -> None:
         self.usage.count(keys, dropped=len(keys))
-        self._notices.tell_dropped("put", why)
+        self._notices.report_dropped("put", why)
         self._misses.dropped(keys, why)
 
     def why_miss(self, key: Key) -> WhyMiss:
@@ -572,7 +574,7 @@ class Cache:
         therefore reported as evicted. A missing key that is not in the history is reported as never
         stored.
         """
-        if refused := self.calls.refused([key], self.calls.health.away):
+        if refused := self.calls.refused([key], self.calls.health.unavailable):
             return WhyMiss(Reason.BREAKER_OPEN, str(refused[0]))
         timeout = self.config.lookup_timeout_s
         (there,) = self.present([key])
@@ -637,7 +639,7 @@ class Cache:
         self._misses.looked_up(hits, declined, missed if within else (), now)
         if not declined:
             return outcomes
-        self._notices.tell_declined()
+        self._notices.report_declined()
         loaded = set(map(as_bytes, hits))
         return [as_bytes(key) in loaded for key in keys]
 
@@ -703,7 +705,7 @@ class Cache:
         """
 
         def drop(why: str) -> None:
-            self._notices.tell_dropped("read", why)
+            self._notices.report_dropped("read", why)
             job.drop(why)
 
         if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop)):

@@ -51,7 +51,9 @@ class GuardedCalls:
     def write(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Runs a call that needs healthy primaries. Keys of other nodes get ``NotAsked``."""
         outcomes = self.write_uncounted(keys, call)
-        self._learn(keys, outcomes, NodeState.READ_ONLY if self._write_once else NodeState.AWAY)
+        self._learn(
+            keys, outcomes, NodeState.READ_ONLY if self._write_once else NodeState.UNAVAILABLE
+        )
         return outcomes
 
     def write_uncounted(self, keys: Sequence[Key], call: Call) -> list[Any]:
@@ -74,8 +76,8 @@ class GuardedCalls:
         """
         if self._write_once:
             self.follow_ring()
-        away = self.health.away
-        refused, bypassed = self.refused(keys, away), set(filter(None, away))
+        unavailable = self.health.unavailable
+        refused, bypassed = self.refused(keys, unavailable), set(filter(None, unavailable))
         of_backups = self._with_backups(keys, refused, bypassed) if refused else set()
         skipped = {i: error for i, error in refused.items() if i not in of_backups}
         reads = CacheReads(self._write_once, bypassed if of_backups else (), left_on_disk)
@@ -84,7 +86,7 @@ class GuardedCalls:
             if outcomes[i] is None or isinstance(outcomes[i], TROUBLE):
                 outcomes[i] = refused[i]
         if not (is_hasty and DeadlineExceeded in map(type, outcomes)):
-            self._learn(keys, outcomes, NodeState.AWAY)
+            self._learn(keys, outcomes, NodeState.UNAVAILABLE)
         if Unconfirmed in map(type, outcomes):
             # ``Unconfirmed`` is a miss on a stalled node. If that node has also failed a probe,
             # report the key as ``NotAsked``, as for an unavailable node, so that the block may be
@@ -109,21 +111,21 @@ class GuardedCalls:
         if table and nodes:
             buckets = {table.owner(bucket): bucket for bucket in range(table.bucket_count)}
             for node in buckets.keys() & nodes:
-                self.prober.failed(node, NodeState.AWAY, buckets[node], error)
+                self.prober.failed(node, NodeState.UNAVAILABLE, buckets[node], error)
 
     def await_cluster(self, error: P2PKVError) -> None:
         """Marks the whole cluster as unavailable until a probe succeeds."""
-        while None not in self.health.away:
-            self.prober.failed(None, NodeState.AWAY, 0, error)
+        while None not in self.health.unavailable:
+            self.prober.failed(None, NodeState.UNAVAILABLE, 0, error)
 
     def _with_backups(
-        self, keys: Sequence[Key], items: Collection[int], away: set[Member]
+        self, keys: Sequence[Key], items: Collection[int], unavailable: set[Member]
     ) -> set[int]:
         """Returns the indices in ``items`` whose keys have an available backup."""
         table = self._client.router.table
-        if not (table and away and self._write_once and self._access.asks_backups):
+        if not (table and unavailable and self._write_once and self._access.asks_backups):
             return set()
-        gone = {n for n, member in enumerate(table.members) if member in away}
+        gone = {n for n, member in enumerate(table.members) if member in unavailable}
         buckets = self._access.buckets(keys)
         return {i for i in items if not gone.issuperset(table.backups[buckets[i]])}
 
@@ -157,5 +159,5 @@ def _outcomes(keys: int, call: Call, refused: Mapping[int, NotAsked]) -> list[An
     if not refused:
         return outcomes_of(call, range(keys))
     asked = [i for i in range(keys) if i not in refused]
-    answers = iter(outcomes_of(call, asked) if asked else ())
-    return [refused.get(i) or next(answers) for i in range(keys)]
+    responses = iter(outcomes_of(call, asked) if asked else ())
+    return [refused.get(i) or next(responses) for i in range(keys)]

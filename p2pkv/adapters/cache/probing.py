@@ -25,7 +25,7 @@ log = logs.logger(__name__)
 
 EFFECTS = {
     NodeState.READ_ONLY: "saves nothing for now, but its blocks can still hit (see `p2pkv status`)",
-    NodeState.AWAY: "is not asked for now",
+    NodeState.UNAVAILABLE: "is not asked for now",
 }
 
 
@@ -113,7 +113,7 @@ class Prober:
         """
         access, timeout = ClientAccess(self._client), self._config.probe_timeout_s
         # A fenced node does not know that it has lost its buckets, so get the ring from others.
-        if fenced := [peer for peer in buckets if peer and peer not in self.health.away]:
+        if fenced := [peer for peer in buckets if peer and peer not in self.health.unavailable]:
             with suppress(P2PKVError):
                 access.run(lambda context: context.refresh(dict.fromkeys(fenced, False)), timeout)
         table, exists = self._client.router.table, access.reading(self._reads).batch_exists
@@ -134,11 +134,11 @@ class Prober:
                 self._reminders = FailureLog(log, REMIND_NS)  # Log the next failure immediately.
             self._recovered()
         elif not self._closed:
-            state = NodeState.READ_ONLY if type(outcome) is Unconfirmed else NodeState.AWAY
+            state = NodeState.READ_ONLY if type(outcome) is Unconfirmed else NodeState.UNAVAILABLE
             self.health.probed(peer, state, _reason(outcome), clock.monotonic())
-            effect = "misses" if state is NodeState.AWAY else "not saved"
+            effect = "misses" if state is NodeState.UNAVAILABLE else "not saved"
             text = f"keys of {_name(peer)} are still {effect}: {_reason(outcome)}"
-            self._reminders.tell("probe", type(outcome).__name__, text)
+            self._reminders.report("probe", type(outcome).__name__, text)
 
 
 @lru_cache

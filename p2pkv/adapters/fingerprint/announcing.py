@@ -162,7 +162,9 @@ class Announcer:
             groups = self._read_other_groups(mine)
         except P2PKVError as e:
             self._compared = False
-            self._notices.tell("fingerprints cannot be compared for now", type(e).__name__, str(e))
+            self._notices.report(
+                "fingerprints cannot be compared for now", type(e).__name__, str(e)
+            )
             return
         self._compared = True
         check_same(mine, records.get(mine.digest()))
@@ -175,7 +177,7 @@ class Announcer:
             lines[line] = logging.WARNING
         if others := with_other_weights(mine, records):
             lines[f"engines that differ only in their weights: {', '.join(others)}"] = logging.INFO
-        self._tell({self._standing(mine, records): logging.INFO} | lines)
+        self._notify({self._standing(mine, records): logging.INFO} | lines)
 
     def _standing(self, mine: Fingerprint, records: Mapping[str, Fingerprint]) -> str:
         if self._may_write or mine.digest() in records:
@@ -185,7 +187,7 @@ class Announcer:
             "engine that saves blocks has this fingerprint yet"
         )
 
-    def _tell(self, lines: Mapping[str, int]) -> None:
+    def _notify(self, lines: Mapping[str, int]) -> None:
         """Logs each line at its level. A read-only engine skips the lines that it logged last."""
         for line, level in lines.items():
             if self._may_write or line not in self._told:

@@ -167,7 +167,7 @@ class Weights:
         """Returns the digest of the weights. Reads every parameter."""
         memory = self._read_memory()
         if self._state is UpdateState.ANNOUNCED and self._hidden:
-            self._distrust("it has not passed load_weights")
+            self._taint("it has not passed load_weights")
         if self._state is UpdateState.PARTIAL and self._memory == self._memory_of_loads:
             self._memory_of_loads = memory
         if self._state is not UpdateState.SETTLED or memory != self._memory:
@@ -288,7 +288,7 @@ class Weights:
                 given = passing if isinstance(weights, Iterator) else list(passing)
                 result = load(given, *arguments, **keywords)
             except BaseException:
-                self._distrust("it has failed")
+                self._taint("it has failed")
                 raise
             self._note_if_complete()
             return result
@@ -306,7 +306,7 @@ class Weights:
             try:
                 self._note(*item)
             except Exception as error:  # whatever a trainer sends, its update must not fail here
-                self._distrust(repr(error))
+                self._taint(repr(error))
             yield item
 
     def _note(self, name: str, tensor: Any) -> None:
@@ -316,7 +316,7 @@ class Weights:
             # Do not read meta tensors or tensor subclasses: an engine may trace the operations on
             # them to plan later updates. Only the memory digest will reflect such a load.
             if self._hidden:
-                self._distrust(f"its tensors are of the type {type(tensor).__name__}")
+                self._taint(f"its tensors are of the type {type(tensor).__name__}")
         elif is_patch(tensor):
             self._loaded.append(_Loaded(name, patch_digest(tensor), is_patch=True))
         else:
@@ -347,7 +347,7 @@ class Weights:
             self._tensors[name] = digest_of(change) if patches else digest
         self._loaded.clear()
 
-    def _distrust(self, why: str) -> None:
+    def _taint(self, why: str) -> None:
         if not self._doubt:
             log.warning("an update cannot be read whole, so no blocks are shared: %s", why)
         self._doubt = unique()

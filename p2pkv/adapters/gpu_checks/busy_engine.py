@@ -33,7 +33,7 @@ class BusyLoad(NamedTuple):
     model: ModelShape
     requests: int
     prompt_tokens: int
-    answer_tokens: int
+    output_tokens: int
     pairs: int
     """The number of interleaved runs of each kind of engine."""
 
@@ -96,7 +96,7 @@ def _figures(rounds: list[BusyRound]) -> dict[str, Any]:
 def _serve(llm: Any, load: BusyLoad) -> BusyRound:
     """Submits all requests together, and times the steps that generate their output."""
     sampling = import_module("vllm").SamplingParams(
-        temperature=0, max_tokens=load.answer_tokens, ignore_eos=True, detokenize=False
+        temperature=0, max_tokens=load.output_tokens, ignore_eos=True, detokenize=False
     )
     chance, before = Random(), engine.metrics(llm)  # The node has the earlier engines' prompts.
     for _ in range(load.requests):
@@ -117,7 +117,7 @@ def _serve(llm: Any, load: BusyLoad) -> BusyRound:
         tokens_per_s=tokens / seconds,
         itl_p50_ms=median(gaps_ms),
         itl_p99_ms=quantiles(gaps_ms, n=100)[-1],
-        is_complete=tokens == load.requests * load.answer_tokens,
+        is_complete=tokens == load.requests * load.output_tokens,
         saved_blocks=after.get(SAVED, 0) - before.get(SAVED, 0),
         unsaved_blocks=after.get(NOT_SAVED, 0) - before.get(NOT_SAVED, 0),
     )

@@ -21,7 +21,7 @@ from p2pkv.errors import DeadlineExceeded
 HEAD_SIZE, VOCABULARY = 128, 512
 WEIGHT_SPREAD = 0.1
 """The weights' standard deviation, large enough for the output to depend on the whole prompt."""
-PREFIX_TOKENS, TAIL_TOKENS, ANSWER_TOKENS = 512, 8, 16
+PREFIX_TOKENS, TAIL_TOKENS, OUTPUT_TOKENS = 512, 8, 16
 ROUNDS = 3
 HITS_S = 120.0
 """The timeout for the first saves and hits, which begin only after the weights are hashed."""
@@ -129,7 +129,7 @@ def start(folder: Path, transfer: dict[str, Any] | None, requests: int, **on_gpu
     )
 
 
-def _ask(llm: Any, prompt: list[int], tokens: int = ANSWER_TOKENS) -> _Answer:
+def _ask(llm: Any, prompt: list[int], tokens: int = OUTPUT_TOKENS) -> _Answer:
     sampling = import_module("vllm").SamplingParams(
         temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False
     )

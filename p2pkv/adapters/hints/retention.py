@@ -107,7 +107,7 @@ class Retention:
         given = hints.parse(envelope)
         self._count(hints=1, hints_ignored=len(given.ignored))
         for reason in given.ignored:
-            self._notices.tell("a hint is ignored", reason, reason)
+            self._notices.report("a hint is ignored", reason, reason)
         return given
 
     def _submit(self, releases: Sequence[str], retains: Mapping[str, float], keys: Keys) -> None:
@@ -126,7 +126,7 @@ class Retention:
                 self._thread.start()
         if not taken:
             self._count(hints_ignored=len(releases) + len(retains))
-            self._notices.tell_dropped("hint", "too many were waiting")
+            self._notices.report_dropped("hint", "too many were waiting")
 
     def _count(self, **counts: int) -> None:
         with self._changed:
@@ -185,13 +185,13 @@ class Retention:
         admitted, refused = self._leases.admit(lease, keys, sizes)
         self._refuse(refused, "the engine's leases hold all that cache.retain_bytes_max allows")
         left_ns = max(lease.ends_at - clock.monotonic(), clock.MILLISECOND_NS)
-        answers = self._ask(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
+        responses = self._ask(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
         outcomes, over_quota = {}, []
-        for key, answer in zip(admitted, answers, strict=True):
-            if isinstance(answer, QuotaExceeded):
+        for key, response in zip(admitted, responses, strict=True):
+            if isinstance(response, QuotaExceeded):
                 over_quota.append(key)
-                answer = False
-            outcomes[key] = answer if isinstance(answer, bool) else None
+                response = False
+            outcomes[key] = response if isinstance(response, bool) else None
         self._refuse(over_quota, "a node's pins take all that its hard_pin_quota allows")
         self._leases.pinned(lease, outcomes, clock.monotonic())
 
@@ -202,7 +202,7 @@ class Retention:
         if keys:
             self._cache.submit_prefetch(keys)
             self._count(retain_refused_values=len(keys))
-            self._notices.tell("blocks are not retained", why, why)
+            self._notices.report("blocks are not retained", why, why)
 
     def _ask(self, call: Callable[..., Any], keys: Sequence[bytes], **options: Any) -> list[Any]:
         def some(items: Sequence[int]) -> Any:

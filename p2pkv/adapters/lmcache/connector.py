@@ -104,7 +104,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
 
         def submit(done: Callable[[Sequence[Any]], None]) -> bool:
             def take(outcomes: Sequence[Any]) -> None:
-                self._notices.tell_outcomes("load", outcomes)
+                self._notices.report_outcomes("load", outcomes)
                 found[:] = map(self._take, objects, headers, outcomes)
                 done(outcomes)
 
@@ -144,7 +144,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
                 if shaped is not None:
                     return shaped
         except Exception as e:
-            self._notices.tell("load", type(e).__name__, f"a value that is no chunk: {e}")
+            self._notices.report("load", type(e).__name__, f"a value that is no chunk: {e}")
         object_.ref_count_down()
         return None
 
@@ -185,7 +185,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
 
         def submit(done: Callable[[Sequence[Any]], None]) -> bool:
             def take(outcomes: Sequence[Any]) -> None:
-                self._notices.tell_outcomes("store", outcomes)
+                self._notices.report_outcomes("store", outcomes)
                 _release(memory_objs)
                 done(outcomes)
 
@@ -255,7 +255,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         try:
             await asyncio.to_thread(self._cache.connect, PING_TIMEOUT_S)
         except P2PKVError as e:
-            self._notices.tell("ping", type(e).__name__, str(e))
+            self._notices.report("ping", type(e).__name__, str(e))
             return -1
         return 0
 

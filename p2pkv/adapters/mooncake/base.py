@@ -99,7 +99,7 @@ class Base:
             outcomes: list[Any] = [e] * len(keys)
         else:
             outcomes = self._each(cache, keys, columns, prepare, call)
-        self._tell(what, outcomes)
+        self._notify(what, outcomes)
         return outcomes
 
     def _each(
@@ -158,8 +158,8 @@ class Base:
                 outcomes[i] = outcome
         return outcomes
 
-    def _tell(self, what: str, outcomes: Sequence[Any]) -> None:
-        self._notices.tell_outcomes(what, outcomes)
+    def _notify(self, what: str, outcomes: Sequence[Any]) -> None:
+        self._notices.report_outcomes(what, outcomes)
 
     # -- values
 
@@ -190,7 +190,7 @@ class Base:
         if config is None:
             return {"soft_pin": KEEP_PINS}
         if config.replica_num > 1:
-            self._notices.tell(
+            self._notices.report(
                 "ReplicateConfig",
                 "replica_num",
                 f"replica_num = {config.replica_num}: the cluster decides how many copies it keeps",
@@ -222,7 +222,7 @@ class Base:
 
     def _warn_of_ttl(self, ttl_ms: Any, problem: str) -> None:
         field = "soft_pin_ttl_ms"
-        self._notices.tell("ReplicateConfig", field, f"{field} = {ttl_ms!r}: {problem}")
+        self._notices.report("ReplicateConfig", field, f"{field} = {ttl_ms!r}: {problem}")
 
 
 def _attempt(cache: Cache, names: list[bytes], values: list[Any], call: Call) -> Sequence[Any]:

@@ -115,7 +115,7 @@ def read(fields: Mapping[str, Any]) -> Options:
     master = fields.get("master_server_addr") or ""
     if not isinstance(master, str):
         raise config_sources.refusal("master_server_addr", master, "must be a text")
-    _tell_unused(fields)
+    _log_unused(fields)
     addresses: tuple[str, ...] = (master, fields["metadata_server"])
     if fields.get(LMCACHE_MASTER):
         addresses += (str(fields[LMCACHE_MASTER]),)
@@ -130,7 +130,7 @@ def _devices(fields: Mapping[str, Any]) -> str:
     return ",".join(name for name in names if name not in ("", ALL_DEVICES))
 
 
-def _tell_unused(fields: Mapping[str, Any]) -> None:
+def _log_unused(fields: Mapping[str, Any]) -> None:
     known = {*FIELDS, *DICT_ONLY, LMCACHE_MASTER}
     for name in sorted(map(str, fields.keys() - known)):
         near = config_sources.nearest(name, known)

@@ -21,7 +21,7 @@ from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import ClientConfig
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.host.finalizers import aside, watch
+from p2pkv.host.finalizers import run_in_background, watch
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.transport.cluster_key import KeyFile
 
@@ -103,7 +103,7 @@ class MooncakeDistributedStore(ReplicaCalls):
                 log.error("%s failed: %s", what, e)
                 return code_of(e)
             leave = partial(_leave, self._nodes, self._cache, self._memory)
-            self._dropped = watch(self, partial(aside, leave))
+            self._dropped = watch(self, partial(run_in_background, leave))
         return 0
 
     def _set_up(self, options: opts.Options) -> None:

@@ -198,7 +198,7 @@ class ValueCalls(Base):
 
     def _refuse(self, what: str, error: Exception) -> int:
         """Logs the error, and returns its code."""
-        self._notices.tell(what, type(error).__name__, str(error))
+        self._notices.report(what, type(error).__name__, str(error))
         if isinstance(error, P2PKVError):
             return code_of(error)
         return int(ErrorCode.INVALID_PARAMS)
@@ -213,7 +213,7 @@ class ValueCalls(Base):
         except NotSetUp:
             return 1
         except P2PKVError as e:
-            self._notices.tell("health_check", type(e).__name__, str(e))
+            self._notices.report("health_check", type(e).__name__, str(e))
             return 2
         return 0
 

@@ -1,7 +1,8 @@
 """An engine's view of the cluster's nodes: which are local, healthy, or have room.
 
 ``adapters.cache`` and ``adapters.placement`` both use this package. Each ``Cache`` has one
-``NodeSurvey``, ``CircuitBreakers`` and ``ThisHost``, which all ``Placer`` objects of that cache share.
+``NodeSurvey``, ``CircuitBreakers`` and ``ThisHost``, which all ``Placer`` objects of that cache
+share.
 
     survey       polls the nodes for reports on a background thread, and updates the other modules
     health       the circuit breakers: which nodes are healthy, read-only or unavailable

@@ -1,6 +1,6 @@
 """Per-node circuit breakers, shared by lookups, loads and saves. Does no I/O.
 
-After repeated failures, a node is marked as read-only or unavailable (``AWAY``), so that calls skip
+After repeated failures, a node is marked as read-only or unavailable, so that calls skip
 it instead of waiting for a timeout. Saves skip a node in either state, and reads skip only an
 unavailable node. docs/design.md has the table of states. Only a background probe can close a
 breaker, so an engine's call is never used to test whether a node has recovered.
@@ -27,7 +27,7 @@ class NodeState(enum.IntEnum):
 
     HEALTHY = enum.auto()
     READ_ONLY = enum.auto()
-    AWAY = enum.auto()
+    UNAVAILABLE = enum.auto()
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class HealthRecord:
 
 
 class CircuitBreakers:
-    """The circuit breakers of all nodes. Only reading ``failing`` and ``away`` is thread-safe."""
+    """All nodes' breakers. Only reading ``failing`` and ``unavailable`` is thread-safe."""
 
     def __init__(self, config: CacheConfig, random: Random) -> None:
         self._config, self._random = config, random
@@ -57,7 +57,7 @@ class CircuitBreakers:
         """A node whose last calls have all succeeded has no record."""
         self.failing: frozenset[Peer] = frozenset()
         """These nodes are read-only or unavailable, and get no saves."""
-        self.away: frozenset[Peer] = frozenset()
+        self.unavailable: frozenset[Peer] = frozenset()
         """The unavailable nodes, which are skipped by both reads and saves."""
         self.left_healthy_total = 0
 
@@ -114,4 +114,4 @@ class CircuitBreakers:
         record.probe_at = now + seconds(record.pause_s * self._random.uniform(0.5, 1))
         states = {peer: each.state for peer, each in self.records.items()}
         self.failing = frozenset(p for p, s in states.items() if s is not NodeState.HEALTHY)
-        self.away = frozenset(p for p, s in states.items() if s is NodeState.AWAY)
+        self.unavailable = frozenset(p for p, s in states.items() if s is NodeState.UNAVAILABLE)

@@ -25,7 +25,7 @@ class ThisHost:
     """
 
     def __init__(self, client: Client, health: CircuitBreakers, label: str = "") -> None:
-        self._router, self._health = client.router, health
+        self._router, self._breakers = client.router, health
         self.label = label
         self.name = label or str(host_id() or "")
         """The label, or else the id of the kernel. It is empty if neither is known."""
@@ -79,7 +79,7 @@ class ThisHost:
         are_here, published = self.has(keys), self._router.published
         if not (published and any(are_here) and all(map(published.memory_of, self.nodes))):
             return are_here
-        if self._health.failing & self.nodes:  # A node that may not serve closes its index.
+        if self._breakers.failing & self.nodes:  # A node that may not serve closes its index.
             return are_here
         in_memory = published.in_memory(self._stored(keys))
         return in_memory if all(are_here) else list(map(and_, are_here, in_memory))

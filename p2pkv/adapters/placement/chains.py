@@ -1,8 +1,8 @@
 """Data types for a sequence's blocks, and for what is known about where they are stored.
 
 A ``Chain`` has the block hashes of one sequence in one layer group (such as the full-attention
-layers), and builds their keys. ``BlockLocations`` records the *home* at which each block was found or
-saved. A home is the number in a block's key that selects its node.
+layers), and builds their keys. ``BlockLocations`` records the *home* at which each block was found
+or saved. A home is the number in a block's key that selects its node.
 
 Does no I/O.
 """

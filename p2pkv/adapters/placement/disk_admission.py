@@ -2,8 +2,8 @@
 
 A hit ends at the first missing block, so a node with a disk write backlog admits only whole prompts
 to its disk. The engine therefore sends an admission request, an *offer*, that lists a prompt's
-blocks. The node accepts or declines it by the policy in ``store/disk_admission.py``. Blocks that are
-placed by hash need no offer, since the node admits them individually.
+blocks. The node accepts or declines it by the policy in ``store/disk_admission.py``. Blocks that
+are placed by hash need no offer, since the node admits them individually.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class EntryWriter:
         (self._replacements if entries.stale else self._jobs).submit(entries)
 
     def _drop(self, waiting: Sequence[NewEntries], why: str) -> None:
-        self._notices.tell_dropped("directory entry", why)
+        self._notices.report_dropped("directory entry", why)
         self._lost(sum(len(each.keys) for each in waiting))
 
     def _write(self, waiting: Sequence[NewEntries]) -> None:
@@ -76,7 +76,7 @@ class EntryWriter:
         spares = self._spares([key for key in failed if isinstance(errors[key], TROUBLE)])
         again = self._put({s: values[key] for s, key in spares.items()}, [*spares])
         if lost := len(failed) - len(spares) + len(again):
-            self._notices.tell_outcomes("directory entry", [errors[key] for key in failed])
+            self._notices.report_outcomes("directory entry", [errors[key] for key in failed])
             self._lost(lost)
 
     def _spares(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:

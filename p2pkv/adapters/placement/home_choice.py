@@ -33,7 +33,10 @@ class HomeChooser:
     def own_homes(self) -> OwnHomes:
         if not self._by_host or (table := self._cache.client.router.table) is None:
             return OwnHomes()
-        survey, nodes = self._cache.survey, self._cache.host.nodes - self._cache.calls.health.away
+        survey, nodes = (
+            self._cache.survey,
+            self._cache.host.nodes - self._cache.calls.health.unavailable,
+        )
         return OwnHomes(table, nodes & survey.primaries(table), survey.choice)
 
     def usable_nodes(self, table: RoutingTable) -> frozenset[Member]:

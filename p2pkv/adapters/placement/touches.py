@@ -86,18 +86,18 @@ class Toucher:
     def send(self, prompts: Prompts, engine: int, timeout: float = math.inf) -> list[bool]:
         """Updates the prompts' recency. Returns True for each block confirmed to be stored."""
         cache, caches = self._cache, self._parts_of_cache()
-        away = set(filter(None, cache.calls.health.failing))
+        unavailable = set(filter(None, cache.calls.health.failing))
         timeout = min(timeout, cache.config.transfer_timeout_s)
         try:
             if timeout <= 0:
                 raise DeadlineExceeded("no time is left")
-            found, answers = cache.client.touch_prompts(
-                prompts, engine, away, caches, timeout=timeout
+            found, responses = cache.client.touch_prompts(
+                prompts, engine, unavailable, caches, timeout=timeout
             )
         except P2PKVError as e:  # Saves hit the same error, and log a warning.
             log.debug("blocks were not touched: %s", e)
-            found, answers = [False] * sum(s.block_count for p in prompts for s in p), {}
-        self.store = _state_of([answers.get(node) for node in caches])
+            found, responses = [False] * sum(s.block_count for p in prompts for s in p), {}
+        self.store = _state_of([responses.get(node) for node in caches])
         return found
 
     def _local_sizes(self) -> dict[Member, float]:

@@ -367,7 +367,7 @@ class Scheduler:
         dispatch, prefetch = scheduler._request_dispatcher, scheduler._prefetch_kvcache
         is_attached_late = self.is_serving
 
-        def dispatch_and_tell(message: Any, *arguments: Any, **keywords: Any) -> Any:
+        def dispatch_and_notify(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
             # Write back first: a sleep counts as a weight update, during which nothing is saved.
@@ -394,7 +394,7 @@ class Scheduler:
             admit(request)
             queue.joins(request)
 
-        def prefetch_and_tell(*arguments: Any, **keywords: Any) -> Any:
+        def prefetch_and_notify(*arguments: Any, **keywords: Any) -> Any:
             request = [*arguments, *keywords.values()][0]
             admit(request)
             if queue.defers(request):
@@ -409,13 +409,13 @@ class Scheduler:
             message, _, inputs = arguments
             observer.receives(NewMedia(message, inputs, scheduler))
 
-        scheduler._request_dispatcher = dispatch_and_tell
+        scheduler._request_dispatcher = dispatch_and_notify
         follow(scheduler.tree_cache, "reset", lambda _: observer.flushed())
         follow(scheduler.tree_cache, "reset", guarded(lambda _: self._forget_stored_pages()))
         complete_prefixes(scheduler.tree_cache)
         precede(scheduler, "_try_apply_padded_mm_input_ids", receive)
         precede(scheduler, "_add_request_to_queue", lambda arguments: join(arguments[0]))
-        scheduler._prefetch_kvcache = prefetch_and_tell
+        scheduler._prefetch_kvcache = prefetch_and_notify
         queue.install()
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)

@@ -122,7 +122,7 @@ class PageLookups:
         if tokens_max is None or pages * page <= tokens_max:
             return pages
         warning = host_pool.cut_hit(pages * page, tokens_max // page * page)
-        self._notices.tell("lookup", "cut", warning)
+        self._notices.report("lookup", "cut", warning)
         return tokens_max // page
 
 

@@ -138,12 +138,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         """
         if self._may_place and self._engine is not None and not self._engine.passes_prefixes:
             self._may_place = False
-            tell = log.warning if self._options.placement else log.info
+            report = log.warning if self._options.placement else log.info
             # The radix cache consumes this option, so only the backend for offloads ever sees it.
             if self._config.extra_config.get(PASS_PREFIXES):
-                tell("offloaded pages are placed by hash, since SGLang passes no prefix for them")
+                report("offloaded pages are placed by hash, since SGLang passes no prefix for them")
             else:
-                tell("pages are placed by hash, since SGLang's %s is off", PASS_PREFIXES)
+                report("pages are placed by hash, since SGLang's %s is off", PASS_PREFIXES)
         return self._may_place
 
     # -- the pools
@@ -397,7 +397,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             again = self._cache.load([keys[i] for i in lost], [targets[i] for i in lost])
             for i, outcome in zip(lost, again, strict=True):
                 outcomes[i] = outcome
-        self._notices.tell_loads(outcomes, sizes)
+        self._notices.report_loads(outcomes, sizes)
         is_current = self._view.state is view.state
         whole = [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
         if (came := hits.leading(whole)) < len(whole):
@@ -484,15 +484,15 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         if not dropped:
             return len(there)
         self._counters.skip(NotSaved.NONFINITE, len(dropped))
-        way_out = "SGLang's own cache keeps them until /flush_cache"
-        self._notices.tell("store", "nonfinite", f"{finite.warning(len(dropped))}. {way_out}")
+        remedy = "SGLang's own cache keeps them until /flush_cache"
+        self._notices.report("store", "nonfinite", f"{finite.warning(len(dropped))}. {remedy}")
         return dropped[0]
 
     def _put(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
         if not keys:
             return []
         outcomes = self._cache.store(keys, values, ttl=self._options.ttl_s, write_once=True)
-        self._notices.tell_outcomes("store", outcomes)
+        self._notices.report_outcomes("store", outcomes)
         return outcomes
 
     def _by_page(
@@ -605,10 +605,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         try:
             return call()
         except P2PKVError as e:
-            self._notices.tell(what, type(e).__name__, str(e))
+            self._notices.report(what, type(e).__name__, str(e))
         except Exception as e:
             log.exception("%s failed", what)
-            self._notices.tell(what, type(e).__name__, str(e))
+            self._notices.report(what, type(e).__name__, str(e))
         return otherwise
 
 

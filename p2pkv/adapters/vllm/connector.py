@@ -659,11 +659,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 self._tally.skip(reason, blocks)
         if dropped := unsaved[NotSaved.TOO_SLOW] + unsaved[NotSaved.AFTER_GAP]:
             why = "its request has ended while earlier saves were slow or had failed"
-            self._notices.tell_dropped("save", why)
+            self._notices.report_dropped("save", why)
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
         if declined := unloaded[NotLoaded.SLOWER]:
-            self._notices.tell_declined()
+            self._notices.report_declined()
             self._tally.add(declined_blocks=declined)
 
     @classmethod

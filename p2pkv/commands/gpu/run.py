@@ -65,7 +65,7 @@ class GpuReport:
     def write(self) -> None:
         self.path.write_text(json.dumps(self.content(), indent=1) + "\n")
 
-    def tell(self, line: str) -> None:
+    def show(self, line: str) -> None:
         if not self._quiet:
             print_line(line)
 
@@ -73,7 +73,7 @@ class GpuReport:
         self.rows += rows
         self.write()
         for row in rows:
-            self.tell(in_words(row))
+            self.show(in_words(row))
 
 
 def check_gpus(
@@ -139,8 +139,8 @@ def _run(setup: GpuSetup, checks: Sequence[GpuCheck], report: GpuReport) -> None
             setup = _with_own_node(setup, gpus, report, stack)
         processes = stack.enter_context(closing(GpuProcesses(setup, gpus)))
         report.logs = processes.logs
-        report.tell(f"{gpus} × {report.facts['gpu']}. This takes some minutes.")
-        report.tell(UNITS)
+        report.show(f"{gpus} × {report.facts['gpu']}. This takes some minutes.")
+        report.show(UNITS)
         for check in checks:
             if check.needs and find_spec(check.needs) is None:
                 why = f"{check.needs} is not installed"

@@ -30,8 +30,8 @@ def own_address() -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # The interface has no address.
-                answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
-                addresses[name] = socket.inet_ntoa(answer[20:24])
+                response = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))
+                addresses[name] = socket.inet_ntoa(response[20:24])
     return choose_address(addresses, Path("/proc/net/route").read_text())
 
 

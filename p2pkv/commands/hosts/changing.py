@@ -155,8 +155,8 @@ def _require_same_host(host: Installation, before: NodeConfig, *, is_told: bool)
     if not (is_told or host.folders.is_system or host.record.host == platform.node()):
         addresses.require_own(before.bind, host.folders.settings)
     endpoint = endpoint_of(before.advertised, before.control_port)
-    (answer,) = survey.ask_nodes(settings.as_operator(before), [endpoint]).values()
-    if answer.stats and answer.stats.member.node == before.node_id:
+    (response,) = survey.ask_nodes(settings.as_operator(before), [endpoint]).values()
+    if response.stats and response.stats.member.node == before.node_id:
         raise Failure(
             f"node {before.node_id!r} runs at {before.advertised}, so {host.folders.settings} is "
             "that host's. If it is a copy, run `p2pkv leave --force` here, and join again",

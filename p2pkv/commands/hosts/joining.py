@@ -339,9 +339,9 @@ class CopyCounts(NamedTuple):
 
 
 def _copy_counts(config: NodeConfig, view: View) -> CopyCounts:
-    answers = survey.ask_nodes(settings.as_operator(config), settings.seeds_in(view)).values()
+    responses = survey.ask_nodes(settings.as_operator(config), settings.seeds_in(view)).values()
     names = "buckets_copying", "buckets_copy_failures_total", "buckets_copied_bytes_total"
-    return CopyCounts(*(sum(answer.metric(name) for answer in answers) for name in names))
+    return CopyCounts(*(sum(response.metric(name) for response in responses) for name in names))
 
 
 def _await_first_bucket(config: NodeConfig) -> None:
@@ -379,8 +379,8 @@ def _await_first_bucket(config: NodeConfig) -> None:
 
 def _receives_values(config: NodeConfig) -> bool:
     endpoint = endpoint_of(config.advertised, config.control_port)
-    (answer,) = survey.ask_nodes(settings.as_operator(config), [endpoint]).values()
-    return bool(answer.metric("memory_used_bytes") or answer.metric("disk_blocks"))
+    (response,) = survey.ask_nodes(settings.as_operator(config), [endpoint]).values()
+    return bool(response.metric("memory_used_bytes") or response.metric("disk_blocks"))
 
 
 # -- the report ------------------------------------------------------------------------------------

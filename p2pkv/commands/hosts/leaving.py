@@ -64,8 +64,8 @@ def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
             elif host.record.has_node:
                 _drain_across_take_overs(host, config, limit_s)
         except (AuthorityUnavailable, ConfigError) as e:
-            way_out = "bring etcd back, or give --force, which loses this node's values"
-            raise Failure(f"{e}\nNothing was removed: {way_out}.", UNREACHABLE) from None
+            remedy = "bring etcd back, or give --force, which loses this node's values"
+            raise Failure(f"{e}\nNothing was removed: {remedy}.", UNREACHABLE) from None
     elif host.record.is_leaving:
         services_of(host).interrupt_node()  # On SIGTERM the node would keep draining.
     remove(host, config)

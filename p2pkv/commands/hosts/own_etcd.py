@@ -46,7 +46,7 @@ IF_DAMAGED = "If etcd's data are damaged, `p2pkv init --take-over` here rebuilds
 
 def find_program(alternative: str = "") -> str:
     """Returns the path of an etcd that is fit for production. Raises Failure."""
-    way_out = (
+    remedy = (
         "Install one from github.com/etcd-io/etcd/releases, or with `apt-get install etcd-server` "
         f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. {alternative}"
     ).rstrip()
@@ -55,11 +55,11 @@ def find_program(alternative: str = "") -> str:
     except ConfigError:
         if os.environ.get(ENVIRONMENT):
             raise
-        raise Failure(f"this host has no etcd. {way_out}", USAGE) from None
+        raise Failure(f"this host has no etcd. {remedy}", USAGE) from None
     if not is_sound(program):
         raise Failure(
             f"{program} does not run, is older than 3.4, or is one of 3.5.0 to 3.5.2, which can "
-            f"corrupt their data (the extra `etcd` has such a one). {way_out}",
+            f"corrupt their data (the extra `etcd` has such a one). {remedy}",
             USAGE,
         )
     return os.path.abspath(program)

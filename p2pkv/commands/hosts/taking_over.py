@@ -35,7 +35,7 @@ from p2pkv.etcd.term_files import RECORDS_FILE, can_move, term_of
 from p2pkv.etcd.terms import Peers, Term, TermStep, highest, is_majority, step_for
 from p2pkv.host import descriptors
 from p2pkv.lifecycle.metadata_backup import LocalCopy
-from p2pkv.lifecycle.term_exchange import ANSWER_S, FOREIGN, TermExchange, TermReport
+from p2pkv.lifecycle.term_exchange import FOREIGN, RESPONSE_S, TermExchange, TermReport
 from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.bucket_index import BucketIndex, voters_of
 from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
@@ -177,7 +177,7 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     url = own_etcd.new_url(config, set())
     term = roll.term.taken_over(secrets.token_hex(8), url, roll.present, roll.voters)
     with progress("telling the nodes"):
-        _tell_founders(exchange, term)
+        _notify_founders(exchange, term)
     exchange.files.note_term(term)
     if starts_empty:  # Clear the saved voters, since a node listed there creates no new cluster.
         exchange.files.note_peers(Peers(exchange.files.peers().endpoints))
@@ -190,7 +190,7 @@ def _call_the_roll(
     host: Installation, config: NodeConfig, exchange: TermExchange, others_are_off: bool
 ) -> RollCall:
     """Queries every known node. Raises Failure if a node is not ready for a take-over."""
-    term, noted, view = exchange.files.term(), exchange.files.peers(), _glance(config)
+    term, noted, view = exchange.files.term(), exchange.files.peers(), _read_view_once(config)
     places = {*(noted.of_voters or term.founders.values())}
     places.update(record.control[0] for record in view.nodes.values() if record.control)
     if host.record.has_node:
@@ -254,16 +254,16 @@ def _require_fit(config: NodeConfig, place: str, report: TermReport | str, is_to
         raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
 
 
-def _glance(config: NodeConfig) -> View:
+def _read_view_once(config: NodeConfig) -> View:
     """Reads the cluster metadata with a short timeout. Returns an empty View if etcd is
     unavailable."""
     with suppress(AuthorityUnavailable, ConfigError):
-        return own_etcd.read_cluster(replace(config, **{"etcd.total_timeout_s": ANSWER_S}))
+        return own_etcd.read_cluster(replace(config, **{"etcd.total_timeout_s": RESPONSE_S}))
     return View()
 
 
 def _living(config: NodeConfig, earlier: View) -> set[str]:
-    view = _glance(config) if earlier.meta else earlier
+    view = _read_view_once(config) if earlier.meta else earlier
     return {*view.nodes, *view.restarting}
 
 
@@ -309,7 +309,7 @@ def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> N
         raise Failure("nothing was changed")
 
 
-def _tell_founders(exchange: TermExchange, term: Term) -> None:
+def _notify_founders(exchange: TermExchange, term: Term) -> None:
     """Sends the new term to its founders, and waits until all have left the old etcd.
 
     The founders are the nodes that will restore the metadata into the new etcd. Raises Failure on a
@@ -377,7 +377,7 @@ def _is_settled(view: View) -> bool:
 
 
 def _absent(view: View) -> frozenset[NodeId]:
-    census = BucketIndex()
-    census.catch_up(view.buckets)
+    bucket_index = BucketIndex()
+    bucket_index.catch_up(view.buckets)
     idle = (member.node for member in awaited_idle_voters(view))
-    return voters_of(view, census).union(idle).difference(view.nodes)
+    return voters_of(view, bucket_index).union(idle).difference(view.nodes)

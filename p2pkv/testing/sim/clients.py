@@ -248,8 +248,10 @@ class Served:
         life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
         limit = keys.index(self.key) + 1 if life.plan.range_chunks else len(keys)
-        answer = self._answer(lambda _: [key in before for key in keys])
-        count, more, _ = life.replicas.logs.submit_range(self.bucket, b"b", limit, answer, life.now)
+        response = self._answer(lambda _: [key in before for key in keys])
+        count, more, _ = life.replicas.logs.submit_range(
+            self.bucket, b"b", limit, response, life.now
+        )
         left = life.prospect(self.bucket)
         keys = [key for key in keys if not more or (key in before and key not in left)]
         for key in keys:
@@ -265,8 +267,8 @@ class Served:
     def _submit(self, kind: OpKind, row: Row | None = None) -> None:
         op = Op(kind, b"", ttl_ms=TTL_MS if kind == OpKind.EXPIRE else 0)
         rows = [row or (self.bucket, self.key, 0, 0)]
-        answer = self._answer(lambda done: [done] * len(self.rows))
-        self.life.replicas.logs.submit(op, rows, answer, self.life.now)
+        response = self._answer(lambda done: [done] * len(self.rows))
+        self.life.replicas.logs.submit(op, rows, response, self.life.now)
 
     def _answer(self, told: Callable[[bool], list[bool]]) -> Callable[[Results], None]:
         def answer(results: Results) -> None:

@@ -150,12 +150,12 @@ class Student:
         self.bucket = piece.bucket
         self.session: SyncSession = piece.session
         self._next = 0
-        self._heard_ns = life.now
+        self._last_seen_ns = life.now
         self._complete = False
 
     def take(self, piece: SnapshotPiece) -> None:
         """Applies and acknowledges the next piece. A duplicate is only acknowledged again."""
-        self._heard_ns = self.life.now
+        self._last_seen_ns = self.life.now
         if piece.index > self._next:
             return
         if piece.index == self._next and not self._complete and not self._put(piece):
@@ -176,7 +176,7 @@ class Student:
         return True
 
     def tick(self, now: int) -> None:
-        late = now - self._heard_ns > measures.PIECE_TIMEOUT_NS * measures.PIECE_TRIES_MAX * 2
+        late = now - self._last_seen_ns > measures.PIECE_TIMEOUT_NS * measures.PIECE_TRIES_MAX * 2
         if late and not self._complete:
             del self.life.students[self.bucket]
             self.life.replicas.stop_learning(self.bucket, self.session, now)

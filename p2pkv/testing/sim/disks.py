@@ -113,7 +113,7 @@ class DiskLife(Life):
     def end(self) -> None:
         for steps in self._copies.values():
             steps.close()
-        for incoming in self._learning.under_way.values():
+        for incoming in self._learning.in_flight.values():
             incoming.give_up_large()
         if self.tier:
             self.world.rng.choice([self.node.device.kill] * 2 + [self.node.device.power_cut])()
@@ -198,8 +198,10 @@ class DiskLife(Life):
         try:
             effect = self._copies[copy].send(result)
         except (StopIteration, Failed) as end:
-            tell = self.replicas.copy_failed if isinstance(end, Failed) else self.replicas.copy_done
-            tell(copy.bucket, copy.session, self.now)
+            notify = (
+                self.replicas.copy_failed if isinstance(end, Failed) else self.replicas.copy_done
+            )
+            notify(copy.bucket, copy.session, self.now)
             return
         if isinstance(effect, Exchange):
             self._exchange(copy, effect.requests[0])
@@ -223,9 +225,9 @@ class DiskLife(Life):
         self.send(copy.to, "take_request", self.me, request, answer)
         self.world.after(2 * measures.PIECE_TIMEOUT_NS, answer, None)
 
-    def take_request(self, sender: Member, request: Request, answer: Answer) -> None:
+    def take_request(self, sender: Member, request: Request, response: Answer) -> None:
         if request.to == self.me:
-            self.send(sender, "take_reply", answer, Reply(*self._answer(sender, request), (), 0))
+            self.send(sender, "take_reply", response, Reply(*self._answer(sender, request), (), 0))
 
     def _answer(self, sender: Member, request: Request) -> tuple[Kind, Any]:
         body: Any = request.body
@@ -238,8 +240,8 @@ class DiskLife(Life):
                 return Kind.STATUSES, self._learning.take_tombstones(body, sender)
         return Kind.SNAPSHOT_ACK, self._learning.take(body, sender, request.payload, self.now)
 
-    def take_reply(self, answer: Answer, reply: Reply) -> None:
-        answer(reply)
+    def take_reply(self, response: Answer, reply: Reply) -> None:
+        response(reply)
 
 
 class DiskNode(SimNode):

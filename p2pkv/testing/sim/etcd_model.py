@@ -111,7 +111,7 @@ class EtcdModel:
         self.data += 1
         self.events = []
         self.voters = dict(voters)
-        self._tell_watchers()
+        self._notify_watchers()
         self.view = copy(old) if old is not None else View(revision=Revision(1))
         self.backed_up = self.view.revision if old is not None else 0
         registered = {Member(node, r.boot) for node, r in self.view.nodes.items()}
@@ -273,8 +273,8 @@ class EtcdModel:
         known = self.in_force.get(change.bucket)
         if history.mark == self.lineage and (known is None or replaces(new, known, history)):
             self.in_force[change.bucket] = new
-            for tell in self.on_record:
-                tell(change.bucket, known, new)
+            for notify in self.on_record:
+                notify(change.bucket, known, new)
         return True, new
 
     def restart_lost(
@@ -298,7 +298,7 @@ class EtcdModel:
         if field == "buckets":
             value = Versioned(value, revision)
         self.events.append((revision, field, key, value))
-        self._tell_watchers()
+        self._notify_watchers()
         if key is None:
             setattr(self.view, field, value)
             return
@@ -308,7 +308,7 @@ class EtcdModel:
         else:
             target[key] = value
 
-    def _tell_watchers(self) -> None:
+    def _notify_watchers(self) -> None:
         while self.watchers:
             self.watchers.pop()()
 

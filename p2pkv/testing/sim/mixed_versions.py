@@ -54,7 +54,7 @@ class UpgradedLife(VotingLife):
 
     def _wanted_voters(self) -> frozenset[NodeId]:
         voters = super()._wanted_voters()
-        for member in members_of(self.view, self._census):
+        for member in members_of(self.view, self._bucket_index):
             node = self.node.others[NUMBERS[member.node]]
             if isinstance(node, MixedNode) and member in node.former_lives:
                 return voters

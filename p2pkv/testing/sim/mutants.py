@@ -211,13 +211,13 @@ def staleafter() -> list[Patch]:
 
 @mutant("a commit is told once, whether it arrives or not")
 def commitonce() -> list[Patch]:
-    tell = Replicas._tell_commits
+    notify = Replicas._notify_commits
 
     def telling(self: Any, member: Any, *rest: Any) -> None:
         self._commit_unacked.pop(member, None)
-        tell(self, member, *rest)
+        notify(self, member, *rest)
 
-    return [(Replicas, "_tell_commits", telling)]
+    return [(Replicas, "_notify_commits", telling)]
 
 
 # -- promotion and reads
@@ -285,10 +285,10 @@ def takenback() -> list[Patch]:
 
 @mutant("an eligible member is not asked for grants (I15)")
 def eligiblenotasked() -> list[Patch]:
-    def rivals(self: Any) -> list[Any]:
+    def candidates(self: Any) -> list[Any]:
         return [m for m in self.followers if not self._is_learner(m)]
 
-    return [(Replica, "rivals", rivals)]
+    return [(Replica, "candidates", candidates)]
 
 
 @mutant("a learner that is proposed to be in sync is not asked for grants (I7)")
@@ -349,7 +349,7 @@ def bothyield() -> list[Patch]:
 
 @mutant("a peer has no time to answer in etcd")
 def noanswer() -> list[Patch]:
-    return [(LinkMonitor, "_time_to_answer", lambda self: 0)]
+    return [(LinkMonitor, "_response_time", lambda self: 0)]
 
 
 @mutant("the ranks count before all links of a fault are reported")
@@ -572,26 +572,26 @@ def rashpromise() -> list[Patch]:
 def anyrecord() -> list[Patch]:
     quorum_leased = QuorumLeases._quorum_leased
 
-    def of_ours(self: Any, member: Any, bucket: int, bond: Any) -> Any:
-        heard = self._lease_message_of(member, bond.circle)
-        return quorum_leased(self, self._me if heard else member, bucket, bond)
+    def of_ours(self: Any, member: Any, bucket: int, promise: Any) -> Any:
+        heard = self._lease_message_of(member, promise.circle)
+        return quorum_leased(self, self._me if heard else member, bucket, promise)
 
     return [(QuorumLeases, "_quorum_leased", of_ours)]
 
 
 @mutant("a promise is used without a majority")
 def nomajority() -> list[Patch]:
-    return [(QuorumLeases, "_is_upheld", lambda self, bond, now: self._round == bond.round)]
+    return [(QuorumLeases, "_is_upheld", lambda self, promise, now: self._round == promise.round)]
 
 
 @mutant("a promiser is free without half of its witnesses")
 def nohalf() -> list[Patch]:
     work_off = QuorumLeases._work_off
 
-    def hasty(self: Any, bond: Any, view: Any, now: int) -> None:
-        if self._round > bond.round and bond.free_ns is None:
-            bond.free_ns = now + bond.term_ns
-        work_off(self, bond, view, now)
+    def hasty(self: Any, promise: Any, view: Any, now: int) -> None:
+        if self._round > promise.round and promise.free_ns is None:
+            promise.free_ns = now + promise.term_ns
+        work_off(self, promise, view, now)
 
     return [(QuorumLeases, "_work_off", hasty)]
 
@@ -653,13 +653,13 @@ def unsettled() -> list[Patch]:
 def nobequest() -> list[Patch]:
     bequeath = Replica.bequeath
 
-    def noting(self: Any, now: int) -> None:
+    def metadata_backup(self: Any, now: int) -> None:
         if self.primary_epoch and not (self.active or self.inferior):
             self.log.note_epoch(self.primary_epoch)
         else:
             bequeath(self, now)
 
-    return [(Replica, "bequeath", noting)]
+    return [(Replica, "bequeath", metadata_backup)]
 
 
 @mutant("tombstones count whenever they have begun")

@@ -275,9 +275,9 @@ class Life:
         self.link_monitor = LinkMonitor(
             self.replicas, LINK_TIMEOUTS, lambda: self.asked_ns, node.clock()
         )
-        self._rhythm = TimerCoalescer(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
+        self._timer_coalescer = TimerCoalescer(measures.BEAT_NS / 1e9, lambda: self.asked_ns, self)
         self._ticker = Ticker(
-            self.replicas, SimProber(self), self._rhythm, measures.BEACON_NS / 1e9
+            self.replicas, SimProber(self), self._timer_coalescer, measures.BEACON_NS / 1e9
         )
         self.quorum_leases = QuorumLeases(
             self.replicas,
@@ -313,7 +313,7 @@ class Life:
     def start(self) -> None:
         self.auditor.booted(self)
         if self.plan.lull:
-            self._rhythm.beat()
+            self._timer_coalescer.beat()
         self.call_later(measures.SESSION_NS / 4e9, self._keep_alive)
         self.cluster_view.begin()
         self._adopt_links()
@@ -374,10 +374,10 @@ class Life:
         world = self.world
         if not self.node.paused:
             self.tick()
-        if self._rhythm.resting:
+        if self._timer_coalescer.resting:
             self.node.rests += 1
             pause_s = measures.TICK_NS / 1e9 * self._ticker.stretch
-            self._rhythm.doze(pause_s, lambda: world.after(0, self._ticking))
+            self._timer_coalescer.doze(pause_s, lambda: world.after(0, self._ticking))
         else:
             world.after(measures.TICK_NS * (0.7 + 0.6 * world.rng.random()), self._ticking)
 
@@ -416,7 +416,7 @@ class Life:
         self.replicas.follow_history(self.view, self.now, may_be_lost)
         self.replicas.follow_restarts(self.view.restarting)
         self.replicas.adopt(news, self.now)
-        self._rhythm.wake()
+        self._timer_coalescer.wake()
         for bucket in news:
             self._echo(bucket)
 
@@ -504,7 +504,7 @@ class Life:
 
     def hear_of_death(self, member: Member) -> None:
         self.replicas.suspect(member)
-        self._rhythm.wake()
+        self._timer_coalescer.wake()
 
     def take_control_message(self, control_message: ControlMessage) -> None:
         for lease_message in control_message.stepped_down:
@@ -533,7 +533,7 @@ class Life:
                 lease_message.to, "take_lease_message", decode_lease_message(encode(lease_message))
             )
         if self.quorum_leases.bound:
-            self._rhythm.wake()
+            self._timer_coalescer.wake()
 
     def _send_batch(self, batch: Batch) -> None:
         logs = self.replicas.logs
@@ -581,13 +581,13 @@ class Life:
     # -- etcd
 
     def ask_etcd(
-        self, request: Callable[[], Any], answer: Answer, lost: Answer | None = None
+        self, request: Callable[[], Any], response: Answer, lost: Answer | None = None
     ) -> None:
         """Executes ``request`` in etcd. The request and its response may be delayed or lost."""
-        self._ask(self._data, request, answer, lost)
+        self._ask(self._data, request, response, lost)
 
     def _ask(
-        self, data: int, request: Callable[[], Any], answer: Answer, lost: Answer | None
+        self, data: int, request: Callable[[], Any], response: Answer, lost: Answer | None
     ) -> None:
         rng, number = self.world.rng, self.node.number
         open_ = [True]
@@ -603,7 +603,9 @@ class Life:
                 return  # the connection has ended, and with it the watch
             value = request()
             if self.etcd.reached_by(number) and rng.random() >= self.network.loss:
-                self.world.after(self.network.delay_ns(), self.node.do, self, close, answer, value)
+                self.world.after(
+                    self.network.delay_ns(), self.node.do, self, close, response, value
+                )
 
         if rng.random() >= self.network.loss:
             self.world.after(self.network.delay_ns(), arrive)
@@ -711,9 +713,9 @@ class Life:
         def look() -> tuple[int, View, int]:
             return len(self.etcd.events), self.etcd.snapshot(), self.etcd.backed_up
 
-        def found(answer: tuple[int, View, int]) -> None:
+        def found(response: tuple[int, View, int]) -> None:
             self._looking = False
-            seen, fresh, backed_up = answer
+            seen, fresh, backed_up = response
             known = self.view
             if newer := brought_back(known, fresh, backed_up):
                 self._take_delta(Delta(revision=known.revision, buckets={**newer}))

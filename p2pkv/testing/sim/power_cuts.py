@@ -1,7 +1,7 @@
 """Simulations in which etcd is replaced (a take-over) while some or all nodes are stopped.
 
-The stopped nodes return later with their disks. The rules in ``placement/local_metadata.py`` and the
-real store decide which values on those disks are still valid.
+The stopped nodes return later with their disks. The rules in ``placement/local_metadata.py`` and
+the real store decide which values on those disks are still valid.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ class Races(Simulation):
         for node in self.nodes:
             node.boot()
         stories = [self._hand_over, self._copy_again, self._flap, self._shrink_late]
-        stories += [self._lose_answer, self._reboot]
+        stories += [self._lose_response, self._reboot]
         for story in rng.choices(stories, k=2):
             self.network.calm()
             self._await(self.complaint, measures.HEALING_NS, "not-well")
@@ -88,7 +88,7 @@ class Races(Simulation):
         self.network.mend(wires)
         self._wait(measures.SLOW_NS)
 
-    def _lose_answer(self, primary: Life, backup: Life) -> None:
+    def _lose_response(self, primary: Life, backup: Life) -> None:
         """Empties etcd after a record change whose response never reached its author, the primary.
 
         The change puts a backup back in sync. The primary is then the first to restore the bucket's

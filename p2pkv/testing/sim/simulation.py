@@ -143,16 +143,16 @@ class Simulation:
         self._stop_clients()
         self._await_wellness()
         buckets = [BucketId(b) for b in range(measures.BUCKETS)]
-        answers: list[object] = []
+        responses: list[object] = []
         for bucket in buckets:
             self._compare(bucket)
             primary = self._primary(bucket)
-            served = Served(primary, self.records, "probe", self.world.now, [], answers.append)
+            served = Served(primary, self.records, "probe", self.world.now, [], responses.append)
             primary.asked_ns = primary.now
             primary.node.do(primary, served.serve, "put", bucket, self.probed_key)
         self._wait(measures.PROBE_NS)
-        if answers != [[True]] * len(buckets):
-            raise InvariantViolation(f"not-well: writes to all buckets were answered {answers}")
+        if responses != [[True]] * len(buckets):
+            raise InvariantViolation(f"not-well: writes to all buckets were answered {responses}")
         for bucket in buckets:
             self._compare(bucket)
 

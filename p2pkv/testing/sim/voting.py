@@ -38,7 +38,7 @@ class VotingLife(Life):
         super().__init__(node, me, objects)
         self.fencing = self.fencing_type(CONFIG, me)
         self.fencing.register(registered(self.view), self.view.revision)
-        self._census = BucketIndex()
+        self._bucket_index = BucketIndex()
         self.voters: frozenset[NodeId] = frozenset()
         """The voter set that this process last tried to write to etcd."""
         self._recorded: tuple[str, frozenset[NodeId]] | None = None
@@ -54,8 +54,8 @@ class VotingLife(Life):
         return not self.fencing.may_serve(now, self.contact_ns)
 
     def lost(self) -> set[Member]:
-        self._census.catch_up(self.view.buckets)
-        return self.fencing.lost(self.now, self._census.held.keys())
+        self._bucket_index.catch_up(self.view.buckets)
+        return self.fencing.lost(self.now, self._bucket_index.held.keys())
 
     def _take_delta(self, delta: Delta) -> None:
         super()._take_delta(delta)
@@ -78,16 +78,16 @@ class VotingLife(Life):
     def take_heartbeat(self, heartbeat: Heartbeat) -> None:
         sender, now = heartbeat.sender, self.now
         if self.cluster_view.is_newest(sender) and self.fencing.heard(heartbeat, now):
-            answer = self.fencing.answer(heartbeat, now, self.contact_ns)
-            if answer is not None:
-                self.send(sender, "take_heartbeat", answer)
+            response = self.fencing.answer(heartbeat, now, self.contact_ns)
+            if response is not None:
+                self.send(sender, "take_heartbeat", response)
 
     def _record_voters(self, again: bool) -> None:
         """Writes the voter set to etcd if it has changed.
 
         With ``again``, also retries a write that etcd has not confirmed.
         """
-        self._census.catch_up(self.view.buckets)
+        self._bucket_index.catch_up(self.view.buckets)
         mark, voters = self.view.history.mark, self._wanted_voters()
         is_same = voters == self.voters and type(voters) is type(self.voters)
         if is_same and (self._recorded == (mark, voters) or not again):
@@ -110,7 +110,7 @@ class VotingLife(Life):
 
     def _wanted_voters(self) -> frozenset[NodeId]:
         """Returns the voters to write. A HashedVoters result models the hashed record format."""
-        return voters_of(self.view, self._census)
+        return voters_of(self.view, self._bucket_index)
 
     def _recorded_voters(self, owner: Member, mark: str) -> frozenset[NodeId] | None:
         return self.etcd.voters.get((owner, mark), self.provisional.former_voters(owner))

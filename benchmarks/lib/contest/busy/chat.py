@@ -57,15 +57,15 @@ class Chat:
     def play(self, turns: Sequence[Turn]) -> list[Exchange]:
         """Has each free client send the first of the turns whose session awaits no answer."""
         waiting, exchanges = list(turns), []
-        under_way: set[str] = set()
+        in_flight: set[str] = set()
         changed = threading.Condition()
 
         def take_turn() -> Turn | None:
             with changed:
                 while waiting:
-                    if turn := next((t for t in waiting if t.session not in under_way), None):
+                    if turn := next((t for t in waiting if t.session not in in_flight), None):
                         waiting.remove(turn)
-                        under_way.add(turn.session)
+                        in_flight.add(turn.session)
                         return turn
                     changed.wait()
             return None
@@ -76,7 +76,7 @@ class Chat:
                     exchanges.append(self._exchange(turn))
                 finally:
                     with changed:
-                        under_way.remove(turn.session)
+                        in_flight.remove(turn.session)
                         changed.notify_all()
 
         with ThreadPoolExecutor(self._clients) as threads:

@@ -119,15 +119,15 @@ def _random_turns(
     The hit rates depend steeply on the open conversations' tokens, so those are held constant
     rather than their number. The sessions of the latest turns still wait for their answers.
     """
-    under_way: deque[str] = deque(maxlen=clients_of(setup) - 1)
+    in_flight: deque[str] = deque(maxlen=clients_of(setup) - 1)
     while True:
-        busy = set(under_way)
+        busy = set(in_flight)
         idle = [each for each in conversations if each.session not in busy]
         if not idle or _has_room(conversations, setup):
             conversations.append(chosen := next(new))
         else:
             chosen = chance.choice(idle)
-        under_way.append(chosen.session)
+        in_flight.append(chosen.session)
         yield chosen.next_turn()
         if not chosen.turns_left:
             conversations.remove(chosen)

@@ -91,7 +91,7 @@ class OutputFetches:
                 if fetch.key:
                     keys[identifier] = fetch.key
                 else:
-                    self._notices.tell_dropped("put", "its input was not hashed within wait_s")
+                    self._notices.report_dropped("put", "its input was not hashed within wait_s")
         return keys
 
     def _begin(self, medium: NamedMedium, now: int) -> OutputFetch:
@@ -100,7 +100,7 @@ class OutputFetches:
         if fits := self._bytes + size <= self._options.fetched_bytes_max:
             fetch.size, self._bytes = size, self._bytes + size
         else:
-            self._notices.tell_dropped("read", "more than fetched_bytes_max were waiting")
+            self._notices.report_dropped("read", "more than fetched_bytes_max were waiting")
 
         def drop(why: str) -> None:
             fetch.is_over = True
@@ -114,7 +114,7 @@ class OutputFetches:
                 fetch.key = fetch.medium.make_key()
                 fetch.output = self._get(fetch.key, fetch.medium.rows) if fits else None
         except P2PKVError as error:
-            self._notices.tell_outcomes("an encoder's output", [error])
+            self._notices.report_outcomes("an encoder's output", [error])
         finally:
             fetch.is_over = True
 

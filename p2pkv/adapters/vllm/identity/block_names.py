@@ -121,7 +121,7 @@ class BlockNames:
         """The origin of the blocks in the engine's cache, by LoRA name and path. None means mixed
         origins."""
         self._identifiers = KnownIdentifiers()
-        self._distrusted = TaintedBlocks(is_cached)
+        self._tainted = TaintedBlocks(is_cached)
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, stopping at the first unshareable
@@ -193,11 +193,11 @@ class BlockNames:
 
     def arrived(self, request: Any) -> None:
         """Notes a new request, which the scheduler has yet to see."""
-        self._distrusted.forget_evicted(request)
+        self._tainted.forget_evicted(request)
 
     def finished(self, request_id: str) -> None:
         self._rehashed.pop(request_id, None)
-        self._distrusted.finished(request_id)
+        self._tainted.finished(request_id)
 
     # -- whether blocks may be saved
 
@@ -241,7 +241,7 @@ class BlockNames:
         if the reused blocks may have been computed with other weights.
         """
         if unnamed_input(request):
-            self.distrust(request, own_hashes)
+            self.taint(request, own_hashes)
         origin, lora = self.origin(request), request.lora_request
         kind = lora and (lora.lora_name, lora.lora_path)
         if self._cached.setdefault(kind, origin) == origin:
@@ -255,15 +255,15 @@ class BlockNames:
         )
         return None
 
-    def distrust(self, request: Any, first_hash: int, source: str = "") -> None:
+    def taint(self, request: Any, first_hash: int, source: str = "") -> None:
         """Marks the request's blocks from index ``first_hash`` on as possibly not matching their
         hashes.
 
         They stay in vLLM's caches, so later requests that reuse them must not be saved either.
         """
-        self._distrusted.add(request, first_hash, source)
+        self._tainted.add(request, first_hash, source)
 
-    def builds_on_distrusted(
+    def builds_on_tainted(
         self,
         request: Any,
         reused_hashes: int,
@@ -273,7 +273,7 @@ class BlockNames:
 
         A block is ignored if ``is_trusted`` now accepts its source, such as a prefill engine.
         """
-        return not all(map(is_trusted, self._distrusted.reuse(request, reused_hashes)))
+        return not all(map(is_trusted, self._tainted.reuse(request, reused_hashes)))
 
     def weights_changed(self) -> None:
         self._updates += 1
@@ -281,7 +281,7 @@ class BlockNames:
     def cache_cleared(self) -> None:
         """Notes that the engine's own cache is empty."""
         self._cached.clear()
-        self._distrusted.clear()
+        self._tainted.clear()
 
     def warn_once(self, text: str) -> None:
         if text not in self._warned:

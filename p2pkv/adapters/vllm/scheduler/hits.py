@@ -154,7 +154,7 @@ class Found:
 class RequestLookups:
     """The part of a request's record that ``Lookups`` writes."""
 
-    under_way: Found | None = None
+    in_flight: Found | None = None
     """The request's in-flight lookup, until its result is collected."""
     last: Found | None = None
     has_waited: bool = False
@@ -164,7 +164,7 @@ class RequestLookups:
     """The locations of the request's blocks, according to its last lookup and its saves."""
 
     def forget_results(self) -> None:
-        self.under_way, self.last, self.has_waited = None, None, False
+        self.in_flight, self.last, self.has_waited = None, None, False
 
 
 keep_old_names(__name__)

@@ -50,7 +50,7 @@ class InFlightLoads:
         return last // self._layers.hash_tokens
 
     @property
-    def tokens_under_way(self) -> int:
+    def tokens_in_flight(self) -> int:
         loads = map(self._loads.__getitem__, self._unreported)
         return sum(load.end - load.start for load in loads)
 

@@ -100,7 +100,7 @@ class Lookups:
             is_stale = last and last.is_stale(now, question.within_s) and not record.has_waited
             if last and last.holds_for(question) and not is_stale:
                 return last
-            if record.under_way is None:
+            if record.in_flight is None:
                 if not self.may_ask(free_tokens):
                     return None
                 # If vLLM has evicted part of its cached prefix since the last lookup, it may evict
@@ -120,7 +120,7 @@ class Lookups:
     def renew(self, record: RequestLookups, now: int) -> None:
         """Repeats a request's lookup before its result is stale."""
         last = self._last(record)
-        if last and last.age(now) >= 1 and record.under_way is None and self.has_room:
+        if last and last.age(now) >= 1 and record.in_flight is None and self.has_room:
             self.begin(record, last.question, now, is_due=False)
 
     def begin(
@@ -130,7 +130,7 @@ class Lookups:
         priority and takes none of the caller's time."""
         blocks = RequestBlocks(self._placer, question.keys)
         found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
-        record.under_way, record.blocks = found, record.blocks or blocks
+        record.in_flight, record.blocks = found, record.blocks or blocks
         self._of_step.add(found)
         began = time.perf_counter()
         # A fetch hint asks for the blocks on disk, so its search is never skipped.
@@ -174,15 +174,15 @@ class Lookups:
 
     def _last(self, record: RequestLookups) -> Found | None:
         """Returns the request's newest result."""
-        if (found := record.under_way) and found not in self._running:
-            record.under_way, record.last, record.blocks = None, found, found.blocks
+        if (found := record.in_flight) and found not in self._running:
+            record.in_flight, record.last, record.blocks = None, found, found.blocks
         return record.last
 
     def _wait_for(self, record: RequestLookups) -> bool:
         began = time.perf_counter()
         with self._ended:
             has_ended = self._ended.wait_for(
-                lambda: record.under_way not in self._running, self._wait_left_s
+                lambda: record.in_flight not in self._running, self._wait_left_s
             )
         self._wait_left_s -= time.perf_counter() - began
         return has_ended

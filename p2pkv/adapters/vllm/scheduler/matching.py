@@ -49,7 +49,7 @@ class Matcher:
         self.keys = keys
         self._lookups, self._loads, self._options = lookups, loads, options
         self._layers, self._block = keys.layers, keys.layers.block_tokens
-        self._names, self._pace = names, pace
+        self._names, self._cost_model = names, pace
         self._writes, self._refused = writes, refused
 
     def look_ahead(
@@ -80,7 +80,7 @@ class Matcher:
             usable,
             own,
             within_s=self.budget_s(request, blocks(max(0, usable - own))),
-            compute_s=math.inf if needs_all else self._pace.budget_s(blocks(usable)),
+            compute_s=math.inf if needs_all else self._cost_model.budget_s(blocks(usable)),
             promised=min(promised, usable // self._block),
             hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
             asks_all=tracked.is_for_others,
@@ -100,7 +100,7 @@ class Matcher:
             return 0
         if self._loads.should_wait(tracked, own, usable):
             return None
-        if not (record.last or record.under_way or self._lookups.may_ask(free_tokens)):
+        if not (record.last or record.in_flight or self._lookups.may_ask(free_tokens)):
             return None  # Most requests of a long queue return here.
         if (
             record.last
@@ -136,7 +136,7 @@ class Matcher:
             remote = -(-blocks * local.count(False) // max(1, len(local)))
             return [False] * remote + [True] * (blocks - remote)
 
-        worth = self._pace.worth_loading(blocks, are_local, now)
+        worth = self._cost_model.worth_loading(blocks, are_local, now)
         return min(more, worth * self._block) if worth >= self._options.load_blocks_min else 0
 
     def _usable(self, request: VllmRequest, chain: Sequence[bytes]) -> int:
@@ -159,7 +159,7 @@ class Matcher:
 
     def budget_s(self, request: VllmRequest, blocks: int) -> float | None:
         """Returns a load's time budget. A handover from a prefill engine has no limit (None)."""
-        return None if self._promised(request) else self._pace.budget_s(blocks)
+        return None if self._promised(request) else self._cost_model.budget_s(blocks)
 
     def _may_load(self, tracked: RequestState) -> bool:
         request = tracked.request

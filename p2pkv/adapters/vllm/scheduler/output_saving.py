@@ -1,4 +1,4 @@
-"""Decides whether a request's generated tokens (``answer`` in identifiers) are saved. Does no I/O.
+"""Decides whether a request's generated tokens are saved. Does no I/O.
 
 Many chat templates drop the model's reasoning from the next prompt. All blocks of that output then
 get different hashes, and the saved blocks are never read. An output is therefore not saved if the

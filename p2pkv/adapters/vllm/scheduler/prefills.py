@@ -1,8 +1,8 @@
 """Times the engine's prefills, each from its first step to its first token. Does no I/O.
 
-The cost model in ``adapters/cache/cost_model.py`` uses these times to decide whether loading a hit is
-faster than recomputing it. vLLM's steps overlap, so timing single steps would make the engine seem
-faster than it is.
+The cost model in ``adapters/cache/cost_model.py`` uses these times to decide whether loading a hit
+is faster than recomputing it. vLLM's steps overlap, so timing single steps would make the engine
+seem faster than it is.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class PrefillTimes:
     """Reports the engine's prefill times to ``pace``."""
 
     def __init__(self, pace: CostModel, block_tokens: int) -> None:
-        self._pace = pace
+        self._cost_model = pace
         self._block = block_tokens
         self._running: dict[str, Prefill] = {}
         self._last = 0
@@ -46,7 +46,7 @@ class PrefillTimes:
     def token_s(self, hit_tokens: int) -> float | None:
         """Returns the estimated prefill seconds per token for a hit of ``hit_tokens``, or None if
         no measured prefill was long enough to be representative."""
-        pace, telling_tokens = self._pace, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
+        pace, telling_tokens = self._cost_model, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
         if not pace.block_s or pace.longest_prefill * self._block < telling_tokens:
             return None
         return pace.block_s / self._block
@@ -60,7 +60,7 @@ class PrefillTimes:
         for name, prefill in list(self._running.items()):
             prefill.own_ns += (now - self._last) * prefill.step_tokens / total
             if prefill.request.num_tokens > prefill.length:
-                self._pace.computed(prefill.tokens / self._block, prefill.own_ns / SECOND_NS)
+                self._cost_model.computed(prefill.tokens / self._block, prefill.own_ns / SECOND_NS)
             elif name in alive and prefill.request.num_preemptions == prefill.preemptions:
                 continue
             del self._running[name]

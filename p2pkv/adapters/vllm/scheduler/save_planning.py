@@ -71,7 +71,7 @@ class SavePlanner:
         self._names = names
         self._saving = saving
         self._held_blocks = saving.held_blocks
-        self._pace = pace
+        self._cost_model = pace
         self._homes: dict[int, int] = {}
         """Where each of the engine's blocks was last saved as a full block."""
         self.unsaved: Counter[NotSaved] = Counter()
@@ -112,7 +112,7 @@ class SavePlanner:
         if tracked.waits_for_own_node:
             return 0
         request = tracked.request
-        limit = sys.maxsize if tracked.saves_answer else request.num_prompt_tokens
+        limit = sys.maxsize if tracked.saves_output else request.num_prompt_tokens
         given: Any = (request.kv_transfer_params or {}).get(LIMIT_PARAM)
         # Some proxies turn every number into a float.
         if type(given) in (int, float) and given >= 0:
@@ -367,7 +367,7 @@ class SavePlanner:
         runs: list[Run] = []
         for group, blocks in wanted:
             runs += place(group, chain, blocks)
-        return Transfer(self._saving.job(), name, runs, cost_s=self._pace.cost_s(0))
+        return Transfer(self._saving.job(), name, runs, cost_s=self._cost_model.cost_s(0))
 
     def save_states(
         self, tracked: RequestState, states: Sequence[State], step_tokens: int, tables_of: TablesOf

@@ -323,7 +323,7 @@ class ConnectorScheduler:
         is_new = not tracked.is_allocated
         if is_new:
             returns = self._answers.will_return(request.block_hashes)
-            tracked.saves_answer = self._options.save_generated and returns
+            tracked.saves_output = self._options.save_generated and returns
             tracked.is_allocated = True
         self._names.note_media(request)
         if load := self._loads.take(request.request_id):
@@ -394,7 +394,7 @@ class ConnectorScheduler:
         length = self._layers.blocks(end - start)
         # The budget includes the loads queued ahead, since recomputing would also have to wait for
         # those prompts.
-        with_queue = length + layers.blocks(self._loads.tokens_under_way)
+        with_queue = length + layers.blocks(self._loads.tokens_in_flight)
         budget = self._matcher.budget_s(request, with_queue) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
         load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
@@ -464,7 +464,7 @@ class ConnectorScheduler:
             source = "" if request.request_id in scheduled else self._source_of(tracked)
             if not self._is_trusted(source):
                 names.warn_once("blocks of unknown origin are not saved, nor those behind them")
-                names.distrust(request, self._hashes(own * self._block), source)
+                names.taint(request, self._hashes(own * self._block), source)
                 tracked.origin = None
             elif names.admit(request, reuses=True) is None:
                 tracked.origin = None
@@ -477,7 +477,7 @@ class ConnectorScheduler:
             reused = own * self._block + unseen
             if tracked.foreign_blocks:
                 reused = max(reused, tracked.request.num_computed_tokens)
-            if names.builds_on_distrusted(tracked.request, self._hashes(reused), self._is_trusted):
+            if names.builds_on_tainted(tracked.request, self._hashes(reused), self._is_trusted):
                 tracked.origin = None
 
     def _source_of(self, tracked: RequestState) -> str:
@@ -606,7 +606,7 @@ class ConnectorScheduler:
         """Returns the keys that the session's next request can load. Call it before
         ``finished``."""
         tracked = self._track(request)
-        saved = request.num_computed_tokens if tracked.saves_answer else 0
+        saved = request.num_computed_tokens if tracked.saves_output else 0
         ends = hinted.ends_of_turn(
             self._layers, request.num_prompt_tokens, saved, tracked.last_state
         )

@@ -1,4 +1,4 @@
-"""Defines ``RequestState``, the scheduler's state of a request from arrival to completion. Does no I/O.
+"""The scheduler's state of a request from arrival to completion. Does no I/O.
 
 ``ConnectorScheduler.finished`` drops this state. State that may outlive a request is kept in other
 modules, such as ``loads.py``, ``saving.py`` and ``prefills.py``. The request's block hashes are
@@ -135,7 +135,7 @@ class RequestState:
     """True if its blocks are on the local node, which is unavailable. None are saved elsewhere."""
     defers_tail: bool = False
     """True if a few new prompt blocks may wait, to be saved together with the output."""
-    saves_answer: bool = True
+    saves_output: bool = True
     """False if only the blocks of its prompt are saved."""
     saved: int = 0
     """Blocks from the start that are in the store, or on their way to it."""

@@ -41,8 +41,8 @@ The following steps show that a write-back never stores a wrong block under a ke
    call to the workers that may have changed their memory, such as a weight update.
 5. A key has the engine fingerprint of the step plan (the message to the workers) that carries its
    save. ``forget`` drops all candidates when the fingerprint changes and at every reset, and
-   ``InFlightSaves.forget`` drops the saves that no plan has carried yet. So the fingerprint is the one
-   under which the save was allowed.
+   ``InFlightSaves.forget`` drops the saves that no plan has carried yet. So the fingerprint is the
+   one under which the save was allowed.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.protocol.wire import TouchSpan
 
 HEADROOM_PARTS = 3
-"""Sweeps keep the cursor ``WriteBackSelector.ahead`` blocks ahead of vLLM's evictions. The next sweep is
-due when 1/HEADROOM_PARTS of that lead is used up. Running requests may use up as much again while
-its write-back is in flight."""
+"""Sweeps keep the cursor ``WriteBackSelector.ahead`` blocks ahead of vLLM's evictions. The next
+sweep is due when 1/HEADROOM_PARTS of that lead is used up. Running requests may use up as much
+again while its write-back is in flight."""
 STEP_BLOCKS_MAX = 2048
 """A scheduler step examines at most this many free blocks, which takes a few milliseconds."""
 

@@ -1,9 +1,9 @@
 """Starts, limits and cancels write-backs, which save blocks again before vLLM evicts them.
 
 Write-backs are needed under exclusive caching, where the store first evicts the blocks that vLLM
-also has. ``write_back_selection.py`` selects the blocks. A write-back pins its blocks in vLLM's cache, so it
-may use only blocks that requests can spare. A write-back may delay the admission of a waiting
-request, and so of those behind it, but a running request never waits for one.
+also has. ``write_back_selection.py`` selects the blocks. A write-back pins its blocks in vLLM's
+cache, so it may use only blocks that requests can spare. A write-back may delay the admission of a
+waiting request, and so of those behind it, but a running request never waits for one.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, NamedTuple
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
@@ -28,7 +29,7 @@ from p2pkv.adapters.vllm.scheduler.write_back_selection import (
 )
 from p2pkv.clock import SECOND_NS
 
-ANSWER_BLOCKS = 1
+OUTPUT_BLOCKS = 1
 """Write-backs leave this many free blocks to each running request, enough for dozens of steps."""
 STEP_MAX_S = 1.0
 """A longer gap between two steps counts as this long, since the engine was probably idle."""
@@ -41,7 +42,7 @@ class _Need(NamedTuple):
     """The blocks that running requests will allocate soon."""
 
     prefills: int
-    answers: int
+    outputs: int
 
 
 @dataclass
@@ -68,7 +69,7 @@ class WriteBacks:
         ageing: Ageing,
     ) -> None:
         self._late, self._policy, self._saving = late, policy, saving
-        self._held_blocks, self._layers, self._pace = saving.held_blocks, layers, pace
+        self._held_blocks, self._layers, self._cost_model = saving.held_blocks, layers, pace
         self._ageing = ageing
         self._running: set[RequestState] = set()
         """The requests that hold blocks, including those that wait for their loads."""
@@ -105,8 +106,8 @@ class WriteBacks:
             unfilled += max(0, whole - allocated) * size
             if tracked.computed >= whole:
                 self._prefilling.remove(tracked)
-        answers = ANSWER_BLOCKS * self._layers.blocks_per_block * len(self._running)
-        return _Need(self._blocks(unfilled), answers)
+        outputs = OUTPUT_BLOCKS * self._layers.blocks_per_block * len(self._running)
+        return _Need(self._blocks(unfilled), outputs)
 
     @property
     def _spare(self) -> int:
@@ -123,7 +124,7 @@ class WriteBacks:
     def _room(self, freed: int = 0) -> int:
         """Returns how many more blocks write-backs may hold, counting ``freed`` ones as free."""
         # Admissions leave exactly the reserve for outputs, and running requests then use some.
-        return min(self._spare + self._need.answers // 4 + freed, self._allowed)
+        return min(self._spare + self._need.outputs // 4 + freed, self._allowed)
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
         before, companions = newer[-1] if newer else None, companions_of(selection)
@@ -132,7 +133,7 @@ class WriteBacks:
 
     def _start(self, job: int, selection: Selection) -> None:
         blocks = self._held_blocks.count / self._layers.blocks_per_block
-        self._in_flight[job] = _InFlight(selection, blocks * (self._pace.cost_s(0) or 0))
+        self._in_flight[job] = _InFlight(selection, blocks * (self._cost_model.cost_s(0) or 0))
         self._saving.start_write_back(self._transfer(job, selection))
 
     # -- at the end of a request
@@ -178,7 +179,7 @@ class WriteBacks:
             return False
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
         reused = {block.block_id for block in hit if block.prev_free_block is not None}
-        taken, output = blocks + len(reused), ANSWER_BLOCKS * self._layers.blocks_per_block
+        taken, output = blocks + len(reused), OUTPUT_BLOCKS * self._layers.blocks_per_block
         if self._saving.write_back_blocks and self._spare < taken + output:
             return True
         if not self._policy.trusts_write_backs:
@@ -249,3 +250,6 @@ class WriteBacks:
         while selection := dict(islice(blocks, size)):
             yield (save := self._transfer(self._saving.job(), selection, newer))
             newer.append(save.runs[-1]._replace(hashes=save.runs[-1].hashes[-1:], blocks=[]))
+
+
+keep_old_names(__name__)

@@ -37,7 +37,7 @@ class RequestLookup:
     request: str
     chunks: dict[bytes, bool | None] = field(default_factory=dict)
     """Whether each chunk is present, or None until a lookup has completed."""
-    is_under_way: bool = False
+    is_in_flight: bool = False
     repeats: int = 0
 
 
@@ -62,7 +62,7 @@ class TierLookups:
             return False
         if self._postponed:  # No request overtakes one that was postponed.
             return True
-        self._take_answers()
+        self._take_responses()
         chunks = sum([len(lookup.chunks) for lookup in self._awaited.values()])
         return len(self._awaited) >= REQUESTS_MAX or chunks >= CHUNKS_MAX
 
@@ -81,7 +81,7 @@ class TierLookups:
 
     def lookup(self, chunk: bytes, request: str) -> bool | None:
         """Returns whether the chunk is present, or None if vLLM must retry in a later step."""
-        self._take_answers()
+        self._take_responses()
         if (lookup := self._lookups.get(request)) is None:
             lookup = self._lookups[request] = RequestLookup(request)
         if (is_there := lookup.chunks.setdefault(chunk, None)) is None:
@@ -91,7 +91,7 @@ class TierLookups:
     def step_ended(self) -> None:
         """Begins the lookups that this step has asked for, and repeats at most one other."""
         self._postponed.clear()
-        self._take_answers()
+        self._take_responses()
         for lookup in self._awaited.values():
             self._begin(lookup)
         request = next(iter(self._repeat_at), None)
@@ -100,9 +100,9 @@ class TierLookups:
             self._begin(self._lookups[request])
 
     def _begin(self, lookup: RequestLookup) -> None:
-        if lookup.is_under_way:
+        if lookup.is_in_flight:
             return
-        lookup.is_under_way, chunks = True, list(lookup.chunks)
+        lookup.is_in_flight, chunks = True, list(lookup.chunks)
         self._repeat_at.pop(lookup.request, None)
 
         def done(outcomes: list[Any]) -> None:
@@ -134,12 +134,12 @@ class TierLookups:
                 self._cache.submit_prefetch(cold)
         return outcomes
 
-    def _take_answers(self) -> None:
+    def _take_responses(self) -> None:
         while not self._answers.empty():
             lookup, chunks, outcomes = self._answers.get()
             if self._lookups.get(lookup.request) is not lookup:
                 continue
-            lookup.is_under_way = False
+            lookup.is_in_flight = False
             for chunk, outcome in zip(chunks, outcomes, strict=True):
                 # An error does not overwrite an earlier hit.
                 if type(outcome) is bool or not lookup.chunks[chunk]:

@@ -38,7 +38,7 @@ class TierRequest:
         origin = self._names.admit(self._request, reuses=True)
         if self._admitted and origin != self._origin:
             origin = None
-        if self._names.builds_on_distrusted(self._request, len(self._request.block_hashes)):
+        if self._names.builds_on_tainted(self._request, len(self._request.block_hashes)):
             origin = None
         self._admitted, self._origin = True, origin
         self._names.note_media(self._request)

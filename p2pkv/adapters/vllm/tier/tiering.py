@@ -93,7 +93,7 @@ class Tiering:
                     done(outcomes)
 
             def drop(why: str) -> None:
-                self._notices.tell_dropped("save", why)
+                self._notices.report_dropped("save", why)
                 self._cache.usage.count(keys, dropped=len(keys))
                 done([None] * len(keys))
 
@@ -111,7 +111,7 @@ class Tiering:
         """
         good = [self._is_finite(value) for value in values]
         if bad := good.count(False):
-            self._notices.tell_nonfinite(bad)
+            self._notices.report_nonfinite(bad)
             with self._lock:
                 self._nonfinite += bad
         keys, values = list(compress(keys, good)), list(compress(values, good))
@@ -133,7 +133,7 @@ class Tiering:
         return chunks
 
     def _stored(self, outcomes: list[Any]) -> list[bool]:
-        self._notices.tell_outcomes("save", outcomes)
+        self._notices.report_outcomes("save", outcomes)
         return [isinstance(outcome, int) for outcome in outcomes]
 
     def load(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
@@ -146,7 +146,7 @@ class Tiering:
         self._start(job, list(chunks), submit, self._loaded)
 
     def _loaded(self, outcomes: list[Any]) -> list[bool]:
-        self._notices.tell_loads(outcomes, [self._row_bytes] * len(outcomes))
+        self._notices.report_loads(outcomes, [self._row_bytes] * len(outcomes))
         return [outcome == self._row_bytes for outcome in outcomes]
 
     def _row(self, index: int) -> memoryview:

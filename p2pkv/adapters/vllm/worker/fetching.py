@@ -21,7 +21,7 @@ class BatchOrder:
         self._waiting: dict[Hashable, deque[int]] = {}
         for batch, node in enumerate(nodes):
             self._waiting.setdefault(node, deque()).append(batch)
-        self.under_way: Counter[Hashable] = Counter()
+        self.in_flight: Counter[Hashable] = Counter()
         self.gap = len(nodes)
         """The first batch that was not loaded in full. Later batches are useless."""
 
@@ -29,12 +29,12 @@ class BatchOrder:
         firsts = [own[0] for own in self._waiting.values() if own and own[0] < self.gap]
         if not firsts:
             return None
-        _, batch = min([(self.under_way[self._nodes[first]], first) for first in firsts])
-        self.under_way[self._nodes[batch]] += 1
+        _, batch = min([(self.in_flight[self._nodes[first]], first) for first in firsts])
+        self.in_flight[self._nodes[batch]] += 1
         return self._waiting[self._nodes[batch]].popleft()
 
     def end(self, batch: int, *, is_whole: bool) -> None:
-        self.under_way[self._nodes[batch]] -= 1
+        self.in_flight[self._nodes[batch]] -= 1
         if not is_whole:
             self.gap = min(self.gap, batch)
 
@@ -69,4 +69,4 @@ def fetch_all(
     finally:
         with changed:
             order.gap = 0
-            changed.wait_for(lambda: not order.under_way.total())  # Each fetch has a deadline.
+            changed.wait_for(lambda: not order.in_flight.total())  # Each fetch has a deadline.

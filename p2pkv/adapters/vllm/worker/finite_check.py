@@ -53,8 +53,8 @@ class FiniteCheck:
             pages.gather(some, buffer)
             with pages.copying(buffer):
                 numbers = buffer.on_device[: len(some) * pages.block_bytes].view(len(some), -1)
-                answers = finite.finite_rows(numbers, self._dtype).view(numbers.dtype)
-                buffer.tensor[: len(some)].copy_(answers, non_blocking=True)
+                results = finite.finite_rows(numbers, self._dtype).view(numbers.dtype)
+                buffer.tensor[: len(some)].copy_(results, non_blocking=True)
             buffer.wait()
             if (bad := bytes(buffer.view[: len(some)]).find(0)) >= 0:
                 return start + bad

@@ -198,7 +198,7 @@ class Loader:
     def _drop(self, load: QueuedLoad, why: str) -> None:
         if self._dequeue(load):
             self._tally.add(load_seconds=max(0.0, time.perf_counter() - load.after.ready_at))
-            self._notices.tell_dropped("load", why)
+            self._notices.report_dropped("load", why)
             self._report(load.transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
 
     def _run(self, load: QueuedLoad) -> None:
@@ -429,7 +429,7 @@ class Loader:
     ) -> int:
         """Returns the number of leading blocks that were loaded in full."""
         if load.is_slow and load.is_late:  # Do not make a node send data that nobody waits for.
-            self._notices.tell_dropped("load", LATE)
+            self._notices.report_dropped("load", LATE)
             return 0
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
@@ -446,7 +446,7 @@ class Loader:
             return len(batch.blocks)
         if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
             return self._fetch(batch._replace(keys=list(batch.origins)), targets, load, stream)
-        self._notices.tell_loads(outcomes, sizes)
+        self._notices.report_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         load.failure = load.failure or NotLoaded.of(outcomes[whole])
         return whole // batch.pages.shards

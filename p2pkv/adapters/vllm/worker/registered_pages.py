@@ -55,7 +55,7 @@ class RegisteredPages:
         self._groups, self._buffers = groups, buffers
         self._addresses: list[int] = []
         self._registrar: ArenaRegistrar | None = None
-        self._has_told_of_staging = False
+        self._has_logged_staging = False
         self.tables: dict[int, list[PieceTable]] = {}
         """Each shard's memory layout, for the layer groups that a CPU engine transfers in place."""
         self._mirrored: list[Pages] = []
@@ -151,8 +151,8 @@ class RegisteredPages:
         if registrar.is_paused and any(self._cache.host.has(keys)):
             self.expect_use()  # These may be a relay's copies, or have overflowed from a full node.
         reached = registrar.reads_directly(keys) if loads else self._client.reaches_directly(keys)
-        if not (all(reached) or self._has_told_of_staging):
-            self._has_told_of_staging = True
+        if not (all(reached) or self._has_logged_staging):
+            self._has_logged_staging = True
             log.info("blocks are staged if one of their nodes has no direct path to the GPU yet")
         # Combine each block's shards without a Python loop, since this is on a load's critical
         # path.

@@ -87,7 +87,7 @@ class Saver:
         self._notices = FailureLog(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
-        self._under_way: dict[int, QueuedSave] = {}
+        self._in_flight: dict[int, QueuedSave] = {}
         self._behind_s = cache.config.transfer_timeout_s * BEHIND_PART
         self._caught_up_at = 0.0
         """When the last wait for the engine's GPU work ended. Later saves count their delay from
@@ -103,7 +103,7 @@ class Saver:
         for save, following in pairwise(s for s in queued if not s.is_write_back):
             save.next_of_step = following
         with self._lock:
-            self._under_way |= {save.transfer.job: save for save in queued}
+            self._in_flight |= {save.transfer.job: save for save in queued}
         for save in queued:
             self._submit(save)
 
@@ -127,7 +127,7 @@ class Saver:
         """Cancels these saves immediately if they are queued, and otherwise after their current
         batch."""
         for job in jobs:
-            if save := self._under_way.get(job):
+            if save := self._in_flight.get(job):
                 save.is_cancelled = True
                 self._drop(save, CANCELLED)
 
@@ -135,7 +135,7 @@ class Saver:
         """Returns the saves that have finished since the last call, or None if there are none and
         no backlog."""
         with self._lock:
-            for oldest in self._under_way.values():
+            for oldest in self._in_flight.values():
                 if not oldest.is_write_back:
                     self._saved.is_behind |= self._is_late(oldest)
                     break
@@ -208,7 +208,7 @@ class Saver:
     def _drop(self, save: QueuedSave, why: str) -> None:
         if not self._take(save):
             return
-        self._notices.tell_dropped("save", why)
+        self._notices.report_dropped("save", why)
         # This may run on the engine's thread, so it builds few keys.
         for run in save.transfer.runs:
             first = run._replace(hashes=run.hashes[:1])
@@ -247,7 +247,7 @@ class Saver:
                     self._save([save], stored)
                 return
             if bad := len(blocks) - good:
-                self._notices.tell_nonfinite(bad)
+                self._notices.report_nonfinite(bad)
                 self._tally.add(nonfinite_blocks=bad)
                 saves[0].failures.update(dict.fromkeys(blocks[good:], NotSaved.NONFINITE))
             if good:
@@ -279,7 +279,7 @@ class Saver:
         """Logs a put's errors, and returns the reason for each block that was not stored."""
         if set(map(type, outcomes)) == {int} and all(outcomes):  # The usual put needs no loop.
             return {}
-        self._notices.tell_outcomes("save", outcomes)
+        self._notices.report_outcomes("save", outcomes)
         return {
             blocks[i // shards]: NotSaved.of(outcome)
             for i, outcome in enumerate(outcomes)
@@ -305,7 +305,7 @@ class Saver:
             with closing(self._with_values(some[done:])) as ready:
                 for (pages, blocks, names, *_), values, stream in ready:
                     if (left_s := first.left_s) <= 0 or is_cancelled():
-                        self._notices.tell_dropped("save", CANCELLED)
+                        self._notices.report_dropped("save", CANCELLED)
                         return
                     outcomes = self._cache.store(
                         names,
@@ -396,7 +396,7 @@ class Saver:
             self._tally.skip(reason, failed.count(reason))
             self._tally.add(save_failed_blocks=failed.count(reason))
         with self._lock:
-            self._under_way.pop(job, None)
+            self._in_flight.pop(job, None)
             self._saved.is_behind |= not save.is_write_back and self._is_late(save)
             self._saved.counts[job] += 1
             if failed:

@@ -1,4 +1,4 @@
-/* Chooses how a put transfers its values (its *way*): over the socket, through shared memory that
+/* Chooses how a put transfers its values: over the socket, through shared memory that
  * was reserved in advance (a *reservation*), or with ALLOC and COMMIT.
  *
  * A connection requests a reservation when a put is at most twice as large as the previous one.
@@ -21,27 +21,29 @@ static uint64_t reservation_max(const p2pkv_client_connection *connection) {
     return least(RESERVATION_MAX, connection->arena_bytes / RESERVATION_DIVISOR);
 }
 
-int p2pkv_client_way(const p2pkv_client_connection *connection, uint64_t bytes, uint64_t extents) {
+int p2pkv_client_put_method(const p2pkv_client_connection *connection, uint64_t bytes,
+                            uint64_t extents) {
     const p2pkv_client_reservation *reserved = &connection->room;
-    if (connection->arena && extents && !reserved->request && bytes >= P2PKV_WAY_FILL_MIN) {
+    if (connection->arena && extents && !reserved->request && bytes >= P2PKV_PUT_METHOD_FILL_MIN) {
         if (extents <= reserved->size)
-            return P2PKV_WAY_FILL;
+            return P2PKV_PUT_METHOD_FILL;
         /* A put that is too large for a reservation releases the current reservation, which may
          * occupy memory that the put needs. */
         int too_large = extents > reservation_max(connection);
         if (too_large ? reserved->size > 0 : !reserved->passes && extents <= 2 * reserved->last)
-            return P2PKV_WAY_LEASE;
+            return P2PKV_PUT_METHOD_LEASE;
     }
-    int worth = bytes >= P2PKV_WAY_ALLOC_MIN && bytes <= connection->arena_bytes / ALLOC_DIVISOR;
-    return worth && (connection->arena || takes_route(connection)) ? P2PKV_WAY_ALLOC
-                                                                   : P2PKV_WAY_SEND;
+    int worth =
+        bytes >= P2PKV_PUT_METHOD_ALLOC_MIN && bytes <= connection->arena_bytes / ALLOC_DIVISOR;
+    return worth && (connection->arena || takes_route(connection)) ? P2PKV_PUT_METHOD_ALLOC
+                                                                   : P2PKV_PUT_METHOD_SEND;
 }
 
 uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,
                                uint64_t extents) {
     p2pkv_client_reservation *reserved = &connection->room;
     uint64_t before = reserved->last, most = reservation_max(connection);
-    if (bytes < P2PKV_WAY_FILL_MIN || !extents || extents > most)
+    if (bytes < P2PKV_PUT_METHOD_FILL_MIN || !extents || extents > most)
         return 0;
     reserved->last = extents;
     reserved->passes -= reserved->passes > 0;
