@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import gc
 import os
 import sys
@@ -15,7 +13,7 @@ import pytest
 from p2pkv.config import host_files
 from p2pkv.testing import isolation
 
-pytest_plugins = ["tiers", "seeds", "cpu_times"]
+pytest_plugins = ["tiers", "seeds", "cpu_times", "forked", "workers"]
 collect_ignore = ["rdma", "engines", "upgrade", "web_servers"]
 """Scripts of their own run these. They name the files, which pytest then collects all the same."""
 
@@ -27,23 +25,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # With any of these, typer puts colour codes into the help and the errors that tests read.
     for name in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS"):
         os.environ.pop(name, None)
-    # Linux shares out the processors by session (autogroup in sched(7)), and each node has one. In
-    # a common session all workers together would get as much time as a single node.
-    if hasattr(config, "workerinput"):
-        with contextlib.suppress(PermissionError):
-            os.setsid()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(
-    collector: pytest.Collector,
-) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """Lets the workers take turns at each file, so that one compiles it for all."""
-    if not isinstance(collector, pytest.Module):
-        return (yield)
-    with collector.path.open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        return (yield)
+    gc.disable()  # Collecting the tests makes little garbage.
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -55,6 +37,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each full collection would walk through thousands of tests
+    gc.enable()
 
 
 def longest_files_first(items: list[pytest.Item]) -> None:
@@ -68,7 +51,8 @@ def in_its_place(item: pytest.Item) -> pytest.Item:
     if not item.get_closest_marker("isolated") or isolation.inside():
         return item
     outer = Isolated.from_parent(item.parent, name=item.name)
-    outer.own_markers.extend(m for m in item.iter_markers() if m.name in ("timeout", "isolated"))
+    kept = "timeout", "isolated", "timed", "slow", "long"
+    outer.own_markers.extend(mark for mark in item.iter_markers() if mark.name in kept)
     return outer
 
 

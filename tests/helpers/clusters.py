@@ -54,7 +54,7 @@ SOON_GOSSIP = {"swim": {"preset": "local"}}
 
 
 class NodeProcess(released.NodeProcess):
-    """A node that the fork server starts, unless a prefix needs a command."""
+    """A node whose session in etcd ends when the test says so."""
 
     def start(self, **changes: Any) -> None:
         # The next process waits until its predecessor's session has ended.
@@ -66,11 +66,6 @@ class NodeProcess(released.NodeProcess):
         """Starts the node with another prefix, which its later starts keep."""
         self._prefix = list(prefix)
         self.start()
-
-    def _spawn(self, environ: dict[str, str]) -> released.Process:
-        if self._prefix:
-            return super()._spawn(environ)
-        return forked.start_node(self.name, self._log, environ)
 
     def expire(self) -> None:
         """Ends the node's session in etcd, as its time to live would."""
@@ -90,7 +85,7 @@ class Cluster(released.Cluster):
 
     def __init__(self, nodes: int = 3, **config: Any) -> None:
         super().__init__(nodes, **PATIENT | config)
-        forked.prepare()
+        forked.install()
 
     def start(self) -> Self:
         """Also waits until no backup moves to a node that came late.

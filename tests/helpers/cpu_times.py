@@ -11,27 +11,7 @@ from collections.abc import Generator
 from pathlib import Path
 
 import pytest
-
-TICKS_PER_S = os.sysconf("SC_CLK_TCK")
-
-
-def tree_ticks(pid: int) -> int:
-    """Returns the CPU time of a process and of all its descendants, running or reaped."""
-    process = Path(f"/proc/{pid}")
-    try:
-        fields = (process / "stat").read_bytes().rpartition(b")")[2].split()
-        children = [child for task in (process / "task").iterdir() for child in _children(task)]
-    except OSError:
-        return 0
-    # These are utime, stime, cutime and cstime of proc(5).
-    return sum(map(int, fields[11:15])) + sum(map(tree_ticks, children))
-
-
-def _children(task: Path) -> list[int]:
-    try:
-        return list(map(int, (task / "children").read_bytes().split()))
-    except OSError:  # The thread has exited.
-        return []
+from process_tree import cpu_seconds
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -47,9 +27,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     if (path := item.config.getoption("cpu_times")) is None:
         return (yield)
-    ticks, own_s = tree_ticks(os.getpid()), sum(os.times()[:2])
+    before_s, own_s = cpu_seconds(os.getpid()), sum(os.times()[:2])
     result = yield
-    total_s = (tree_ticks(os.getpid()) - ticks) / TICKS_PER_S
+    total_s = cpu_seconds(os.getpid()) - before_s
     with path.open("a") as file:
         file.write(f"{total_s:.2f}\t{sum(os.times()[:2]) - own_s:.2f}\t{item.nodeid}\n")
     return result

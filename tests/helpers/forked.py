@@ -1,69 +1,222 @@
-"""Starts the tests' nodes from one fork server, which spares each of them a second of imports."""
+"""Forks nodes and ``python -m p2pkv`` commands from a server that has already imported them.
+
+The server forks twice while the caller adopts orphans. The command thus becomes the caller's child,
+and ``Popen``'s pipes, signals and exit codes work as usual.
+
+As a pytest plugin, this module does that for every ``Popen`` of such a command. Preloading hides
+import errors, so the first use of each subcommand in a run starts a new interpreter.
+"""
 
 from __future__ import annotations
 
 import atexit
 import functools
+import gc
+import importlib
+import inspect
 import os
-import signal
+import pickle
+import resource
+import select
+import shutil
+import socket
 import subprocess
+import sys
 import tempfile
 import threading
+import traceback
 from pathlib import Path
+from typing import NamedTuple
 
-from p2pkv.commands.fork_server import ForkServer, Launch
-from p2pkv.testing.waiting import TIMEOUT_S, wait_for
+from process_tree import adopting_orphans, die_with_parent
 
-_lock = threading.RLock()
-"""A finalizer may ask for an exit code while its thread holds this."""
+NODE = "p2pkv.commands.bare_node"
+COMMANDS = "p2pkv", "p2pkv.cli"
+_PYTHON = sys.executable
+_STARTUP_VARIABLES = ("PYTHON", "LD_", "LC_", "LANG", "OPENSSL_", "P2PKV_TEST_NATIVE")
+"""These take effect before or during the imports."""
+_UNSUPPORTED = "executable", "preexec_fn", "pass_fds", "shell", "uid", "gid", "gids"
+
+_execute = subprocess.Popen._execute_child
+_signature = inspect.signature(_execute)
+_lock = threading.Lock()
+
+
+class Launch(NamedTuple):
+    argv: list[str]
+    environ: dict[str, str]
+    cwd: str
+    new_session: bool
+    umask: int
+    open_files: tuple[int, int]
+
+
+def _startup_variables(environ) -> dict[str, str]:
+    return {name: environ[name] for name in environ if name.startswith(_STARTUP_VARIABLES)}
+
+
+_ENVIRON = dict(os.environ)
 
 
 @functools.cache
-def prepare() -> ForkServer:
-    """Starts the server once. The first call belongs on the main thread, with which it ends."""
-    assert threading.current_thread() is threading.main_thread()
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("P2PKV_")}
-    environ["P2PKV_DIRECTORY"] = os.devnull  # No client may find a cluster of this machine.
-    log = Path(tempfile.mkdtemp(prefix="p2pkv-forks-")) / "log"
-    server = ForkServer(environ, log)
-
-    @atexit.register
-    def close() -> None:
-        server.close()
-        log.unlink()
-        log.parent.rmdir()
-
-    return server
+def _server(pid: int) -> tuple[socket.socket, subprocess.Popen]:
+    """Starts the server of this process. It exits when its socket is closed."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    atexit.register(ours.close)
+    with theirs:
+        installation = Path(importlib.import_module("p2pkv").__file__).parents[1]
+        return ours, subprocess.Popen(
+            [_PYTHON, __file__, installation],
+            stdin=theirs,
+            stdout=subprocess.DEVNULL,
+            env=_ENVIRON,
+            start_new_session=True,
+        )
 
 
-class Forked:
-    """A node's process, with those methods of ``subprocess.Popen`` that a cluster needs."""
-
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self._code: int | None = None
-
-    def poll(self) -> int | None:
-        if self._code is None:  # A later node may get the same id.
-            with _lock:
-                self._code = prepare().exit_code(self.pid)
-        return self._code
-
-    def wait(self, timeout: float = TIMEOUT_S) -> int:
-        try:
-            wait_for(lambda: self.poll() is not None, "the process ends", timeout)
-        except TimeoutError:
-            raise subprocess.TimeoutExpired(str(self.pid), timeout) from None
-        return self._code
-
-    def kill(self) -> None:
-        with _lock:
-            prepare().send_signal(self.pid, signal.SIGKILL)
+def _launch_of(given) -> Launch | None:
+    """Translates the arguments of ``Popen._execute_child``, if the server can run that command."""
+    if any(given[name] for name in _UNSUPPORTED) or not isinstance(given["args"], list | tuple):
+        return None
+    python, *words = map(os.fsdecode, given["args"])
+    if words[:1] == ["-P"]:
+        del words[0]
+    elif given["cwd"]:  # It may hold another release.
+        return None
+    if python != _PYTHON or words[:1] != ["-m"] or words[1] not in (NODE, *COMMANDS):
+        return None
+    environ = os.environ if given["env"] is None else given["env"]
+    environ = {name: os.fspath(value) for name, value in environ.items()}
+    if _startup_variables(environ) != _startup_variables(_ENVIRON):
+        return None
+    if given["umask"] != -1 or given["process_group"] != -1:
+        return None
+    umask = int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
+    cwd, limit = os.path.abspath(given["cwd"] or "."), resource.getrlimit(resource.RLIMIT_NOFILE)
+    return Launch(words[1:], environ, cwd, given["start_new_session"], umask, limit)
 
 
-def start_node(name: str, log: Path, environ: dict[str, str]) -> Forked:
-    with _lock:
-        server = prepare()
-        server.launch([Launch(name, str(log), environ)])
-        assert name in server.pids, "the fork server has ended"
-        return Forked(server.pids[name])
+def _is_first_use(argv: list[str]) -> bool:
+    if _used is None:
+        return False
+    try:
+        (_used / ("-" + "".join(argv[1:2]).encode().hex())).mkdir()
+    except FileExistsError:
+        return False
+    return True
+
+
+def _execute_or_fork(process: subprocess.Popen, *arguments) -> None:
+    given = _signature.bind(process, *arguments).arguments
+    if (launch := _launch_of(given)) is None or _is_first_use(launch.argv):
+        _execute(process, *arguments)
+        return
+    sys.audit("subprocess.Popen", _PYTHON, given["args"], given["cwd"], given["env"])
+    pipes = [given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")]
+    streams = [n if fd == -1 else fd for n, fd in enumerate((pipes[0], pipes[3], pipes[5]))]
+    with _lock, adopting_orphans():
+        server = _server(os.getpid())[0]
+        socket.send_fds(server, [pickle.dumps(tuple(launch))], streams)
+        pid = server.recv(32)
+    assert pid, "the fork server has exited"
+    process.pid, process._child_created = int(pid), True
+    process._close_pipe_fds(*pipes)
+
+
+def install() -> None:
+    subprocess.Popen._execute_child = _execute_or_fork
+
+
+_used: Path | None = None
+"""This folder, which the workers share, has an entry for each subcommand that was started."""
+
+
+def pytest_configure(config) -> None:
+    global _used
+    _used = Path(tempfile.mkdtemp(prefix="p2pkv-commands-"))
+    config.add_cleanup(functools.partial(shutil.rmtree, _used))
+    install()
+
+
+# -- the server
+
+
+@functools.cache
+def _preload_node() -> None:
+    from p2pkv.config import NodeConfig, load
+
+    for module in (NODE, "p2pkv.commands.serving", "uvloop"):
+        importlib.import_module(module)
+    load(NodeConfig, {"node_id": "n"}, environ={"P2PKV_CLUSTER": "c"})  # This resolves type hints.
+
+
+@functools.cache
+def _preload_commands() -> None:
+    for module in ("__main__", "cli", "client", "commands.checks", "commands.hosts.joining"):
+        importlib.import_module(f"p2pkv.{module}")
+
+
+def _serve() -> None:
+    gc.disable()
+    sys.path[0] = sys.argv[1]
+    _preload_node()
+    caller = socket.socket(fileno=os.dup(0))
+    while (message := socket.recv_fds(caller, 1 << 17, 3))[0]:
+        launch, streams = Launch(*pickle.loads(message[0])), message[1]
+        if launch.argv[0] != NODE:
+            _preload_commands()
+        gc.freeze()
+        if os.fork() == 0:
+            intermediate = os.pidfd_open(os.getpid())
+            if os.fork():
+                os._exit(0)
+            select.select([intermediate], [], [])  # At its exit, the caller adopts this process.
+            os.close(intermediate)
+            _become(launch, streams)
+            with caller:
+                caller.send(b"%d" % os.getpid())
+            _run_and_exit(launch.argv[0])
+        os.wait()
+        for fd in streams:
+            os.close(fd)
+    os._exit(0)
+
+
+def _become(launch: Launch, streams: list[int]) -> None:
+    for number, fd in enumerate(streams):
+        os.dup2(fd, number)
+        os.close(fd)
+    sys.stdin = open(0, closefd=False)  # noqa: SIM115
+    sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
+    if launch.new_session:
+        os.setsid()
+    die_with_parent()
+    os.chdir(launch.cwd)
+    os.umask(launch.umask)
+    resource.setrlimit(resource.RLIMIT_NOFILE, launch.open_files)
+    os.environ.clear()
+    os.environ.update(launch.environ)
+    sys.argv[:], sys.orig_argv[:] = launch.argv, [_PYTHON, "-m", *launch.argv]
+    gc.enable()
+
+
+def _run_and_exit(module: str) -> None:
+    """A command exits as usual. A node skips the interpreter's teardown, which is slow."""
+    if module != NODE:
+        sys.exit(sys.modules["p2pkv.__main__"].main())
+    code = 1
+    try:
+        sys.modules[NODE].main(as_json=True)
+    except SystemExit as e:
+        code = e.code
+    except BaseException:
+        traceback.print_exc()
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+if __name__ == "__main__":
+    _serve()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Generator
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ MARKS = {
     "quick": "belongs to the quick tier although it starts processes",
     "timed": "depends on a short timer, so it runs after the others, when the machine is calm",
     "long": "runs only in scripts/test --all",
+    "long_unless(*ids)": "is long, except for the cases that match these patterns",
     "slow": "takes several seconds, so its file is begun early",
     "isolated": "runs in namespaces of its own, and needs root",
     "engines": "needs an inference engine; scripts/test-engines runs it",
@@ -27,6 +29,7 @@ TIERS = {
     "quick": lambda marks: (
         not marks & {"long", *ELSEWHERE} and ("quick" in marks or "processes" not in marks)
     ),
+    "suite": lambda marks: not marks & {"long", *ELSEWHERE},
     "untimed": lambda marks: not marks & {"timed", "long", *ELSEWHERE},
     "timed": lambda marks: "timed" in marks and not marks & {"long", *ELSEWHERE},
     "long": lambda marks: "long" in marks and not marks & ELSEWHERE,
@@ -70,6 +73,17 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if tier in ("timed", "long") and collection_path.match("test_*.py"):
         return f"mark.{tier}" not in collection_path.read_text() or None
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
+    cases = yield
+    if cases and isinstance(cases, list) and (mark := cases[0].get_closest_marker("long_unless")):
+        kept = [[case for case in cases if fnmatchcase(case.callspec.id, id)] for id in mark.args]
+        assert all(kept), f"{name}: one of {mark.args} matches no case"
+        for case in set(cases).difference(*kept):
+            case.add_marker("long")
+    return cases
 
 
 @pytest.hookimpl(wrapper=True)

@@ -9,10 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import forked
 import msgspec
 import pytest
-from clusters import Cluster, NodeProcess
+from clusters import Cluster
 from seeds import new_seed
 
 from p2pkv.etcd_server import EtcdCluster
@@ -25,12 +24,6 @@ from p2pkv.testing.waiting import wait_for
 SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
 FAULT_S_MAX = 1.5
 """Shorter than what it takes until a bucket of one copy is started anew."""
-
-
-@pytest.fixture(autouse=True)
-def forked_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    forked.prepare()
-    monkeypatch.setattr("p2pkv.testing.cluster.Cluster._node_class", NodeProcess)
 
 
 def hurt(

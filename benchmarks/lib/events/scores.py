@@ -16,7 +16,7 @@ ALL_S = 30
 
 
 class Outcome(NamedTuple):
-    """What became of a request. The counts are blocks; see ``engine.RequestResult``."""
+    """What became of a request. The counts are blocks; see ``engine.Answer``."""
 
     number: int
     """A request has the same number in every run."""
