@@ -1,6 +1,6 @@
 """Keeps the module paths and names of earlier releases importable.
 
-The table is consulted only after an import or an attribute lookup has failed. Type checkers do not
+An old name is resolved only after its import or attribute lookup has failed. Type checkers do not
 see the old names, so p2pkv itself cannot use them.
 """
 
@@ -144,6 +144,8 @@ def keep_old_names(module_name: str) -> None:
         return members[RENAMED[name]]
 
     members["__getattr__"] = get
+    if exported := members.get("__all__"):
+        exported += [old for old, new in RENAMED.items() if new in exported]
 
 
 def _new_path(path: str) -> str:
