@@ -419,6 +419,7 @@ def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:
     assert f"share prefixes reach {ratio} times" in " ".join(readme.read_text().split())
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_plots_are_drawn_of_a_run(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")

@@ -64,6 +64,7 @@ def wheel_files(backend, folder, **variables):
         return set(wheel.namelist())
 
 
+@pytest.mark.long
 @needs_ucx
 @pytest.mark.slow
 def test_a_second_wheel_has_nothing_of_the_first(backend, tmp_path):

@@ -1,6 +1,8 @@
 """The shape of the package: who may import whom, and what is pure."""
 
 import ast
+import functools
+import gc
 import graphlib
 import re
 from pathlib import Path
@@ -56,8 +58,13 @@ IMPURE = {"asyncio", "os", "random", "selectors", "socket", "ssl", "subprocess",
 IMPURE |= {"time", "uvloop", "zmq", "grpc", "multiprocessing", "concurrent", "secrets", "signal"}
 
 
+@functools.cache
 def imports(tree):
     """Dotted names of all that is imported: also in functions, and for annotations alone."""
+    return list(_imports(tree))
+
+
+def _imports(tree):
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -69,11 +76,14 @@ def imports(tree):
 @pytest.fixture(scope="module")
 def trees():
     found = {}
+    gc.disable()  # Collections would walk the growing trees again and again.
     for path in PACKAGE.rglob("*.py"):
         name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
         found[name.removesuffix(".__init__")] = ast.parse(path.read_text())
+    gc.enable()
     del found["__init__"]
-    return found
+    yield found
+    imports.cache_clear()
 
 
 @pytest.fixture(scope="module")

@@ -120,6 +120,7 @@ def test_hosts_that_are_about_equally_busy_keep_all_their_blocks():
     assert stay_at_home(Hosts().write([10, 12, 8, 10, 13, 7, 10, 10], counted=1))
 
 
+@pytest.mark.long_unless("equal-one engine", "unequal-half", "equal-no node*")
 @pytest.mark.parametrize(
     "demands",
     [[20], [10] * 4, [10] * 7, [0] * 8 + [20]],
@@ -140,6 +141,7 @@ def test_a_busy_host_overflows_until_it_is_less_busy():
     assert stay_at_home(hosts.write([12] + [10] * 7))
 
 
+@pytest.mark.long_unless("2-1", "3-1")
 @pytest.mark.parametrize(("count", "busy"), [(2, 1), (3, 1), (100, 1), (100, 30)])
 def test_a_host_with_twice_the_load_uses_the_memory_of_quiet_ones(count, busy):
     moves = Hosts((100,) * count).write([10] * busy + [5] * (count - busy), fillings=6)

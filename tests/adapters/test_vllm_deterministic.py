@@ -49,6 +49,7 @@ def shim():
         yield shim
 
 
+@pytest.mark.long_unless("*-LBHNC-*", "*-LBNHC-*", "*-BLHNC-*", "*-NHBLC-*")
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("layout", ["".join(axes) + "C" for axes in permutations("LBHN")])
 def test_every_order_of_layers_blocks_heads_and_tokens(shim, check, layout, parts):

@@ -609,6 +609,7 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     assert invoke("down").exit_code == 3
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
     values = {f"k{i}": os.urandom(20_000) for i in range(140)}  # More than the memory holds.
@@ -717,6 +718,7 @@ def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     assert command.end(signal.SIGINT) == 1
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None:
     """On an address of their own, where the ports are free."""
@@ -943,6 +945,7 @@ def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None
         assert first.end(signal.SIGINT) == 0
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:

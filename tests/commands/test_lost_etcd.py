@@ -175,6 +175,7 @@ def test_a_cluster_of_another_name_shares_etcd_and_leaves_the_copy_alone(tmp_pat
         assert (host.folder / "records").read_bytes() == before
 
 
+@pytest.mark.long
 def test_status_reports_an_unwritable_copy_and_join_adds_a_missing_authority_key(tmp_path):
     def warns():
         host.run("status", code=None)

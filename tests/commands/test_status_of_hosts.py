@@ -25,6 +25,7 @@ def failed_checks(host, *options):
     return str([c for c in json.loads(host.last_stdout)["checks"] if c["state"] == "failed"])
 
 
+@pytest.mark.long
 def test_a_blocking_node_a_node_that_is_shut_out_and_the_host_of_etcd_are_named(tmp_path):
     variables = PATIENT | {"P2PKV_ETCD__SESSION_TTL_S": "4"}
     with loopback_hosts(tmp_path, 2, variables) as (first, second):

@@ -124,6 +124,7 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         await Node(cluster.node_config("n9", key_file=str(file))).start()
 
 
+@pytest.mark.long_unless("--no-trusted")
 @pytest.mark.parametrize("trust", ["--no-trusted", "--trusted"])
 def test_keys_are_changed_without_a_failed_request(cluster, tmp_path, trust, caplog):
     file, old = tmp_path / "busy.key", tmp_path / "old.key"

@@ -95,6 +95,7 @@ class Life:
         return seen
 
 
+@pytest.mark.long_unless("*-0.5", "kill-None")
 @pytest.mark.parametrize("power_cut", [None, 0, 0.5])
 @pytest.mark.parametrize("fault", get_args(Fault))
 def test_a_fault_at_each_write_and_sync(fault, power_cut):
@@ -112,6 +113,7 @@ def test_a_fault_at_each_write_and_sync(fault, power_cut):
         live(step)
 
 
+@pytest.mark.long_unless("kill-0.5")
 @pytest.mark.parametrize(("fault", "power_cut"), [("kill", None), ("kill", 0.5), ("eio", 0)])
 def test_a_fault_while_segments_from_before_an_added_drive_are_overwritten(fault, power_cut):
     def live(step):

@@ -454,6 +454,7 @@ async def test_a_long_rest_of_an_ended_call_ends_the_connection() -> None:
         assert (s.peer.data.connections, b"".join(peer.received)) == (2, b"")
 
 
+@pytest.mark.long_unless("65536")
 @pytest.mark.parametrize("receive_buffer", [0, 64 * KIB])
 async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> None:
     """Each value is one byte over and over, and each buffer belongs to one call at a time."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -219,7 +220,7 @@ class Buffer:
     stream = None
 
     def __init__(self, size: int) -> None:
-        self.view = memoryview(bytearray(size))
+        self.view = memoryview(mmap.mmap(-1, size))  # Its untouched pages cost nothing.
         self.copy: Callable[[], None] | None = None
         self._lock = threading.Lock()
 

@@ -29,6 +29,7 @@ def cluster() -> Iterator[Cluster]:
         nft("delete table ip wall")
 
 
+@pytest.mark.long_unless("replication")
 @pytest.mark.parametrize("way", ["data", "replication"])
 def test_the_node_gives_way_and_its_death_costs_nothing(cluster: Cluster, way: str) -> None:
     values = {f"k{i}": b"%d" % i for i in range(200)}

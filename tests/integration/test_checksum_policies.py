@@ -49,6 +49,7 @@ def hit(cluster: Cluster, value: bytes, name: str = "n0") -> None:
 # --- in a node's memory
 
 
+@pytest.mark.long_unless("Client-*-4096", "AsyncClient-*-102400", "Client-auto-3145728")
 @pytest.mark.parametrize("size", [100, 4 << 10, 100 << 10, 3 * MIB])
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("kind", KINDS)

@@ -164,6 +164,7 @@ def test_what_a_killed_node_left_in_shared_memory_goes_when_the_next_one_starts(
         cluster.wait(lambda: not arena.exists(), "the next node has removed it")
 
 
+@pytest.mark.long_unless("Client")
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_whole_path_over_ipv6(kind: str) -> None:
     with Cluster(2, host="::1") as cluster, client_of(kind, cluster) as kv:

@@ -20,6 +20,7 @@ from p2pkv.server import disk_requests
 from p2pkv.testing.waiting import until
 
 
+@pytest.mark.long_unless("tcp")
 @pytest.mark.parametrize("path", ["auto", "tcp"])
 def test_each_task_reads_its_last_write_across_a_failover(etcd, tmp_path, monkeypatch, path):
     sizes, divide = [], coalesced.batches_of

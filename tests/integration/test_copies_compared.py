@@ -55,6 +55,7 @@ def objects_of(kv: Client) -> list[float]:
     return [told.figures["objects"] for told in kv.stats().values()]
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.isolated

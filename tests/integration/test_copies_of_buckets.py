@@ -235,6 +235,7 @@ def test_reads_of_what_is_written_once_never_fail_while_its_primary_is_killed(
             promoted = "n1" not in {v.record.primary.node for v in cluster.view().buckets.values()}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_one_node_after_the_other_is_killed_and_comes_back(etcd: EtcdCluster) -> None:
     """Each time both copies are there again before the next one dies."""
@@ -281,6 +282,7 @@ def test_all_nodes_are_restarted_one_after_the_other_and_no_request_fails(
 # -- etcd is away
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_is_killed_under_load_and_no_operation_fails() -> None:

@@ -125,6 +125,7 @@ def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: C
         assert {v.record.generation for v in view.buckets.values()} == {1, 2}
 
 
+@pytest.mark.long
 def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
     etcd: EtcdCluster,
 ) -> None:
@@ -224,6 +225,7 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
         assert kv.get(theirs) == b"3"
 
 
+@pytest.mark.long_unless("Client")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
     key = cluster.key_of("n1")

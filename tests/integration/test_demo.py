@@ -41,6 +41,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield started
 
 
+@pytest.mark.long
 def test_without_torch_it_says_why_and_stores_arrays(start: Start) -> None:
     demo = start("--seed=3")
     said, _ = demo.communicate(timeout=300)
@@ -67,6 +68,7 @@ def running(processes: list[psutil.Process], word: str = "") -> list[psutil.Proc
     return found
 
 
+@pytest.mark.long
 def test_ctrl_c_leaves_no_process_and_no_shared_memory(start: Start) -> None:
     demo = start("--numpy")
     parent = psutil.Process(demo.pid)

@@ -90,6 +90,7 @@ def make(**options):
 }
 
 
+@pytest.mark.long_unless("auto-Client", "zmq-AsyncClient")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("path", ["auto", "zmq"])
 def test_a_client_that_is_dropped_gives_everything_back(
@@ -235,6 +236,7 @@ with node() as own:
     run(cluster, script)
 
 
+@pytest.mark.long_unless("c")
 @pytest.mark.parametrize("fork", ["python", "c"])
 def test_a_killed_node_starts_again_whatever_it_had_forked(cluster: Cluster, fork: str) -> None:
     script = """

@@ -242,6 +242,7 @@ def test_a_client_that_requires_encryption_sends_nothing_to_a_plain_node(mixed):
         assert kv.get(key) is None
 
 
+@pytest.mark.long
 def test_no_call_fails_while_encryption_is_switched_on_node_by_node(etcd, key):
     with (
         Cluster(2, etcd=etcd, key_file=key, replication_factor=2, on_stop="keep") as cluster,

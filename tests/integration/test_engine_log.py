@@ -44,6 +44,7 @@ def works(cache: Cache) -> bool:
     return cache.match(KEYS) == len(KEYS)
 
 
+@pytest.mark.long
 def test_an_engine_goes_on_with_the_next_cluster_that_up_starts(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -113,6 +113,7 @@ def in_order(cluster: Cluster) -> None:
     cluster.wait_settled()
 
 
+@pytest.mark.long_unless("emptied")
 @pytest.mark.parametrize("lose", [empty, delete_all], ids=["emptied", "deleted"])
 def test_an_emptied_etcd_is_written_again_under_traffic(
     cluster: Cluster, lose: Callable[[Cluster], None]
@@ -132,6 +133,7 @@ def test_an_emptied_etcd_is_written_again_under_traffic(
         traffic.go_on()
 
 
+@pytest.mark.long
 def test_etcd_is_restored_twice_to_a_time_before_buckets_moved(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -169,6 +171,7 @@ def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_pa
         assert kv.batch_get(KEYS) == [writer.written[key] for key in KEYS]
 
 
+@pytest.mark.long
 def test_a_changed_number_of_copies_outlasts_a_restore(cluster: Cluster, tmp_path: Path) -> None:
     backup = back_up(cluster, tmp_path)
     where = ["--cluster", cluster.name, "--etcd-endpoints", *cluster.etcd.endpoints]
@@ -190,6 +193,7 @@ def test_the_only_node_writes_an_emptied_etcd_again() -> None:
             assert new.batch_get(KEYS) == [b"1"] * len(KEYS)
 
 
+@pytest.mark.long
 def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
     tmp_path: Path,
 ) -> None:
@@ -207,6 +211,7 @@ def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
         assert kv.batch_get(KEYS) == [b"after"] * len(KEYS)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
     """It may have taken writes alone, under records that nobody else has heard of."""
@@ -245,6 +250,7 @@ def start_again(cluster: Cluster) -> dict[NodeId, BootId]:
     return cluster.view().boots
 
 
+@pytest.mark.long
 def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
     with Cluster(3, replication_factor=2, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         store(kv, b"1")
@@ -266,6 +272,7 @@ def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
         store(kv, b"2")
 
 
+@pytest.mark.long
 def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living() -> None:
     with (
         Cluster(2, replication_factor=2, **SOON) as cluster,

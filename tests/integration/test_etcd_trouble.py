@@ -61,6 +61,7 @@ def test_etcd_is_killed_and_started_again_under_traffic(cluster: Cluster) -> Non
             assert figure(kv, "buckets_taken_away_total") == 0
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_etcd_is_paused_and_goes_on_under_traffic(cluster: Cluster) -> None:
     seed = new_seed()
@@ -75,6 +76,7 @@ def test_etcd_is_paused_and_goes_on_under_traffic(cluster: Cluster) -> None:
             assert figure(kv, "buckets_taken_away_total") == 0
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
 def test_etcd_restarts_while_a_node_joins_under_traffic(cluster: Cluster) -> None:

@@ -44,6 +44,7 @@ def hurt(
     return report
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_without_faults_nothing_is_found_but_too_little_load() -> None:
     report = hurt("", seconds=2.0, operations_per_s_min=100_000)
@@ -87,6 +88,7 @@ def test_what_one_copy_survives_is_found_to_be_survived() -> None:
     assert report.damaged_values == report.undecided == 0
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.slow
 def test_with_two_copies_a_kill_loses_nothing() -> None:
@@ -137,6 +139,7 @@ def theirs(etcd: EtcdCluster, tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.long
 def test_an_operator_s_cluster_is_hurt_by_its_own_commands(theirs: Cluster, tmp_path: Path) -> None:
     def signal(name: str) -> str:
         act = f"echo {name} {{node}} >>{tmp_path}/did; kill -{name} $(cat {tmp_path}/{{node}})"

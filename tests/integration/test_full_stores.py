@@ -62,6 +62,7 @@ def keys_of(cluster: Cluster, node: str, name: str, nbytes: float) -> list[str]:
     return [f"{{{tag}}}{name}/{i}" for i in range(int(nbytes) // len(VALUE))]
 
 
+@pytest.mark.long_unless("False")
 @pytest.mark.slow
 @pytest.mark.parametrize("disks", [False, True])
 def test_values_in_use_outlive_their_primary(
@@ -165,6 +166,7 @@ def test_a_backup_renews_on_disk_what_is_read_too_rarely_to_stay_in_memory(
         assert kv.batch_get(used + unread) == [VALUE] * len(used) + [None] * len(unread)
 
 
+@pytest.mark.long_unless("kill")
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["kill", "drain"])
 def test_a_rebuild_pushes_few_blocks_out_of_full_disks_and_a_drain_still_moves_all(

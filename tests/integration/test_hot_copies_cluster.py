@@ -171,6 +171,7 @@ def test_a_put_after_an_eviction_waits_for_the_copies(etcd):
         assert kv.get(key) == b"other"
 
 
+@pytest.mark.long_unless("kill")
 @pytest.mark.parametrize("end", ["kill", "drain"])
 def test_the_next_primary_waits_for_the_copies(etcd, end):
     with lending(etcd, ["a", "b"], 1) as (cluster, kv, _, copies):

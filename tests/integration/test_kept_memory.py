@@ -92,6 +92,7 @@ def test_a_returning_copy_is_sent_only_what_it_has_missed():
         assert present(kv, values) == values.keys() - {"k10"}
 
 
+@pytest.mark.long_unless("memory")
 @pytest.mark.timed
 @pytest.mark.parametrize("place", ["memory", "disk"])
 def test_a_late_node_serves_its_write_once_values_unless_they_have_changed(place, tmp_path):

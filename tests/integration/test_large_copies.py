@@ -126,6 +126,7 @@ def test_a_primary_killed_in_the_middle_leaves_nothing_half_written(etcd: EtcdCl
         wait_for(lambda: figure(kv, "values_staged") == 0, "what was staged is freed")
 
 
+@pytest.mark.long
 def test_a_backup_killed_in_the_middle_is_done_without(etcd: EtcdCluster) -> None:
     with apart(etcd, (sys.executable, "-c", DYING_NODE)) as cluster, client(cluster) as kv:
         key = cluster.key_of("n0")

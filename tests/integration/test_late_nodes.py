@@ -100,6 +100,7 @@ def test_a_late_answer_still_tells_that_the_ring_has_changed(
     assert kv.delete(key)
 
 
+@pytest.mark.long_unless("Client")
 @pytest.mark.parametrize("kind", KINDS)
 def test_gets_go_around_a_node_that_sends_slowly(
     etcd: EtcdCluster, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -137,6 +138,7 @@ def test_gets_go_around_a_node_that_sends_slowly(
             assert not hedged, "an answer was given up while its bytes arrived"
 
 
+@pytest.mark.long_unless("Client-delete", "AsyncClient-delete_range")
 @pytest.mark.parametrize("delete", ["delete", "delete_range"])
 def test_a_backup_serves_nothing_that_was_deleted(kv: Any, cluster: Cluster, delete: str) -> None:
     key = cluster.key_of("n0")

@@ -110,6 +110,7 @@ with cupy_shim.installed(gpu := FakeCuda()):
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("cupy"), reason="needs cupy")
 def test_the_example_for_cupy_runs_on_the_mock_driver(shell, trial):
     (example,) = examples("docs/python.md", "python", "import cupy")
@@ -127,6 +128,7 @@ def test_the_example_for_ucx_moves_its_bytes_by_ucx(shell, transport):
     assert "2097152" in shell(f"set -e; cd ..; {choice}\n{example}").splitlines()
 
 
+@pytest.mark.long
 def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, environ, tmp_path):
     (example,) = examples("docs/manual-setup.md", "sh", "launch_node.sh")
     assert all(f"--{port.replace('_', '-')} " in example for port in PORTS)
@@ -155,6 +157,7 @@ def test_the_example_for_each_host_starts_a_node_that_clients_find(shell, enviro
                 shell(f"{exports}; p2pkv memory $P2PKV_NODE_ID --free")
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.slow
 def test_the_example_for_failover_kills_a_node_and_passes(shell):

@@ -1095,6 +1095,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long_unless("installed")
 @pytest.mark.parametrize("installed", [False, True], ids=["not installed", "installed"])
 def test_programs_run_unchanged_behind_the_shim(
     cluster: Cluster, tmp_path: Path, installed: bool

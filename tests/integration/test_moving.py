@@ -32,6 +32,7 @@ def test_who_was_idle_while_a_node_left_writes_to_the_new_owners(etcd: EtcdClust
             assert kv.batch_put(dict.fromkeys(keys, b"3")) == [1] * 3
 
 
+@pytest.mark.long_unless("tcp")
 @pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
 def test_writes_of_an_event_loop_that_was_blocked_while_a_node_left_succeed(
     etcd: EtcdCluster, path: str
@@ -78,6 +79,7 @@ def test_nodes_come_and_go_under_traffic(etcd: EtcdCluster) -> None:
         traffic.go_on(30)
 
 
+@pytest.mark.long
 def test_two_nodes_leave_at_once_under_traffic(etcd: EtcdCluster) -> None:
     seed = new_seed()
     with Cluster(4, etcd=etcd) as cluster, Traffic(cluster, seed) as traffic:

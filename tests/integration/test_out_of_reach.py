@@ -47,6 +47,7 @@ def test_what_was_written_once_is_read_when_a_node_dies_without_etcd() -> None:
         cluster["n1"].kill()
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.isolated

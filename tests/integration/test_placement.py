@@ -652,6 +652,7 @@ def test_a_tenants_engine_saves_in_its_zone_while_its_node_drains(etcd, stack, e
     assert cluster.owned("a")
 
 
+@pytest.mark.long_unless("1")
 @pytest.mark.parametrize("copies", [1, 2])
 def test_disks_with_a_spent_budget_take_a_tenants_prompt_whole_or_not_at_all(
     etcd, stack, engine, tmp_path, copies
@@ -683,6 +684,7 @@ def test_disks_with_a_spent_budget_take_a_tenants_prompt_whole_or_not_at_all(
     assert written() == before + copies * 2 * 30
 
 
+@pytest.mark.long
 def test_a_tenants_full_node_overflows_and_its_disk_keeps_blocks_and_entries(
     etcd, stack, engine, tmp_path
 ):

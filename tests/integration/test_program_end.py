@@ -152,6 +152,7 @@ def end(program: subprocess.Popen[str]) -> int:
     return program.returncode
 
 
+@pytest.mark.long_unless("exit", "sigterm", "worker")
 @pytest.mark.parametrize("way", ENDS)
 def test_the_node_hands_over_and_the_program_keeps_its_status(
     cluster: Cluster, start: Start, way: str, tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -177,6 +178,7 @@ def test_the_node_hands_over_and_the_program_keeps_its_status(
     assert "Traceback" not in capfd.readouterr().err
 
 
+@pytest.mark.long_unless("term")
 @pytest.mark.parametrize(
     ("code", "script"),
     [ENDS["exit"], ENDS["sigterm"], (0, END_OF_RUN)],

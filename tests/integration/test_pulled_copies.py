@@ -164,6 +164,7 @@ async def hot_copy(node: Node, primary: Member, key: str, size: int) -> bytes:
         return bytes(node._store.value(holder.copies[key.encode()]))
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.skipif(bool(ucx_library.rdma_devices()), reason="an adapter needs no event loop")
 def test_bytes_are_sent_where_they_cannot_be_pulled(etcd: EtcdCluster) -> None:

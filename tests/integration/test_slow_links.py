@@ -97,6 +97,7 @@ def test_a_node_keeps_what_a_client_has_while_a_message_outlasts_its_deadlines(
             assert kv.get("k") == value
 
 
+@pytest.mark.long_unless("put-tcp", "get-zmq")
 @pytest.mark.parametrize("path", ["tcp", "zmq"])
 @pytest.mark.parametrize("kind", ["put", "get"])
 def test_a_client_that_is_killed_amid_a_large_value_leaves_nothing_held(

@@ -171,6 +171,7 @@ def test_a_value_of_one_gibibyte(etcd: EtcdCluster) -> None:
         assert kv.get("huge") == b"small again"
 
 
+@pytest.mark.long_unless("Client")
 def test_a_hundred_thousand_small_keys(kv: Any) -> None:
     seed = new_seed()
     rng = random.Random(seed)

@@ -177,6 +177,7 @@ def test_a_further_rank_of_the_first_host_registers_without_a_request(cache: Cac
         wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
 
 
+@pytest.mark.long_unless("*-0")
 @pytest.mark.parametrize("buffers", [0, 1, 2, 3])
 @pytest.mark.parametrize("way", [*WAYS, "remote"])
 def test_loads_and_saves_run_together_with_fewer_buffers_than_threads(

@@ -255,6 +255,7 @@ def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(
         assert shim.gpu.library.free_bytes == free
 
 
+@pytest.mark.long
 def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines() -> None:
     assert not runpy.run_path(str(BENCHMARKS / "gpu/gpu_registering.py"))["main"](["--gib", "66"])
 

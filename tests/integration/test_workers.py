@@ -66,6 +66,7 @@ def run(cluster, tmp_path):
     return run
 
 
+@pytest.mark.long_unless("auto")
 @pytest.mark.parametrize("path", ["auto", "tcp"])
 def test_children_reconnect_and_leave_the_parents_connections_alone(run, path):
     run(f"""

@@ -306,6 +306,7 @@ def test_dormant_pins_leave_the_quota_to_a_primarys_copies_but_not_to_new_pins(s
     assert second.stats.hard_pinned == PAGES // 4
 
 
+@pytest.mark.long_unless("[0-4]")
 @pytest.mark.parametrize("seed", range(20))
 def test_no_value_is_wrong_after_restarts_with_any_limits(start, seed):
     rng, known = random.Random(seed), {}

@@ -49,6 +49,7 @@ def test_where_nothing_is_lost_nobody_is_suspected() -> None:
     assert sim.events(Suspect) == []
 
 
+@pytest.mark.long
 def test_packets_per_node_do_not_grow_with_the_cluster() -> None:
     rates = []
     for nodes in (16, 64, 128):
@@ -205,6 +206,7 @@ def test_it_stays_quiet_when_all_is_said() -> None:
     assert sum(sim.packets.values()) / 15 / 60 < 2.5
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_figures_can_be_had_from_a_shell() -> None:
     module = "p2pkv.testing.swim_sim"

@@ -67,6 +67,7 @@ def test_doctor_measures_this_hosts_node_and_a_few_others():
     assert len(measure.sample(welcomes[698:702])) == 4
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_doctor_reaches_more_nodes_than_it_has_descriptors_for():
     descriptors.raise_limit()

@@ -53,7 +53,7 @@ RING = {"ring": 0.2, "stall": 0.05}
 EVERYTHING = {**NETWORK, **RING, "crash": 0.03, "forget": 0.02}
 
 
-@pytest.fixture(params=[80, pytest.param(SCHEDULES, marks=pytest.mark.long)], ids=["few", "many"])
+@pytest.fixture(params=[40, pytest.param(SCHEDULES, marks=pytest.mark.long)], ids=["few", "many"])
 def seeds(request: pytest.FixtureRequest) -> Sequence[int]:
     only = os.environ.get("P2PKV_SEED")
     return [int(only)] if only else schedules(request.param)

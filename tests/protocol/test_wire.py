@@ -79,7 +79,7 @@ MESSAGE = st.sampled_from(KINDS).flatmap(lambda kind: st.tuples(st.just(kind), B
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda k: k.name)
-@settings(max_examples=amount(10, 60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=amount(4, 60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
 def test_a_message_comes_back_as_it_was(kind: Kind, data: st.DataObject) -> None:
     body = data.draw(BODY[kind])

@@ -160,7 +160,7 @@ def with_seeds(few: int, many: int, tests: int = 1) -> pytest.MarkDecorator:
 
 
 @pytest.mark.slow
-@with_seeds(25, 100, tests=4)
+@with_seeds(10, 100, tests=4)
 def test_no_schedule_violates_an_invariant(pool: Pool, seeds: range) -> None:
     verdicts = passed(pool, "long", seeds)
     assert sum(v.acknowledged for v in verdicts) > 50 * len(seeds)
@@ -181,6 +181,7 @@ def test_an_eligible_member_counts_until_etcd_says_otherwise(pool: Pool, seed: i
     assert passed(pool, "lossless", [seed])[0].promotions
 
 
+@pytest.mark.long_unless("3227", "11243")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [3227, 10053, 10900, 11243, 13637, 30048, 30508, 30855])
 def test_no_bucket_goes_on_from_an_older_record_after_a_restore(pool: Pool, seed: int) -> None:
@@ -197,7 +198,7 @@ def test_no_orderly_stop_violates_an_invariant(pool: Pool, seeds: range) -> None
 
 
 @pytest.mark.slow
-@with_seeds(30, 300)
+@with_seeds(15, 300)
 def test_no_race_violates_an_invariant(pool: Pool, seeds: range) -> None:
     assert all(v.committed for v in passed(pool, "races", seeds))
 
@@ -367,6 +368,7 @@ def test_a_holder_that_dies_before_it_records_its_voters_again_is_given_up() -> 
     assert not DeathWithoutVoters(schedules(1)[0]).verdict().violation
 
 
+@pytest.mark.long
 def test_a_seed_means_the_same_in_each_process() -> None:
     command = [sys.executable, "-m", "p2pkv.testing.sim", "--first", "709", "--trace"]
     told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(2)]

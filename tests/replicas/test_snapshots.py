@@ -747,6 +747,7 @@ class Schedule:
         raise AssertionError("200 attempts failed")
 
 
+@pytest.mark.long_unless("?")
 @pytest.mark.parametrize("seed", range(50))
 def test_in_any_schedule_both_have_the_same_in_the_end(seed: int) -> None:
     print("seed", seed)

@@ -278,6 +278,7 @@ with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
 """
 
 
+@pytest.mark.long_unless("small")
 @pytest.mark.processes
 @pytest.mark.skipif(bool(_why_not()), reason=_why_not() or "none")
 @pytest.mark.parametrize("pages", ["small", "huge"])

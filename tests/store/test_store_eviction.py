@@ -229,6 +229,7 @@ class TestMoving:
         assert kv.put(b"large", size=3 * PAGE) == [OK]
         assert kv.missing(KEYS) == [b"k0", b"k2", b"k4"]
 
+    @pytest.mark.long_unless("[0-4]")
     @pytest.mark.parametrize("seed", range(20))
     def test_all_that_is_not_pinned_is_room(self, make, seed):
         kv, chance, pins = make(MIB), random.Random(seed), {}

@@ -107,6 +107,7 @@ class Model:
             assert bytes(self.store.value(item)) == data
 
 
+@pytest.mark.long_unless("[0-2]")
 @pytest.mark.parametrize("seed", range(8))
 def test_the_store_is_a_dictionary_that_tells_what_it_loses(make, seed):
     rng = random.Random(seed)

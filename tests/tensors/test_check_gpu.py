@@ -49,6 +49,7 @@ def failed(report):
     return {row["check"]: row for row in report["rows"] if not row.get("right", True)}
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.slow
 @needs_torch
@@ -153,6 +154,7 @@ def test_a_driver_that_refuses_to_register_is_marked_and_ends_no_check(doctor):
     assert (code, refused) == (0, {"copy, registered shared", "node's memory, registered"})
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_an_error_a_crash_and_a_hang_end_only_their_own_check(doctor):
     checks = faulty("raises"), faulty("crashes"), faulty("starts"), faulty("hangs", limit_s=0.5)

@@ -208,6 +208,7 @@ def test_gpus_need_a_recent_ucx_with_cuda() -> None:
         ucx_library.require_gpus("2.0.0", ["rc_mlx5/mlx5_0:1"])
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_script_checks_rdma(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     where = ["--seeds", cluster.endpoint(next(iter(cluster)).name), "--cluster", cluster.name]

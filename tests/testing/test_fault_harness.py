@@ -34,9 +34,6 @@ from p2pkv.testing.rounds import Injected
 from p2pkv.testing.targets import Commands, OperatedCluster
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "failover.py"
-
-
 # -- plans
 
 
@@ -256,16 +253,6 @@ def test_faults_without_commands_are_refused() -> None:
 # -- the command line
 
 
-def script(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, str(SCRIPT), *arguments],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-
-
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("arguments", "message"),
@@ -281,6 +268,7 @@ def script(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_wrong_arguments_are_refused_before_anything_is_started(
     arguments: list[str], message: str
 ) -> None:
-    done = script("--json", *arguments)
+    command = [sys.executable, "-m", "p2pkv", "failover", "--json", *arguments]
+    done = subprocess.run(command, capture_output=True)
     assert done.returncode == 2
     assert message in json.loads(done.stdout)["message"]

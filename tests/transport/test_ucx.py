@@ -159,6 +159,7 @@ def scattered(rng: random.Random, count: int, size: int) -> list[tuple[int, int,
 # -- moving bytes ---------------------------------------------------------------------------------
 
 
+@pytest.mark.long_unless("65536-1024", "1073741824-1")
 @pytest.mark.processes
 @pytest.mark.parametrize("count", [1, 2, 33, 1024])
 @pytest.mark.parametrize("chunk_bytes", [64 * KiB, 1 << 30])
@@ -185,6 +186,7 @@ async def test_a_batch_of_scattered_pieces_is_written_exactly(
     assert (await theirs.ask("sum"))["sum"] == xxhash.xxh3_64_hexdigest(expected)
 
 
+@pytest.mark.long_unless("65536-33", "1073741824-1024")
 @pytest.mark.processes
 @pytest.mark.parametrize("count", [1, 2, 33, 1024])
 @pytest.mark.parametrize("chunk_bytes", [64 * KiB, 1 << 30])
