@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any, Self
 
 import forked
@@ -131,6 +132,29 @@ class Cluster(released.Cluster):
 
     def async_client(self, **changes: Any) -> AsyncClient:
         return super().async_client(**_with_timeout(changes))
+
+
+class ReusableCluster(ExitStack):
+    """Gives tests the same cluster until one of them stops, pauses, restarts or adds a node."""
+
+    def __init__(self, nodes: int, **config: Any) -> None:
+        super().__init__()
+        self._new = lambda: Cluster(nodes, **config)
+        self._cluster: Cluster | None = None
+
+    def emptied(self) -> Cluster:
+        """Returns a cluster without values. Its metrics may include earlier tests."""
+        if self._cluster and self._state() == self._state_at_start:
+            with self._cluster.client() as kv:
+                kv.batch_delete([key for key, _ in kv.scan_keys()])
+        else:
+            self.close()
+            self._cluster = self.enter_context(self._new())
+            self._state_at_start = self._state()
+        return self._cluster
+
+    def _state(self) -> list[tuple[int, bool, bool]]:
+        return [(node.pid, node.running, node.paused) for node in self._cluster]
 
 
 def _with_timeout(arguments: dict[str, Any]) -> dict[str, Any]:

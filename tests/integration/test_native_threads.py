@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import zmq
-from clusters import SOON_RESET, Cluster
+from clusters import SOON_RESET, Cluster, ReusableCluster
 from dataside import Wire
 from support import embedded_node
 
@@ -23,10 +23,15 @@ from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 
 
+@pytest.fixture(scope="module")
+def reusable(etcd: EtcdCluster) -> Iterator[ReusableCluster]:
+    with ReusableCluster(3, etcd=etcd) as reusable:
+        yield reusable
+
+
 @pytest.fixture
-def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
-    with Cluster(3, etcd=etcd) as cluster:
-        yield cluster
+def cluster(reusable: ReusableCluster) -> Cluster:
+    return reusable.emptied()
 
 
 @pytest.fixture
