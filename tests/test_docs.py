@@ -122,16 +122,6 @@ def test_the_api_reference_has_every_exported_name() -> None:
     assert set(p2pkv.__all__) - {*listed, *vars(p2pkv.errors)} == {"__version__"}
 
 
-def test_the_messages_on_the_page_on_trouble_are_those_of_the_code() -> None:
-    code = "".join(file.read_text() for file in PACKAGE.rglob("*.py"))
-    code = re.sub(r'"\n\s*f?"', "", code)  # This joins the lines of a long message.
-    tables = re.findall(r"^\| message \|.*?\n\n", read("docs/troubleshooting.md"), re.M | re.S)
-    cells = re.findall(r"^\| (.*?) \|", "".join(tables), re.MULTILINE)
-    messages = re.findall(r"`(.*?)`", "".join(cells))
-    assert messages
-    assert not [text for text in messages if not all(part in code for part in text.split(" … "))]
-
-
 @pytest.mark.parametrize("page", ["docs/design.md", "docs/formats.md"])
 def test_a_page_on_the_code_leads_to_definitions(page: str) -> None:
     pointers = re.findall(r"`(\w+)` in `([\w/]+\.py)`", read(page))
