@@ -33,10 +33,25 @@ planner assigns moves in batches."""
 News = Mapping[BucketId, Versioned | None]
 
 _CONDITIONS = {
-    "etcd_lost": ("warning", "has lost etcd", "etcd_back", "reaches etcd again"),
-    "fenced": ("warning", "is fenced", "unfenced", "serves again"),
-    "key_refused": ("warning", "is refused for its key", "key_accepted", "is admitted again"),
-    "draining": ("info", "gives its buckets away", "undrained", "takes buckets again"),
+    "etcd_lost": (
+        "warning",
+        "has lost contact with etcd; check etcd and the network",
+        "etcd_back",
+        "reconnected to etcd",
+    ),
+    "fenced": (
+        "warning",
+        "is fenced, so it limits what it serves; restore its access to etcd",
+        "unfenced",
+        "is no longer fenced",
+    ),
+    "key_refused": (
+        "warning",
+        "is rejected by its peers because its cluster key differs; update its key_file",
+        "key_accepted",
+        "is accepted by its peers again",
+    ),
+    "draining": ("info", "is draining", "undrained", "accepts buckets again"),
 }
 
 
@@ -179,10 +194,15 @@ class EventLog:
     def _record_restarts(self) -> None:
         restarting = set(self._view.restarting.values())
         for who in restarting - self._restarting:
-            self._record("info", "node_restarting", who, f"{who.node} stops in order to come back")
+            self._record(
+                "info", "node_restarting", who, f"{who.node} is stopping for a warm restart"
+            )
         for who in self._restarting - restarting:
             if self._view.boots.get(who.node) == who.boot:
-                message = f"{who.node} has not come back within its restart_timeout_s"
+                message = (
+                    f"{who.node} did not return within its restart_timeout_s, so the cluster "
+                    "stopped waiting for it"
+                )
                 self._record("warning", "node_overdue", who, message)
         self._restarting = restarting
 
@@ -198,7 +218,7 @@ class EventLog:
         elif isinstance(news, members.Alive):
             outage = self._outages.pop(who, None)
             if outage and outage.event:
-                message = f"{who.node} answers again after {_span(now - outage.since)}"
+                message = f"{who.node} is responding again after {_span(now - outage.since)}"
                 self._record("info", "node_back", who, message)
         else:
             if who not in self._outages:
@@ -222,7 +242,7 @@ class EventLog:
         elif outage.dead:
             level, name, message = "warning", "node_died", f"{who.node} died"
         else:
-            level, name, message = "info", "node_silent", f"{who.node} does not answer"
+            level, name, message = "info", "node_silent", f"{who.node} is not responding"
         if outage.taken_over and not outage.unserved:
             buckets = counted(outage.taken_over, "bucket was", "buckets were")
             message += f"; its {buckets} served again after "
@@ -237,7 +257,7 @@ class EventLog:
     def _record_arrivals(self) -> None:
         for node, record in self._view.nodes.items():
             if self._boots.get(node) != record.boot:
-                message = f"{node} {'started again' if node in self._boots else 'joined'}"
+                message = f"{node} {'restarted' if node in self._boots else 'joined'}"
                 self._record("info", "node_joined", Member(node, record.boot), message)
                 self._boots[node] = record.boot
 
@@ -308,22 +328,28 @@ class EventLog:
 
     def _record_emptied(self) -> None:
         if self._emptied:
-            message = f"{_loss(self._emptied)}, unless its disk brings them back"
+            message = (
+                f"{_loss(self._emptied)}. A node that rejoins may still recover values from its "
+                "disk tier"
+            )
             if any(self._me in record.in_sync for record in self._emptied):
-                message += "; write-once values on running nodes stay if the absent were forgotten"
+                message += (
+                    ". Running nodes keep their write-once values if all absent nodes were "
+                    "forgotten"
+                )
             self._record("warning", "values_lost", self._emptied[0].primary, message)
             self._emptied.clear()
 
     def _record_reopened(self) -> None:
         for who, count in self._reopened.items():
-            message = f"{who.node} reopens {counted(count, 'bucket', 'buckets')} after an "
+            message = f"{who.node} reopened {counted(count, 'bucket', 'buckets')} after an "
             message += "unplanned restart, with only the values that it can recover"
             self._record("info", "buckets_reopened", who, message)
         self._reopened.clear()
 
     def _record_healed(self, now: int) -> None:
         if self._hurt_at is not None and not self._unsettled and self._is_whole():
-            message = "healed: all buckets are served and have their copies, "
+            message = "healed: all buckets are served and fully replicated, "
             message += f"{_span(now - self._hurt_at)} after the failure"
             self._record("info", "healed", self._me, message)
             self._hurt_at, self._settled = None, 0
@@ -358,8 +384,8 @@ def _is_next_boot(old: BucketRecord, new: BucketRecord) -> bool:
 
 def _loss(records: list[BucketRecord]) -> str:
     holders = listed({member for record in records for member in record.in_sync})
-    buckets = counted(len(records), "bucket starts", "buckets start")
-    return f"{buckets} again empty: their values were lost with {holders}"
+    buckets = counted(len(records), "bucket was", "buckets were")
+    return f"{buckets} reset to empty: the values on {holders} were lost"
 
 
 def _change(
@@ -370,15 +396,15 @@ def _change(
     Planned changes use the debug level, because rebalancing causes thousands of them.
     """
     if new.generation > old.generation and resumed:
-        return "debug", "bucket_resumed", f"started again on {new.primary}, from what that had kept"
+        return "debug", "bucket_resumed", f"resumed on {new.primary} after a warm restart"
     if new.generation > old.generation and new.primary in old.in_sync:
         return (
             "info",
             "bucket_reset",
-            f"started again on {new.primary}, with its write-once values at most",
+            f"was reset on {new.primary}, keeping at most its write-once values",
         )
     if new.generation > old.generation:
-        how = "was reopened" if _is_next_boot(old, new) else "started again empty"
+        how = "was reopened" if _is_next_boot(old, new) else "was reset to empty"
         return "info", "bucket_reset", f"{how} on {new.primary}"
     if new.primary != old.primary:
         way = f"from {old.primary} to {new.primary}"
@@ -388,12 +414,12 @@ def _change(
     if added := set(new.in_sync) - set(old.in_sync):
         return "debug", "copy_added", f"was copied to {listed(added)}"
     if dropped := set(old.in_sync) - set(new.in_sync):
-        return "debug", "copy_dropped", f"gave up its copy on {listed(dropped)}"
+        return "debug", "copy_dropped", f"dropped its copy on {listed(dropped)}"
     return None
 
 
 def _moves_ended(count: int) -> str:
-    return f"{counted(count, 'move of a bucket has', 'moves of buckets have')} ended"
+    return f"{counted(count, 'bucket move', 'bucket moves')} completed"
 
 
 def _span(ns: int) -> str:

@@ -84,7 +84,7 @@ def _each(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
 
 def _silent(seen: Observation) -> Findings:
     if seen.view and not (seen.view.nodes or seen.restarting):
-        yield Finding(ERROR, "nodes", "no node is registered", "start some with `p2pkv node`")
+        yield Finding(ERROR, "nodes", "no node is registered", "start nodes with `p2pkv node`")
     dead = set(map(str, seen.dead))
     for who, said in seen.nodes.items():
         if said.stats or who in dead or who in seen.restarting:
@@ -93,17 +93,17 @@ def _silent(seen: Observation) -> Findings:
         if said.wants_key:
             remedy = (
                 "copy the cluster's current key file to its `key_file`, which needs no restart; "
-                "`p2pkv keys show` tells files apart"
+                "`p2pkv keys show` prints a file's key ids"
             )
             yield Finding(ERROR, "keys", f"{node} {OTHER_KEY}", remedy)
         elif said.refuses:
-            yield Finding(ERROR, "nodes", f"{node} refuses to answer", said.reason)
+            yield Finding(ERROR, "nodes", f"{node} rejected the status request", said.reason)
         elif said.unconnected and not seen.is_down(who):
-            message = f"{node} is out of reach at {place}, though other nodes hear it"
+            message = f"{node} is unreachable at {place}, although other nodes see it as alive"
             yield Finding(ERROR, "reach", message, "check its `advertise`, routes and firewalls")
         else:
             remedy = f"check its process, its host, and the network path to {place} ({said.reason})"
-            yield Finding(_absence_level(seen, who), "nodes", f"{node} does not answer", remedy)
+            yield Finding(_absence_level(seen, who), "nodes", f"{node} is not responding", remedy)
 
 
 def _absence_level(seen: Observation, who: str) -> str:
@@ -116,7 +116,7 @@ def _dead(seen: Observation) -> Findings:
     lacks_etcd = seen.etcd_error or any(said.report.without_etcd for _, said in _each(seen))
     for member in seen.dead:
         level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
-        remedy = f"start it again, or run `p2pkv forget {member.node}` if it is gone for good"
+        remedy = f"restart it, or run `p2pkv forget {member.node}` if it is permanently lost"
         if lacks_etcd:
             remedy += f". Both need etcd: {_way_out(seen)}"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
@@ -125,11 +125,13 @@ def _dead(seen: Observation) -> Findings:
 def _restarting(seen: Observation) -> Findings:
     for who, left_s in seen.restarting.items():
         node = node_of(who)
-        message = f"{node} is restarting, and is awaited for another {duration(round(left_s))}"
+        message = (
+            f"{node} is restarting, and the cluster will wait for another {duration(round(left_s))}"
+        )
         records = seen.by_primary.get(who, {}).items()
         if own := sum(n for r, n in records if seen.waits_for_restart(r)):
             message += f"; {counted(own, 'bucket is', 'buckets are')} not served until it is back"
-        yield Finding(NOTE, "nodes", message, f"`p2pkv forget {node}` ends the wait")
+        yield Finding(NOTE, "nodes", message, f"if it will not return, run `p2pkv forget {node}`")
 
 
 def _links(seen: Observation) -> Findings:
@@ -139,10 +141,12 @@ def _links(seen: Observation) -> Findings:
         if more := len(broken[LISTED_MAX:]):
             pairs += f", and {counted(more, 'more pair', 'more pairs')}"
         remedy = "check their addresses, firewalls and links"
-        yield Finding(WARNING, "reach", f"{pairs} do not reach each other", remedy)
+        yield Finding(WARNING, "reach", f"{pairs} cannot reach each other", remedy)
     for node, said in _each(seen):
         if said.metric("hidden_from_clients"):
-            message = f"clients cannot connect to {node}, so it gives its buckets back"
+            message = (
+                f"clients cannot connect to {node}, so it hands its buckets over to other nodes"
+            )
             yield Finding(WARNING, "reach", message, "check its `advertise`, routes and firewalls")
 
 
@@ -152,10 +156,10 @@ def _limits(seen: Observation) -> Findings:
         for limit in filter(None, said.label("limits_reached").split(",")):
             nodes[limit].append(node)
     for limit, where in nodes.items():
-        message = f"clients were turned away at the limit of {limit} on {listed(where)}"
+        message = f"clients were rejected at the limit of {limit} on {listed(where)}"
         remedy = "raise `sessions_max`"
         if limit == "open files":
-            remedy = "raise the node's hard limit (`ulimit -Hn`; LimitNOFILE= of systemd)"
+            remedy = "raise the node's hard limit (`ulimit -Hn`, or systemd's LimitNOFILE=)"
         yield Finding(WARNING, "limits", message, remedy)
 
 
@@ -176,10 +180,10 @@ def _slow(seen: Observation) -> Findings:
         usual = [took_s for a, b, took_s in sample if who not in (a, b)]
         if usual and min(to_it) >= SLOW_TIMES * median(usual):
             message = (
-                f"all nodes find {node_of(who)} slow ({median(to_it) * 1e3:.0f} ms, against "
-                f"{median(usual) * 1e3:.1f} ms among them)"
+                f"{node_of(who)} responds slowly to its peers ({median(to_it) * 1e3:.0f} ms, "
+                f"compared with {median(usual) * 1e3:.1f} ms between other nodes)"
             )
-            remedy = f"check its CPU, swap and link; `p2pkv drain {node_of(who)}` takes it out"
+            remedy = f"check its CPU, swap and network link, or run `p2pkv drain {node_of(who)}`"
             yield Finding(WARNING, "speed", message, remedy)
 
 
@@ -187,11 +191,11 @@ def _load(seen: Observation) -> Findings:
     loads = {n: min(s.metric("load_ratio"), s.metric("load_mean_ratio")) for n, s in _each(seen)}
     if busy := [node for node, load in loads.items() if load >= NEARLY_FULL]:
         message = f"network or threads are saturated on {listed(busy)}"
-        remedy = "add nodes or `read_threads_max`, or correct `network_bytes_per_s`"
+        remedy = "add nodes, raise `read_threads_max`, or correct `network_bytes_per_s`"
         yield Finding(WARNING, "load", message, remedy)
     if nodes := [node for node, said in _each(seen) if said.metric("load_unreported")]:
-        message = f"buckets do not follow the load of {listed(nodes)}, as etcd took no report"
-        yield Finding(NOTE, "load", message, "the log says why")
+        message = f"load balancing ignores {listed(nodes)}, whose load reports etcd rejected"
+        yield Finding(NOTE, "load", message, "see the node's log for the cause")
 
 
 def _versions(seen: Observation) -> Findings:
@@ -214,17 +218,30 @@ def _keys(seen: Observation) -> Findings:
         yield Finding(NOTE, "keys", message, remedy)
     elif changing:
         remedy = "once all clients have the new file, run `p2pkv keys require` and copy it again"
-        yield Finding(NOTE, "keys", f"a change of key is half done on {listed(changing)}", remedy)
+        yield Finding(NOTE, "keys", f"a key rotation is unfinished on {listed(changing)}", remedy)
     rates = {node: said.report.rates for node, said in _each(seen)}
     wrong = {node: rate.get("wrong_keys", 0) for node, rate in rates.items()}
     if nodes := [n for n, rate in rates.items() if rate.get("refused_peers", 0) > wrong[n]]:
-        message = f"peers without the key are being refused by {listed(nodes)}"
-        yield Finding(NOTE, "keys", message, "the log names them; give your own a `key_file`")
+        message = f"peers without the key are being rejected by {listed(nodes)}"
+        yield Finding(
+            NOTE,
+            "keys",
+            message,
+            "the node's log lists their addresses; set `key_file` on those that are yours",
+        )
     # During key rotation, peers try the new key first, so nodes that lack it are expected to reject
     # them once.
     if nodes := [node for node in wrong if wrong[node] and node not in lacking]:
-        remedy = "the log names them; this is usual while a new key file is being copied"
-        yield Finding(NOTE, "keys", f"peers offer another key to {listed(nodes)}", remedy)
+        remedy = (
+            "the node's log lists their addresses; this is normal while a new key file is being "
+            "distributed"
+        )
+        yield Finding(
+            NOTE,
+            "keys",
+            f"peers with a different key are being rejected by {listed(nodes)}",
+            remedy,
+        )
 
 
 def _encryption(seen: Observation) -> Findings:
@@ -233,7 +250,7 @@ def _encryption(seen: Observation) -> Findings:
     unencrypted = [n for n, said in _each(seen) if said.metric("data_connections_unencrypted")]
     if off and len(off) < len(settings):
         level = ERROR if "true" in settings.values() else NOTE
-        message = f"encryption is off on {listed(off)}, and on elsewhere"
+        message = f"encryption is off on {listed(off)}, but enabled on other nodes"
         yield Finding(level, "encryption", message, "restart them with `encrypt = accept`")
     elif accepting and unencrypted:
         message = f"clients still connect to {listed(unencrypted)} without encryption"
@@ -259,24 +276,27 @@ def _is_etcd_unavailable(seen: Observation) -> bool:
 
 def _etcd_unavailable(seen: Observation, others: list[Finding]) -> Finding:
     """Returns the finding for an etcd outage. It is an error only if one of ``others`` is."""
-    message = "neither etcd nor any node answers, and no node can start without etcd"
+    message = "neither etcd nor any node responds, and no node can start without etcd"
     if seen.answering:
         age = duration(min(said.metric("etcd_contact_age_s") for _, said in _each(seen)))
-        message = f"no node has reached etcd for {age}, so nothing moves or fails over"
+        message = f"no node has reached etcd for {age}, so rebalancing and failover are suspended"
     return Finding(
         ERROR if any(finding.level == ERROR for finding in others) else WARNING,
         "etcd",
         message,
-        f"check etcd and the nodes' logs, and wait if its host only reboots; {_way_out(seen)}",
+        f"check etcd and the nodes' logs, or wait if etcd's host is rebooting; {_way_out(seen)}",
     )
 
 
 def _shut_out(seen: Observation) -> Findings:
-    remedy = f"let it reach {seen.etcd_url or 'etcd'} again (its log has the cause), or stop it"
+    remedy = f"restore its access to {seen.etcd_url or 'etcd'} (its log has the cause), or stop it"
     if seen.etcd_url:
         remedy += "; after `p2pkv init --revoke`, run `p2pkv join TICKET --renew` on its host"
     for who in seen.shut_out:
-        message = f"{node_of(who)} runs, but is shut out of etcd, so the cluster goes on without it"
+        message = (
+            f"{node_of(who)} is running but has lost its etcd registration, so the cluster does "
+            "not use it"
+        )
         yield Finding(ERROR, "etcd", message, remedy)
 
 
@@ -292,7 +312,10 @@ def _take_over(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if trouble := said.report.take_over_trouble:
             message = f"{node} would block a take-over of etcd, because it {trouble}"
-            remedy = "free that drive, or let the node write there; else a take-over needs --yes"
+            remedy = (
+                "free space on that drive, or give the node write access; otherwise a take-over "
+                "needs --yes"
+            )
             yield Finding(WARNING, "etcd", message, remedy)
 
 
@@ -302,11 +325,11 @@ def _etcd(seen: Observation) -> Findings:
     without = {node: said for node, said in _each_not_shut_out(seen) if said.report.without_etcd}
     if without:
         age = duration(min(said.metric("etcd_contact_age_s") for said in without.values()))
-        message = f"etcd has not answered {listed(without)} for {age}"
+        message = f"etcd has not responded to {listed(without)} for {age}"
         remedy = f"check etcd, the network and the nodes' logs; {_way_out(seen)}"
         yield Finding(WARNING, "etcd", message, remedy)
     elif seen.etcd_error:
-        message = "etcd does not answer here; this is what the nodes know"
+        message = "etcd is unreachable from here, so this status comes from the nodes"
         remedy = f"check etcd and `etcd.endpoints`; {_way_out(seen)}"
         yield Finding(WARNING, "etcd", message, remedy)
 
@@ -325,14 +348,14 @@ def _etcd_alarms(seen: Observation) -> Findings:
                 "replace the member that `etcdctl alarm list` names; for the etcd of `p2pkv init`, "
                 "run `p2pkv init --take-over` on another host"
             )
-        message = f"etcd {cause}, so no node can start, and nothing moves or fails over"
+        message = f"etcd {cause}, so no node can start, and rebalancing and failover are suspended"
         yield Finding(WARNING, "etcd", message, remedy)
 
 
 def slow_etcd(round_trip_s: float) -> Findings:
     """Yields a warning if the round trip that ``doctor`` measured to an etcd member is too long."""
     if round_trip_s >= SLOW_ETCD_S:
-        message = f"etcd takes {round_trip_s * 1e3:.0f} ms to answer, which delays each failover"
+        message = f"etcd takes {round_trip_s * 1e3:.0f} ms to respond, which delays each failover"
         yield Finding(WARNING, "etcd", message, "give it a fast disk and CPU, near the nodes")
 
 
@@ -347,7 +370,7 @@ def _fenced(seen: Observation) -> Findings:
             message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
         else:
             continue
-        remedy = f"let it reach etcd again (its log has the cause); {_way_out(seen)}"
+        remedy = f"restore its access to etcd (its log has the cause); {_way_out(seen)}"
         yield Finding(ERROR, "etcd", message, remedy)
 
 
@@ -368,17 +391,18 @@ def _unserved(seen: Observation) -> Findings:
     lost = sum(orphans.values()) if awaited else 0
     if lost:
         remedy = (
-            "they start again empty after `reset_after_s` if half of the former nodes run. Else, "
-            "or sooner, start the missing nodes again or, if they are dead, run "
+            "their keys are unavailable. If at least half of the previous nodes are running, the "
+            "buckets are reset to empty after `reset_after_s`. To recover now, restart the "
+            "missing nodes or, if they are permanently lost, run "
             + listed(f"`p2pkv forget {node}`" for node in awaited)
         )
         if not awaited.isdisjoint(seen.view.nodes):
             # A dead node that is still registered may have been etcd's host. The other nodes take
             # seconds to notice that etcd is down.
-            remedy += f". All that needs etcd: {_way_out(seen)}"
+            remedy += f". Each of these needs etcd: {_way_out(seen)}"
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
     if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
-        remedy = "a node takes over within seconds, if it reaches etcd and has a `weight`"
+        remedy = "a node takes over within seconds if it can reach etcd and its `weight` is above 0"
         yield Finding(ERROR, "buckets", f"{_have(waiting)} no primary", remedy)
 
 
@@ -394,10 +418,11 @@ def _provisional(seen: Observation) -> Findings:
         absent = listed(idle.union(*map(copies, waiting)).difference(seen.alive))
         buckets = counted(sum(waiting.values()), "bucket waits", "buckets wait")
         remedy = (
-            "they are reset after `reset_after_s` if half of the former nodes run, and keep their "
-            "write-once values only if you `p2pkv forget` all dead nodes before that"
+            "they are reset after `reset_after_s` if at least half of the previous nodes are "
+            "running, and keep their write-once values only if you `p2pkv forget` all dead nodes "
+            "before that"
         )
-        yield Finding(ERROR, "buckets", f"{buckets} for {absent}, since etcd lost data", remedy)
+        yield Finding(ERROR, "buckets", f"{buckets} for {absent}, because etcd lost data", remedy)
 
 
 def _copies(seen: Observation) -> Findings:
@@ -405,23 +430,29 @@ def _copies(seen: Observation) -> Findings:
         return
     factor, takers = seen.view.replication_factor, seen.takers
     least = seen.view.meta.min_in_sync if seen.view.meta else 1
-    remedy = "they are copied again `rebuild_delay_s` after a loss; stop no node until then"
+    remedy = (
+        "re-replication starts `rebuild_delay_s` after a failure; do not stop any node until it "
+        "completes"
+    )
     takers += len(seen.restarting.keys() - map(str, seen.alive))
     if takers < factor:
         remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
     if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):
-        message = f"{_have(refusing)} fewer copies than `min_in_sync`, so writes are refused"
+        message = f"{_have(refusing)} fewer copies than `min_in_sync`, so writes are rejected"
         yield Finding(ERROR, "copies", message, remedy)
     elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
     if reset := seen.buckets.reset:
         # Bucket records do not show whether a reset lost values, so report the nodes' counters.
-        message = f"{_have(reset)} restarted since the cluster was created, and {_came_back(seen)}"
+        message = (
+            f"{_have(reset)} been reset or reopened since the cluster was created, and "
+            f"{_came_back(seen)}"
+        )
         yield Finding(NOTE, "buckets", message)
     if factor == 1 < len(seen.alive):
         remedy = (
-            "if values must survive the loss of a node, run `p2pkv replicas 2`; "
-            "`p2pkv advise` says what that costs"
+            "if values must survive the loss of a node, run `p2pkv replicas 2`; `p2pkv advise` "
+            "estimates the cost"
         )
         yield Finding(NOTE, "copies", "there is one copy of each value", remedy)
 
@@ -440,7 +471,7 @@ def _came_back(seen: Observation) -> str:
         if values := sum(said.metric(metric) for _, said in _each(seen)):
             parts.append(f"{counted(values, 'value', 'values')} {place}")
     if parts:
-        return f"the running nodes have come back with {' and '.join(parts)}"
+        return f"the running nodes recovered {' and '.join(parts)}"
     held = counted(sum(said.metric("objects") for _, said in _each(seen)), "value", "values")
     return f"the running nodes now hold {held} in memory"
 
@@ -458,7 +489,7 @@ def _values(seen: Observation) -> Findings:
 
     in_use, found = total("copies_in_use_missing"), total("copies_found_missing")
     missing, objects = total("copies_missing"), total("objects")
-    remedy = "a failover loses them; give all nodes the same `memory_limit_bytes`, or more"
+    remedy = "a failover would lose them; give all nodes the same `memory_limit_bytes`, or raise it"
     if in_use:
         message = (
             f"{counted(in_use, 'value in use lacks', 'values in use lack')} a copy on a backup"
@@ -469,7 +500,7 @@ def _values(seen: Observation) -> Findings:
         if found > MISSING_FRACTION * objects:
             yield Finding(WARNING, "copies", message, remedy)
         else:
-            yield Finding(NOTE, "copies", message, "each is sent again when it is read")
+            yield Finding(NOTE, "copies", message, "each is replicated again on its next read")
     for node, said in _each(seen):
         if corrupt := said.metric("objects_corrupt_total"):
             message = f"{node} has dropped {counted(corrupt, 'corrupt value', 'corrupt values')}"
@@ -483,16 +514,21 @@ def _memory(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if missing := said.metric("memory_missing_bytes"):
             remedy = "enlarge /dev/shm (--shm-size) or its cgroup, or lower `memory_limit_bytes`"
-            message = f"{node} gets {size(missing)} less memory than `memory_limit_bytes`"
+            message = (
+                f"{node} cannot allocate {size(missing)} of its `memory_limit_bytes`, so it "
+                "caches less"
+            )
             yield Finding(WARNING, "memory", message, remedy)
         used, limit = said.metric("metadata_bytes"), said.metric("metadata_limit_bytes")
         if limit and used >= NEARLY_FULL * limit:
             taken = f"{size(used)} of {size(limit)}"
-            message = f"{node} evicts because of the number of its keys, which take {taken}"
+            message = f"{node} evicts values because its key metadata is nearly full, at {taken}"
             yield Finding(WARNING, "memory", message, "raise `metadata_limit_bytes`")
         if said.report.rates.get("refused_puts"):
-            remedy = "pin less, or raise `memory_limit_bytes` or `hard_pin_quota`"
-            yield Finding(WARNING, "memory", f"{node} refuses puts for lack of free memory", remedy)
+            remedy = "pin fewer values, or raise `memory_limit_bytes` or `hard_pin_quota`"
+            yield Finding(
+                WARNING, "memory", f"{node} is rejecting puts for lack of free memory", remedy
+            )
         tolerated = OUT_OF_ORDER_FRACTION * said.report.rates.get("evictions", 0)
         if said.report.rates.get("out_of_order_evictions", 0) > max(tolerated, OUT_OF_ORDER_PER_S):
             message = (
@@ -514,7 +550,10 @@ def _shares(seen: Observation) -> Findings:
                 refusing[figure].append(node)
     for (tenant, reason), nodes in sorted(refusing.items()):
         what = "hard pins" if reason == "refused_quota" else "puts"
-        message = f"{what} of the tenant {tenant} do not fit into its share on {listed(nodes)}"
+        message = (
+            f"{what} of tenant {tenant} are rejected because they exceed its share on "
+            f"{listed(nodes)}"
+        )
         remedy = f"raise its `--memory-max` or `--memory-min` with `p2pkv tenants set {tenant}`"
         yield Finding(NOTE, "memory", message, remedy)
 
@@ -522,10 +561,12 @@ def _shares(seen: Observation) -> Findings:
 def _kept_memory(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if said.metric("memory_file_removed"):
-            message = f"the file of {node} was removed from /dev/shm, so new clients there use TCP"
+            message = (
+                f"the memory file of {node} was removed from /dev/shm, so new clients there use TCP"
+            )
             remedy = (
-                "let no start script or logout clear /dev/shm, and restart the node, which keeps "
-                "its values with `on_stop = keep`"
+                "make sure that no startup script or logout clears /dev/shm, and restart the "
+                "node, which keeps its values with `on_stop = keep`"
             )
             yield Finding(WARNING, "memory", message, remedy)
         if stranded := said.metric("memory_stranded_bytes"):
@@ -533,10 +574,10 @@ def _kept_memory(seen: Observation) -> Findings:
             remedy = "run `p2pkv memory --free` there, as root or as the user who left it"
             yield Finding(WARNING, "memory", message, remedy)
         if (why := said.label("memory_not_kept")) and said.metric("uptime_s") < RETURN_SHOWN_S:
-            message = f"{node} has come back without the values in its memory, because {why}"
+            message = f"{node} lost its in-memory values in a restart, because {why}"
             remedy = (
-                "the cache refills by itself; to keep them, stop it by SIGTERM, leave /dev/shm "
-                "alone, and start it as the same user within `restart_timeout_s`"
+                "the cache refills automatically; for a warm restart, stop the node with SIGTERM, "
+                "do not clear /dev/shm, and start it as the same user within `restart_timeout_s`"
             )
             yield Finding(NOTE, "memory", message, remedy)
 
@@ -564,25 +605,44 @@ def _shared_memory(seen: Observation) -> Findings:
 def _disk(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if error := int(said.metric("disk_errno")):
-            message = f"{node} has turned its disk off ({errorcode.get(error, error)})"
+            message = (
+                f"{node} has disabled its disk tier ({errorcode.get(error, error)}), and serves "
+                "only from memory"
+            )
             remedy = "repair or replace the drive, then restart the node"
             yield Finding(WARNING, "disk", message, remedy)
         elif said.metric("disk_full"):
-            message = f"{node} has a full drive, so its disk holds less than `disk_limit`"
-            yield Finding(WARNING, "disk", message, "free the drive, or lower `disk_limit`")
+            message = f"{node} has a full drive, so its disk tier holds less than `disk_limit`"
+            yield Finding(
+                WARNING, "disk", message, "free space on the drive, or lower `disk_limit`"
+            )
         elif said.metric("disk_over_budget"):
-            message = f"{node} has used up its budget of writes, so not all values reach its disk"
-            remedy = "for more hits, add drives, or raise `disk_writes_per_day` if they endure it"
+            message = (
+                f"{node} has used up its disk write budget, so not all values are written to disk"
+            )
+            remedy = (
+                "for more hits, add drives, or raise `disk_writes_per_day` if their endurance "
+                "allows"
+            )
             yield Finding(NOTE, "disk", message, remedy)
         elif said.report.rates.get("disk_skipped"):
-            message = f"{node} evicts values before its disk has taken them"
+            message = f"{node} evicts values before they are written to disk"
             remedy = "for more hits, add drives or raise `disk_write_bytes_per_s`"
             yield Finding(NOTE, "disk", message, remedy)
         if said.metric("disk_too_large_total"):
             remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"
-            yield Finding(WARNING, "disk", f"{node} gets values too large for its disk", remedy)
+            yield Finding(
+                WARNING,
+                "disk",
+                f"{node} received values too large for its disk tier, and keeps them only in "
+                "memory",
+                remedy,
+            )
         if corrupt := said.metric("disk_corrupt_total"):
-            message = f"{node} has found {counted(corrupt, 'bad block', 'bad blocks')} on its disk"
+            message = (
+                f"{node} has found {counted(corrupt, 'corrupt block', 'corrupt blocks')} on its "
+                "disk"
+            )
             yield Finding(WARNING, "disk", message, "stop it and run `p2pkv disk check`")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 LISTED_MAX = 6
 ROWS_MAX = 32
 """The maximum number of nodes shown in a human-readable table."""
-OTHER_KEY = "runs, but has another key"
+OTHER_KEY = "is running with a different cluster key"
 
 
 def size(number: float) -> str:
@@ -33,7 +33,7 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
     tokens = f"{counts['loaded_tokens']:,} prompt tokens were loaded instead of computed"
     avoided = counts["avoided_microseconds"] / 1e6
     if not avoided:
-        return f"{tokens}; the time that this saved is not known"
+        return f"{tokens} (no estimate of the time saved)"
     time = duration(avoided) if avoided >= 1 else f"{avoided:.2g} s"
     return f"{tokens}, which saved about {time} of prefill"
 

@@ -40,4 +40,4 @@ def _shortened(alike: list[Finding], nodes: Set[str]) -> list[Finding]:
     others = set[str]().union(*rest) - first
     if len(alike) <= ALIKE_MAX or not others:
         return alike
-    return [replace(alike[0], message=f"{alike[0].message} (likewise {listed(others)})")]
+    return [replace(alike[0], message=f"{alike[0].message} (also {listed(others)})")]

@@ -106,11 +106,11 @@ def _balance(totals: dict[str, int]) -> str:
     """Describes load balancing (bucket moves and hot copies), or returns "" if there was none."""
     moved, copies, parts = totals["buckets_balanced_total"], totals["hot_copies"], []
     if moved:
-        parts.append(f"{counted(moved, 'bucket', 'buckets')} moved to even out the load")
+        parts.append(f"{counted(moved, 'bucket', 'buckets')} moved to balance the load")
     if copies:
         keys = counted(totals["hot_keys"], "hot key", "hot keys")
         taken = size(totals["hot_copies_bytes"])
-        parts.append(f"{counted(copies, 'extra copy', 'extra copies')} of {keys}, in {taken}")
+        parts.append(f"{counted(copies, 'extra copy', 'extra copies')} of {keys}, using {taken}")
     return "; ".join(parts)
 
 

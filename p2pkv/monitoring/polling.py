@@ -118,7 +118,7 @@ class Poller:
                 return NodeResponse(None, response.reason, refuses=True, wants_key=True)
             return NodeResponse(None, response.reason, unconnected=response.unconnected)
         if response.kind != Kind.NODE_STATS:
-            reason = getattr(response.body, "message", "an unexpected answer")
+            reason = getattr(response.body, "message", "an unexpected response")
             return NodeResponse(
                 None, reason, refuses=True, wants_key=wire.is_about_key(response.body)
             )

@@ -73,12 +73,14 @@ def sizing(seen: Observation) -> Sizing:
     sentences = list(_verdict(points, unit))
     in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
     if any(node.metric("disk_limit_bytes") for node in nodes):
-        sentences.append(f"That counts memory alone; with the disks {in_all:.0%} were found.")
+        sentences.append(
+            f"That counts only memory; including the disks, the hit rate was {in_all:.0%}."
+        )
     if not any(node.metric("objects_evicted_total") for node in nodes):
-        sentences.append("Nothing was evicted yet, so longer traffic may need more.")
+        sentences.append("Nothing has been evicted yet, so a longer run may need more memory.")
     sentences += beside_engines
     if left_out := seen.nodes.keys() - curves.keys():
-        sentences.append(f"This leaves out {listed(left_out)}, which gave no figures.")
+        sentences.append(f"This excludes {listed(left_out)}, which reported no metrics.")
     shown = [point for point in points if point.factor in SHOWN]
     enough = _least_like(points, STEPS).memory_bytes
     drives = _drives(nodes, points, in_all)
@@ -137,13 +139,13 @@ def _copies(seen: Observation, points: list[Point]) -> str:
     copies = min(seen.view.replication_factor, len(seen.nodes))
     if copies == 1:
         step = PRESENT // 2
-        cost = "A second copy (`p2pkv replicas 2`) would halve what the memory holds"
+        cost = "A second copy (`p2pkv replicas 2`) would halve the cache's capacity"
     else:
         step = PRESENT * copies
         cost = f"With one copy instead of {copies}, the memory would hold {copies} times as much"
     if step < len(points):
         then, now = points[step].hit_rate, points[PRESENT].hit_rate
-        cost += f", and about {then:.0%} instead of {now:.0%} would have been found in it"
+        cost += f", and the memory hit rate would be about {then:.0%} instead of {now:.0%}"
     return (
         f"{cost}. A second copy also sends every put over the network. It is worth that for data "
         "that cannot be recomputed, and for adapters that place blocks by hash (LMCache, the "
@@ -153,14 +155,17 @@ def _copies(seen: Observation, points: list[Point]) -> str:
 
 def _why_no_estimate(nodes: Collection[NodeResponse], curve: MissRatioCurve) -> str:
     if not nodes:
-        return "No node reports what it would have found: none answers, or all are too old."
+        return (
+            "No estimate is available: the nodes are not responding, or their version is too old."
+        )
     if any(n.metric("metadata_bytes") > 0.99 * n.metric("metadata_limit_bytes") for n in nodes):
         return (
-            "The number of keys causes evictions, not memory: raise `metadata_limit_bytes` first."
+            "Evictions are caused by the number of keys, not by the size of the values: raise "
+            "`metadata_limit_bytes` first."
         )
     if curve.samples < SAMPLES_MIN or not curve.asked:
         return (
-            "There is too little traffic to tell how much memory is worth it: "
+            "There is too little traffic to estimate the benefit of more memory: "
             f"{int(curve.samples)} of {SAMPLES_MIN} samples of recent gets and puts."
         )
     return ""
@@ -190,4 +195,7 @@ def _verdict(points: list[Point], unit: str) -> Iterator[str]:
     if least.factor <= 0.75:
         yield f"Down to {size(least.memory_bytes)} you lose little."
     else:
-        yield f"With half of what you have it would have been {points[PRESENT // 2].hit_rate:.0%}."
+        yield (
+            "With half the memory, the hit rate would have been "
+            f"{points[PRESENT // 2].hit_rate:.0%}."
+        )

@@ -219,7 +219,7 @@ def test_trace_tells_a_keys_way(cluster):
         result = run(cluster, "trace", "traced")
         return result.exit_code, result.stdout
 
-    assert "never had it" in trace()[1]
+    assert "no record of this key" in trace()[1]
     with cluster.client() as kv:
         kv.put("traced", b"12345", ttl=3600, soft_pin=True)
         (place,) = kv.locate(["traced"])
@@ -309,7 +309,9 @@ def test_without_etcd_one_node_tells_of_all():
         states = {check["check"]: check["state"] for check in doctor["checks"]}
         assert [states[name] for name in ("node n0@1", "ring", "etcd")] == ["ok", "ok", "note"]
         assert doctor["paths"]
-        line = "n0 has lost etcd [event=etcd_lost node=n0@1]"
+        line = (
+            "n0 has lost contact with etcd; check etcd and the network [event=etcd_lost node=n0@1]"
+        )
         cluster.wait(lambda: cluster["n0"].said(line), "the event is logged")
 
 
@@ -352,7 +354,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
 
         cluster["n2"].kill()
         cluster["n2"].expire()
-        shows("#headline", "n2 (died|does not answer)")
+        shows("#headline", "n2 (died|is not responding)")
         shows("#events", r"n2 died; its \d+ buckets were served again after [\d.]+ s")
         shows("#events", "healed")
         shows("#health", r"(?s)^n2 died.*p2pkv forget n2")
@@ -362,7 +364,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         assert re.search(r"\[event=bucket_failed_over node=n[01]@1 bucket=\d+ epoch=\d+\]", logs)
 
         cluster["n0"].kill()
-        shows("#headline", "serves this page does not answer")
+        shows("#headline", "serves this page is not responding")
         assert tab.value("document.querySelector('#remedy a').origin") == pages["n1"]
         assert tab.errors == []
 

@@ -74,19 +74,22 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
     ("cluster", "expected"),
     [
         (seen(), []),
-        (seen(a={"keys": "1,none"}, b={"keys": "1"}), ["note a change of key is half done on a:"]),
+        (seen(a={"keys": "1,none"}, b={"keys": "1"}), ["note a key rotation is unfinished on a:"]),
         (seen(a={"rates": {"refused_peers": 1}}), ["note peers without the key"]),
-        (seen(a=OFFERED), ["note peers offer another key to a"]),
+        (seen(a=OFFERED), ["note peers with a different key are being rejected by a"]),
         (
             seen(a={"keys": "2,1"}, b={"keys": "2,1"}, c={"keys": "1"} | OFFERED),
             ["note the new key 2 has not reached c"],
         ),
-        (seen(b=OTHER_KEY, a={"dead": [B]}), ["error b runs, but has another key", *EFFECTS]),
+        (
+            seen(b=OTHER_KEY, a={"dead": [B]}),
+            ["error b is running with a different cluster key", *EFFECTS],
+        ),
         (
             seen(b=NodeResponse(None, "full", refuses=True)),
-            ["error b refuses to answer: full", *EFFECTS],
+            ["error b rejected the status request: full", *EFFECTS],
         ),
-        (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b does not answer", *EFFECTS]),
+        (seen(b=SILENT, a={"members": "b@1=suspect"}), ["error b is not responding", *EFFECTS]),
         (seen(b=SILENT, a={"dead": [B]}), ["error b died", *EFFECTS]),
         (seen(a={"dead": [B]}), []),
         (
@@ -98,20 +101,23 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
             ["error b died", EFFECTS[0], "error 2 buckets wait for b@1 and d@1", EFFECTS[1]],
         ),
         (seen(a={"dead": [Member("d", 1)]}), ["warning d died"]),
-        (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is out of reach"]),
+        (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is unreachable"]),
         (seen(b={"version": "2"}), ["warning versions differ (1 on a and c; 2 on b)"]),
-        (seen(a=trips(b=60, c=1), c=trips(b=40, a=1)), ["warning all nodes find b slow (50 ms"]),
+        (
+            seen(a=trips(b=60, c=1), c=trips(b=40, a=1)),
+            ["warning b responds slowly to its peers (50 ms"],
+        ),
         (seen(a=trips(b=60, c=1), c=trips(b=1, a=1)), []),
         (seen(a=trips(b=60, c=50), c=trips(b=60, a=50)), []),
         (seen(a=LOST, b=LOST, c=LOST), ["warning no node has reached etcd for 7 s"]),
-        (seen(a=LOST | {"serving": "false"}), ["error a is fenced", "warning etcd has not answ"]),
-        (seen(a=LOST | {"stalled": 1}), ["error a cannot serve 1", "warning etcd has not answ"]),
+        (seen(a=LOST | {"serving": "false"}), ["error a is fenced", "warning etcd has not resp"]),
+        (seen(a=LOST | {"stalled": 1}), ["error a cannot serve 1", "warning etcd has not resp"]),
         (seen(a=HUNGRY, b=HUNGRY), ["warning /dev/shm on h is 60 B too small for a and b"]),
         (seen(a=HUNGRY, b=HUNGRY | {"shm_device": 2}), []),
         (seen(a={"memory_missing_bytes": 5}), ["warning a gets 5 B less memory"]),
         (
             seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}),
-            ["warning a evicts because of"],
+            ["warning a evicts values because its key metadata"],
         ),
         (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
         (
@@ -120,21 +126,21 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         ),
         (seen(a={"rates": {"evictions": 10_000, "out_of_order_evictions": 5}}), []),
         (seen(a={"rates": {"evictions": 1, "out_of_order_evictions": 0.1}}), []),
-        (seen(a={"rates": {"tenant/t/refused_memory": 1}}), ["note puts of the tenant t do not"]),
-        (seen(a={"rates": {"tenant/t/refused_quota": 1}}), ["note hard pins of the tenant t"]),
+        (seen(a={"rates": {"tenant/t/refused_memory": 1}}), ["note puts of tenant t are rejected"]),
+        (seen(a={"rates": {"tenant/t/refused_quota": 1}}), ["note hard pins of tenant t"]),
         (seen(a={"copies_missing": 2}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 8}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 7}), ["warning 2 values lack a copy"]),
         (seen(a={"copies_in_use_missing": 1}), ["warning 1 value in use lacks a copy"]),
         (seen(a={"objects_corrupt_total": 1}), ["warning a has dropped 1 corrupt value"]),
-        (seen(a={"disk_errno": 28}), ["warning a has turned its disk off (ENOSPC)"]),
-        (seen(a={"disk_over_budget": 1}), ["note a has used up its budget of writes"]),
-        (seen(a={"rates": {"disk_skipped": 1}}), ["note a evicts values before its disk"]),
+        (seen(a={"disk_errno": 28}), ["warning a has disabled its disk tier (ENOSPC)"]),
+        (seen(a={"disk_over_budget": 1}), ["note a has used up its disk write budget"]),
+        (seen(a={"rates": {"disk_skipped": 1}}), ["note a evicts values before they are written"]),
         (seen(a={"load_ratio": 1, "load_mean_ratio": 0.9}), ["warning network or threads are"]),
         (seen(a={"load_ratio": 1}, b={"load_mean_ratio": 1}), []),
-        (seen(a={"load_unreported": 1}), ["note buckets do not follow the load of a"]),
-        (seen(a={"disk_too_large_total": 1}), ["warning a gets values too large"]),
-        (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 bad blocks"]),
+        (seen(a={"load_unreported": 1}), ["note load balancing ignores a"]),
+        (seen(a={"disk_too_large_total": 1}), ["warning a received values too large"]),
+        (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 corrupt blocks"]),
         (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
         (
             seen(replace(a_view(), copies=4)),
@@ -152,10 +158,10 @@ def test_findings(cluster, expected):
     ("figures", "ending"),
     [
         ({"objects": 3}, "now hold 6 values in memory"),
-        ({"memory_recovered_total": 100}, "have come back with 200 values in memory"),
+        ({"memory_recovered_total": 100}, "recovered 200 values in memory"),
         (
             {"memory_recovered_total": 1, "disk_recovered_total": 4},
-            "have come back with 2 values in memory and 8 values on disk",
+            "recovered 2 values in memory and 8 values on disk",
         ),
     ],
 )
@@ -164,7 +170,8 @@ def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
     view.buckets[0] = record("ab", generation=2)
     (note,) = findings(seen(view, a=figures, b=figures))
     assert str(note) == (
-        f"1 bucket has restarted since the cluster was created, and the running nodes {ending}"
+        "1 bucket has been reset or reopened since the cluster was created, "
+        f"and the running nodes {ending}"
     )
 
 
@@ -175,7 +182,7 @@ def with_one_copy():
 def test_while_etcd_is_away_the_way_out_leads_and_is_the_only_advice():
     fenced = LOST | {"serving": "false", "dead": [B], "load_unreported": 1}
     first, *rest = findings(seen(with_one_copy(), a=fenced, b=SILENT, c=fenced))
-    assert first.remedy.endswith(f"wait if its host only reboots; {IF_HOST_IS_LOST}")
+    assert first.remedy.endswith(f"wait if etcd's host is rebooting; {IF_HOST_IS_LOST}")
     assert {"b died", "1 bucket has no copy on a running node"} <= set(map(str, rest))
     assert not any(finding.remedy for finding in rest)
 
@@ -200,7 +207,7 @@ def test_the_take_over_is_named_until_etcd_has_dropped_a_silent_node():
 def test_a_node_that_runs_on_without_its_registration_is_named(boots, opinions, is_named):
     a, b = ({"members": f"c@1=alive,d@2={opinion}"} for opinion in opinions)
     found = findings(seen(replace(a_view(), boots=boots | {"c": 1}), a=a, b=b))
-    assert [f.message.startswith("d runs, but is shut out") for f in found] == [True] * is_named
+    assert [f.message.startswith("d is running but has lost") for f in found] == [True] * is_named
 
 
 def test_the_host_of_etcd_is_named_by_a_node_that_reaches_it():
@@ -225,7 +232,7 @@ def test_what_was_done_for_the_load_is_told():
     holder = {"hot_copies": 2, "hot_copies_bytes": 50}
     shown = overview(seen(a={"hot_keys": 2, "buckets_balanced_total": 1}, b=holder, c=holder))
     assert shown["balance"] == (
-        "1 bucket moved to even out the load; 4 extra copies of 2 hot keys, in 100 B"
+        "1 bucket moved to balance the load; 4 extra copies of 2 hot keys, using 100 B"
     )
     assert overview(seen())["balance"] == ""
 
@@ -264,7 +271,7 @@ def told(event_log, at_s, *news, **conditions):
 
 
 def test_a_death_is_one_event_and_the_healing_another(event_log):
-    assert told(event_log, 1, Suspect(B)) == ["b does not answer"]
+    assert told(event_log, 1, Suspect(B)) == ["b is not responding"]
     failover = {0: record("a", "ab"), 1: record("c", "bc", epoch=2)}
     assert told(event_log, 1.4, failover)[0] == "bucket 1 failed over from b@1 to c@1"
     assert told(event_log, 2, failover) == []
@@ -275,7 +282,7 @@ def test_a_death_is_one_event_and_the_healing_another(event_log):
     told(event_log, 13, {1: record("ca", epoch=2)})
     assert [event.message for event in event_log.events][1:] == [
         "b died; its 1 bucket was served again after 0.4 s",
-        "healed: all buckets are served and have their copies, 12 s after the failure",
+        "healed: all buckets are served and fully replicated, 12 s after the failure",
     ]
     assert event_log.dead == [B]
     told(event_log, 4000)
@@ -286,9 +293,9 @@ def test_balancing_pushes_no_event_out(event_log):
     for turn in range(50):
         old, new = ("ab", "ba") if turn % 2 == 0 else ("ba", "ab")
         told(event_log, 10 * turn, {0: record(old, new)}, {0: record(new)})
-        assert told(event_log, 10 * turn + 5) == ["1 move of a bucket has ended"]
+        assert told(event_log, 10 * turn + 5) == ["1 bucket move completed"]
     kept = [event.message for event in event_log.events]
-    assert kept == ["c joined", "50 moves of buckets have ended"]
+    assert kept == ["c joined", "50 bucket moves completed"]
 
 
 def test_nothing_is_healed_while_copies_lack(event_log):
@@ -299,14 +306,16 @@ def test_nothing_is_healed_while_copies_lack(event_log):
 def test_who_leaves_or_comes_back_is_not_dead(event_log):
     assert told(event_log, 1, Suspect(B), Alive(B)) == []
     told(event_log, 2, Dead(B))
-    assert told(event_log, 62, Alive(B)) == ["b answers again after 60 s"]
+    assert told(event_log, 62, Alive(B)) == ["b is responding again after 60 s"]
     assert told(event_log, 63, Suspect(B), Left(B)) == ["b left"]
     assert event_log.dead == []
 
 
 def test_the_time_of_a_condition_adds_up(event_log):
-    assert told(event_log, 1, fenced=True) == ["c is fenced"]
-    assert told(event_log, 3, fenced=False) == ["c serves again after 2 s"]
+    assert told(event_log, 1, fenced=True) == [
+        "c is fenced, so it limits what it serves; restore its access to etcd"
+    ]
+    assert told(event_log, 3, fenced=False) == ["c is no longer fenced after 2 s"]
     told(event_log, 10, fenced=True)
     assert event_log.spent_s("fenced", seconds(11)) == 3
 
@@ -342,7 +351,9 @@ def test_a_restarting_node_is_no_fault(copies):
     assert (shown["health"], shown["gone"]) == ("ok", {})
     assert shown["restarting"] == {"b@1": {"left_s": 300}}
     assert shown["moves"]["message"] == "nothing to move or repair now"
-    assert shown["findings"][0].message == "b is restarting, and is awaited for another 5 min" + (
+    assert shown["findings"][
+        0
+    ].message == "b is restarting, and the cluster will wait for another 5 min" + (
         "; 1 bucket is not served until it is back" * (copies == 1)
     )
 
@@ -356,7 +367,7 @@ def test_a_node_reports_which_buckets_it_recovered_even_if_they_were_reset_early
     event_log.record_recovery({0: 7, 1: 0}, time=0)
     assert told(event_log, 0) == [
         "a recovered 2 buckets with 7 values",
-        "1 bucket starts again empty: their values were lost with a@1",
+        "1 bucket was reset to empty: the values on a@1 were lost",
     ]
 
 
@@ -364,13 +375,14 @@ def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
     view = a_view()
     view.boots["b"], view.restarts["b"] = 1, Restart(boot=1)
     event_log = EventLog(Member("c", 1), view)
-    assert "b stops in order to come back" in told(event_log, 0)
+    assert "b is stopping for a warm restart" in told(event_log, 0)
     told(event_log, 1, {1: record("b", epoch=2, generation=2)})
     assert event_log.counts["bucket_reset"] == event_log.counts["values_lost"] == 0
     told(event_log, 2, {1: record("c", epoch=3, generation=3)})
     assert event_log.counts["bucket_reset"] == event_log.counts["values_lost"] == 1
     view.restarts.clear()
-    assert "b has not come back within its restart_timeout_s" in told(event_log, 3)
+    overdue = "b did not return within its restart_timeout_s, so the cluster stopped waiting for it"
+    assert overdue in told(event_log, 3)
 
 
 def test_lost_and_useless_memory_is_shown_with_its_cure():

@@ -41,7 +41,7 @@ def test_a_thousand_nodes_fit_a_terminal(how, capsys, monkeypatch):
         show()
         text = capsys.readouterr().out
         assert len(text.splitlines()) < 70
-        for part in ("and 43 more)", "and 942 more)", "has turned its disk off", name_of(500)):
+        for part in ("and 43 more)", "and 942 more)", "has disabled its disk tier", name_of(500)):
             assert part in re.sub(r"\s+", " ", text)
 
 
@@ -56,7 +56,10 @@ def test_a_slow_node_is_found_by_those_that_report_on_it():
         if slow in said.report.round_trips_s:
             said.report.round_trips_s[slow] = 0.05
     (finding,) = (f for f in overview(seen)["findings"] if f.topic == "speed")
-    assert f"{name_of(100)} slow (50 ms, against 1.0 ms" in finding.message
+    assert (
+        f"{name_of(100)} responds slowly to its peers (50 ms, compared with 1.0 ms"
+        in finding.message
+    )
 
 
 def test_doctor_measures_this_hosts_node_and_a_few_others():

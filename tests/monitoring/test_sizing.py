@@ -39,12 +39,12 @@ def rising(factor):
     ("said", "words"),
     [
         (node(rising), "twice the memory (32.0 GiB) 80% instead of 40% of the bytes"),
-        (node(rising), "Beyond 32.0 GiB you gain little. With half of what you have it would"),
+        (node(rising), "Beyond 32.0 GiB you gain little. With half the memory, the hit rate would"),
         (node(lambda f: 0.5 * (f > 3.5)), "four times the memory (64.0 GiB) 50% instead of 0%"),
         (node(lambda f: min(0.5, f)), "added little. Down to 8.0 GiB you lose little."),
-        (node(lambda f: 0.5, objects_evicted_total=0), "Nothing was evicted yet"),
+        (node(lambda f: 0.5, objects_evicted_total=0), "Nothing has been evicted yet"),
         (node(rising, memory_missing_bytes=8 << 30), "twice the memory (16.0 GiB)"),
-        (node(rising, loaded=2500, disk_limit_bytes=1), "with the disks 90% were found"),
+        (node(rising, loaded=2500, disk_limit_bytes=1), "the disks, the hit rate was 90%"),
         (node(rising, asked=0), "too little traffic"),
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
@@ -52,7 +52,7 @@ def rising(factor):
         (beside_engine(inclusive_requests=9), "Exclusive caching was off for all requests"),
         (beside_engine(exclusive_requests=1, inclusive_requests=9), "on for 10% of the requests"),
         (beside_engine(exclusive_requests=1), "together hold up to 24.0 GiB"),
-        (node(None), "No node reports"),
+        (node(None), "No estimate is available"),
     ],
 )
 def test_words(said, words):
@@ -69,8 +69,13 @@ def test_nodes_count_by_their_traffic_and_the_silent_are_named():
 @pytest.mark.parametrize(
     ("copies", "asked", "words"),
     [
-        (1, 5000, "would halve what the memory holds, and about 20% instead of 40%"),
-        (2, 5000, "2 times as much, and about 80% instead of 40%"),
+        (
+            1,
+            5000,
+            "would halve the cache's capacity, "
+            "and the memory hit rate would be about 20% instead of 40%",
+        ),
+        (2, 5000, "2 times as much, and the memory hit rate would be about 80% instead of 40%"),
         (2, 0, "2 times as much. "),
         (5, 5000, "5 times as much. "),
     ],
