@@ -28,7 +28,7 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
     from p2pkv.commands import survey
     from p2pkv.monitoring.sizing import sizing
 
-    with progress("asking the nodes"):
+    with progress("querying the nodes"):
         seen = survey.observe(config)
     estimate = sizing(seen)
     if as_json:
@@ -46,7 +46,7 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
                 (size(d.bytes_per_day), f"{100 * d.gain_min:.1f} to {100 * d.gain_max:.1f}")
                 for d in estimate.drives
             ]
-            print_table("", ("a node's writes a day (DWPD x size)>", "points>"), gains)
+            print_table("", ("daily writes per node (DWPD x size)>", "points>"), gains)
         if estimate.copies:
             print(estimate.copies)
     if not seen.answering:

@@ -146,7 +146,7 @@ def _next_report(results: Any, children: Sequence[Any], budget_s: float) -> list
         if isinstance(report, str):
             raise P2PKVError(report)
         return list(report)
-    raise P2PKVError(f"the benchmark's clients did not end within {budget_s:.0f} s")
+    raise P2PKVError(f"the benchmark's clients did not finish within {budget_s:.0f} s")
 
 
 def _row(job: _Job, clients: int, path: str, reports: Sequence[tuple[list[int], int]]) -> Row:

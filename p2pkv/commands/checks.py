@@ -85,7 +85,7 @@ def _python() -> DoctorCheck:
     found = f"{platform.python_implementation()} {platform.python_version()}"
     if platform.python_implementation() == "CPython":
         return DoctorCheck("python", "ok", found)
-    return DoctorCheck("python", "note", found, "CPython is what p2pkv is tested with")
+    return DoctorCheck("python", "note", found, "p2pkv is tested only with CPython")
 
 
 def _library(name: str) -> DoctorCheck:
@@ -104,7 +104,7 @@ def _uvloop() -> DoctorCheck:
     try:
         return DoctorCheck("uvloop", "ok", metadata.version("uvloop"))
     except metadata.PackageNotFoundError:
-        remedy = "pip install uvloop: a node answers faster with it than with asyncio's own loop"
+        remedy = "pip install uvloop: a node responds faster with it than with asyncio's own loop"
         return DoctorCheck("uvloop", "note", "missing", remedy)
 
 
@@ -113,7 +113,7 @@ def _ucx(named: tuple[str, ...]) -> DoctorCheck:
 
     facts = ucx_library.doctor(ucx_library.options_for("ucx", named))
     if not facts.usable:
-        remedy = "only RDMA needs it; docs/rdma.md says how to get a libucp that has it"
+        remedy = "only RDMA needs UCX; see docs/rdma.md to install it with RDMA support"
         return DoctorCheck("ucx", "note", facts.why_not, remedy)
     transports = sorted({transport.partition("/")[0] for transport in facts.transports})
     found = f"libucp {facts.version} ({facts.source}: {facts.library}), {', '.join(transports)}"
@@ -139,9 +139,8 @@ def _gpu() -> DoctorCheck:
         return DoctorCheck("gpu", "ok", "no NVIDIA driver here")
     except DeviceError as e:
         remedy = (
-            "tensors of GPUs are copied through pinned memory instead of straight from and to "
-            f"the memory of nodes on this host: let CUDA register memory of {SHM_DIRECTORY} "
-            "(docs/python.md)"
+            "GPU tensors are staged through pinned memory, which costs an extra copy: allow CUDA "
+            f"to register memory in {SHM_DIRECTORY} (docs/python.md)"
         )
         return DoctorCheck("gpu", "note", f"shared memory cannot be registered: {e}", remedy)
     return DoctorCheck("gpu", "ok", "CUDA registers shared memory")
@@ -159,7 +158,7 @@ def _shared_memory(memory_bytes: int, one_more: bool) -> DoctorCheck:
     )
     if not one_more and any(name.startswith("p2pkv-") for name in os.listdir(SHM_DIRECTORY)):
         return DoctorCheck(
-            SHM_DIRECTORY, "note", found, f"beside the nodes that run here, {remedy}"
+            SHM_DIRECTORY, "note", found, f"in addition to the nodes on this host, {remedy}"
         )
     return DoctorCheck(SHM_DIRECTORY, "failed", found, remedy)
 
@@ -169,8 +168,8 @@ def _locked_memory(memory_bytes: int) -> DoctorCheck:
     if limit == resource.RLIM_INFINITY or limit >= memory_bytes:
         return DoctorCheck("locked memory", "ok", _limit(limit))
     remedy = (
-        "only registering memory with an RDMA device needs more: `ulimit -l unlimited`, or "
-        "LimitMEMLOCK=infinity in the systemd unit"
+        "only RDMA needs a higher limit: `ulimit -l unlimited`, or LimitMEMLOCK=infinity in the "
+        "systemd unit"
     )
     return DoctorCheck("locked memory", "note", _limit(limit), remedy)
 
@@ -183,8 +182,8 @@ def _huge_pages() -> DoctorCheck:
     from p2pkv.store.arena import FOR_HUGE_PAGES, gets_huge_pages
 
     if gets_huge_pages():
-        return DoctorCheck("huge pages", "ok", "available to the memory of nodes")
-    remedy = f"engines map a node much faster after {FOR_HUGE_PAGES}"
+        return DoctorCheck("huge pages", "ok", "available for shared memory")
+    remedy = f"engines map a node's memory much faster after {FOR_HUGE_PAGES}"
     return DoctorCheck("huge pages", "note", "off for shared memory", remedy)
 
 
@@ -194,8 +193,8 @@ def _open_files() -> DoctorCheck:
     if limit == resource.RLIM_INFINITY or limit >= FILES_NEEDED:
         return DoctorCheck("open files", "ok", found)
     remedy = (
-        f"each session takes sockets: `ulimit -n {FILES_NEEDED}` or LimitNOFILE={FILES_NEEDED} "
-        "for the default sessions_max"
+        f"each session needs file descriptors: set `ulimit -n {FILES_NEEDED}` or "
+        f"LimitNOFILE={FILES_NEEDED} for the default sessions_max"
     )
     return DoctorCheck("open files", "note", found, remedy)
 
@@ -240,13 +239,13 @@ def etcd_advice(version: str) -> str:
     """Returns upgrade advice for this version of etcd, or "" if the version is fine."""
     numbers = version_in(version)
     if not numbers:
-        return "the version is not known here; 3.6.14 or later is recommended"
+        return "unrecognized etcd version; 3.6.14 or later is recommended"
     if numbers in VERSIONS_THAT_CORRUPT:
         return "3.5.0 to 3.5.2 can corrupt their data when killed: use 3.6.14 or later"
     if numbers < ETCD_RECOMMENDED:
         return (
             "3.6.14 or later is recommended: before 3.6.9, 3.5.28 and 3.4.42 a paused member can "
-            "answer a read from the past (etcd issue 20418)"
+            "return stale reads (etcd issue 20418)"
         )
     return ""
 
@@ -256,7 +255,7 @@ def cluster(seen: Observation) -> Iterator[DoctorCheck]:
     if seen.etcd_url and not seen.etcd_error:
         yield DoctorCheck("host of etcd", "ok", seen.etcd_host)
     for who, response in seen.nodes.items():
-        found = "answers" if response.stats else response.reason
+        found = "responding" if response.stats else response.reason
         if response.round_trip_us:
             found = f"{response.round_trip_us / 1e3:.1f} ms"
         found += {"accept": ", accepts TLS", "true": ", requires TLS"}.get(
@@ -283,7 +282,7 @@ def _data_port(endpoint: str) -> DoctorCheck | None:
         socket.create_connection((place.hostname, place.port or 0), CONNECT_S).close()
     except (OSError, ValueError) as e:
         remedy = "open `data_port` in the firewalls; until then, values use a slower transport"
-        return DoctorCheck("reach", "note", f"{endpoint} is out of reach from here: {e}", remedy)
+        return DoctorCheck("reach", "note", f"{endpoint} is unreachable from here: {e}", remedy)
     return None
 
 
@@ -304,6 +303,6 @@ def bucket_count(buckets: int, nodes: int) -> Iterator[DoctorCheck]:
     cluster.
     """
     if nodes > 4 and 0 < buckets < min(FLEET_BUCKETS, BUCKETS_PER_NODE_MIN * nodes):
-        found = f"{buckets} for {nodes} nodes: too few to even out their load"
+        found = f"{buckets} for {nodes} nodes: too few to balance their load"
         remedy = f"create the next cluster with bucket_count = {FLEET_BUCKETS}"
         yield DoctorCheck("buckets", "note", found, remedy)

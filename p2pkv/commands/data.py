@@ -106,13 +106,13 @@ def put(
     if as_json:
         print_json({**key_names(name), "bytes": len(data), "copies": copies})
     elif not copies:
-        say("not stored: the key is there already")
+        say("not stored: the key already exists")
     raise typer.Exit(0 if copies else FAILED)
 
 
 def _value(value: str | None, file: str | None, limit: int) -> bytes:
     if value is not None and file is not None:
-        raise Failure("VALUE and --file: give one of them", USAGE)
+        raise Failure("VALUE and --file: pass only one of them", USAGE)
     if value is not None:
         return value.encode("utf-8", "surrogateescape")
     if file is None:
@@ -166,7 +166,7 @@ def get(
         sys.stdout.buffer.flush()
     if value is None:
         if not as_json:
-            say(f"key {key!r} is not there")
+            say(f"key {key!r} was not found")
         raise typer.Exit(MISS)
 
 
@@ -218,7 +218,7 @@ def delete(
     With --json: {"keys": [{"key", "key_hex", "deleted"}]}; with --prefix {"deleted"}.
     """
     if bool(keys) == (prefix is not None):
-        raise Failure("KEY... and --prefix: give one of them", USAGE)
+        raise Failure("KEY... and --prefix: pass exactly one of them", USAGE)
     with open_client(config) as kv, progress("deleting"):
         if prefix is not None:
             count = kv.delete_range(parse_key(prefix, is_hex))

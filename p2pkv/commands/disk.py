@@ -56,7 +56,9 @@ def forget(paths: Directories, *, as_json: Json = False) -> None:
         print_json({"freed_bytes": taken})
     else:
         print(
-            f"{size(taken)} freed." if taken else "No disk tier was there. Is that the disk_path?"
+            f"{size(taken)} freed."
+            if taken
+            else "No disk tier was found. Check that this is the node's disk_path."
         )
 
 
@@ -82,7 +84,7 @@ def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) 
         print_json(counts | state | {"opening": opening})
     else:
         print(opening)
-        print(f"{blocks} sound blocks of {size(value_bytes)} take {size(taken)}.")
+        print(f"{blocks} valid blocks of {size(value_bytes)} take {size(taken)}.")
         if dormant:
             print(f"{dormant} more cannot be read, because the node no longer held their buckets.")
         print(f"{metrics.corrupt} were corrupt.")

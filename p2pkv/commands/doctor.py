@@ -145,7 +145,7 @@ def _check_gpus(
     if given["seeds"]:
         client_config(given)  # A wrong option is rejected before anything starts.
     elif given["etcd_endpoints"]:
-        raise Failure("--gpu starts its own etcd; name a cluster's nodes with --seeds", USAGE)
+        raise Failure("--gpu starts its own etcd; specify a cluster's nodes with --seeds", USAGE)
     setup = plan.GpuSetup(
         largest=size,
         stand_in=plan.STAND_IN if stand_in else "",
@@ -187,7 +187,7 @@ def _check_as_tenant(
         checks.append(DoctorCheck(name, "failed", str(e)))
         return ()
     remedy = "checking etcd, the ring and the health of the nodes needs the cluster's key"
-    checks.append(DoctorCheck("key", "note", f"accepted as that of tenant {tenant!r}", remedy))
+    checks.append(DoctorCheck("key", "note", f"accepted as the key of tenant {tenant!r}", remedy))
     for who, endpoint in seen.endpoints.items():
         state = seen.state_of(who)
         found = f"{endpoint}, {state}"
@@ -209,7 +209,7 @@ def _measure(
     config = replace(config, etcd=None, seeds=seeds[: measure.NODES_MAX])
     nodes = measure.sample(welcomes)
     if 0 < len(nodes) < len(seeds):
-        found = f"{len(nodes)} of {len(seeds)} nodes are measured; the next run takes others"
+        found = f"{len(nodes)} of {len(seeds)} nodes were measured; each run takes a new sample"
         checks.append(DoctorCheck("paths", "ok", found))
     try:
         with Client.from_config(config) as kv:

@@ -53,7 +53,7 @@ def drain(
 
     limit_s = number("limit", limit, 0, GIVE_UP_MAX_S if give_up else math.inf)
     if give_up and undo:
-        raise Failure("give either --give-up or --undo", USAGE)
+        raise Failure("pass either --give-up or --undo", USAGE)
     view = survey.read_view(config)
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"
@@ -79,7 +79,7 @@ def drain(
         holds = {"primary": primary, "copies": copies}
         print_json({"node": node, "draining": not undo, **holds, "left_behind": left})
     elif undo:
-        print(f"{node} takes buckets again")
+        print(f"{node} accepts buckets again")
     elif primary + copies:
         print(f"{node} is primary of {primary} buckets and holds {copies} copies")
     elif left:
@@ -131,7 +131,10 @@ def request_drain(
             if limit_s < math.inf:
                 if client._driver.run(client._ops.drain_within(node, limit_s)):
                     return
-                say(f"{node} is older than 0.6 or does not answer, so its memory does not go first")
+                say(
+                    f"{node} is older than 0.6 or does not respond, so the drain will not "
+                    "prioritize its in-memory values"
+                )
             client.drain(node, draining=draining)
     except (Unreachable, DeadlineExceeded, Indeterminate) as e:
         say(f"{e}; requesting the change through etcd")
@@ -150,13 +153,13 @@ def left_behind(config: ClientConfig, view: View, node: NodeId) -> int | None:
     while True:
         (response,) = survey.ask_nodes(config, record.control[:1]).values()
         if response.stats is None or response.stats.member != Member(node, record.boot):
-            say(f"{node} cannot be asked: {response.reason or 'it has started again meanwhile'}")
+            say(f"cannot query {node}: {response.reason or 'it has restarted in the meantime'}")
             return None
         # Wait until the node has learned of its last handover, so that its count is final.
         if not response.metric("buckets_owned"):
             return int(response.metric("drain_values_left_behind"))
         if time.monotonic() > deadline:
-            say(f"{node} has not heard from etcd that others have taken its buckets")
+            say(f"{node} has not yet learned from etcd that its buckets have moved")
             return None
         time.sleep(POLL_S)
 

@@ -47,5 +47,7 @@ class DrainProgress:
         if elapsed_s < self._total_s <= self._limit_s:
             return f"{text}; about {duration(self._total_s - elapsed_s)} left"
         if self._limit_s < math.inf:
-            return f"{text}; the rest is given up in {duration(max(0, self._limit_s - elapsed_s))}"
+            return (
+                f"{text}; the rest will be dropped in {duration(max(0, self._limit_s - elapsed_s))}"
+            )
         return f"{text}; the time left is unknown"

@@ -21,7 +21,7 @@ def engines() -> Iterator[DoctorCheck]:
     installed = [engine for engine in SUPPORTED if folder_of(engine)]
     if not installed:
         titles = ", ".join(supported.title for supported in SUPPORTED.values())
-        yield DoctorCheck("engines", "ok", f"this Python has none of {titles}")
+        yield DoctorCheck("engines", "ok", f"this Python environment has none of {titles}")
     yield from map(_engine, installed)
 
 
@@ -33,7 +33,9 @@ def _engine(engine: str) -> DoctorCheck:
     try:
         found = response.get(timeout=READ_TIMEOUT_S)
     except Empty:
-        late = f"the files of {SUPPORTED[engine].title} were not read in {READ_TIMEOUT_S:g} s"
+        late = (
+            f"the files of {SUPPORTED[engine].title} could not be read within {READ_TIMEOUT_S:g} s"
+        )
         return DoctorCheck(engine, "note", late, "check the file system on which it is installed")
     if found.is_refused:
         return DoctorCheck(engine, "note", found.text, way_out(engine))

@@ -23,7 +23,7 @@ from p2pkv.types import NodeId
 
 _FORGET = """\
 By forgetting node {node!r} of cluster {cluster!r}, you declare that its process will never return
-with its data. Its {owned} buckets may then start again empty at once, without the usual wait.
+with its data. Its {owned} buckets may then be reset to empty immediately, without the usual wait.
 Values that only this node held are lost. If the old process of {node!r} does return,
 it stops by itself."""
 _AFTER_A_LOSS = """\
@@ -56,7 +56,9 @@ def forget(
     if node not in view.boots:
         known = ", ".join(sorted(view.boots))
         raise Failure(
-            f"node {node!r} was never registered in cluster {config.cluster!r}, only {known}", MISS
+            f"node {node!r} was never registered in cluster {config.cluster!r}; known nodes: "
+            f"{known}",
+            MISS,
         )
     part = survey.ring_parts(view).get(NodeId(node))
     owned = part.owned if part else 0
@@ -65,7 +67,7 @@ def forget(
         if has_provisional_records(view):
             say(_AFTER_A_LOSS.format(node=node))
         if node in view.nodes:
-            say(f"WARNING: {node!r} is registered at this moment, so it seems to be alive.")
+            say(f"WARNING: {node!r} is currently registered, so it seems to be alive.")
         _confirm(f"Forget {node!r}?")
     # Wait out the leases under which other nodes may serve hot copies of this node's values. That
     # suffices only if the node is really dead, since a live one renews them.

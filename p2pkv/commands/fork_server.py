@@ -167,7 +167,7 @@ def _reap_leaders(options: int) -> None:
     with suppress(ChildProcessError):
         while (ended := os.waitpid(-1, options))[0]:
             if ended[1]:
-                sys.exit("a session leader has died, and all nodes end with it")
+                sys.exit("a session leader has died, so all nodes are stopping")
 
 
 def _lead_session(launches: Sequence[Launch], barrier: tuple[int, int]) -> None:

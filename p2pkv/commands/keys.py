@@ -26,7 +26,7 @@ KeyPath = Annotated[
     str | None,
     typer.Argument(metavar="[FILE]", help="The key file. Default: key_file (P2PKV_KEY_FILE)."),
 ]
-_HAND_OUT = "Give the file to all nodes and clients as their key_file"
+_HAND_OUT = "Copy the file to all nodes and clients, and use it as their key_file"
 
 
 def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> None:
@@ -40,7 +40,7 @@ def new(place: KeyPath = None, *, file: File = None, as_json: Json = False) -> N
     except OSError as e:
         raise Failure(f"cannot create the directory of {path}: {e.strerror}") from None
     write_secret(path, render((Key.new(),)))
-    _report(path, as_json, f"{_HAND_OUT}.")
+    _report(path, as_json, f"The file was created. {_HAND_OUT}.")
 
 
 def add(
@@ -67,7 +67,9 @@ def add(
         say(f"p2pkv: warning: {missing}")
     old = _keys_in(path) if os.path.exists(path) else KEYLESS
     if len(old) > 1:
-        raise Failure(f"{path} is in the middle of a change; `p2pkv keys require` ends it", USAGE)
+        raise Failure(
+            f"{path} is in the middle of a key rotation; finish it with `p2pkv keys require`", USAGE
+        )
     write_mounted_secret(path, render((Key.new(), *old)))
     _report(path, as_json, f"{_HAND_OUT}, then run `p2pkv keys require`.")
 
@@ -113,7 +115,7 @@ def _path(place: str | None, file: str | None, *, to_change: bool = False) -> st
         # To change the key that `init` or `join` installed, the user must give its path explicitly.
         path = "" if to_change and is_from_host_file(config) else config.key_file
     if not path:
-        raise Failure("name the key file, or set key_file (P2PKV_KEY_FILE)", USAGE)
+        raise Failure("pass the key file's path, or set key_file (P2PKV_KEY_FILE)", USAGE)
     return os.path.expanduser(path)
 
 
@@ -134,6 +136,6 @@ def _report(path: str, as_json: bool, advice: str = "") -> None:
         kind = "read-only key" if file.tenant.read_only else "key"
         print(f"{path}: {kind} {', '.join(ids(keys))} of the tenant {file.tenant.tenant}.")
         return
-    newest, *previous = (f"key {key.id}" if key else "anybody without a key" for key in keys)
-    state = f"is accepted, and so is {previous[0]}" if previous else "is required"
-    print(f"{path}: {newest} {state}.\n{advice}".rstrip())
+    newest, *previous = (f"key {key.id}" if key else "peers without a key" for key in keys)
+    accepted = f"{newest} and {previous[0]}" if previous else f"only {newest}"
+    print(f"Nodes with the key file {path} accept {accepted}.\n{advice}".rstrip())

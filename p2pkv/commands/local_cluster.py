@@ -70,9 +70,9 @@ class ChildNode:
         """Describes how the node exited, including the tail of its log if it failed."""
         code = self.exit_code
         if not code:
-            return f"node {self.node_id} has left, as it was asked to"
+            return f"node {self.node_id} left the cluster on request"
         how = f"exit code {code}" if code > 0 else f"signal {signal.Signals(-code).name}"
-        return f"node {self.node_id} has ended ({how}); the end of {self.log}:\n{tail(self.log)}"
+        return f"node {self.node_id} exited ({how}); the end of {self.log}:\n{tail(self.log)}"
 
 
 class LocalCluster:
@@ -134,7 +134,7 @@ class LocalCluster:
             async with EtcdAuthority(self.config.etcd, self.cluster) as authority:
                 held = {member.node for member in holders(await authority.load())}
                 for node in sorted(held.difference(map(node_id, range(self.count)))):
-                    say(f"node {node} was not started by `up`; what only it held is lost")
+                    say(f"node {node} was not started by `up`; values that only it held are lost")
                     await authority.forget(node)
 
         asyncio.run(forget())
@@ -173,19 +173,19 @@ class LocalCluster:
         clients."""
         origins = config_sources.origins(self.config)
         if origins.get("node_id"):
-            yield f"{described(self.config, 'node_id')} is not taken: the nodes are n1, n2, ..."
+            yield f"{described(self.config, 'node_id')} is ignored: the nodes are n1, n2, ..."
         # A configured etcd is used only with --etcd, because the trial nodes would otherwise join
         # any existing cluster with this name.
         if not self.endpoints and origins["etcd.endpoints"] not in (BY_DEFAULT, RUNS_HERE):
             yield (
-                f"{described(self.config, 'etcd.endpoints')} is not taken without --etcd; "
-                "clients that have this setting will look there, and miss this cluster"
+                f"{described(self.config, 'etcd.endpoints')} is ignored without --etcd; clients "
+                "that have this setting will not find this cluster"
             )
         if self.config.on_stop != "drain":
-            yield f"{described(self.config, 'on_stop')} is not taken: `down` frees the memory"
+            yield f"{described(self.config, 'on_stop')} is ignored: `down` frees the memory"
         if clients.seeds and not self.config.control_port and not is_from_host_file(clients):
             seeds = described(clients, "seeds")
-            yield f"{seeds} leads clients there, and they will miss this cluster"
+            yield f"{seeds} directs clients elsewhere, so they will not find this cluster"
 
     def wait_ready(self, stopped: Callable[[], bool]) -> bool:
         """Waits until every bucket is on its assigned nodes.
@@ -242,7 +242,7 @@ class LocalCluster:
         owners = {v.record.primary.node for v in view.buckets.values()}
         idle = [n.node_id for n in self.nodes if n.node_id not in owners]
         if settled < total or total == 0:
-            return f"{settled} of {total} buckets are where they belong"
+            return f"{settled} of {total} buckets are in place"
         return (
             f"waiting for {', '.join(idle)} to get buckets" if idle and total >= len(alive) else ""
         )
@@ -252,7 +252,7 @@ class LocalCluster:
         server = self.own_etcd
         if server is not None and not server.running and not self._etcd_reported:
             self._etcd_reported = True
-            yield f"etcd has ended; the end of its log:\n{server.log_tail()}"
+            yield f"etcd exited; the end of its log:\n{server.log_tail()}"
         for node in self.nodes:
             if not node.running and not node.reported:
                 node.reported = True

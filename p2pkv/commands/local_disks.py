@@ -79,13 +79,13 @@ class LocalDisks:
         if self._config.disk_wipe:
             return "the disks start empty, since their blocks belong to another cluster"
         problem = (
-            f"holds the blocks of a cluster that needs the options {last.fixed_options}. Give those"
+            f"holds the blocks of a cluster that needs the options {last.fixed_options}. Pass those"
             if last
-            else "holds the blocks of a cluster whose etcd kept its data elsewhere. Name that etcd "
-            "with --etcd"
+            else "holds the blocks of a cluster whose etcd kept its data elsewhere. Specify that "
+            "etcd with --etcd"
         )
         raise Failure(
-            f"{described(self._config, 'disk_path')}: {problem}, or give up the blocks with "
+            f"{described(self._config, 'disk_path')}: {problem}, or erase the blocks with "
             f"--disk-wipe, P2PKV_DISK_WIPE=true or `p2pkv disk forget {' '.join(tiers)}`",
             USAGE,
         )
@@ -113,7 +113,7 @@ class LocalDisks:
         except NodeIdInUse:
             raise Failure(f"{where}: is in use by another `p2pkv up`", USAGE) from None
         except OSError as e:
-            raise Failure(f"{where}: must be a directory that can be written: {e}", USAGE) from None
+            raise Failure(f"{where}: must be a writable directory: {e}", USAGE) from None
         return self._etcd
 
     def close(self) -> None:

@@ -157,7 +157,7 @@ def _measured(kv: Client, wanted: str, node: NodeStats, keys: Sequence[str]) -> 
         trip = _median(lambda: kv.exists(keys[0]))
         path = _driver_of(kv).path_to(node.member)
         route = _driver_of(kv).route_to(node.member)
-        why_not = f"{NO_RDMA}{route.health.why or 'its probe has no answer'}" if route else ""
+        why_not = f"{NO_RDMA}{route.health.why or 'its probe got no response'}" if route else ""
     finally:
         for memory in (value, pool):
             kv.unregister_buffer(memory)
@@ -267,7 +267,7 @@ def _slower_than_tcp(way: PathMeasurement, by_tcp: PathMeasurement | None) -> st
         "puts": (way.put_bytes_per_s, by_tcp.put_bytes_per_s),
     }
     slower = [
-        f"{calls} ({_rate(ours)} against {_rate(theirs)})"
+        f"{calls} ({_rate(ours)} versus {_rate(theirs)})"
         for calls, (ours, theirs) in rates.items()
         if ours < SLOWER * theirs
     ]
@@ -275,7 +275,7 @@ def _slower_than_tcp(way: PathMeasurement, by_tcp: PathMeasurement | None) -> st
         return ""
     return (
         f"RDMA is slower than TCP for {' and '.join(slower)}: check the fabric with "
-        "scripts/check_rdma.sh, name faster NICs in rdma_devices, or set path = 'tcp'"
+        "scripts/check_rdma.sh, list faster NICs in rdma_devices, or set path = 'tcp'"
     )
 
 
@@ -288,13 +288,15 @@ def _remedy(way: PathMeasurement, host: str) -> str:
     if not way.chosen or way.path in ("shm", "ucx"):
         return ""
     if way.path == "zmq":
-        return "no data connection: does a firewall let this machine reach the node's data port?"
+        return (
+            "no data connection: check that the firewall lets this host reach the node's data port"
+        )
     if way.why == UNTRUSTED:
         return "only a tenant that the operator has marked --trusted gets shared memory and RDMA"
     if way.why.startswith(NO_RDMA):
         return (
-            "see whether the NICs of both hosts reach each other (scripts/check_rdma.sh), and "
-            "name those that do in rdma_devices"
+            "check that the NICs of both hosts reach each other (scripts/check_rdma.sh), and list "
+            "those that do in rdma_devices"
         )
     if way.why.startswith(ON_THIS_HOST):
         return way.why

@@ -49,7 +49,7 @@ def replicas(
         view = survey.read_view(config)
     waits = follow and wanted is not None
     deadline = time.monotonic() + limit_s
-    with progress("making and dropping copies"):
+    with progress("adding and removing copies"):
         while waits and _pending(view) and time.monotonic() < deadline:
             time.sleep(POLL_S)
             view = survey.read_view(config)
@@ -57,7 +57,10 @@ def replicas(
     if as_json:
         print_json({"replication_factor": factor, "buckets": total, "pending": pending})
     else:
-        print(f"replication_factor = {factor}: {total - pending} of {total} buckets have that")
+        print(
+            f"replication_factor = {factor}: {total - pending} of {total} buckets have that many "
+            "copies"
+        )
     if waits and pending:
         raise typer.Exit(FAILED)
 
@@ -77,7 +80,7 @@ def _check_number(wanted: int, view: View) -> None:
     takers = sum(node.weight > 0 and not node.draining for node in view.nodes.values())
     if wanted > max(takers, view.replication_factor):
         raise Failure(
-            f"N = {wanted}: must be at most {takers}, the number of nodes that take buckets; "
+            f"N = {wanted}: must be at most {takers}, the number of nodes that accept buckets; "
             "start more nodes first",
             USAGE,
         )

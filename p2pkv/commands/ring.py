@@ -37,7 +37,7 @@ def show(
     """
     from p2pkv.commands import survey
 
-    with progress("asking etcd"):
+    with progress("querying etcd"):
         view = survey.read_view(config)
     assert view.meta is not None
     nodes = [

@@ -54,7 +54,7 @@ def draw(shown: Overview, height: int = 1 << 20) -> RenderableType:
 
 
 def draw_failure(error: Exception) -> RenderableType:
-    return Text(printable(f"{error}; trying again"), "red")
+    return Text(printable(f"{error}; retrying"), "red")
 
 
 def _findings(shown: Overview) -> Iterator[Text]:

@@ -54,7 +54,7 @@ def scrub(
     with open_client(config) as client:
         reports = client.scrub(nodes or (), bytes_per_s=bytes_per_s)
         if not reports:
-            raise Failure("no node answers", UNREACHABLE)
+            raise Failure("no node responds", UNREACHABLE)
         if follow:
             reports = _to_the_end(client, nodes or [], reports)
     if as_json:
@@ -79,7 +79,7 @@ def _to_the_end(
         time.sleep(POLL_S)
         polled = client.scrub(nodes)
         if lost := [m for m in running if m not in polled]:
-            raise Failure(f"{', '.join(lost)} no longer answers", UNREACHABLE)
+            raise Failure(f"{', '.join(lost)} stopped responding", UNREACHABLE)
         latest.update(polled)
     return latest
 

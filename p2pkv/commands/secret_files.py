@@ -24,8 +24,8 @@ def check_kind(path: str) -> None:
         raise Failure(f"cannot write {path}: {e.strerror}", USAGE) from None
     if not is_regular:
         raise Failure(
-            f"cannot write {path}: a key goes only into a regular file, and never to a device, a "
-            "pipe or the output; name a file",
+            f"cannot write {path}: keys are written only to a regular file, never to a device, a "
+            "pipe or stdout",
             USAGE,
         )
 
@@ -86,8 +86,8 @@ def warn_if_twin_differs(key_file: str) -> None:
     with suppress(OSError):
         if key_file and (twin := twin_of(path)) and twin.read_bytes() != path.read_bytes():
             say(
-                f"p2pkv: warning: {path} and {twin} differ, so containers have another key than "
-                "the node: `cp` the right one onto the other"
+                f"p2pkv: warning: {path} and {twin} differ, so containers use a different key "
+                "than the node: `cp` the right one onto the other"
             )
 
 

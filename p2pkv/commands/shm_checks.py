@@ -16,7 +16,9 @@ from p2pkv.protocol.requests import Exchange, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, Welcome
 from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mapped
 
-NO_INDEX = "every read asks the node, and tensors of GPUs go through pinned memory"
+NO_INDEX = (
+    "every read needs a request to the node, and GPU tensors are staged through pinned memory"
+)
 
 
 def shared_memory_checks(config: ClientConfig, welcomes: Sequence[Welcome]) -> list[DoctorCheck]:
@@ -35,14 +37,16 @@ def check_of(welcome: Welcome, path: str, key_file: str = "") -> DoctorCheck | N
         return None
     if path != "auto":
         return DoctorCheck(
-            name, "note", "not used", f"path = {path!r} rules it out: leave it at 'auto'"
+            name, "note", "not used", f"path = {path!r} disables shared memory: set it to 'auto'"
         )
     if arena is None:
         return DoctorCheck(name, "note", "not used", why_not_mapped(welcome, key_file))
     if welcome.index is None:
         return DoctorCheck(name, "note", NO_INDEX, "the node runs with published_index = false")
     if arena.index is None:
-        return DoctorCheck(name, "note", NO_INDEX, f"its index is not used, as {arena.index_error}")
+        return DoctorCheck(
+            name, "note", NO_INDEX, f"its index is not used, because {arena.index_error}"
+        )
     return DoctorCheck(name, "ok", "its memory and its index can be mapped")
 
 

@@ -67,7 +67,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     if tenant := survey.tenant_of(config):
         _status_of_tenant(config, tenant, as_json)
         return
-    with progress("asking etcd and the nodes"):
+    with progress("querying etcd and the nodes"):
         seen = survey.observe(config)
     trouble = AuthorityUnavailable(seen.etcd_error) if seen.etcd_error else None
     if as_json:
@@ -84,7 +84,7 @@ def _status_of_tenant(config: ClientConfig, tenant: str, as_json: bool) -> None:
     from p2pkv.commands import as_tenant
     from p2pkv.protocol.tenant_metrics import figure_name, summed
 
-    with progress("asking the nodes"):
+    with progress("querying the nodes"):
         seen = as_tenant.observe(config)
     nodes = []
     for who, endpoint in seen.endpoints.items():
@@ -166,7 +166,7 @@ def _print_status(report: dict[str, Any]) -> None:
     asked = {node["member"] for node in nodes}
     rows += [(member, "", "restarting") for member in report["restarting"] if member not in asked]
     _print_nodes(report["cluster"], _COLUMNS, rows, _OPTIONAL)
-    _print_gone(report["gone"], "was not asked" if buckets is None else "is not registered")
+    _print_gone(report["gone"], "was not queried" if buckets is None else "is not registered")
     if buckets is not None:
         troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
         waiting = f"{buckets.restarting} waiting for a restart, " if buckets.restarting else ""
@@ -222,7 +222,7 @@ def _print_gone(gone: dict[str, dict[str, int]], absence: str) -> None:
     for member, seen_as in gone.items():
         by_opinion[max(seen_as, key=seen_as.__getitem__, default="dead")].append(member)
     for members in by_opinion.values():
-        rest = f" (likewise {listed(members[1:])})" if len(members) > ALIKE_MAX else ""
+        rest = f" (also {listed(members[1:])})" if len(members) > ALIKE_MAX else ""
         for member in members[:1] if rest else members:
             print_line(f"{member} {absence}, and seen as {_in_words(gone[member]) or 'dead'}{rest}")
 

@@ -56,7 +56,7 @@ def require_cluster_key(config: ClientConfig) -> None:
     """Raises Failure if the key file is a tenant's."""
     if tenant := tenant_of(config):
         raise Failure(
-            f"this command needs the cluster's key, but key_file is that of tenant {tenant!r}",
+            f"this command needs the cluster's key, but key_file belongs to tenant {tenant!r}",
             USAGE,
         )
 
@@ -79,7 +79,7 @@ async def _read_view(config: ClientConfig) -> View:
             USAGE,
         )
     if config.etcd is None:
-        raise Failure("this needs etcd: give --etcd-endpoints instead of --seeds", USAGE)
+        raise Failure("this needs etcd: pass --etcd-endpoints instead of --seeds", USAGE)
     origin = config_sources.origins(config).get("etcd.endpoints", "")
     try:
         view = await discover(config.etcd, config.cluster)
@@ -165,7 +165,9 @@ class ClusterObserver:
             known = {*local_state.noted_nodes(cluster, etcd.endpoints), *_node_here(cluster)}
             known.update(asked)
             if not known:
-                raise AuthorityUnavailable(f"{e}; --seeds asks nodes without etcd") from None
+                raise AuthorityUnavailable(
+                    f"{e}; use --seeds to query the nodes without etcd"
+                ) from None
             return await self._by_nodes(sorted(known), str(e))
         places = list(control_endpoints(view).values())
         local_state.note_nodes(cluster, etcd.endpoints, places)

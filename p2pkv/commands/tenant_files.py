@@ -63,7 +63,7 @@ class TenantFiles:
         given = {False: out, True: read_only_out}
         self.paths = {only: os.path.expanduser(path) for only, path in given.items() if path}
         if not self.paths:
-            raise Failure("name the key file with --out or --read-only-out", USAGE)
+            raise Failure("specify the key file with --out or --read-only-out", USAGE)
         if len(set(map(os.path.realpath, self.paths.values()))) < len(self.paths):
             raise Failure("--out and --read-only-out must be different files", USAGE)
         self._wanted = tuple(seeds.split(",")) if seeds else ()
@@ -83,7 +83,11 @@ class TenantFiles:
             return []
         old, cluster = tenant_file_at(path), self._config.cluster
         if not old or (old.cluster, old.tenant, old.read_only) != (cluster, name, read_only):
-            raise Failure(f"{path} exists, and is not such a key of {name}: name another", USAGE)
+            raise Failure(
+                f"{path} exists, and is not that kind of key file for tenant {name}: choose "
+                "another path",
+                USAGE,
+            )
         return [seed for seed in old.seeds if scheme_of_address(seed) == "tcp"]
 
     def write(self, tenant: Tenant, view: View) -> None:
@@ -104,8 +108,8 @@ class TenantFiles:
         seeds = next_seeds(old, silent, nodes)
         if silent:
             say(
-                f"p2pkv: warning: no node answers at {', '.join(silent)}; the seeds of {path} are "
-                f"now {', '.join(seeds)}, and --client-seeds sets others"
+                f"p2pkv: warning: no node responds at {', '.join(silent)}; the seeds of {path} "
+                f"are now {', '.join(seeds)}, and --client-seeds sets others"
             )
         return seeds
 

@@ -13,9 +13,9 @@ from p2pkv.placement.records import View
 from p2pkv.transport.cluster_key import NONE
 
 POLL_S = 0.1
-AWAY = "it is away"
-BEHIND = "it has not heard of the change from etcd"
-ERASING = "it is still erasing"
+AWAY = "it is unavailable"
+BEHIND = "it has not received the change from etcd"
+ERASING = "it is still erasing values"
 
 Labels = Mapping[str, Mapping[str, str] | str]
 """Maps each node id to the labels in its stats, or to the reason why it could not be queried."""
@@ -55,12 +55,14 @@ def check_fit(config: ClientConfig, view: View) -> None:
     for node, said in check_key(config, view).items():
         if isinstance(said, str):
             if not view.tenants.present:
-                why = f"{node} cannot be asked whether it knows tenants: {said}"
+                why = f"cannot check whether {node} supports tenants: {said}"
                 raise Failure(f"nothing was changed: {why}", UNREACHABLE)
         elif "tenants_version" not in said:
-            raise Failure(f"nothing was changed: {node} knows no tenants; upgrade it", USAGE)
+            raise Failure(
+                f"nothing was changed: {node} does not support tenants; upgrade it", USAGE
+            )
         elif NONE in said["keys"].split(","):
-            why = f"{node} admits peers without a key; finish with `p2pkv keys require`"
+            why = f"{node} accepts peers without a key; finish with `p2pkv keys require`"
             raise Failure(f"nothing was changed: {why}", USAGE)
 
 

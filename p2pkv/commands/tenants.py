@@ -98,7 +98,7 @@ def add(
     serial = secrets.token_bytes(tenants.SERIAL_BYTES)
     tenant_nodes.check_fit(config, _view(config))
     record = _change(config, lambda old: tenants.added(old, name, serial, **fields))
-    _finish(config, record, record.named(name), files, as_json, "is added")
+    _finish(config, record, record.named(name), files, as_json, "was added")
 
 
 @with_connection
@@ -138,10 +138,10 @@ def change(
         trusted, memory_min=memory_min, memory_max=memory_max, disk_min=disk_min, disk_max=disk_max
     )
     if not fields:
-        raise Failure("name a share, --trusted or --no-trusted", USAGE)
+        raise Failure("specify a share, --trusted or --no-trusted", USAGE)
     now = time.time()
     record = _change(config, lambda old: tenants.with_shares(old, name, unix_time=now, **fields))
-    _finish(config, record, record.named(name), None, as_json, "is changed")
+    _finish(config, record, record.named(name), None, as_json, "was updated")
 
 
 @with_connection
@@ -189,7 +189,7 @@ def rotate(
             raise Failure("--retire writes no file; `p2pkv tenants key` does", USAGE)
         files, fields, done = None, tenants.accepting(tenant.generation), "has only its new key"
     elif len(tenant.generations) > 1:
-        raise Failure(f"{name} is in the middle of a rotation, which --retire ends", USAGE)
+        raise Failure(f"{name} is in the middle of a rotation; finish it with --retire", USAGE)
     else:
         files = TenantFiles(config, name, out, read_only_out, client_seeds)
         fields = tenants.accepting(_new_generation(config, view, tenant), tenant.generation)
@@ -198,7 +198,7 @@ def rotate(
     def rotated(old: Tenants) -> Tenants:
         found = old.named(name)
         if (found.prefix, found.generations) != (tenant.prefix, tenant.generations):
-            raise Failure(f"somebody else has changed the key of {name} just now")
+            raise Failure(f"the key of {name} was changed concurrently by another command")
         return tenants.changed(old, name, **fields)
 
     record = _change(config, rotated)
@@ -218,7 +218,7 @@ def remove(
     if not yes and sys.stdin.isatty():
         typer.confirm(f"Remove {name}, and erase all its values?", abort=True, err=True)
     record = _change(config, lambda old: tenants.without(old, name))
-    _finish(config, record, tenant, None, as_json, "is removed")
+    _finish(config, record, tenant, None, as_json, "was removed")
 
 
 @with_connection
@@ -233,7 +233,7 @@ def check(config: ClientConfig, *, as_json: Json = False) -> None:
     if as_json:
         print_json({"pending": pending})
     elif not pending:
-        print("All changes of the tenants are complete.")
+        print("All tenant changes are complete.")
     if pending:
         raise typer.Exit(FAILED)
 
@@ -288,7 +288,7 @@ def _new_generation(config: ClientConfig, view: View, tenant: Tenant) -> int:
         if silent := [node for node, said in labels.items() if isinstance(said, str)]:
             say(
                 f"p2pkv: warning: if version 0.3 runs on {', '.join(silent)}, which cannot be "
-                "asked, the old key ends there before it is retired"
+                "queried, the old key stops working there before it is retired"
             )
         return tenants.next_generation(tenant, time.time(), secrets.SystemRandom())
     say(
@@ -316,8 +316,8 @@ def _finish(
         return
     if pending and not files:
         print(
-            f"The change of the tenant {tenant.name} is recorded, but not complete on "
-            f"{', '.join(pending)}. `p2pkv tenants check` tells when it is."
+            f"The change to tenant {tenant.name} is recorded, but not complete on "
+            f"{', '.join(pending)}. Follow it with `p2pkv tenants check`."
         )
     else:
         print(f"The tenant {tenant.name} {done}.")

@@ -45,7 +45,7 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
 
     given, prefix = parse_key(key, is_hex), KeyFile(config.key_file).prefix
     name = encode_key(given, config.limits, prefix)
-    with progress("asking the nodes"):
+    with progress("querying the nodes"):
         asked = (_ask_as_tenant if prefix else _ask)(config, name)
         report: dict[str, Any] = key_names(given) | _report(asked)
         primary = asked.answering.get(asked.primary)
@@ -136,7 +136,7 @@ def _node(who: str, role: str, asked: _Asked) -> dict[str, Any]:
     from p2pkv.monitoring.reports import KeyTrace
 
     traced = asked.traces.get(who)
-    silence = "gives no trace" if who in asked.answering else "does not answer"
+    silence = "returned no trace" if who in asked.answering else "is not responding"
     facts = msgspec.structs.asdict(traced or KeyTrace())
     del facts["events"]
     return {"member": who, "role": role, "error": "" if traced else silence, **facts}
@@ -160,7 +160,7 @@ def _facts(node: dict[str, Any]) -> Iterator[str]:
         yield from (size(node["bytes"]), *node["options"])
     if node["written_s"] is None:
         if node["bytes"] is None:
-            yield "never had it, or too long ago to remember"
+            yield "no record of this key (never stored, or removed long ago)"
         return
     yield f"written {_ago(node['written_s'])}"
     if node["read_s"] is not None:

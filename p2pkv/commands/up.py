@@ -158,13 +158,13 @@ def _check_fit(config: NodeConfig, nodes: int) -> None:
         raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
     if not config.weight:
         told = config_sources.described(config, "weight")
-        raise Failure(f"{told}: must be above 0, or none of these nodes takes a bucket", USAGE)
+        raise Failure(f"{told}: must be above 0, or none of these nodes accepts a bucket", USAGE)
     free = shutil.disk_usage(SHM_DIRECTORY).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(
             f"{config_sources.described(config, 'memory_limit_bytes')}: --memory must be at most "
             f"{size(free // nodes)} for each of {nodes} nodes, since {SHM_DIRECTORY} has "
-            f"{size(free)} free (a container gets more by --shm-size)",
+            f"{size(free)} free (in a container, raise --shm-size)",
             USAGE,
         )
 
@@ -173,12 +173,12 @@ def _refuse_second(cluster: str) -> None:
     running = local_state.running(cluster)
     if running is not None:
         raise Failure(
-            f"cluster {cluster!r} runs here already (process {running.pid}); stop it with "
+            f"cluster {cluster!r} is already running here (process {running.pid}); stop it with "
             f"`p2pkv down{_option(cluster)}`, or choose another --cluster"
         )
     if local_state.left_behind(cluster):
         raise Failure(
-            f"processes of an earlier cluster {cluster!r} are still there; end them with "
+            f"processes of an earlier cluster {cluster!r} are still running; stop them with "
             f"`p2pkv down{_option(cluster)}`"
         )
 
@@ -366,7 +366,7 @@ def down(
         free_memory_of_killed_nodes()
         if not ended:
             others = ", ".join(local_state.clusters())
-            suggestion = f"; these do: {others}" if others else ""
+            suggestion = f"; running clusters: {others}" if others else ""
             raise Failure(f"no cluster {name!r} runs here{suggestion}", MISS)
     if as_json:
         print_json({"cluster": name, "stopped": ended})

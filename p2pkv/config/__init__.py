@@ -511,7 +511,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         for name in PORTS:
             port = getattr(self, name)
             if port and taken.setdefault(port, name) != name:
-                raise _error(name, port, f"another port than {taken[port]}")
+                raise _error(name, port, f"a different port than {taken[port]}")
         address = _address("bind", self.bind)
         if self.advertise and _address("advertise", self.advertise).is_unspecified:
             raise _error("advertise", self.advertise, "an address that others can connect to")
@@ -617,7 +617,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
 
     def __post_init__(self) -> None:
         if (self.etcd is None) == (not self.seeds):
-            raise _error("seeds", self.seeds, "either seeds or etcd_endpoints, not both or none")
+            raise _error("seeds", self.seeds, "exactly one of seeds and etcd_endpoints")
         if self.etcd is None:
             check_addresses("seeds", self.seeds, ("tcp",))
         else:
@@ -701,12 +701,12 @@ def check_fencing(config: NodeConfig) -> None:
     longest = config.fence_after_s - 4 * config.heartbeat_s
     if not 4 * config.heartbeat_s <= config.peer_contact_s <= longest:
         raise ConfigError(
-            f"peer_contact_s = {config.peer_contact_s}: must be at least 4 heartbeat_s, "
-            f"and as much less than fence_after_s"
+            f"peer_contact_s = {config.peer_contact_s}: must be at least 4 * heartbeat_s, and at "
+            "most fence_after_s - 4 * heartbeat_s"
         )
     if config.reset_after_s < 1.1 * config.fence_after_s:
         raise ConfigError(
-            f"reset_after_s = {config.reset_after_s}: must be at least 1.1 fence_after_s"
+            f"reset_after_s = {config.reset_after_s}: must be at least 1.1 * fence_after_s"
         )
 
 
@@ -737,7 +737,9 @@ def check_addresses(field: str, urls: Sequence[str], schemes: Sequence[str]) -> 
         raise refusal(field, (), f"must have at least one URL, {form}")
     # Join the URLs again, so that a password containing a comma is masked in full.
     if any("@" in url for url in urls):
-        raise _error(field, ",".join(urls), f"{form}; a login goes in etcd.user and etcd.password")
+        raise _error(
+            field, ",".join(urls), f"{form}; put credentials in etcd.user and etcd.password"
+        )
     for url in urls:
         if config_syntax.scheme_of_address(url) not in schemes:
             raise _error(field, url, form)

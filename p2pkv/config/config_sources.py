@@ -212,7 +212,7 @@ def _report(variable: str, known: frozenset[str]) -> None:
     """Warns of an unknown variable, once in each process."""
     near = nearest(_OURS.sub("", variable), known | {"config"})
     suggestion = f": did you mean {variable_of(near)}?" if near else ""
-    log.warning("the variable %s names no field, and is not looked at%s", variable, suggestion)
+    log.warning("the variable %s matches no setting, and is ignored%s", variable, suggestion)
 
 
 def variable_of(name: str) -> str:
@@ -248,7 +248,7 @@ def bytes_in(name: str, text: str, origin: str = "") -> int:
     is_rate = name.endswith("_s")
     found = config_syntax.rate(text) if is_rate else config_syntax.size(text)
     if found is None:
-        rate = "must be bytes a second, such as 1.25GB/s for 10 gigabits"
+        rate = "must be bytes per second, such as 1.25GB/s for 10 gigabits"
         allowed = rate if is_rate else "must be a number of bytes, such as 4096, 64MiB or 1g"
         raise refusal(name, text, allowed, origin)
     return found

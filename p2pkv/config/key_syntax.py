@@ -22,8 +22,8 @@ from p2pkv.config import config_syntax
 TENANT_VERSION = 2
 FILE_BYTES_MAX = 64 << 10
 SECRET = re.compile(r"[0-9a-fA-F]{64}")
-COPY_AGAIN = "copy it again from where `p2pkv keys` made it"
-DAMAGED = "is a damaged key file of a tenant: get it again from the operator"
+COPY_AGAIN = "copy it again from where `p2pkv keys` created it"
+DAMAGED = "is a damaged tenant key file: get it again from the operator"
 
 _Name = Annotated[str, Limit(pattern=rf"^{types.NAME}\Z")]
 _Pair = Annotated[str, Limit(pattern=rf"^{SECRET.pattern}:{SECRET.pattern}\Z")]
@@ -48,7 +48,7 @@ def content_of(path: str) -> bytes:
     """Returns the content of a key file. Raises OSError or ValueError."""
     status = os.stat(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size > FILE_BYTES_MAX:
-        raise ValueError("must be the small file that `p2pkv keys` makes")
+        raise ValueError("must be a key file created by `p2pkv keys`")
     return Path(path).read_bytes()
 
 

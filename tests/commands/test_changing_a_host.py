@@ -70,8 +70,8 @@ def test_only_an_advised_limit_of_the_index_follows_the_memory(host, limit, gib)
         ({"memory_limit_bytes": "much"}, "number of bytes"),
         ({"memory_limit_bytes": "100TiB"}, "lower --memory"),
         ({"bind": "fe80::1"}, "cannot listen"),
-        ({"cluster": "other"}, "life of the cluster"),
-        ({"bucket_count": "8"}, "life of the cluster"),
+        ({"cluster": "other"}, "after the cluster is created"),
+        ({"bucket_count": "8"}, "after the cluster is created"),
         ({"replication_factor": "2"}, "p2pkv replicas"),
         ({"task": "--take-over"}, "without --take-over"),
     ],
@@ -90,7 +90,7 @@ def test_a_cluster_with_the_operators_etcd_refuses_a_take_over(host):
     before = files()
     result = CliRunner().invoke(app, ["init", "--take-over", "--yes"])
     assert result.exit_code == USAGE
-    assert "uses your own etcd" in result.output
+    assert "uses an external etcd" in result.output
     assert files() == before
 
 
@@ -184,7 +184,7 @@ def test_on_a_full_disk_no_node_is_stopped_or_started(host, monkeypatch):
     monkeypatch.setattr(services, "LOG_ROOM_BYTES", 1 << 60)
     for options in ([], ["--memory=32MiB"]):
         said = CliRunner().invoke(app, ["init", *options]).output
-        assert "make room" in said
+        assert "free some space" in said
         assert "Changing" not in said
         assert not list(host.folders.background.iterdir())
 

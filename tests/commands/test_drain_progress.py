@@ -15,7 +15,7 @@ def test_the_time_left_follows_the_setting_at_first_and_then_the_buckets():
 
 
 def test_a_limit_is_named_if_it_comes_first():
-    assert DrainProgress(128, TIB, RATE, 600).line(128, 60).endswith("given up in 9 min")
+    assert DrainProgress(128, TIB, RATE, 600).line(128, 60).endswith("will be dropped in 9 min")
     assert DrainProgress(128, TIB, RATE, 6000).line(128, 60).endswith("33 min left")
 
 

@@ -102,7 +102,7 @@ def test_a_command_that_needs_etcd_names_the_nodes_settings(joined, folder):
 
 
 def test_the_key_of_the_hosts_cluster_is_changed_only_if_it_is_named(joined):
-    assert "name the key file" in CliRunner().invoke(app, ["keys", "add"]).output
+    assert "pass the key file's path" in CliRunner().invoke(app, ["keys", "add"]).output
 
 
 def test_the_users_file_comes_before_the_systems(tmp_path, monkeypatch):
@@ -155,7 +155,7 @@ def test_the_address_is_that_of_the_default_route_or_the_only_one():
     two = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.7"}
     assert addresses.choose_address(two, routes + "eth0 0 1 3 0 0 0 00000000 0 0 0") == "10.0.0.7"
     assert addresses.choose_address({"lo": "127.0.0.1", "ib0": "10.0.0.8"}, routes) == "10.0.0.8"
-    with pytest.raises(Failure, match="give --address"):
+    with pytest.raises(Failure, match="pass --address"):
         addresses.choose_address(two, routes)
 
 
@@ -224,7 +224,7 @@ def test_the_files_of_a_run_in_progress_are_left_alone(folder, by):
 def test_root_has_to_name_the_engines_user(folder):
     system = HostFolders(folder, folder, is_system=True)
     assert engines_user(system, "root") == "root"
-    for given, message in (("no-such-user", "useradd"), (None, "give --user")):
+    for given, message in (("no-such-user", "useradd"), (None, "pass --user")):
         with CliRunner().isolation(), pytest.raises(Failure, match=message):
             engines_user(system, given)
 
@@ -277,7 +277,7 @@ def hosts(tmp_path):
 def test_the_ticket_of_a_new_cluster_has_buckets_for_any_fleet(hosts):
     first = hosts[0]
     first.run("init", "--etcd-only", "--replicas=2", f"--address={first.address}")
-    assert "an etcd of three members" in first.last_stderr
+    assert "a three-member etcd" in first.last_stderr
     assert ticket.read_ticket(first.ticket).settings["bucket_count"] == "4096"
 
 
@@ -339,6 +339,6 @@ def test_a_host_leaves_at_its_limit_although_its_drain_would_take_hours(hosts):
         client.batch_put(values)
         second.run("leave", "--limit=2s")
         assert "buckets have moved" in second.last_stderr
-        assert "The limit has passed" in second.last_stderr
+        assert "The time limit has expired" in second.last_stderr
         assert not second.folder.exists()
         assert 0 < client.batch_get(values).count(None) < len(values)

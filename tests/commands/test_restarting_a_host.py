@@ -75,7 +75,9 @@ def test_values_outlive_changes_with_a_bad_address_and_a_bad_empty_or_full_etcd(
         make_cluster(host, second)
         fill(host)
         with socket.create_server((other.address, host.config.control_port)):
-            assert "former settings" in host.run("init", f"--address={other.address}", code=FAILED)
+            assert "previous settings" in host.run(
+                "init", f"--address={other.address}", code=FAILED
+            )
         assert certified_address(host) == host.address
         assert second.term == host.term
 
@@ -83,7 +85,7 @@ def test_values_outlive_changes_with_a_bad_address_and_a_bad_empty_or_full_etcd(
         bad.write_text("#!/bin/sh\necho etcd Version: 3.6.14\n")
         bad.chmod(0o755)
         host.variables["P2PKV_ETCD"] = str(bad)
-        assert "runs again" in host.run("init", code=FAILED)
+        assert "Rolled back to" in host.run("init", code=FAILED)
         del host.variables["P2PKV_ETCD"]
         assert_whole(host)
 

@@ -45,7 +45,7 @@ def test_a_blocking_node_a_node_that_is_shut_out_and_the_host_of_etcd_are_named(
 
         first.run("init", "--revoke")
         first.run("init")
-        shut_out = f"{second.node_id} runs, but is shut out of etcd"
+        shut_out = f"{second.node_id} is running but has lost its etcd registration"
         await_status(first, f"error: {shut_out}")
         assert shut_out in failed_checks(first)
         await_status(second, f"error: {shut_out}")

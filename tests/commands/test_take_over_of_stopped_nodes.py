@@ -113,7 +113,7 @@ def test_a_node_that_cannot_write_its_notes_follows_at_the_operators_word(tmp_pa
             wait_for(lambda: "cannot write" in Path(first.process().log).read_text(), "the warning")
             with heir.client() as client:
                 client.batch_put(PLAIN)
-                assert "give --yes" in heir.run("init", "--take-over", code=USAGE)
+                assert "pass --yes" in heir.run("init", "--take-over", code=USAGE)
                 heir.run("init", "--take-over", "--yes")
                 first.stop_node()
                 for path in obstacles:

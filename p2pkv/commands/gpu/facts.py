@@ -79,7 +79,7 @@ def _output(*command: str) -> list[str]:
             tool.wait(TOOL_LIMIT_S)
         except subprocess.TimeoutExpired:
             tool.kill()  # A process hung in the driver may never exit, so nobody waits for it.
-            return [f"{command[0]} has not answered in {TOOL_LIMIT_S:g} s"]
+            return [f"{command[0]} did not respond within {TOOL_LIMIT_S:g} s"]
         output.seek(0)
         text = output.read().replace("\x1b[4m", "").replace("\x1b[0m", "")  # ANSI underlining
     return text.expandtabs().splitlines()

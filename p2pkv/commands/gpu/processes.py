@@ -67,8 +67,8 @@ class _Process:
         *lines, self._unread = self._unread.split(b"\n")
         messages = [json.loads(line) for line in lines]
         if code is not None:
-            how = f"by signal {-code}" if code < 0 else f"with code {code}"
-            messages.append({"error": f"its process has ended {how}"})
+            how = f"on signal {-code}" if code < 0 else f"with code {code}"
+            messages.append({"error": f"its process exited {how}"})
         return messages
 
     def take_log(self) -> list[str]:
@@ -145,7 +145,7 @@ class GpuProcesses:
                     process.child.send_signal(STACKS_SIGNAL)
                 time.sleep(STACKS_S)
                 for process in list(working):
-                    fail(process, f"it has not ended within {check.limit_s:g} s")
+                    fail(process, f"it did not finish within {check.limit_s:g} s")
                 deadline = time.monotonic() + check.limit_s  # Restart it for those at the barrier.
             if not working:
                 working, waiting = waiting, []

@@ -90,7 +90,7 @@ def check_gpus(
     try:
         report.write()
     except OSError as error:
-        raise Failure(f"{error}; name another file with --report", USAGE) from error
+        raise Failure(f"{error}; choose another file with --report", USAGE) from error
     try:
         with _interrupted_by_signals():
             report.facts |= facts.of_host()

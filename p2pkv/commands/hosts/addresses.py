@@ -48,7 +48,10 @@ def choose_address(by_interface: Mapping[str, str], routes: str) -> str:
     if len(usable) == 1:
         return next(iter(usable.values()))
     found = ", ".join(usable.values()) or "no IPv4 address but loopback"
-    raise Failure(f"give --address, at which the other hosts reach this one: it has {found}", USAGE)
+    raise Failure(
+        f"pass --address to choose how other hosts reach this one; this host has {found}",
+        USAGE,
+    )
 
 
 def with_port(address: str, port: int) -> str:
@@ -71,8 +74,8 @@ def free_port(address: str, usual: int, taken: set[int]) -> int:
             if e.errno == errno.EADDRINUSE:
                 continue
             raise Failure(
-                f"cannot listen on {address}: give an --address that this host has. Behind NAT, "
-                "put the outer address into P2PKV_ADVERTISE",
+                f"cannot listen on {address}: pass an --address that this host has. Behind NAT, "
+                "set P2PKV_ADVERTISE to the external address",
                 USAGE,
             ) from None
         taken.add(port)
@@ -148,7 +151,7 @@ def reach(url: str, owner: str) -> str:
             return _lasting_address(connection)
     except OSError as e:
         raise Failure(
-            f"cannot reach {owner} at {place.netloc} ({e.strerror or e}): see that it runs, and "
-            f"open TCP port {place.port} of {place.hostname} to this host",
+            f"cannot reach {owner} at {place.netloc} ({e.strerror or e}): check that it is "
+            f"running, and open TCP port {place.port} of {place.hostname} to this host",
             UNREACHABLE,
         ) from None

@@ -37,13 +37,13 @@ from p2pkv.host.node_lock import remove_stale_locks
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 
-_FOR_GOOD = "is fixed for the life of the cluster"
+_FOR_GOOD = "cannot be changed after the cluster is created"
 _FIXED = {
     **dict.fromkeys(OF_THE_CLUSTER, f"is shared by all hosts, so edit {NODE_SETTINGS} on each"),
     "cluster": _FOR_GOOD,
     "bucket_count": _FOR_GOOD,
     "replication_factor": "is changed for the whole cluster by `p2pkv replicas`",
-    "node_id": "names this node's memory and disk until `p2pkv leave`",
+    "node_id": "identifies this node's memory and disk until `p2pkv leave`",
 }
 """The settings that rerunning ``init`` or ``join`` cannot change, each with the reason to print."""
 
@@ -77,7 +77,9 @@ def plan(
     before = settings.installed(host)
     options = {field: value for field, value in flags.items() if value is not None}
     if "memory_limit_bytes" in options and not host.record.has_node:
-        raise Failure("--memory: this host has no node, since it was made with --etcd-only", USAGE)
+        raise Failure(
+            "--memory: this host has no node, since it was set up with --etcd-only", USAGE
+        )
     given = _from_variables(host, before, options) | options
     if not addresses.is_own(before.bind):
         _require_same_host(host, before, is_told="bind" in options)
@@ -135,12 +137,12 @@ def _from_variables(
         if field not in given:
             continue
         if has_read_the_file and variable_of(field) in in_the_file:
-            why = f"this shell has read {NODE_SETTINGS}, and may have an earlier value"
+            why = f"this shell has sourced {NODE_SETTINGS}, and may have a stale value"
         elif field in OF_THE_CLUSTER:
             why = _why_fixed(before, field)
         else:
             continue
-        say(f"{variable_of(field)} is not taken: {why}.")
+        say(f"{variable_of(field)} is ignored: {why}.")
         del given[field]
     return given
 
@@ -213,7 +215,10 @@ def applied(host: Installation, change: HostChange) -> Iterator[None]:
             say(str(e))
             services_of(host).start_node(settings.installed(host))
             code = e.code if isinstance(e, Failure) else FAILED
-            raise Failure("the node runs with its former settings again", code) from None
+            raise Failure(
+                "the change was rolled back, and the node is running with its previous settings",
+                code,
+            ) from None
         raise
 
 

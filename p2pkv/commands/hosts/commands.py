@@ -104,7 +104,7 @@ def init(
     }
     tasks = [task for task, is_wanted in wishes.items() if is_wanted]
     if len(tasks) > 1:
-        raise Failure(f"{' and '.join(tasks)}: give one at a time", USAGE)
+        raise Failure(f"{' and '.join(tasks)}: pass one at a time", USAGE)
     host = joining.init(flags, user, etcd_only=etcd_only, task=next(iter(tasks), None), yes=yes)
     joining.report(host, as_json, with_ticket=True)
 

@@ -40,8 +40,8 @@ def renew(host: Installation, config: NodeConfig) -> None:
     _require_own_etcd(host, config)
     if not host.path(AUTHORITY_KEY).exists():
         raise Failure(
-            "--renew: run this on the host that has made the certificate. If that host is gone, "
-            "`p2pkv init --revoke` on the host with etcd makes all certificates anew",
+            "--renew: run this on the host that created the certificate. If that host is gone, "
+            "`p2pkv init --revoke` on the host with etcd recreates all certificates",
             USAGE,
         )
     own_etcd.certify(host, config)
@@ -68,8 +68,8 @@ def revoke(host: Installation, config: NodeConfig) -> None:
 def _require_own_etcd(host: Installation, config: NodeConfig) -> None:
     if not (host.record.etcd_program or can_move(config.etcd)):
         raise Failure(
-            f"this etcd is your own: replace its certificates in {host.folders.settings}, and run "
-            "a plain `p2pkv init` to put them into the ticket",
+            "this cluster uses an external etcd: replace its certificates in "
+            f"{host.folders.settings}, and run a plain `p2pkv init` to put them into the ticket",
             USAGE,
         )
 
@@ -141,7 +141,7 @@ def read_with_ticket(config: NodeConfig) -> View:
         return own_etcd.read_cluster(config)
     except (AuthorityUnavailable, ConfigError) as e:
         raise Failure(
-            f"etcd does not accept the ticket: {e}\nThe ticket may be revoked, or that of an "
+            f"etcd does not accept the ticket: {e}\nThe ticket may be revoked, or belong to an "
             "earlier cluster: `p2pkv init` on any host of the cluster writes a current one. Also "
             "check this host's clock.",
             USAGE,

@@ -102,8 +102,8 @@ class HostFolders(NamedTuple):
         for path in paths:
             if os.path.lexists(path):
                 raise Failure(
-                    f"{path} was not made by `p2pkv init` or `p2pkv join`, so nothing was changed: "
-                    "manage this host by hand, or move that installation away first",
+                    f"{path} was not created by `p2pkv init` or `p2pkv join`, so nothing was "
+                    "changed: manage this host manually, or move that installation elsewhere first",
                     USAGE,
                 )
 
@@ -157,7 +157,7 @@ class Installation:
             raise Failure(f"{path} is damaged ({e}): fix it, or restore it") from None
         if not record.is_complete and record.host not in ("", platform.node()):
             raise Failure(
-                f"{record.host!r} has begun to use {folders.settings}: give each host its own "
+                f"{record.host!r} is already using {folders.settings}: give each host its own "
                 f"folder in {host_files.VARIABLE}, or remove this one if that host is gone",
                 USAGE,
             )
@@ -271,7 +271,10 @@ class Installation:
                     temporary.symlink_to(f"{folder.name}/{path.name}")
                     temporary.replace(path)
             except OSError as e:
-                say(f"{path} cannot move to {folder} ({e.strerror}), so containers must mount it.")
+                say(
+                    f"{path} cannot be moved to {folder} ({e.strerror}), so containers must mount "
+                    "it."
+                )
 
     def remove_etcd(self) -> None:
         """Removes etcd's data and settings. Its process must have exited."""
@@ -366,12 +369,14 @@ def engines_user(folders: HostFolders, given: str | None) -> str:
         given = str(typer.prompt("Which user runs the engines?", err=True))
     if given is None:
         raise Failure(
-            "give --user, the user that runs the engines (root is allowed): the node runs as that "
-            "user, since no other can open its shared memory",
+            "pass --user, the user that runs the engines (root is allowed): the node runs as that "
+            "user, since no other user can open its shared memory",
             USAGE,
         )
     if not _exists(given):
-        raise Failure(f"there is no user {given!r}: `useradd --system {given}` makes it", USAGE)
+        raise Failure(
+            f"there is no user {given!r}: create it with `useradd --system {given}`", USAGE
+        )
     return given
 
 

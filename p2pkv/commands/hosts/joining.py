@@ -75,7 +75,7 @@ def init(
     Raises Failure or ConfigError.
     """
     if etcd_only and (flags["etcd.endpoints"] or flags["memory_limit_bytes"]):
-        raise Failure("--etcd-only goes neither with --etcd nor with --memory", USAGE)
+        raise Failure("--etcd-only cannot be combined with --etcd or --memory", USAGE)
     folders = HostFolders.find()
     host = _installed(folders, task)
     if host is None:
@@ -116,8 +116,8 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
     its_keys = cluster_key.ids(cluster_key.parse(ticket.files["key_file"].encode()))
     if set(own_keys).isdisjoint(its_keys):
         raise Failure(
-            "this host has another key than the ticket: run `p2pkv leave` first to change the "
-            "cluster, or get a current ticket from `p2pkv init` on another host",
+            "this host's cluster key differs from the ticket's: run `p2pkv leave` first to switch "
+            "clusters, or get a current ticket from `p2pkv init` on another host",
             USAGE,
         )
     restarting.require_possible(host, change, ticket.term)
@@ -135,7 +135,7 @@ def join(ticket: JoinTicket, flags: Flags, user: str | None, *, renew: bool) -> 
 
 
 def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: bool) -> Installation:
-    alternative = "Or name a running etcd with --etcd."
+    alternative = "Or specify a running etcd with --etcd."
     program = "" if flags["etcd.endpoints"] else own_etcd.find_program(alternative)
     if etcd_only and folders.is_system:
         user = user or "root"
@@ -176,8 +176,8 @@ def _create(folders: HostFolders, flags: Flags, user: str | None, etcd_only: boo
     if program and config.replication_factor > 1:
         say(
             "This etcd has one member. If its host is lost, the copies protect only write-once "
-            "values, such as KV cache. Data that cannot be recomputed need an etcd of three "
-            "members, which --etcd names."
+            "values, such as KV cache. Data that cannot be recomputed needs a three-member etcd, "
+            "specified with --etcd."
         )
     return host
 
@@ -251,7 +251,7 @@ def _node_settings(host: Installation, flags: Flags, taken: set[int]) -> NodeCon
     if not host.record.has_node:
         return config
     if "memory_limit_bytes" not in config_sources.origins(config):
-        raise Failure("give --memory, the size of this host's cache, such as 64GiB", USAGE)
+        raise Failure("pass --memory, the size of this host's cache, such as 64GiB", USAGE)
     if trial := requirements.trial_in_the_way(host, config):
         raise Failure(trial, USAGE)
     requirements.require_memory(config)
@@ -273,7 +273,7 @@ def _start(host: Installation, config: NodeConfig) -> None:
     if host.record.etcd_program:
         config = own_etcd.start(host, config)
     if host.record.has_node:
-        with progress("starting the node, which takes its memory"):
+        with progress("starting the node and allocating its memory"):
             services.start_node(config)
 
 
@@ -311,9 +311,9 @@ async def _version_of(etcd: EtcdConfig) -> str:
 def _check_nodes(config: NodeConfig, view: View) -> None:
     if config.node_id in {*view.nodes, *view.restarting}:
         raise Failure(
-            f"a node named {config.node_id!r} runs or restarts in this cluster. If that was this "
-            f"host before it was installed anew, run `p2pkv forget {config.node_id}` on another "
-            f"host. Otherwise set {config_sources.variable_of('node_id')} to another name",
+            f"a node named {config.node_id!r} is running or restarting in this cluster. If that "
+            f"was this host before it was reinstalled, run `p2pkv forget {config.node_id}` on "
+            f"another host. Otherwise set {config_sources.variable_of('node_id')} to another name",
             USAGE,
         )
     for node, record in view.nodes.items():
@@ -364,14 +364,14 @@ def _await_first_bucket(config: NodeConfig) -> None:
                 return  # The first bucket is large, and is still arriving.
             if _copy_counts(config, view).is_busy_since(earlier):
                 say(
-                    "The other nodes are busy copying buckets, and have sent this one none yet. "
-                    "`p2pkv status` shows the progress."
+                    "The other nodes are busy copying buckets, and have not sent any to this node "
+                    "yet. `p2pkv status` shows the progress."
                 )
                 return
             raise Failure(
-                f"the other nodes have handed this one no bucket in {FIRST_BUCKET_S:.0f} s: open "
-                f"the TCP ports {_ports(config)} of {config.advertised} to them, or give another "
-                "--address",
+                f"this node received no bucket from the other nodes within {FIRST_BUCKET_S:.0f} "
+                f"s: open the TCP ports {_ports(config)} of {config.advertised} to them, or pass "
+                "another --address",
                 UNREACHABLE,
             )
         pause(POLL_S)

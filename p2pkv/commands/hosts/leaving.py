@@ -48,7 +48,7 @@ def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
     host = Installation.find(folders)
     if host is None:
         if not host_files.named_folder() and os.path.exists(host_files.SYSTEM / RECORD):
-            raise Failure("root has added this host to its cluster, so run this as root", USAGE)
+            raise Failure("this host was set up by root, so run this as root", USAGE)
         folders.refuse_other_installation()
         return None
     if not host.record.is_complete:
@@ -64,13 +64,13 @@ def leave(*, force: bool, limit_s: float = math.inf) -> str | None:
             elif host.record.has_node:
                 _drain_across_take_overs(host, config, limit_s)
         except (AuthorityUnavailable, ConfigError) as e:
-            remedy = "bring etcd back, or give --force, which loses this node's values"
+            remedy = "make etcd available again, or pass --force, which loses this node's values"
             raise Failure(f"{e}\nNothing was removed: {remedy}.", UNREACHABLE) from None
     elif host.record.is_leaving:
         services_of(host).interrupt_node()  # On SIGTERM the node would keep draining.
     remove(host, config)
     if config.disk_path:
-        say(f"The disk tier stays; `p2pkv disk forget {' '.join(config.disk_path)}` empties it.")
+        say(f"The disk tier was kept; `p2pkv disk forget {' '.join(config.disk_path)}` empties it.")
     return config.cluster
 
 
@@ -85,7 +85,7 @@ def _refuse_unless_last(host: Installation, config: NodeConfig) -> None:
     if others:
         raise Failure(
             f"this host runs the cluster's etcd, which {', '.join(sorted(others))} still need: "
-            "run `p2pkv init --take-over` on one of them first, or give --force"
+            "run `p2pkv init --take-over` on one of them first, or pass --force"
         )
 
 
@@ -126,10 +126,14 @@ def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
         if time.monotonic() > deadline:
             if not has_limit:
                 raise Failure(
-                    f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and goes on "
-                    "draining: see `p2pkv status` and run this again, with --limit to give some up"
+                    f"{node} still holds buckets after {config.drain_timeout_s:.0f} s, and is "
+                    "still draining: see `p2pkv status` and run this again, with --limit to drop "
+                    "what does not move in time"
                 )
-            say(f"The limit has passed: {node} gives up {counted(buckets, 'bucket', 'buckets')}.")
+            say(
+                f"The time limit has expired: {node} drops the values of "
+                f"{counted(buckets, 'bucket', 'buckets')}."
+            )
             services_of(host).interrupt_node()
             return
         pause(POLL_S)
@@ -153,8 +157,8 @@ def _can_drain(view: View, node: NodeId) -> bool:
         return True
     if (takers or set(view.restarting) - {node}) and any(held(view, node)):
         raise Failure(
-            f"{node} holds buckets, but it or all other nodes are stopped: start them and "
-            "run this again, or give --force to lose its values"
+            f"{node} holds buckets, but it or all other nodes are stopped: start them and run "
+            "this again, or pass --force to discard its values"
         )
     return False
 

@@ -41,14 +41,14 @@ ETCD_START_S = 120.0
 """A new etcd may take this long from opening its port to its first response."""
 FILL_S = 120.0
 """How long a command waits for the nodes to restore the cluster metadata into an empty etcd."""
-IF_DAMAGED = "If etcd's data are damaged, `p2pkv init --take-over` here rebuilds them."
+IF_DAMAGED = "If etcd's data is damaged, `p2pkv init --take-over` here rebuilds it."
 
 
 def find_program(alternative: str = "") -> str:
     """Returns the path of an etcd that is fit for production. Raises Failure."""
     remedy = (
         "Install one from github.com/etcd-io/etcd/releases, or with `apt-get install etcd-server` "
-        f"(Debian 12 or later). Put it on PATH, or its path into {ENVIRONMENT}. {alternative}"
+        f"(Debian 12 or later). Put it on PATH, or set {ENVIRONMENT} to its path. {alternative}"
     ).rstrip()
     try:
         program = find_etcd()
@@ -59,7 +59,7 @@ def find_program(alternative: str = "") -> str:
     if not is_sound(program):
         raise Failure(
             f"{program} does not run, is older than 3.4, or is one of 3.5.0 to 3.5.2, which can "
-            f"corrupt their data (the extra `etcd` has such a one). {remedy}",
+            f"corrupt their data (the extra `etcd` installs such a version). {remedy}",
             USAGE,
         )
     return os.path.abspath(program)
@@ -142,7 +142,7 @@ def start(host: Installation, config: NodeConfig, *, advises: bool = True) -> No
     require_etcd_access(host, program)
     if program != former:
         services.require_room(ETCD_ACCOUNT)
-        say(f"Changing etcd's program to {program}.")
+        say(f"Changing the etcd binary to {program}.")
         services.change_etcd(program)
     with progress("starting etcd"):
         config = _follow_the_host(host, config)
@@ -152,7 +152,7 @@ def start(host: Installation, config: NodeConfig, *, advises: bool = True) -> No
             if program != former and has_former:
                 services.change_etcd(former)
                 _run(host, config)
-                say(f"{former} runs again.")
+                say(f"Rolled back to {former}.")
             elif advises and had_data and isinstance(e, Failure):
                 raise Failure(f"{e}\n{IF_DAMAGED}", e.code) from None
             raise
@@ -237,12 +237,12 @@ def read_filled(host: Installation, config: NodeConfig) -> View:
     view = read_cluster(config)
     if _is_filled(view) or not services_of(host).is_running(NODE):
         return view
-    with progress("waiting for the nodes to fill etcd"):
+    with progress("waiting for the nodes to restore etcd's data"):
         view = await_view(config, FILL_S, _is_filled)
     if not _is_filled(view):
         raise Failure(
-            f"the nodes are still filling etcd after {FILL_S:.0f} s: see `p2pkv status`, and run "
-            "this again",
+            f"the nodes are still restoring etcd's data after {FILL_S:.0f} s: see `p2pkv status`, "
+            "and run this again",
             UNREACHABLE,
         )
     return view

@@ -24,8 +24,8 @@ def require_memory(config: NodeConfig) -> None:
     if needed > free:
         raise Failure(
             f"the node and its index need {size(needed)}, but {SHM_DIRECTORY} has {size(free)} "
-            f"free: lower --memory, or enlarge it with `mount -o remount,size=SIZE {SHM_DIRECTORY}`"
-            " and in /etc/fstab (a container gets more by --shm-size)",
+            "free: lower --memory, or enlarge it with `mount -o remount,size=SIZE "
+            f"{SHM_DIRECTORY}` and in /etc/fstab (in a container, raise --shm-size)",
             USAGE,
         )
 
@@ -49,7 +49,7 @@ def trial_in_the_way(host: Installation, config: NodeConfig) -> str:
             if local_state.endpoints(cluster, environ):
                 option = "" if cluster == DEFAULT_CLUSTER else f" --cluster {cluster}"
                 return (
-                    "a trial from `p2pkv up` runs on this host, and engines would use it in place "
-                    f"of this cluster: run `p2pkv down{option}`{as_whom} first"
+                    "a trial cluster from `p2pkv up` is running on this host, and engines would "
+                    f"use it in place of this cluster: run `p2pkv down{option}`{as_whom} first"
                 )
     return ""

@@ -92,7 +92,7 @@ class SystemdServices:
         if former not in ("", on_this_host):
             write_secret(str(drop_in), on_this_host)
             if _OUR_NODE_COMMAND.findall(former) != _OUR_NODE_COMMAND.findall(on_this_host):
-                say(f"From its next start on, the node runs with {sys.executable}.")
+                say(f"The node will use {sys.executable} after its next restart.")
         if unit.exists() and hashlib.sha256(unit.read_bytes()).hexdigest() in units.FORMER_NODES:
             unit.write_text(units.NODE)
         files = {
@@ -267,7 +267,7 @@ class BackgroundServices:
         if disk.f_blocks and free < LOG_ROOM_BYTES:  # Some file systems report no size.
             raise Failure(
                 f"the disk of {self._folder} has {size(free)} free, but a start needs "
-                f"{size(LOG_ROOM_BYTES)} for its log: make room, and run this again"
+                f"{size(LOG_ROOM_BYTES)} for its log: free some space, and run this again"
             )
         check_writable(str(self._folder / f"{NODE}.json"))
 

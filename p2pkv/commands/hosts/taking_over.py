@@ -49,21 +49,22 @@ RECORDS_S = 60.0
 """The nodes have this long to switch to the new etcd, and as long again to restore its data."""
 
 _ABSENT = """\
-These nodes do not answer, and are declared dead: {nodes}.
+These nodes are not responding, and are declared dead: {nodes}.
 Values that only they hold are lost. The other nodes keep their write-once values, so such a value
 can return if only a dead node saw it deleted. Other values are dropped from buckets that had a copy
-on a dead node, or were fenced for long. A host with the former etcd that is only cut off
-serves outdated values to its own clients, until it reaches another host."""
+on a dead node, or were fenced for long. If the old etcd's host is only partitioned, it
+serves stale values to its own clients until it reaches another host."""
 _FROM_NOTES = """\
-No node answers, so the cluster starts again from this host's notes, with its tenants and its number
-of copies. Disks keep only their write-once values. Such a value, or a tenant's key, can return if
-only absent hosts saw it removed."""
+No node responds, so the cluster is recreated from this host's copy of the metadata, with its
+tenants and replication factor. Disks keep only their write-once values. Such a value, or a
+tenant's key, can reappear if only absent hosts saw it removed."""
 _WITHOUT_NOTES = """\
-No node answers, and this host has no notes of the cluster, although another may. From here, the
-cluster will start empty and without tenants, and each disk tier will need `p2pkv disk forget`."""
+No node responds, and this host has no copy of the cluster's metadata, although another host may.
+If you continue here, the cluster will start empty and without tenants, and each disk tier will
+need `p2pkv disk forget`."""
 _IF_THEY_RETURN = """\
-A node that starts again brings back the write-once values on its disk. Under systemd it does so by
-itself; otherwise run `p2pkv init` on its host."""
+A node that restarts recovers the write-once values on its disk. Under systemd it restarts
+automatically; otherwise run `p2pkv init` on its host."""
 
 
 class RollCall(NamedTuple):
@@ -82,8 +83,8 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
     """
     if not can_move(config.etcd):
         raise Failure(
-            f"--take-over: this cluster uses your own etcd, {','.join(config.etcd.endpoints)}. "
-            "Repair that one; if it has lost its data, the running nodes fill it again",
+            f"--take-over: this cluster uses an external etcd, {','.join(config.etcd.endpoints)}. "
+            "Repair that one; if it has lost its data, the running nodes restore it",
             USAGE,
         )
     is_new = not _has_working_etcd(host, config)
@@ -96,13 +97,13 @@ def take_over(host: Installation, config: NodeConfig, *, others_are_off: bool) -
     asyncio.run(TermExchange(config).leave_in_etcd(term, term))
     if term.founders and not _has_all_records(_await(host, config, RECORDS_S, _has_all_records)):
         raise Failure(
-            f"the nodes have not filled the new etcd in {RECORDS_S:.0f} s: open {term.url} to "
-            "them, and run this again",
+            f"the nodes did not restore the metadata to the new etcd within {RECORDS_S:.0f} s: "
+            f"open {term.url} to them, and run this again",
             UNREACHABLE,
         )
     if host.record.has_node and config.node_id not in term.founders:
         host.grant_access()
-        with progress("starting the node, which takes its memory"):
+        with progress("starting the node and allocating its memory"):
             services_of(host).start_node(config)
     if not is_new:
         refill(host, config, others_are_off=others_are_off)
@@ -161,7 +162,7 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     with_etcd = msgspec.structs.replace(host.record, etcd_program=program)
     require_access(Installation(host.folders, with_etcd))
     descriptors.raise_limit()  # Each queried node needs several descriptors.
-    with progress("asking the nodes"):
+    with progress("querying the nodes"):
         roll = _call_the_roll(host, config, exchange, others_are_off)
     has_notes = LocalCopy.read(config).records is not None
     starts_empty = not (roll.present or has_notes)
@@ -176,7 +177,7 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     own_etcd.remove(host)
     url = own_etcd.new_url(config, set())
     term = roll.term.taken_over(secrets.token_hex(8), url, roll.present, roll.voters)
-    with progress("telling the nodes"):
+    with progress("notifying the nodes"):
         _notify_founders(exchange, term)
     exchange.files.note_term(term)
     if starts_empty:  # Clear the saved voters, since a node listed there creates no new cluster.
@@ -216,14 +217,15 @@ def _call_the_roll(
     if LocalCopy.read(config).conflicts_with(view) and (foreign := present.keys() & view.nodes):
         raise Failure(
             "nothing was changed, because these nodes run in a different cluster than this host "
-            f"was in, and would fill the new etcd with it: {', '.join(sorted(foreign))}. Stop them "
-            "first",
+            "was in, and would restore its metadata to the new etcd: "
+            f"{', '.join(sorted(foreign))}. Stop them first",
             USAGE,
         )
     if not others_are_off and (living := _living(config, view) - present.keys()):
         raise Failure(
-            f"nothing was changed, because {', '.join(sorted(living))} did not answer, although "
-            "etcd has them as running or restarting: wait for them, or give --yes if they are off",
+            f"nothing was changed, because {', '.join(sorted(living))} did not respond, although "
+            "etcd lists them as running or restarting: wait for them, or pass --yes if they are "
+            "off",
             USAGE,
         )
     voters = set[str]().union(
@@ -239,16 +241,16 @@ def _require_fit(config: NodeConfig, place: str, report: TermReport | str, is_to
     elif not report.trouble:
         why = ""
     elif report.node == config.node_id:
-        why = f"{report.trouble}. Mend that, or take over on another host"
+        why = f"{report.trouble}. Fix that, or take over on another host"
     elif not is_told:
-        why = f"{report.trouble}. Mend that, or give --yes"
+        why = f"{report.trouble}. Fix that, or pass --yes"
     else:
         # The node follows the new etcd anyway. After a restart it queries its peers, like a node
         # that was absent.
         why = ""
         say(
-            f"p2pkv: warning: {report.node} {report.trouble}. Until that is mended, commands on "
-            "its host do not find the new etcd."
+            f"p2pkv: warning: {report.node} {report.trouble}. Until that is fixed, commands on "
+            "its host cannot find the new etcd."
         )
     if why:
         raise Failure(f"nothing was changed, because the node at {place} {why}", USAGE)
@@ -275,9 +277,9 @@ def _require_consent_to_start_empty(
     --yes does not count as consent, because it confirms only that the other hosts are powered off.
     """
     why = (
-        f"no node answers, and {exchange.files.folder / RECORDS_FILE} is missing or damaged, so a "
-        "take-over here would lose the tenants and the disk tiers. Run it on the host of another "
-        f"node: {', '.join(sorted(others))}"
+        f"no node responds, and {exchange.files.folder / RECORDS_FILE} is missing or damaged, so "
+        "a take-over here would lose the tenants and the disk tiers. Run it on the host of "
+        f"another node: {', '.join(sorted(others))}"
     )
     if has_yes or not sys.stdin.isatty():
         raise Failure(
@@ -300,12 +302,15 @@ def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> N
     if not (asks or others_are_off or is_majority(roll.present.keys(), roll.voters)):
         raise Failure(
             f"nothing was changed, because only {len(roll.present)} of "
-            f"{len(roll.present) + len(absent)} nodes answer, and {', '.join(sorted(absent))} may "
-            "only be cut off. If they are stopped or off, run this again with --yes",
+            f"{len(roll.present) + len(absent)} nodes respond, and {', '.join(sorted(absent))} "
+            "may only be partitioned. If they are stopped or powered off, run this again with "
+            "--yes",
             USAGE,
         )
     say(warning)
-    if asks and not typer.confirm("Are the absent nodes stopped, or their hosts off?", err=True):
+    if asks and not typer.confirm(
+        "Are the absent nodes stopped, or their hosts powered off?", err=True
+    ):
         raise Failure("nothing was changed")
 
 
@@ -324,7 +329,7 @@ def _notify_founders(exchange: TermExchange, term: Term) -> None:
                 left.pop(report.node, None)
         if left and time.monotonic() > deadline:
             raise Failure(
-                f"{', '.join(sorted(left))} stopped answering, and the others have no etcd until "
+                f"{', '.join(sorted(left))} stopped responding, and the others have no etcd until "
                 "you run this again",
                 UNREACHABLE,
             )
@@ -349,7 +354,7 @@ def _await(
         _require_winning(host, config)
         return is_wanted(view)
 
-    with progress("waiting for the nodes to fill etcd, and to serve all buckets"):
+    with progress("waiting for the nodes to restore etcd's data and serve all buckets"):
         return own_etcd.await_view(config, timeout_s, is_over)
 
 
@@ -361,8 +366,9 @@ def _settle(host: Installation, config: NodeConfig) -> View:
     view = _await(host, config, config.reset_after_s + RECORDS_S, _is_settled)
     if not _is_settled(view):
         raise Failure(
-            "etcd runs here, but some buckets still wait for their nodes: see that all hosts reach "
-            f"{config.etcd.endpoints[0]}, or run `p2pkv init --take-over --yes` if some are off",
+            "etcd runs here, but some buckets still wait for their nodes: check that all hosts "
+            f"can reach {config.etcd.endpoints[0]}, or run `p2pkv init --take-over --yes` if some "
+            "are off",
             UNREACHABLE,
         )
     return view

@@ -19,7 +19,7 @@ from p2pkv.etcd.terms import Term
 HEADER = b"p2pkv-ticket-1:"
 _BYTES_MAX = 1 << 20
 _CHECKSUM_BYTES = hashlib.sha256().digest_size
-_COPY_AGAIN = "copy it again from a host of the cluster, where `p2pkv init` says where it lies"
+_COPY_AGAIN = "copy it again from a host of the cluster, where `p2pkv init` prints its path"
 OF_THE_CLUSTER = (
     "cluster",
     "bucket_count",
@@ -55,7 +55,11 @@ class JoinTicket(msgspec.Struct, frozen=True):
 def read_ticket(path: str) -> JoinTicket:
     """Reads a ticket from a file, or from stdin if ``path`` is "-". Raises Failure."""
     if HEADER.decode() in path:
-        raise Failure("give the ticket's file, or - for stdin: all users see a command line", USAGE)
+        raise Failure(
+            "pass the ticket's path, or - for stdin, because command lines are visible to all "
+            "users",
+            USAGE,
+        )
     if path == "-":
         return decode(sys.stdin.buffer.read(_BYTES_MAX), "stdin")
     try:

@@ -7,4 +7,4 @@ within 60 on-host host1 test ! -e "/proc/$pid"
 within 180 says ^1 restarts_on host1
 within 180 all_ready
 echo "   the next node was ready after $((SECONDS - began)) s"
-within 60 says 'come back without the values' kubectl exec daemonset/p2pkv -- p2pkv status
+within 60 says 'lost its in-memory values' kubectl exec daemonset/p2pkv -- p2pkv status

@@ -16,9 +16,9 @@ for step in add require; do
     # A change of a pod makes the kubelet update its files now, instead of within two minutes.
     kubectl annotate pods --all --overwrite step=$step >/dev/null
     for pod in client $(kubectl get pods -l $nodes -o name); do within 300 has_the_file "$pod"; done
-    [[ $step = require ]] || within 120 says 'half done' in_client p2pkv status
+    [[ $step = require ]] || within 120 says 'rotation is unfinished' in_client p2pkv status
 done
-within 120 not says 'half done' in_client p2pkv status
+within 120 not says 'rotation is unfinished' in_client p2pkv status
 stop_traffic
 expect "values" "$(values count 100)" = 100
 expect "restarts" $(($(restarts_on host1) + $(restarts_on host2))) = 0

@@ -17,7 +17,7 @@ on cp /src/deploy/systemd/p2pkv.service /etc/systemd/system/
 on systemctl daemon-reload
 on systemctl restart p2pkv
 has_all_values "with more memory and a disk"
-refused 'disk_path.*former settings' in_shell P2PKV_DISK_PATH=/usr/share p2pkv init
+refused 'disk_path.*previous settings' in_shell P2PKV_DISK_PATH=/usr/share p2pkv init
 has_all_values "after a bad change"
 
 on useradd --create-home ubuntu

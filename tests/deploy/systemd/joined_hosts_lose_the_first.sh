@@ -9,7 +9,7 @@ values fill 100
 nodes=$(for host in host2 host3; do property MainPID; done)
 power-off host1
 host=host2
-refused 'give --force' p2pkv leave
+refused 'pass --force' p2pkv leave
 p2pkv init --take-over >/dev/null
 expect "values" "$(host=host3 values count 100)" = 100
 [[ $(for host in host2 host3; do property MainPID; done) == "$nodes" ]] || fail "a node has restarted"

@@ -11,7 +11,7 @@ host=host2
 here=$(keys_here 100 | wc -w)
 node=$(property MainPID)
 power-off host1
-refused 'only 1 of 2 nodes answer' p2pkv init --take-over  # By its end, the node is fenced.
+refused 'only 1 of 2 nodes respond' p2pkv init --take-over  # By its end, the node is fenced.
 p2pkv init --take-over --yes >/dev/null
 expect "values of the second host" "$(values count 100)" = "$here"
 expect "its node" "$(property MainPID)" = "$node"

@@ -4,7 +4,7 @@ source tests/deploy/in_systemd.sh
 source tests/deploy/joined_hosts.sh
 on_each_host add_user
 on sh -c 'printf "#!/bin/sh\necho etcd Version: 3.5.1\n" >/opt/old-etcd; chmod +x /opt/old-etcd'
-refused 'give --user' p2pkv init --memory 256MiB
+refused 'pass --user' p2pkv init --memory 256MiB
 refused 'remount' init --memory 1TiB
 refused 'can corrupt.*apt-get install' in_shell P2PKV_ETCD=/opt/old-etcd p2pkv init --memory 256MiB
 refused 'did not start.*disk_path' in_shell P2PKV_DISK_PATH=/usr/share P2PKV_DISK_LIMIT=512MiB \

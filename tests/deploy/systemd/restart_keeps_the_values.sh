@@ -4,7 +4,7 @@ source tests/deploy/in_systemd.sh
 mib_of() { echo $(($(property MemoryCurrent "$1") >> 20)); }
 install
 values fill 1200
-if says 'available to the memory of nodes' in_client p2pkv doctor; then
+if says 'available for shared memory' in_client p2pkv doctor; then
     on grep -q 'ShmemPmdMapped: *[1-9]' "/proc/$(property MainPID)/smaps_rollup" || fail "no huge pages"
 fi
 on systemctl restart p2pkv

@@ -44,7 +44,7 @@ def main(dead):
             print(f"waiting: {error}", flush=True)
         time.sleep(1)
     else:
-        sys.exit("the nodes have not written their records back; ask `p2pkv status` why")
+        sys.exit("the nodes have not restored etcd's data; see `p2pkv status` for the cause")
     for node in sorted(dead):
         why = "no bucket waits for it" if node in view.boots else "the cluster had no such node"
         print(f"{node} was not forgotten, because {why}")

@@ -22,7 +22,7 @@ available. It refuses the upgrade if several nodes run without being ready.
 {{- end }}
 {{- end }}
 {{- if gt (len $unready) 1 }}
-{{- fail (printf "the nodes on %s run but are not ready, so Kubernetes would stop them together. Wait, or fix what `p2pkv status` names. If only this upgrade can mend it, first stop them by `kubectl label node HOST p2pkv/drain=`" (join ", " $unready)) }}
+{{- fail (printf "the nodes on %s run but are not ready, so Kubernetes would stop them together. Wait, or fix what `p2pkv status` reports. If only this upgrade can fix it, first stop them with `kubectl label node HOST p2pkv/drain=`" (join ", " $unready)) }}
 {{- end }}
 {{- $seconds }}
 {{- end }}
@@ -111,7 +111,7 @@ Refuses to leave chart 0.4 other than by these steps, in which the nodes never s
 {{- $claims = append $claims .metadata.name }}
 {{- end }}
 {{- if and $claims (not (has (printf "%s-%s-0" $data $name) $claims)) }}
-{{- fail (printf "etcd would start empty, without the tenants and disks that the claims %s know of. Install the chart's version, etcd.members and etcd.volume that made them, or delete them" (join ", " $claims)) }}
+{{- fail (printf "etcd would start empty, without the tenants and disks recorded in the volume claims %s. Install the chart's version, etcd.members and etcd.volume that created them, or delete them" (join ", " $claims)) }}
 {{- end }}
 {{- end }}
 {{- end }}

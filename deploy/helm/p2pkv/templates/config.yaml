@@ -13,7 +13,7 @@
 {{- $node := dict "memory_limit_bytes" (print .Values.memoryGiB "GiB") "drain_timeout_s" (include "p2pkv.drainSeconds" .) }}
 {{- if include "p2pkv.ownEtcd" . }}
 {{- if or .Values.etcd.tlsSecret .Values.etcd.userSecret (hasKey $config "etcd.password") }}
-{{- fail "etcd.tlsSecret, etcd.userSecret and config.etcd.password are for an etcd of your own: set etcd.endpoints, or remove them" }}
+{{- fail "etcd.tlsSecret, etcd.userSecret and config.etcd.password are for an external etcd: set etcd.endpoints, or remove them" }}
 {{- end }}
 {{- $_ := set $client "seeds" (printf "tcp://%s-nodes.%s.svc:%s" (include "p2pkv.shortName" .) .Release.Namespace (include "p2pkv.controlPort" .)) }}
 {{- $_ := set $node "etcd.endpoints" (include "p2pkv.etcdEndpoints" .) }}
@@ -45,7 +45,7 @@
 {{- end }}
 {{- $zones := .Values.zone | default dict }}
 {{- if gt (len (compact (list $config.zone $zones.byHost $zones.fromPodLabel))) 1 }}
-{{- fail "config.zone, zone.byHost and zone.fromPodLabel: give only one of them" }}
+{{- fail "config.zone, zone.byHost and zone.fromPodLabel: set only one of them" }}
 {{- end }}
 {{- /* A node does not start if its min_in_sync is above its replication_factor. */}}
 {{- if gt (int $config.min_in_sync) 1 }}
