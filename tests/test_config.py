@@ -85,7 +85,7 @@ def test_names_in_the_environment_that_are_no_fields_are_reported(caplog: Any) -
     assert load(ClientConfig, SEEDS, None, environ) == build(ClientConfig, SEEDS)
     said = [record.getMessage() for record in caplog.records]
     assert len(said) == 3
-    assert "P2PKV_ETCD_ENDPOINT names no field" in said[0]
+    assert "P2PKV_ETCD_ENDPOINT matches no setting" in said[0]
     assert said[0].endswith("did you mean P2PKV_ETCD__ENDPOINTS?")
     assert said[2].endswith("did you mean P2PKV_CLUSTER?")
 
@@ -429,7 +429,7 @@ def test_switches(text: str, value: bool) -> None:
         ("lease_s", "1m30s", "a time, such as 5, 200ms or 2m"),
         ("hot_copies", "enabled", "true or false"),
         ("hard_pin_quota", "25%", "a number, such as 0.5"),
-        ("network_bytes_per_s", "10Gb/s", "bytes a second, such as 1.25GB/s"),
+        ("network_bytes_per_s", "10Gb/s", "bytes per second, such as 1.25GB/s"),
         ("reset_after_s", 10.0, "must be more than 10.0 s"),
         ("etcd.session_ttl_s", 1, "`int` >= 2"),
         ("etcd.session_ttl_s", 3601, "`int` <= 3600"),
@@ -528,7 +528,9 @@ def test_a_wildcard_needs_an_address_to_advertise(bind: str) -> None:
 
 @pytest.mark.parametrize("tree", [{}, {**SEEDS, "etcd": {"endpoints": ["http://a:1"]}}])
 def test_a_client_needs_either_seeds_or_etcd(tree: Any) -> None:
-    with pytest.raises(ConfigError, match=r"seeds = .*: must be either seeds or etcd_endpoints"):
+    with pytest.raises(
+        ConfigError, match=r"seeds = .*: must be exactly one of seeds and etcd_endpoints"
+    ):
         build(ClientConfig, tree)
 
 

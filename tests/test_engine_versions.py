@@ -154,7 +154,7 @@ def test_doctor_does_not_wait_for_files_that_do_not_come(
     monkeypatch.setattr(engine_checks, "READ_TIMEOUT_S", 0.01)
     monkeypatch.setattr(engine_checks, "verdict", lambda engine: ended.wait(FOREVER_S))
     try:
-        assert doctors_check().found == "the files of vLLM were not read in 0.01 s"
+        assert doctors_check().found == "the files of vLLM could not be read within 0.01 s"
     finally:
         ended.set()
 

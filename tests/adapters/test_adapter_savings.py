@@ -52,8 +52,6 @@ def test_the_log_tells_of_the_first_load_and_then_once_a_minute(savings, caplog)
         savings.spent(2.75)
         savings.loaded(1, 0.001, 2 * REPORT_NS)
     unknown, saved, busy = caplog.messages
-    assert (
-        "1,000 prompt tokens were loaded instead of computed; the time that this saved" in unknown
-    )
+    assert "1,000 prompt tokens were loaded instead of computed (no estimate of the time" in unknown
     assert "3,000 prompt tokens were loaded instead of computed, which saved about 3 s" in saved
     assert "which saved about 3 s of prefill" in busy, "lookups run beside the engine's steps"

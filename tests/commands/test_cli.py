@@ -175,7 +175,10 @@ def test_help_does_not_import_what_is_slow() -> None:
         (["scan", "--values"], ["--values", "needs --json"]),
         (["get", "k", "--timeout", "0"], ["timeout_s", "'0'", "> 0"]),
         (["get", "k", "--path", "pigeon"], ["path", "'pigeon'", "auto|tcp|zmq"]),
-        (["get", "k", "--etcd-endpoints", NOBODY, "--seeds", "tcp://a:1"], ["seeds", "not both"]),
+        (
+            ["get", "k", "--etcd-endpoints", NOBODY, "--seeds", "tcp://a:1"],
+            ["seeds", "exactly one of"],
+        ),
         (["ring", "show", "--seeds", "tcp://127.0.0.1:1"], ["needs etcd", "--etcd-endpoints"]),
         (["bench", "--workloads", "dance"], ["workload", "'dance'", "must be one of"]),
         (["bench", "--clients", "1,x"], ["clients", "'x'", "from 1 to 256"]),
@@ -210,7 +213,7 @@ def test_up_refuses_an_etcd_that_is_no_program_and_warns_of_seeds(named: str) ->
     command = Command("up", "--nodes=1", "--memory=8m", environ=environ)
     assert command.end() == 2
     assert command.said("must be an executable file; a running etcd is named by `p2pkv up --etcd`")
-    assert command.said("(from P2PKV_SEEDS) leads clients there")
+    assert command.said("(from P2PKV_SEEDS) directs clients elsewhere")
     assert not command.said("hunter2")
 
 
@@ -411,7 +414,7 @@ def test_status_says_what_to_do_about_buckets_without_a_copy() -> None:
 def test_status_names_the_links_that_are_broken() -> None:
     view = a_view()
     view.links[NodeId("b")] = LinkReport(boot=1, unheard=((Member.parse("a@2"), 1),))
-    assert "a and b do not reach each other" in [
+    assert "a and b cannot reach each other" in [
         f.message for f in findings(Observation("c", view, {}))
     ]
 
@@ -429,10 +432,10 @@ def test_ring_parts_tell_what_arrives_and_leaves() -> None:
         ("3.6.14", ""),
         ("3.7.0", ""),
         ("3.6.13", "3.6.14 or later is recommended"),
-        ("3.4.23", "answer a read from the past"),
+        ("3.4.23", "return stale reads"),
         ("3.5.1", "corrupt"),
         ("3.5.28", "3.6.14"),
-        ("unknown", "not known here"),
+        ("unknown", "unrecognized etcd version"),
     ],
 )
 def test_doctor_has_advice_on_the_version_of_etcd(version: str, word: str) -> None:
@@ -599,7 +602,7 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
     try:
         second = invoke(*arguments)
         assert second.exit_code == 1
-        assert "runs here already" in second.stderr
+        assert "is already running here" in second.stderr
         assert invoke("put", "a", "1", "--ttl=5m").exit_code == 0  # finds the cluster by itself
         assert invoke("get", "a").stdout == "1"
     finally:
@@ -632,7 +635,7 @@ def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
         assert "is in use by another `p2pkv up`" in other.line()["message"]
     finally:
         assert invoke("down", f"--cluster={name}").exit_code == 0
-    assert first.said("on_stop = 'keep' (from P2PKV_ON_STOP) is not taken")
+    assert first.said("on_stop = 'keep' (from P2PKV_ON_STOP) is ignored")
     assert not list(Path("/dev/shm").glob(f"*{name}*"))
     assert all((drive / node / "p2pkv.json").exists() for drive in drives for node in ("n1", "n2"))
 
@@ -683,7 +686,7 @@ def test_a_node_that_dies_is_reported_with_its_log() -> None:
     command = up("--nodes", "2")
     pids = pids_of(command.line())
     os.kill(pids["n2"], signal.SIGKILL)
-    wait_for(lambda: command.said("node n2 has ended (signal SIGKILL)"))
+    wait_for(lambda: command.said("node n2 exited (signal SIGKILL)"))
     wait_for(lambda: command.said("n2@1 serves at"))
     assert not command.said('{"event"')
     assert not gone(pids["n1"])
@@ -700,7 +703,7 @@ def test_nodes_are_named_for_ps_and_end_with_the_process_that_forked_them() -> N
     assert " ".join(node.cmdline()).strip() == "p2pkv node n2"
     os.kill(node.ppid(), signal.SIGKILL)
     assert command.end() == 1
-    assert command.said("node n1 has ended (signal SIGKILL)")
+    assert command.said("node n1 exited (signal SIGKILL)")
     wait_for(lambda: all(gone(pid) for pid in pids.values()))
 
 
@@ -710,7 +713,7 @@ def test_an_etcd_that_dies_is_reported_and_nodes_go_on() -> None:
     ready = command.line()
     pids = pids_of(ready)
     os.kill(pids["etcd"], signal.SIGKILL)
-    wait_for(lambda: command.said("etcd has ended"))
+    wait_for(lambda: command.said("etcd exited"))
     result = invoke("status", "--json")
     said = json.loads(result.stdout)
     assert (result.exit_code, said["error"]) == (4, "AuthorityUnavailable")
@@ -739,7 +742,7 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
         sockets = psutil.Process(pids[name]).net_connections()
         listening = {s.laddr.port for s in sockets if s.status == psutil.CONN_LISTEN}
         assert listening == {*range(first, first + 5)}
-    assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is not taken")
+    assert command.said("node_id = 'x' (from P2PKV_NODE_ID) is ignored")
     third = Command("node", "--http-address=off", environ=environ)
     assert third.end() == 2
     assert third.said(f"already in use: correct control_port = 17400 (from {file})")
@@ -988,8 +991,10 @@ def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdClu
     assert first.end(signal.SIGTERM) == 1
     second.process.send_signal(signal.SIGCONT)
     assert invoke("forget", "a", "--yes", *where).exit_code == 0
-    wait_for(lambda: second.said("buckets start again empty: their values were lost with a@1"))
-    wait_for(lambda: "5 buckets have restarted since" in invoke("status", *where).stdout)
+    wait_for(lambda: second.said("buckets were reset to empty: the values on a@1 were lost"))
+    wait_for(
+        lambda: "5 buckets have been reset or reopened since" in invoke("status", *where).stdout
+    )
     assert second.end(signal.SIGINT) == 0
     assert invoke("status", *where).exit_code == 4
 

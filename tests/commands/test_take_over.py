@@ -153,7 +153,7 @@ def test_a_first_host_that_wakes_joins_and_serves_nothing_deleted(tmp_path):
             first.send(signal.SIGSTOP)
 
             before = heir.files()
-            assert "only 1 of 2 nodes answer" in heir.run("init", "--take-over", code=USAGE)
+            assert "only 1 of 2 nodes respond" in heir.run("init", "--take-over", code=USAGE)
             assert heir.files() == before
             killed = ("-c", KILLED_AFTER, "services.BackgroundServices.start_etcd")
             heir.run("init", "--take-over", "--yes", program=killed, code=-9)

@@ -104,8 +104,8 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         assert "exists already" in refused("add", "b", *new)
         assert "no tenant 'c'" in refused("remove", "c")
         assert "--out" in refused("add", "c")
-        assert "name another" in refused("add", "c", "--out", own)
-        assert "name another" in refused("key", "b", "--read-only-out", file)
+        assert "choose another path" in refused("add", "c", "--out", own)
+        assert "choose another path" in refused("key", "b", "--read-only-out", file)
         assert "needs the cluster's" in refused("set", "b", "--trusted", key=file)
         assert "requires its key" in refused("add", "c", *new, key="")
         assert "has another" in refused("add", "c", *new, key=key_file(tmp_path / "other", OTHER))
@@ -116,7 +116,7 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         run(cluster, "remove", "b")
         accept(cluster, OLD, None)
         strict = key_file(tmp_path / "strict", OLD)
-        assert "n0 admits peers without a key" in refused("add", "c", *new, key=strict)
+        assert "n0 accepts peers without a key" in refused("add", "c", *new, key=strict)
         accept(cluster, OLD)
 
     await asyncio.to_thread(try_all)
@@ -223,7 +223,7 @@ def test_files_and_running_clients_follow_the_nodes_to_other_addresses(warm_rest
             assert other.get("k") == b"v"
             cluster["n0"].terminate()
             start(cluster, "n0", bind="127.0.0.2")
-            assert "no node answers at" in invoke(cluster, "key", "team", "--out", file).stderr
+            assert "no node responds at" in invoke(cluster, "key", "team", "--out", file).stderr
             assert KeyFile(file).tenant.seeds == cluster.view().nodes["n0"].control
             assert kv.get("k") == other.get("k") == b"v"
 

@@ -17,6 +17,6 @@ def leave_alone(cluster: Cluster, name: str) -> None:
     def is_fenced() -> bool:
         # On a busy machine, the log may also tell of an earlier fence that has ended.
         log = cluster[name].log(sys.maxsize)
-        return log.rfind("is fenced") > log.rfind("serves again")
+        return log.rfind("is fenced") > log.rfind("is no longer fenced")
 
     cluster.wait(is_fenced, f"{name} is not fenced")

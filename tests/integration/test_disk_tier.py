@@ -236,10 +236,12 @@ def test_a_crash_is_logged_as_a_loss_only_if_the_disk_recovers_nothing(etcd, tmp
         outlast_buffers(kv)
         restart(cluster, "n0")
         cluster.wait(lambda: cluster["n0"].said("n0 recovered"), "the recovery is logged")
-        cluster.wait(lambda: cluster["n1"].said("n0 reopens"), "the peer logs the restart")
-        assert not any(node.said("again empty") for node in cluster)
+        cluster.wait(lambda: cluster["n1"].said("n0 reopened"), "the peer logs the restart")
+        assert not any(node.said("reset to empty") for node in cluster)
         restart(cluster, "n0", disk_path=(), disk_limit=0)
-        cluster.wait(lambda: cluster["n0"].said("were lost with n0@2"), "the loss is logged")
+        cluster.wait(
+            lambda: cluster["n0"].said("the values on n0@2 were lost"), "the loss is logged"
+        )
 
 
 def test_blocks_go_with_their_bucket(etcd, tmp_path):

@@ -252,10 +252,12 @@ def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, m
         cluster.wait(lambda: cluster["n0"].said("event=node_has_other_key"), "n0 knows why")
         assert not cluster["n0"].said("event=key_refused")
         for status in by_command, by_page:
-            cluster.wait(lambda ask=status: "another key" in str(ask()["events"]), "the event")
+            cluster.wait(
+                lambda ask=status: "different cluster key" in str(ask()["events"]), "the event"
+            )
             said = status()
             assert said["health"] == "error"
-            assert said["findings"][0]["message"] == "n1 runs, but has another key"
+            assert said["findings"][0]["message"] == "n1 is running with a different cluster key"
             assert said["nodes"][1]["state"] == "another key"
             assert "n1 died" not in str(said)
         assert not cluster["n0"].said("n1 died")

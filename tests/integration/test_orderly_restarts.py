@@ -59,7 +59,7 @@ def test_calls_wait_for_the_only_node_and_find_it_on_other_ports(
         shown = (
             CliRunner(env={"XDG_STATE_HOME": str(tmp_path)}).invoke(app, ["status", *where]).stdout
         )
-        assert "n0 is restarting, and is awaited for another" in shown
+        assert "n0 is restarting, and the cluster will wait for another" in shown
         assert "64 waiting for a restart" in shown
         assert "error" not in shown
 

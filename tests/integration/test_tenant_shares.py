@@ -82,7 +82,7 @@ def test_a_pin_beyond_the_share_is_blamed_on_the_tenant_and_not_on_a_node(cluste
         with pytest.raises(QuotaExceeded, match="this tenant's share"):
             quiet.put("pinned", bytes(3 * MIB // 2), hard_pin=True)
         text = get(urls(cluster)["n0"], "/status", Authorization=f"Bearer {NEW.token}")[1]
-        return "hard pins of the tenant quiet" in text
+        return "hard pins of tenant quiet" in text
 
     with client_of(cluster, "quiet") as quiet:
         cluster.wait(notes, "a note about the tenant")

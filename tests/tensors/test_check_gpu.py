@@ -163,9 +163,9 @@ def test_an_error_a_crash_and_a_hang_end_only_their_own_check(doctor):
     errors = failed(report)
     assert errors.keys() == {"raises", "crashes", "hangs"}
     assert errors["raises"]["error"].startswith("ZeroDivisionError")
-    assert errors["crashes"]["error"] == "its process has ended by signal 11"
+    assert errors["crashes"]["error"] == "its process exited on signal 11"
     assert "in string_at" in str(errors["crashes"]["log"])
-    assert errors["hangs"]["error"] == "it has not ended within 0.5 s"
+    assert errors["hangs"]["error"] == "it did not finish within 0.5 s"
     after = [row["each"] for row in report["rows"] if row["check"] == "after the fault"]
     assert after == [[{"gpu": 0}]] * 2
 
