@@ -114,12 +114,12 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a=LOST | {"stalled": 1}), ["error a cannot serve 1", "warning etcd has not resp"]),
         (seen(a=HUNGRY, b=HUNGRY), ["warning /dev/shm on h is 60 B too small for a and b"]),
         (seen(a=HUNGRY, b=HUNGRY | {"shm_device": 2}), []),
-        (seen(a={"memory_missing_bytes": 5}), ["warning a gets 5 B less memory"]),
+        (seen(a={"memory_missing_bytes": 5}), ["warning a cannot allocate 5 B"]),
         (
             seen(a={"metadata_bytes": 9, "metadata_limit_bytes": 10}),
             ["warning a evicts values because its key metadata"],
         ),
-        (seen(a={"rates": {"refused_puts": 1}}), ["warning a refuses puts"]),
+        (seen(a={"rates": {"refused_puts": 1}}), ["warning a is rejecting puts"]),
         (
             seen(a={"rates": {"evictions": 1000, "out_of_order_evictions": 5}}),
             ["warning a evicts recent values"],

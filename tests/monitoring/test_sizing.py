@@ -62,7 +62,7 @@ def test_words(said, words):
 def test_nodes_count_by_their_traffic_and_the_silent_are_named():
     result = told(node(rising, 900), node(lambda f: 0, 300, "b"), NodeResponse(None))
     assert "(64.0 GiB) 60% instead of 30%" in result.message
-    assert "leaves out c" in result.message
+    assert "excludes c" in result.message
     assert result.enough_bytes == 64 << 30
 
 
