@@ -110,11 +110,13 @@ def verdict(engine: str, adapter: str = "") -> EngineVerdict:
     """
     supported, version, name = SUPPORTED[engine], version_of(engine), described(engine)
     if version is None:
-        return EngineVerdict(False, False, f"{name} may not fit: p2pkv supports {supported}")
+        return EngineVerdict(
+            False, False, f"{name} may be incompatible: p2pkv supports {supported}"
+        )
     if supported.includes(version):
-        return EngineVerdict(True, False, f"{name} fits")
+        return EngineVerdict(True, False, f"{name} is supported")
     if version < supported.oldest:
-        return EngineVerdict(False, True, f"{name} does not fit: p2pkv supports {supported}")
+        return EngineVerdict(False, True, f"{name} is not supported: p2pkv supports {supported}")
     newer = f"{name} is newer than the tested {supported}"
     adapters = [adapter] if adapter else RELIED_ON[engine]
     broken = []
@@ -123,7 +125,7 @@ def verdict(engine: str, adapter: str = "") -> EngineVerdict:
             broken.append(f"what {each} relies on ({_listed(found)})")
     if broken:
         return EngineVerdict(False, True, f"{newer}, and has changed {' and '.join(broken)}")
-    return EngineVerdict(False, False, f"{newer}, but has all that the adapter relies on")
+    return EngineVerdict(False, False, f"{newer}, but has everything that the adapter relies on")
 
 
 def changes_in(engine: str, adapter: str) -> tuple[str, ...]:
@@ -164,7 +166,7 @@ def importing(engine: str, adapter: str = "") -> Iterator[None]:
     if is_refused and not _may_try_untested():
         raise ConfigError(f"{text}: {way_out(engine)}")
     if not is_tested:
-        anyway = " all the same" if is_refused else ""
+        anyway = " anyway" if is_refused else ""
         _warn_once(f"{text}: this untested version is used{anyway}")
     try:
         yield

@@ -85,7 +85,7 @@ def test_a_native_module_is_taken_on_trust(check: Check, tmp_path: Path) -> None
         ("a", "@staticmethod\n def f(a)", ""),
         ("a=, ...", "def f(self, new, a)", ""),
         ("a=, ...", "def f(self, **keywords)", "does not take a"),
-        ("a, b", "def f(self, b, a)", "has b in the place of a"),
+        ("a, b", "def f(self, b, a)", "has b instead of a"),
         ("a, b", "def f(self, a)", "does not take b"),
         ("a, b=", "def f(self, a, c=1)", "does not take b"),
         ("a", "def f(self, a, *, new)", "needs new"),
@@ -167,7 +167,7 @@ def test_a_name_that_the_adapter_does_not_know_is_a_change(check: Check) -> None
     rule = ContainsOnly("engine.m", r"route\((\w+)", "Disk Tensor")
     assert check(rule, m="route(Disk)") == []
     assert check(rule, m="route(Net)") == ["engine.m has Net, which the adapter does not know"]
-    assert check(rule, m="") == ["engine.m no longer has Disk or its like"]
+    assert check(rule, m="") == ["engine.m no longer has Disk or an equivalent"]
 
 
 def test_the_classes_that_the_lists_name_are_the_adapters_own() -> None:

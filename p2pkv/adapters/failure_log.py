@@ -47,7 +47,7 @@ class FailureLog:
             if len(self._logged) >= KINDS_MAX:
                 self._logged.clear()
             self._logged[what, kind] = (now, 0)
-        again = f" (and {more} times more since this was told last)" if more else ""
+        again = f" (repeated {more} times since it was last logged)" if more else ""
         self._log.warning("%s: %s%s", what, text, again)
 
     def report_outcomes(self, what: str, outcomes: Sequence[Any]) -> None:
@@ -65,17 +65,19 @@ class FailureLog:
         self.report_outcomes(what, outcomes)
         if None in outcomes:
             self.report(
-                what, "gone", "it is not there any more: evicted, lost with its node, or late"
+                what, "gone", "the block was evicted, was lost with its node, or arrived too late"
             )
         for got, size in zip(outcomes, sizes, strict=True):
             if isinstance(got, int) and got != size:
-                remedy = "give engines with another dtype or layout another namespace"
-                self.report(what, "size", f"it has {got} bytes, not {size}: {remedy}")
+                remedy = "use a separate namespace for each dtype and layout"
+                self.report(what, "size", f"the value has {got} bytes, not {size}: {remedy}")
                 break
 
     def report_declined(self) -> None:
-        remedy = "cache.compute_bytes_per_s = 0 loads them all the same"
-        self.report("hits are computed", "slow", f"loading has been slower of late; {remedy}")
+        remedy = "set cache.compute_bytes_per_s = 0 to load every hit"
+        self.report(
+            "hits are computed", "slow", f"recent loads were slower than recomputing; {remedy}"
+        )
 
     def report_nonfinite(self, blocks: int) -> None:
         self.report("save", "nonfinite", finite.warning(blocks))

@@ -110,6 +110,6 @@ def warning(count: int) -> str:
     """Returns the log message for ``count`` blocks that were not saved."""
     return (
         f"{count} blocks were not saved because they hold NaNs or infinities, or follow such a "
-        "block. The engine's answers to those requests are probably wrong too: check this GPU, "
-        "and whether the model overflows in its number format"
+        "block. The engine's outputs for those requests are probably wrong too: check this GPU, "
+        "and whether the model overflows in its dtype"
     )

@@ -54,7 +54,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             raise ConfigError(f"{SECTION}: must be an object with p2pkv's options, not {kind}")
         for name in given:
             if name not in cls.__struct_fields__ and (place := _place_of(name)):
-                raise ConfigError(f"`{name}` is no option of an engine: set it {place}", name)
+                raise ConfigError(f"`{name}` is not an engine option: set it {place}", name)
         return build(cls, given)
 
     @classmethod
@@ -68,7 +68,9 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             if name == SECTION or name.endswith((".module_path", ".class_name")):
                 continue
             if name in ours or SECTION in name.lower() or config_sources.nearest(name, [SECTION]):
-                log.warning('`%s` is not looked at: options belong into "%s": {...}', name, SECTION)
+                log.warning(
+                    '`%s` is ignored: p2pkv\'s options belong in "%s": {...}', name, SECTION
+                )
         return options
 
     def warn_unused(self, names: Iterable[str], where: str) -> None:
@@ -102,7 +104,11 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         try:
             cache.connect(max(self.connect_timeout_s, CONNECT_MIN_S))
         except P2PKVError as e:
-            log.warning("%s is not reached, and all is a miss until it is: %s", described(where), e)
+            log.warning(
+                "%s is not reached; all lookups miss until it responds (run `p2pkv doctor`): %s",
+                described(where),
+                e,
+            )
         else:
             log.info("%s is reached", described(where))
         return cache

@@ -48,7 +48,7 @@ class Parameters(NamedTuple):
             return f"does not take {in_order[len(self.positional)]}"
         for name, there in zip(in_order, self.positional, strict=False):
             if name != there and name in self.names:
-                return f"has {there} in the place of {name}"
+                return f"has {there} instead of {name}"
         if not self.more_keywords and (unknown := [n for n in by_name if n not in self.names]):
             return f"does not take {', '.join(unknown)}"
         given = {*self.positional[: len(in_order)], *by_name, *self.optional}

@@ -167,7 +167,7 @@ class ContainsOnly(FitRule):
     def _changes(self, owner: Definition, sources: Sources, version: Version) -> Iterator[str]:
         found, known = re.findall(self.pattern, owner.text), self.known.split()
         if not found:
-            yield f"{self._title} no longer has {known[0]} or its like"
+            yield f"{self._title} no longer has {known[0]} or an equivalent"
         for name in found:
             if name not in known:
                 yield f"{self._title} has {name}, which the adapter does not know"

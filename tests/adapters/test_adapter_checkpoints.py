@@ -137,7 +137,7 @@ def test_a_damaged_file_is_named(tmp_path, content):
     "path", ["s3://bucket/model", "/no/such/folder", os.path.dirname(__file__)]
 )
 def test_a_place_without_weights_is_named(path):
-    with pytest.raises(UnknownWeights, match="is no folder with weights"):
+    with pytest.raises(UnknownWeights, match="is not a directory with weights"):
         digest(path)
 
 
@@ -166,7 +166,7 @@ def test_a_rollout_during_an_engines_start_is_noticed(tmp_path, rollout):
     while (tmp_path / "v2" / "..").stat().st_ctime_ns <= started:  # file times move in ticks
         os.utime(tmp_path)
     rollout(tmp_path)
-    with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+    with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
         digest(tmp_path / "model", unchanged_since_ns=started)
 
 

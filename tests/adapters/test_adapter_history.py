@@ -22,7 +22,7 @@ S = 1_000_000_000
             KeyNote(KeyOutcome.STORED, 0, generation=1),
             2,
             Reason.LOST,
-            "its bucket was started anew",
+            "its bucket was reset",
         ),
         (KeyNote(KeyOutcome.STORED, 0, generation=-1), 2, Reason.EVICTED, "evicted"),
         (KeyNote(KeyOutcome.STORED, 0, generation=2), -1, Reason.EVICTED, "evicted"),
@@ -123,14 +123,16 @@ def test_misses_of_peers_that_could_not_be_asked_are_told_apart() -> None:
 def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() -> None:
     hits = HitCounter(10)
     hits.resolved(None, 0, 4)
-    assert hits.report(1).startswith("found 0 of 4 blocks: the cluster answers")
+    assert hits.report(1).startswith("found 0 of 4 blocks: the cluster responded")
     hits.resolved(None, 0, 4)
     assert hits.report(2) == ""
     hits.resolved(None, 3, 1)
     assert hits.report(3) == "found 3 of 8 blocks"
     hits.resolved(None, 1, 5, 2)
     assert hits.report(REPORT_NS + 2) == ""
-    assert hits.report(REPORT_NS + 3) == "found 1 of 6 blocks; for 2 no node answered"
+    assert hits.report(REPORT_NS + 3) == (
+        "found 1 of 6 blocks; 2 missed because a node was unavailable or the lookup did not finish"
+    )
     assert hits.report(9 * REPORT_NS) == ""
 
 

@@ -129,7 +129,7 @@ def test_a_file_that_changes_while_it_is_read_has_no_digest(model, monkeypatch):
     file, read = model / "0.safetensors", os.preadv
     with monkeypatch.context() as patched:
         patched.setattr(os, "preadv", lambda *a: flip(file, 5000) or read(*a))
-        with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+        with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
             digest(file)
 
 
@@ -316,9 +316,9 @@ def test_a_loaded_file_that_changes_during_the_start_is_noticed(model, load, nam
     assert loaders.sample_of(module, source(model, since_ns=0))
     settle(file)
     flip(file, 5000)
-    with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+    with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
         loaders.files_of(module, pytest.fail)
-    with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+    with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
         loaders.sample_of(module, source(model))
 
 
@@ -335,7 +335,7 @@ def test_files_that_are_not_on_this_host_do_not_disturb_the_load(load):
 def test_without_the_loaders_list_all_files_and_the_folder_count(model):
     files = loaders.files_of(Module(), lambda: source(model, time.time_ns() + 10**9))
     assert files.checkpoint().digest() == digest(model)
-    with pytest.raises(UnknownWeights, match="has changed since the engine began to start"):
+    with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
         loaders.files_of(Module(), lambda: source(model, since_ns=0))
 
 

@@ -51,7 +51,7 @@ def test_options_beside_our_section_are_told(name: str, caplog: pytest.LogCaptur
     theirs = {"backend_name": "p2pkv", "interface_v1": 1, "plugin.p2pkv.class_name": "C"}
     Options.read_section({**theirs, "p2pkv": {}, name: "x"})
     (line,) = caplog.messages
-    assert line.startswith(f"p2pkv: `{name}` is not looked at")
+    assert line.startswith(f"p2pkv: `{name}` is ignored")
 
 
 def test_a_wrong_choice_is_told_with_the_right_ones() -> None:
@@ -69,7 +69,11 @@ def test_each_cause_of_a_failed_load_is_told(caplog: pytest.LogCaptureFixture) -
         [8, None, 3, Stalled("fenced"), None], [8] * 5
     )
     causes = [line.split(": ")[1] for line in caplog.messages]
-    assert causes == ["fenced", "it is not there any more", "it has 3 bytes, not 8"]
+    assert causes == [
+        "fenced",
+        "the block was evicted, was lost with its node, or arrived too late",
+        "the value has 3 bytes, not 8",
+    ]
 
 
 ENGINE = """

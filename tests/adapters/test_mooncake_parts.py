@@ -127,8 +127,8 @@ def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     read = options.read({**GOOD, "protocol": "rdma", "engine": None, "tenant": "t"})
     assert read == options.Options("h", 0, "default", ("", "m"))
-    assert "no effect here: protocol" in caplog.text
-    assert "`tenant` is unknown, and is not looked at: did you mean `tenant_id`?" in caplog.text
+    assert "have no effect: protocol" in caplog.text
+    assert "`tenant` is unknown and is ignored: did you mean `tenant_id`?" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_the_file_is_stronger_than_an_address_and_that_is_told(
     monkeypatch.setenv("P2PKV_CONFIG", str(tmp_path / "host.toml"))
     config = options.find(options.read({**GOOD, "metadata_server": "etcd://me:hunter2@other:2"}))
     assert config.seeds == ("tcp://file:1",)
-    assert "the address 'other:2' gives way to" in caplog.text
+    assert "ignoring the address 'other:2' and using" in caplog.text
     assert "hunter2" not in caplog.text
 
 
@@ -244,7 +244,7 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
     notices.report("get", "Unreachable", "no route")
     assert (
         caplog.records[-1].getMessage()
-        == "get: no route (and 4 times more since this was told last)"
+        == "get: no route (repeated 4 times since it was last logged)"
     )
 
 
@@ -285,7 +285,7 @@ def test_neighbouring_mappings_are_one_memory(span: tuple[int, int]) -> None:
 )
 def test_memory_that_cannot_be_read_is_refused(span: tuple[int, int]) -> None:
     """As the addresses are that a GPU's driver reserves."""
-    with pytest.raises(InvalidArgument, match="memory of a GPU cannot be registered"):
+    with pytest.raises(InvalidArgument, match="GPU memory cannot be registered"):
         check_mapped(*span, MAPS)
 
 

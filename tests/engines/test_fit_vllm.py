@@ -343,7 +343,7 @@ def test_a_save_that_does_not_end_delays_a_shutdown_only_by_its_timeout(old, clu
 
     with start(old, connector(cluster, shutdown_timeout_s=0.1)) as engine:
         engine.do(shut_down)
-        assert "shutdown: a thread of the cache did not end" in engine.log()
+        assert "shutdown: a cache thread did not exit" in engine.log()
 
 
 def only_since(*version):
@@ -573,5 +573,5 @@ def test_a_prefix_lm_loads_and_saves_nothing(tmp_path, cluster, adapter):
     fields = {"head_dim": 32, "H_cycles": 1, "L_cycles": 1, "num_key_value_heads": 4}
     with start(vllm_models.tiny(tmp_path, "HrmText", **fields), adapter(cluster)) as engine:
         assert [engine.ask(prompt()).cached for _ in range(2)] == [0, 0]
-        assert engine.log().count("reads its prompt in both directions") == 1
+        assert engine.log().count("uses bidirectional attention") == 1
     assert stored(cluster) == set()

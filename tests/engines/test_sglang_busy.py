@@ -90,7 +90,7 @@ def test_a_long_queue_loads_what_the_store_has_at_each_turn(start, cluster):
     # These documents are saved while the later questions about them wait.
     found = found_rightly(engine, LATER, engine.compute_all(LATER))
     assert sum(found) >= 0.9 * 2 * DOCUMENTS * TOKENS
-    assert engine.log.count("host pool takes hits of up to") == 1
+    assert engine.log.count("host pool fits hits of up to") == 1
     assert "Start SGLang with" not in engine.log
     assert "were loaded instead of computed" in engine.log
     assert "which saved about" not in engine.log, "SGLang's prefill cannot be timed"
@@ -159,8 +159,8 @@ def test_retracted_requests_are_looked_up_again(start, cluster):
 @pytest.mark.parametrize(
     ("renamed", "said", "loads"),
     [
-        ("check_hicache_events", "requests are looked up when they arrive", True),
-        ("prefetch_capacity_limit", "requests are looked up when they arrive", True),
+        ("check_hicache_events", "requests are looked up only on arrival", True),
+        ("prefetch_capacity_limit", "requests are looked up only on arrival", True),
         ("_prefetch_kvcache", "nothing is loaded or saved", False),
         ("_add_request_to_queue", "nothing is loaded or saved", False),
     ],

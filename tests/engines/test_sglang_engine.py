@@ -280,7 +280,7 @@ def test_the_answer_comes_from_the_stored_pages(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ({"load_format": "dummy"}, "the weights in memory name the blocks"),
+        ({"load_format": "dummy"}, "the fingerprint uses the weights in memory"),
         ({"json_model_override_args": '{"rms_norm_eps": 0.5}'}, "rms_norm_eps: 0.5, not 1e-06"),
     ],
     ids=["dummy", "override"],
@@ -303,7 +303,7 @@ def test_a_model_that_reads_its_prompt_both_ways_saves_nothing(
     )
     assert not shares(engine, engine)
     assert not stored(cluster)
-    assert engine.log.count("nothing is loaded or saved: the model reads its prompt both") == 1
+    assert engine.log.count("nothing is loaded or saved: the model uses bidirectional") == 1
 
 
 def test_a_draft_model_is_named_by_its_content(
@@ -453,7 +453,7 @@ def test_pages_of_the_old_weights_that_no_flush_has_removed_are_not_saved(
     assert twin.serve(LONGER) == Answer(new.compute(LONGER), 0)
     assert new.serve(LONGER).tokens != mixed
     assert shares(twin, new)
-    assert "none is saved until /flush_cache" in twin.log
+    assert "nothing is saved until /flush_cache" in twin.log
 
 
 def test_nothing_is_loaded_or_saved_amid_an_update(

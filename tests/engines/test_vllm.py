@@ -270,7 +270,7 @@ def test_keys_that_vanish_between_lookup_and_load_are_computed(
     consumer.ask(delete_before_loading=True)  # from here on, so this test is the pair's last
     again = ask(consumer, prompt(8))
     assert again["tokens"] == computed["tokens"]
-    assert consumer.said("it is not there any more")
+    assert consumer.said("the block was evicted, was lost")
     assert len(stored(cluster)) < (180 + TOKENS - 1) // BLOCK
 
 
@@ -342,7 +342,7 @@ def test_a_store_that_stands_still_fails_no_request_and_is_soon_not_asked(
         finally:
             for node in cluster:
                 node.resume()
-        assert engine.said("is not asked for now")
+        assert engine.said("is unresponsive; its keys miss")
 
 
 # -- several ranks

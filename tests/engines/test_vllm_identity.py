@@ -179,7 +179,7 @@ def test_a_draft_model_is_named_by_its_content(old, new, cluster, tmp_path):
 def test_dummy_weights_spoil_no_real_engine(old, of_old, cluster, peer):
     with Engine(old, connector(cluster), load_format="dummy") as trial:
         trial.ask(prompt())
-        assert "the loader 'dummy' does not read the model's folder" in trial.log()
+        assert "the loader 'dummy' does not read the model's directory" in trial.log()
     assert peer.ask(prompt()) == (of_old, 0)
 
 
@@ -315,7 +315,7 @@ def test_what_the_engines_own_cache_has_of_old_weights_is_not_saved(
         engine.do(update, new)
         assert engine.ask(prompt(), forget=False).cached == 96
         assert stored(cluster) == before
-        assert engine.log().count("may hold blocks of weights that it no longer has") == 1
+        assert engine.log().count("may hold blocks from previous weights") == 1
         assert engine.ask(prompt()) == (of_new, 0)
         assert engine.ask(prompt()) == (of_new, WHOLE)
 

@@ -629,7 +629,7 @@ def test_a_sleep_does_not_wait_for_a_stalled_node(etcd, old, right):
             engine.do(sleep)
         finally:
             cluster["n0"].resume()
-        assert "the final write-back ends early" in engine.log()
+        assert "the final write-back stopped early" in engine.log()
         ask_all([engine], right)
 
 

@@ -294,7 +294,7 @@ def test_puts_are_dropped_before_anybody_waits(cluster: Cluster, cache: Cache) -
         wait_for(lambda: _serves(cluster), "the nodes do not answer again")
         why = wait_for(lambda: _settled(slow, "s99"), "no definite reason")
         assert why.reason is Reason.PUT_DROPPED
-        assert "too many puts were waiting" in why.text
+        assert "the queue was full" in why.text
 
 
 def _settled(cache: Cache, key: str) -> Any:
@@ -432,7 +432,7 @@ def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
     cache.why_miss("k0")
     why = cache.why_miss("k0")
     assert why.reason is Reason.BREAKER_OPEN
-    assert "has not been asked for" in why.text
+    assert "has been skipped for" in why.text
 
 
 @pytest.mark.timed

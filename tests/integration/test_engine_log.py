@@ -63,9 +63,11 @@ def test_an_engine_goes_on_with_the_next_cluster_that_up_starts(
     assert "p2pkv: found " in caplog.text
     caplog.clear()
     wait_for(lambda: not works(cache) and "are still misses" in caplog.text, "nothing is told")
-    assert "is not asked for now" in caplog.text
+    assert "is unresponsive; its keys miss" in caplog.text
     with up():
-        wait_for(lambda: "is asked again" in caplog.text, "probes do not find the new cluster")
+        wait_for(
+            lambda: "responded to a probe" in caplog.text, "probes do not find the new cluster"
+        )
         wait_for(lambda: works(cache), "nothing is found in the new cluster")
         wait_for(lambda: cache.exists([RECORD]) == [True], "the record is not written again")
         wait_for(lambda: not cache.figures()["peers_refused"], "a breaker stays open")
@@ -82,9 +84,11 @@ def test_an_engine_that_came_first_says_when_the_cluster_is_there(
         options = ClusterOptions.read({**where, "connect_timeout_s": 0, "cache": EAGER})
         with options.open(LOG) as cache:
             cache.announce(FINGERPRINT)
-            assert "is not reached, and all is a miss until it is: " in caplog.text
+            assert "is not reached; all lookups miss until it responds" in caplog.text
             cluster.add_node("n0")
-            wait_for(lambda: "p2pkv: the cluster answers" in caplog.text, "it is not told")
+            wait_for(
+                lambda: "p2pkv: the cluster responded to a probe" in caplog.text, "it is not told"
+            )
             wait_for(lambda: cache.client.delete(RECORD), "no record is written")
             wait_for(lambda: cache.client.exists(RECORD), "a lost record is not written again")
         with cluster.client() as kv:

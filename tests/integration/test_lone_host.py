@@ -124,7 +124,10 @@ def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone, caplog):
             new = lone.others[:1]
             (saved,) = cache.ask(new, lambda _: kv.batch_put({lone.others[0]: b""}, timeout=0.05))
         assert type(saved) is NotAsked
-        assert "a@1 saves nothing for now, but its blocks can still hit" in caplog.text
+        assert (
+            "node a@1 is read-only; saves skip it until a probe succeeds, "
+            "but its blocks can still hit"
+        ) in caplog.text
         assert cache.match(lone.once + lone.others) == len(lone.once)
         assert cache.read(lone.once[:1], lambda _: kv.batch_get(lone.once[:1])) == [bytes(SIZE)]
         targets = [bytearray(SIZE) for _ in lone.once]
@@ -137,11 +140,11 @@ def test_a_fenced_node_that_has_the_key_of_a_failed_save_has_not_recovered(lone,
     config = CacheConfig(open_first_s=0.01, probe_timeout_s=0.2)
     with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
         assert kv.exists(lone.tagged)
-        while "saves nothing for now" not in caplog.text:
+        while "is read-only; saves skip it" not in caplog.text:
             cache.ask([lone.tagged], lambda _: kv.batch_put({lone.tagged: b""}, timeout=0.05))
-        outcomes = ("are still not saved", "is asked again")
+        outcomes = ("are still not saved", "responded to a probe")
         wait_for(lambda: any(each in caplog.text for each in outcomes), "the node is not probed")
-        assert "is asked again" not in caplog.text
+        assert "responded to a probe" not in caplog.text
 
 
 def test_a_reader_probes_a_stalled_node_and_then_counts_it_as_away(lone):

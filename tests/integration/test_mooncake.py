@@ -211,7 +211,7 @@ def test_setup_without_a_cluster_fails_with_a_cause(
     monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", "http://127.0.0.1:1")
     store = MooncakeDistributedStore()
     assert store.setup(config()) == int(ErrorCode.RPC_FAIL)
-    assert "setup failed: no node gave the ring" in caplog.text
+    assert "setup failed: cannot fetch the ring" in caplog.text
     assert store.close() == 0
 
 
@@ -475,8 +475,8 @@ def test_put_with_config_parameter(
     assert store.put_batch(["c"], [b"3"], config) == 0
     assert store.put_from("d", pool.ptr, 1, config) == 0
     assert store.batch_put_from(["e"], [pool.ptr], [1], config) == [0]
-    assert caplog.text.count("the cluster decides how many copies it keeps") == 1
-    assert caplog.text.count("no effect here: group_ids, preferred_segments") == 1
+    assert caplog.text.count("is ignored; set the cluster's number of copies") == 1
+    assert caplog.text.count("have no effect: group_ids, preferred_segments") == 1
 
 
 def test_soft_pin_config_forwarding(store: MooncakeDistributedStore) -> None:
@@ -1049,7 +1049,7 @@ def test_a_value_that_is_overwritten_is_read_whole_and_is_never_missing(
 
 def test_a_miss_can_be_explained_and_hits_are_counted(store: MooncakeDistributedStore) -> None:
     store.put("k", b"x")
-    assert store.why_miss("k") == "present: it is there now"
+    assert store.why_miss("k") == "present: it is present now"
     assert store.why_miss("none").startswith("never stored: ")
     store.remove("k")
     assert store.why_miss("k").startswith("deleted: ")

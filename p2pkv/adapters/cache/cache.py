@@ -170,7 +170,7 @@ class Cache:
         """
         try:
             if not self.survey.connect(timeout_s):
-                raise Unreachable("no node of the cluster answers")
+                raise Unreachable("no node of the cluster responded")
         except TROUBLE as e:
             self.calls.await_cluster(e)
             raise
@@ -333,7 +333,7 @@ class Cache:
             return self._load(keys, call, origins, began)
         local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
         if may_decline and not self._pays(len(keys), local):
-            return [NotAsked("loading has been slower than computing")] * len(keys)
+            return [NotAsked("recent loads were slower than recomputing")] * len(keys)
         outcomes = self._load(keys, call, origins, began)
         if NotAsked in map(type, outcomes) or (within is None and None in outcomes):
             return outcomes  # Timing an incomplete load would overstate the load speed.
@@ -464,7 +464,7 @@ class Cache:
 
         taken = self.store_pool.submit(Job(run, drop), sum(map(size_of, values)))
         if not taken:
-            self._dropped(keys, "too many puts were waiting")
+            self._dropped(keys, "the queue was full")
         return taken
 
     def submit_load(
@@ -528,11 +528,11 @@ class Cache:
     ) -> bool:
         def drop(why: str) -> None:
             self._notices.report_dropped("read", why)
-            done([NotAsked(f"not asked for: {why}")] * len(keys))
+            done([NotAsked(f"the read was dropped: {why}")] * len(keys))
 
         taken = pool.submit(Job(lambda: done(attempt(keys, call)), drop), size)
         if not taken:
-            self._notices.report_dropped("read", "too many were waiting")
+            self._notices.report_dropped("read", "the queue was full")
         return taken
 
     # -- custom calls
@@ -709,7 +709,7 @@ class Cache:
             job.drop(why)
 
         if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop)):
-            drop("too many were waiting")
+            drop("the queue was full")
 
     def survey_soon(self) -> None:
         """Requests new reports from the nodes in the background, if they are due."""
@@ -758,7 +758,7 @@ def _close(
     if client is not None:
         client.close()
     if not all(ended):
-        raise DeadlineExceeded(f"a thread of the cache did not end within {timeout_s} s")
+        raise DeadlineExceeded(f"a cache thread did not exit within {timeout_s} s")
 
 
 def _arrived(outcomes: Sequence[Any]) -> tuple[list[int], int]:

@@ -107,7 +107,8 @@ class GuardedCalls:
 
     def note_silent(self, nodes: Collection[Member]) -> None:
         """Counts a circuit breaker failure for each primary that did not send its report."""
-        table, error = self._client.router.table, DeadlineExceeded("it has sent no report")
+        table = self._client.router.table
+        error = DeadlineExceeded("the node did not send its status report")
         if table and nodes:
             buckets = {table.owner(bucket): bucket for bucket in range(table.bucket_count)}
             for node in buckets.keys() & nodes:

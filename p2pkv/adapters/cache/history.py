@@ -95,11 +95,11 @@ def explain_present(
 ) -> WhyMiss:
     """Returns why a present key was a miss in its last lookup. ``owner`` has its node's metrics."""
     if lookup is not None and lookup.outcome is KeyOutcome.DECLINED:
-        return WhyMiss(Reason.LATE, "it is there, but loading has been slower than computing")
+        return WhyMiss(Reason.LATE, "it is present, but recent loads were slower than recomputing")
     if lookup is not None and owner.get("disk_late_total") and not (put and put.at > lookup.at):
-        text = "it was on disk and would have come later than computing, unless it was stored since"
+        text = "it was on disk and slower to load than to recompute, or was stored after the lookup"
         return WhyMiss(Reason.LATE, text)
-    return WhyMiss(Reason.PRESENT, "it is there now")
+    return WhyMiss(Reason.PRESENT, "it is present now")
 
 
 def with_disk(why: WhyMiss, owner: Mapping[str, float]) -> WhyMiss:
@@ -118,9 +118,9 @@ def explain(note: KeyNote | None, generation: int, forgotten: int, now: int) -> 
     generation, or -1 if unknown. ``forgotten`` is the number of keys dropped from the history.
     """
     if note is None:
-        text = "this process has not stored it, and nobody else's copy is there"
+        text = "this process has not stored it, and no copy from another process is present"
         if forgotten:
-            text += f" (or did so before the last {forgotten} keys that were forgotten since)"
+            text += f" (it may be among the {forgotten} keys dropped from this process's history)"
         return WhyMiss(Reason.NEVER_STORED, text)
     ago = f"{max(0, now - note.at) / 1e9:.1f} s ago"
     if note.outcome is KeyOutcome.DROPPED:
@@ -133,6 +133,6 @@ def explain(note: KeyNote | None, generation: int, forgotten: int, now: int) -> 
         text = f"stored {ago} with a time to live of {note.ttl_ns / 1e9:g} s"
         return WhyMiss(Reason.EXPIRED, text)
     if -1 < note.generation < generation:
-        text = f"stored {ago}; since then its bucket was started anew, since its node was gone"
+        text = f"stored {ago}; its node was then lost, and its bucket was reset"
         return WhyMiss(Reason.LOST, text)
-    return WhyMiss(Reason.EVICTED, f"stored {ago}, and evicted or deleted by another since")
+    return WhyMiss(Reason.EVICTED, f"stored {ago}, then evicted, or deleted by another process")

@@ -73,5 +73,6 @@ class HitCounter:
         self._reported, self._report_at = totals, now + REPORT_NS
         text = f"found {hits} of {hits + misses} blocks"
         if unavailable:
-            return f"{text}; for {unavailable} no node answered"
-        return text if hits else f"{text}: the cluster answers, and has no prefix under these keys"
+            why = "a node was unavailable or the lookup did not finish"
+            return f"{text}; {unavailable} missed because {why}"
+        return text if hits else f"{text}: the cluster responded, but has no matching prefix"

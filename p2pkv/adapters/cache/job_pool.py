@@ -19,7 +19,7 @@ log = logs.logger(__name__)
 
 T = TypeVar("T")
 
-FULL = "too many were waiting"
+FULL = "the queue was full"
 
 
 class Job(NamedTuple):
@@ -77,7 +77,7 @@ class JobPool:
                 dropped = self._backlog.expire(clock.monotonic())
                 entry = self._backlog.take()
             for job in dropped:
-                _guarded(job.drop, "it had waited too long")
+                _guarded(job.drop, "it timed out in the queue")
             if entry is not None:
                 _guarded(entry.job.run)
             with self._changed:
@@ -171,4 +171,4 @@ def _guarded(function: Callable[..., None], *arguments: str) -> None:
     try:
         function(*arguments)
     except Exception:
-        log.exception("a job of the cache failed")
+        log.exception("a background cache job failed")

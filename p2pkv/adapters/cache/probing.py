@@ -24,8 +24,13 @@ from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 log = logs.logger(__name__)
 
 EFFECTS = {
-    NodeState.READ_ONLY: "saves nothing for now, but its blocks can still hit (see `p2pkv status`)",
-    NodeState.UNAVAILABLE: "is not asked for now",
+    NodeState.READ_ONLY: (
+        "is read-only; saves skip it until a probe succeeds, but its blocks can still hit (see "
+        "`p2pkv status`)"
+    ),
+    NodeState.UNAVAILABLE: (
+        "is unresponsive; its keys miss until a probe succeeds (run `p2pkv doctor`)"
+    ),
 }
 
 
@@ -71,8 +76,8 @@ class Prober:
         now = clock.monotonic()
         return {
             peer: NotAsked(
-                f"{_name(peer)} has not been asked for {(now - record.since) / 1e9:.1f} s, "
-                f"{record.probes} probes failed since; last: {record.reason}"
+                f"{_name(peer)} has been skipped for {(now - record.since) / 1e9:.1f} s "
+                f"({record.probes} failed probes); last error: {record.reason}"
             )
             for peer, record in records.items()
             if record.probes >= probes_min
@@ -128,8 +133,8 @@ class Prober:
             self.health.probed(peer, NodeState.HEALTHY, "", clock.monotonic())
             table = self._client.router.table
             has_left = peer and table and peer not in table.endpoints
-            name = f"another node in place of {peer}" if has_left else _name(peer)
-            log.info("%s answers, and is asked again", name)
+            name = f"the replacement for node {peer}" if has_left else _name(peer)
+            log.info("%s responded to a probe; loads and saves resume", name)
             if not self.health.failing:
                 self._reminders = FailureLog(log, REMIND_NS)  # Log the next failure immediately.
             self._recovered()
@@ -152,4 +157,4 @@ def _reason(error: P2PKVError) -> str:
 
 
 def _name(peer: Peer) -> str:
-    return "the cluster" if peer is None else str(peer)
+    return "the cluster" if peer is None else f"node {peer}"

@@ -55,9 +55,9 @@ fingerprint in each step, so these records must expire. An engine renews only it
 """
 DIFFERENCES_SHOWN_MAX = 8
 ADVICE = (
-    "This engine's values come first. To share blocks, make the settings equal, or name one that "
-    "changes no block in the option harmless_settings of both engines. The other engine may have "
-    "stopped since."
+    "This engine's values come first. To share blocks, make the settings equal, or list those "
+    "that do not affect the KV cache in harmless_settings of both engines. The other engine may "
+    "have stopped since."
 )
 GROUP_ADVICE = "Give all engines the same value. The other engine may have stopped since."
 RECORDS_MAX = 256
@@ -163,7 +163,7 @@ class Announcer:
         except P2PKVError as e:
             self._compared = False
             self._notices.report(
-                "fingerprints cannot be compared for now", type(e).__name__, str(e)
+                "cannot compare fingerprints with other engines yet", type(e).__name__, str(e)
             )
             return
         self._compared = True
@@ -277,7 +277,7 @@ def check_same(mine: Fingerprint, other: Fingerprint | None) -> None:
     """Raises ConfigError if two fingerprints with one digest differ."""
     if other is not None and mine.differences(other):
         raise ConfigError(
-            f"the digest {mine.digest()} is taken by an engine that differs in "
+            f"the digest {mine.digest()} is already used by an engine that differs in "
             f"{'; '.join(mine.differences(other))}: set another namespace"
         )
 

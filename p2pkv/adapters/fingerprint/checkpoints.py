@@ -148,7 +148,7 @@ def weight_files(path: Path, formats: Iterable[str] = FORMATS) -> list[Path]:
             files.update(file for file in in_subfolders if file.match(pattern))
         if files:
             return sorted(files)
-    raise UnknownWeights(f"{str(path)!r} is no folder with weights")
+    raise UnknownWeights(f"{str(path)!r} is not a directory with weights")
 
 
 def _indexes(path: Path) -> list[Path]:
@@ -181,7 +181,7 @@ def _in_safetensors(stream: BinaryIO, file: str, size: int) -> Iterator[TensorPl
         entry = msgspec.json.decode(text, type=_Entry)
         low, high = entry.data_offsets
         if not low <= high <= size - begin:
-            raise ValueError(f"tensor {name!r} does not lie within {file}")
+            raise ValueError(f"tensor {name!r} is outside the bounds of {file}")
         yield TensorPlace(name, entry.dtype, entry.shape, stream, begin + low, high - low)
 
 
@@ -268,7 +268,7 @@ def _pieces(
         while at < end:
             count = os.preadv(place.stream.fileno(), [buffer[: end - at]], at)
             if not count:
-                raise ValueError(f"a file ends within tensor {place.name!r}")
+                raise ValueError(f"a file is truncated inside tensor {place.name!r}")
             at += count
             progress()
             yield buffer[:count]
@@ -285,7 +285,7 @@ def check_unchanged(paths: list[Path], since_ns: int) -> None:
     times |= {link: max(times.get(link, 0), link.lstat().st_ctime_ns) for link in links}
     for path, changed_ns in times.items():
         if changed_ns > since_ns:
-            raise UnknownWeights(f"{str(path)!r} has changed since the engine began to start")
+            raise UnknownWeights(f"{str(path)!r} has changed since the engine was launched")
 
 
 def _links_to(path: Path) -> Iterator[Path]:
@@ -330,4 +330,4 @@ def hub_snapshot(repository: str, revision: str | None, cache: str | None = None
             return folder
     except (OSError, ValueError) as error:
         raise UnknownWeights(f"{repository!r} cannot be looked up: {error}") from None
-    raise UnknownWeights(f"{repository!r} is neither a folder nor in Hugging Face's cache")
+    raise UnknownWeights(f"{repository!r} is neither a directory nor in Hugging Face's cache")

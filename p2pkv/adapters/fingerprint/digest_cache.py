@@ -189,4 +189,4 @@ def _folder() -> Iterator[int]:
             if is_private and os.access(path, os.W_OK):
                 yield fd
                 return
-    raise FileNotFoundError("there is no folder for the digests of weights")
+    raise FileNotFoundError("there is no directory for the cache of weight digests")

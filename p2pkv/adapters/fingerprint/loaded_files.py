@@ -169,4 +169,4 @@ def _opened(file: _File) -> Iterator[list[TensorPlace]]:
 
 def _check(file: _File, stamp: FileStamp) -> None:
     if stamp != file.stamp:
-        raise UnknownWeights(f"{str(file.path)!r} has changed since the engine began to start")
+        raise UnknownWeights(f"{str(file.path)!r} has changed since the engine was launched")

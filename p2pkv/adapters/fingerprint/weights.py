@@ -73,8 +73,8 @@ def unique() -> str:
 def warn_of_memory(why: UnknownWeights) -> None:
     """Warns of the consequences if the files do not identify the weights."""
     log.warning(
-        "%s, so the weights in memory name the blocks: they are shared at most with engines that "
-        "have the same devices and parallelism",
+        "%s, so the fingerprint uses the weights in memory; blocks can be shared only with "
+        "engines that have the same devices and parallelism",
         why,
     )
 
@@ -167,7 +167,7 @@ class Weights:
         """Returns the digest of the weights. Reads every parameter."""
         memory = self._read_memory()
         if self._state is UpdateState.ANNOUNCED and self._hidden:
-            self._taint("it has not passed load_weights")
+            self._taint("it bypassed load_weights")
         if self._state is UpdateState.PARTIAL and self._memory == self._memory_of_loads:
             self._memory_of_loads = memory
         if self._state is not UpdateState.SETTLED or memory != self._memory:
@@ -288,7 +288,7 @@ class Weights:
                 given = passing if isinstance(weights, Iterator) else list(passing)
                 result = load(given, *arguments, **keywords)
             except BaseException:
-                self._taint("it has failed")
+                self._taint("the update failed")
                 raise
             self._note_if_complete()
             return result
@@ -349,6 +349,10 @@ class Weights:
 
     def _taint(self, why: str) -> None:
         if not self._doubt:
-            log.warning("an update cannot be read whole, so no blocks are shared: %s", why)
+            log.warning(
+                "cannot identify the updated weights, so no blocks are shared until a complete "
+                "checkpoint is loaded: %s",
+                why,
+            )
         self._doubt = unique()
         self._loaded_names.clear()

@@ -70,7 +70,7 @@ class _Blocks:
 
     def _settle(self) -> None:
         if not self.worker.settle(2 * TIMEOUT_S):
-            raise DeadlineExceeded("a load or a save of the connector has not ended")
+            raise DeadlineExceeded("a connector load or save did not finish")
 
     def save(self) -> None:
         self.worker.start_saves(StepPlan(FINGERPRINT, [], self._even))

@@ -144,7 +144,7 @@ def _forget(llm: Any) -> None:
     requests until the reset succeeds.
     """
     if not comes_true(lambda: _ask(llm, [3], 1) and llm.reset_prefix_cache()):
-        raise DeadlineExceeded("the engine's saves have not given their blocks back")
+        raise DeadlineExceeded("the engine's saves did not release their blocks")
 
 
 def check_hit(rank: GpuRank) -> None:

@@ -101,7 +101,7 @@ class _Reader:
     def _lease(self, kind: str, payload: Mapping[str, Any]) -> str | None:
         lease, ttl_s, retains = payload.get("lease_id"), payload.get("ttl_s"), self._hints.retains
         if not isinstance(lease, str) or not 0 < len(lease) <= NAME_MAX:
-            return f"lease_id must be a text of 1 to {NAME_MAX} characters"
+            return f"lease_id must be a string of 1 to {NAME_MAX} characters"
         if kind == RELEASE:
             retains.pop(lease, None)
             self._hints.releases.append(lease)
@@ -127,7 +127,7 @@ class _Reader:
             )
         self._hashes_left -= len(hashes)
         if any(type(each) is not int or not 0 <= each < 1 << 64 for each in hashes):
-            return "block_hashes must be unsigned integers of 64 bits"
+            return "block_hashes must be unsigned 64-bit integers"
         self._hints.fetches.update(hashes)
         return None
 

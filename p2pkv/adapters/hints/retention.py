@@ -27,8 +27,8 @@ COUNTS = {
     "hints": "Requests with kv_hints",
     "hints_ignored": "Envelopes and actions of kv_hints that were ignored",
     "retained_bytes": "Bytes that were pinned for kv_hints",
-    "released_bytes": "Bytes that were pinned for kv_hints and whose pins have ended",
-    "retain_refused_values": "Refusals to pin a value, for a limit or a node's quota",
+    "released_bytes": "Bytes that were pinned for kv_hints and later unpinned",
+    "retain_refused_values": "Pins that were rejected because of a limit or a node's quota",
 }
 """The counters' names and descriptions."""
 
@@ -126,7 +126,7 @@ class Retention:
                 self._thread.start()
         if not taken:
             self._count(hints_ignored=len(releases) + len(retains))
-            self._notices.report_dropped("hint", "too many were waiting")
+            self._notices.report_dropped("hint", "the queue was full")
 
     def _count(self, **counts: int) -> None:
         with self._changed:
@@ -183,7 +183,7 @@ class Retention:
         found = attempt(new, lambda: self._cache.sizes(new, timeout=self._timeout_s)) if new else []
         sizes = {key: size for key, size in zip(new, found, strict=True) if isinstance(size, int)}
         admitted, refused = self._leases.admit(lease, keys, sizes)
-        self._refuse(refused, "the engine's leases hold all that cache.retain_bytes_max allows")
+        self._refuse(refused, "the engine's leases have reached cache.retain_bytes_max")
         left_ns = max(lease.ends_at - clock.monotonic(), clock.MILLISECOND_NS)
         responses = self._ask(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
         outcomes, over_quota = {}, []
@@ -192,7 +192,7 @@ class Retention:
                 over_quota.append(key)
                 response = False
             outcomes[key] = response if isinstance(response, bool) else None
-        self._refuse(over_quota, "a node's pins take all that its hard_pin_quota allows")
+        self._refuse(over_quota, "a node has reached its hard_pin_quota")
         self._leases.pinned(lease, outcomes, clock.monotonic())
 
     def _refuse(self, keys: Sequence[bytes], why: str) -> None:

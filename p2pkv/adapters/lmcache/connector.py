@@ -144,7 +144,9 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
                 if shaped is not None:
                     return shaped
         except Exception as e:
-            self._notices.report("load", type(e).__name__, f"a value that is no chunk: {e}")
+            self._notices.report(
+                "load", type(e).__name__, f"the value is not an LMCache chunk: {e}"
+            )
         object_.ref_count_down()
         return None
 
@@ -153,7 +155,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
             return self.reshape_partial_chunk(object_, size)
         chunk = RemoteMetadata.deserialize(header)
         if size != len(header) + chunk.length:
-            raise ValueError(f"{size} bytes, and its header says {chunk.length}")
+            raise ValueError(f"{size} bytes, but its header says {chunk.length}")
         whole = (self.meta_shapes, self.meta_dtypes, self.meta_fmt)
         if (chunk.shapes, chunk.dtypes, chunk.fmt) == whole:
             return object_
@@ -162,7 +164,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
             return None
         if other.get_size() != chunk.length:
             other.ref_count_down()
-            raise ValueError(f"{chunk.length} bytes, and its shape needs {other.get_size()}")
+            raise ValueError(f"{chunk.length} bytes, but its shape needs {other.get_size()}")
         source = memoryview(object_.byte_array).cast("B")
         memoryview(other.byte_array).cast("B")[:] = source[: chunk.length]
         object_.ref_count_down()
@@ -311,7 +313,7 @@ def _call(loop: asyncio.AbstractEventLoop, act: Callable[[Any], None], argument:
     try:
         loop.call_soon_threadsafe(act, argument)
     except RuntimeError:
-        log.debug("the loop of a connector has ended before its calls")
+        log.debug("the connector's event loop closed before its calls finished")
 
 
 __all__ = ["P2PKVConnector", "P2PKVConnectorAdapter"]

@@ -217,7 +217,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
                     found.append(memoryview(each.byte_array).cast("B"))
         except (NotImplementedError, TypeError, RuntimeError) as e:
             self._notices.report(
-                "memory", type(e).__name__, f"objects that are no host memory: {e}"
+                "memory", type(e).__name__, f"the objects are not in host memory: {e}"
             )
             return None
         return found

@@ -193,11 +193,12 @@ class Base:
             self._notices.report(
                 "ReplicateConfig",
                 "replica_num",
-                f"replica_num = {config.replica_num}: the cluster decides how many copies it keeps",
+                f"replica_num = {config.replica_num} is ignored; set the cluster's number of "
+                "copies with `p2pkv replicas`",
             )
         if unused := [name for name in self._untold if getattr(config, name, None)]:
             self._untold = [name for name in self._untold if name not in unused]
-            log.warning("ReplicateConfig: no effect here: %s", ", ".join(unused))
+            log.warning("ReplicateConfig: these fields have no effect: %s", ", ".join(unused))
         return {"soft_pin": self._pin_rules(config), "hard_pin": bool(config.with_hard_pin)}
 
     def _pin_rules(self, config: ReplicateConfig) -> PinRules:

@@ -58,10 +58,11 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
     """
     if KeyFile(client.key_file).tenant:
         raise ConfigError(
-            "global_segment_size: a node needs the cluster's key; with a tenant's it must be 0"
+            "global_segment_size: must be 0 with a tenant's key, since a node needs the cluster's "
+            "key"
         )
     if client.etcd is None:
-        raise ConfigError("global_segment_size: a node needs etcd; with seeds alone it must be 0")
+        raise ConfigError("global_segment_size: must be 0 with only seeds, since a node needs etcd")
     size = max(size, MEMORY_MIN)
     count = _bucket_count(client)
     flags = {"cluster": client.cluster, "etcd": client.etcd, "memory_limit_bytes": size}
@@ -83,9 +84,12 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
             node.start()
         except NodeIdInUse:
             continue
-        log.info("node %s gives %d bytes to cluster %s", config.node_id, size, config.cluster)
+        log.info("node %s contributes %d bytes to cluster %s", config.node_id, size, config.cluster)
         return Contribution(node, config)
-    raise ConfigError(f"global_segment_size: {SLOTS_MAX} programs of this host give memory already")
+    raise ConfigError(
+        f"global_segment_size: {SLOTS_MAX} processes on this host already contribute memory, "
+        "which is the limit"
+    )
 
 
 def _bucket_count(client: ClientConfig) -> int | None:

@@ -114,7 +114,7 @@ def read(fields: Mapping[str, Any]) -> Options:
         raise ConfigError(f"tenant_id = {tenant!r}: must be {NAME_IN_WORDS}")
     master = fields.get("master_server_addr") or ""
     if not isinstance(master, str):
-        raise config_sources.refusal("master_server_addr", master, "must be a text")
+        raise config_sources.refusal("master_server_addr", master, "must be a string")
     _log_unused(fields)
     addresses: tuple[str, ...] = (master, fields["metadata_server"])
     if fields.get(LMCACHE_MASTER):
@@ -135,9 +135,9 @@ def _log_unused(fields: Mapping[str, Any]) -> None:
     for name in sorted(map(str, fields.keys() - known)):
         near = config_sources.nearest(name, known)
         suggestion = f": did you mean `{near}`?" if near else ""
-        log.warning("setup: the field `%s` is unknown, and is not looked at%s", name, suggestion)
+        log.warning("setup: the field `%s` is unknown and is ignored%s", name, suggestion)
     if without := [name for name in WITHOUT_EFFECT if fields.get(name)]:
-        log.info("setup: no effect here: %s", ", ".join(without))
+        log.info("setup: these arguments have no effect: %s", ", ".join(without))
 
 
 def _size_of_field(fields: Mapping[str, Any], name: str) -> int:
@@ -149,7 +149,7 @@ def read_size(value: Any, name: str) -> int:
     if isinstance(value, str):
         return parse_size(value, name)
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value < 1 << 62:
-        raise ConfigError(f"{name} = {value!r}: must be a number of bytes, or such as 16MB")
+        raise ConfigError(f"{name} = {value!r}: must be a number of bytes, or a size such as 16MB")
     return int(value)
 
 
@@ -170,7 +170,7 @@ def find(options: Options) -> ClientConfig:
     for other in unused:
         level = logging.WARNING if _place(other) else logging.INFO
         shown = config_sources.shown("address", other.rpartition("@")[2])
-        log.log(level, "setup: the address %s gives way to %s", shown, described(config))
+        log.log(level, "setup: ignoring the address %s and using %s", shown, described(config))
     return _with_devices(config, options.rdma_devices)
 
 
@@ -181,7 +181,7 @@ def _with_devices(config: ClientConfig, devices: str) -> ClientConfig:
     try:
         return replace(config, rdma_devices=tuple(devices.split(",")))
     except ConfigError as e:
-        log.warning("setup: all RDMA devices are used: %s", e)
+        log.warning("setup: ignoring rdma_devices, so all RDMA devices are used: %s", e)
         return config
 
 

@@ -59,7 +59,10 @@ class ReplicaCalls(MooncakeTensorCalls):
         }
         chosen = [key for key, node in places.items() if not segment_name or node in nodes]
         if places and not chosen:
-            text = f"none lies on {segment_name!r}; they lie on {sorted(set(places.values()))}"
+            text = (
+                f"none of the keys is on {segment_name!r}; they are on "
+                f"{sorted(set(places.values()))}"
+            )
             self._notices.report("batch_replica_clear", "elsewhere", text)
         return [
             key for key, code in zip(chosen, self.batch_remove(chosen), strict=True) if code == 0
@@ -81,5 +84,7 @@ class ReplicaCalls(MooncakeTensorCalls):
         return None, int(ErrorCode.OBJECT_NOT_FOUND)
 
     def _no_task(self, what: str) -> tuple[Uuid, int]:
-        self._notices.report(what, "refused", "the cluster decides where copies are")
+        self._notices.report(
+            what, "refused", "not supported, since the cluster places replicas automatically"
+        )
         return NO_TASK, int(ErrorCode.INVALID_PARAMS)

@@ -94,7 +94,9 @@ class MooncakeDistributedStore(ReplicaCalls):
         logs.join_engine()
         with self._life:
             if self._used:
-                return self._refuse(what, InvalidArgument("is set up already: close() it first"))
+                return self._refuse(
+                    what, InvalidArgument("the store is already set up: close() it first")
+                )
             self._used = True
             try:
                 begin()
@@ -137,7 +139,11 @@ class MooncakeDistributedStore(ReplicaCalls):
         try:
             client.exists(self._prefix, timeout=SETUP_TIMEOUT_S)
         except P2PKVError as e:
-            log.warning("set up, but not all of the cluster serves yet: %s", e)
+            log.warning(
+                "setup succeeded, but calls may fail until the whole cluster is serving (see "
+                "`p2pkv status`): %s",
+                e,
+            )
 
     def _name_of_host(self, given: str) -> str:
         """Appends the embedded node's port, if any, to a host name that has no port."""
@@ -219,7 +225,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         with self._life:
             unknown = [name for name in segment_ids if name not in self._nodes]
             if unknown:
-                error = InvalidArgument(f"segment_ids: {unknown} are not of this store")
+                error = InvalidArgument(f"segment_ids: {unknown} do not belong to this store")
                 return self._refuse("unmount_and_free_segment", error)
             for name in segment_ids:
                 _remove(self._nodes, name, float(grace_period_seconds) or None)
@@ -234,7 +240,7 @@ class MooncakeDistributedStore(ReplicaCalls):
     ) -> dict[str, Any]:
         """Fails with -600, since a node allocates its memory (``allocate_and_mount_segment``)."""
         error = ConfigError(
-            f"path = {path!r}: a node cannot use a file or the memory of a GPU; give host memory "
+            f"path = {path!r}: a node cannot use a file or GPU memory; contribute host memory "
             "with global_segment_size or allocate_and_mount_segment"
         )
         return {"ret": self._refuse("mount_segment", error), "segment_ids": []}
@@ -279,9 +285,12 @@ def _remove(
         if closing:
             contribution.close()
         elif not contribution.end(timeout_s):
-            log.warning("node %s left without handing over all that it held", name)
+            log.warning(
+                "node %s left before it was fully drained; values with no other copy may be lost",
+                name,
+            )
     except P2PKVError as e:
-        log.warning("node %s did not leave in order: %s", name, e)
+        log.warning("node %s did not shut down cleanly, so its values may be lost: %s", name, e)
 
 
 def bind_to_numa_node(node: int) -> None:

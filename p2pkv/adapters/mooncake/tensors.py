@@ -368,12 +368,16 @@ def _shards(key: str, tensor: Any, size: int, dimension: int) -> tuple[list[str]
     if size <= 1:
         return [key], [tensor]
     if not -len(tensor.shape) <= dimension < len(tensor.shape):
-        raise InvalidArgument(f"split_dim = {dimension}: the tensor has {len(tensor.shape)}")
+        raise InvalidArgument(
+            f"split_dim = {dimension}: the tensor has {len(tensor.shape)} dimensions"
+        )
     dimension %= len(tensor.shape)
     extent = tensor.shape[dimension]
     step = -(-extent // size)
     if step * (size - 1) >= extent:
-        raise InvalidArgument(f"tp_size = {size}: {extent} elements do not make so many shards")
+        raise InvalidArgument(
+            f"tp_size = {size}: {extent} elements cannot be split into that many shards"
+        )
     before = (slice(None),) * dimension
     shards = [tensor[(*before, slice(at, at + step))] for at in range(0, extent, step)]
     return [shard_key(key, rank, size) for rank in range(size)], shards

@@ -123,7 +123,9 @@ class NodeSurvey:
             try:
                 self.ask()
             except Exception:  # Without this thread, blocks would be placed by stale reports.
-                log.exception("asking the nodes for their reports failed")
+                log.exception(
+                    "cannot fetch the nodes' status reports; placement uses the previous ones"
+                )
             with self._lock:
                 self._is_wanted = False
 

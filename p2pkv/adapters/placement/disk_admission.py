@@ -64,7 +64,7 @@ class DiskAdmissionSender:
                 due = clock.monotonic() + BACKUPS_LAG_NS
                 self._for_backups.append((due, prompt._replace(to_backups=True)))
         except P2PKVError as e:  # Saves hit the same error, and log a warning.
-            log.debug("a prompt was not offered to the disks: %s", e)
+            log.debug("a disk admission request failed: %s", e)
 
     def _send(self, prompt: PromptOffer) -> bool:
         cache = self._cache

@@ -190,7 +190,7 @@ class BlockFinder:
     def _too_late(self) -> P2PKVError:
         if self._left_s > 0:
             return NotAwaited("computing the rest is faster than waiting for another host")
-        return DeadlineExceeded("the nodes have not answered within lookup_timeout_s")
+        return DeadlineExceeded("the nodes did not respond within lookup_timeout_s")
 
     def _round_trip(
         self, call: Callable[..., list[Any]], keys: list[bytes], part: float = 1.0

@@ -90,7 +90,7 @@ class Toucher:
         timeout = min(timeout, cache.config.transfer_timeout_s)
         try:
             if timeout <= 0:
-                raise DeadlineExceeded("no time is left")
+                raise DeadlineExceeded("the deadline has passed")
             found, responses = cache.client.touch_prompts(
                 prompts, engine, unavailable, caches, timeout=timeout
             )

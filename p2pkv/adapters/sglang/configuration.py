@@ -180,14 +180,18 @@ def why_no_prefix_is_reusable(config: Any) -> str:
         or getattr(text, "is_causal", True) is False
         or config.embedding_model_spec.bidirectional_attention
     ):
-        return "the model reads its prompt both ways, so the pages of its start depend on its end"
+        return (
+            "the model uses bidirectional attention, so a prompt's first pages depend on later "
+            "tokens"
+        )
     rope = getattr(text, "rope_parameters", None) or getattr(text, "rope_scaling", None) or {}
     if "long_factor" in rope:
         name = "original_max_position_embeddings"
         short = rope.get(name) or getattr(text, name, 0)
         if config.context_len > short:
             return (
-                f"with LongRoPE, SGLang turns all keys of a batch by other angles once one request "
-                f"in it is longer than {short} tokens; --context-length {short} avoids that"
+                "with LongRoPE, SGLang changes the rotary embedding of a whole batch once one "
+                f"request in it is longer than {short} tokens; --context-length {short} avoids "
+                "that"
             )
     return ""

@@ -23,7 +23,7 @@ Transfer = tuple[int, float]
 
 COUNTERS = {
     "nonfinite_pages_total": "Pages not saved because they or earlier ones are not finite.",
-    "entries_failed_total": "Entries of the directory that were refused or dropped.",
+    "entries_failed_total": "Directory entries that were rejected or dropped.",
     "unsearched_pages_total": "Missed pages for which no other host or disk was searched.",
 }
 BY_REASON = {

@@ -164,7 +164,11 @@ class Engine:
             try:
                 return internals.parallelism(arguments, models)
             except Exception as error:
-                log.warning("ranks with the same heads store their pages apart: %r", error)
+                log.warning(
+                    "cannot detect which ranks have the same KV heads, so each stores its own "
+                    "copy, which uses more memory: %r",
+                    error,
+                )
         return internals.parallelism(arguments, [])
 
     def _weights_of(self, model: internals.Model, arguments: Mapping[str, Any]) -> Weights:
@@ -195,7 +199,9 @@ class Engine:
         """Raises UnknownWeights."""
         if self._scheduler.is_serving:
             if self._scheduler.is_amid_update:
-                raise RuntimeError("the backend is attached while the weights are away")
+                raise RuntimeError(
+                    "the backend was attached while the weights were offloaded or being updated"
+                )
             raise UnknownWeights("the backend is attached to a running engine")
         if arguments["model.weight_cache_mode"] != "off":
             raise UnknownWeights("the weights come from SGLang's weight cache")
@@ -237,8 +243,8 @@ class Engine:
         asked = options.naming != "content", options.harmless_settings
         if not legacy and asked != (self._sampled, self._harmless):
             log.warning(
-                "the options naming and harmless_settings have no effect: weights and settings "
-                "count as the first backend of this engine has asked, until it is restarted"
+                "the options naming and harmless_settings have no effect: the values from this "
+                "engine's first backend apply until the engine restarts"
             )
         if self._holds_unseen_pages and not legacy:
             self._note_old_pages()
@@ -374,7 +380,11 @@ class Engine:
         try:
             pool = self._scheduler.host_pool()
         except Exception as error:
-            log.warning("hits are not cut to the size of SGLang's host pool: %r", error)
+            log.warning(
+                "cannot read the size of SGLang's host pool, so hits that exceed it may not be "
+                "loaded: %r",
+                error,
+            )
             return
         if pool is None:
             self.late_saves.end("this is a decode engine")
@@ -384,7 +394,7 @@ class Engine:
         if self._tells and (why := host_pool.warning(pool)):
             log.warning("%s", why)
         if self._tells and pool.hit_max:
-            log.info("SGLang's host pool takes hits of up to %d tokens", pool.hit_max)
+            log.info("SGLang's host pool fits hits of up to %d tokens", pool.hit_max)
 
     def _note_complete_loads(self) -> bool:
         """Returns True if the target model has reloaded all its tensors."""
@@ -408,7 +418,10 @@ class Engine:
 
     def _note_old_pages(self) -> None:
         if not self._holds_old_pages:
-            log.warning("SGLang may hold pages of other weights: none is saved until /flush_cache")
+            log.warning(
+                "SGLang may still cache pages from previous weights, so nothing is saved until "
+                "/flush_cache"
+            )
         self._holds_old_pages = True
 
     # -- error handling
@@ -421,7 +434,7 @@ class Engine:
             self._failed(error)
 
     def _failed(self, error: Exception) -> None:
-        self._turn_off(f"the engine cannot be followed: {error!r}", error)
+        self._turn_off(f"cannot track the engine's state: {error!r}", error)
 
     def _turn_off(self, why: str, error: Exception | None = None) -> None:
         if not self._is_off:

@@ -45,16 +45,16 @@ def warning(pool: HostPoolSizes) -> str:
     """Returns a warning with a remedy if the pool wastes memory or is too small, or else ""."""
     ratio = pool.size / pool.gpu_size
     has = f"SGLang's host pool has {pool.size} tokens, {ratio:.2f} times its GPU's pool"
-    to_the_node = "and give the memory that comes free to the node"
+    to_the_node = "and give the freed memory to the node"
     if not pool.is_buffer:
-        twice = "It keeps the newest pages, as the node does, so they take memory twice"
+        twice = "It caches the same recent pages as the node, so they take memory twice"
         return f"{has}. {twice}. Start SGLang with {_advised_options(pool)}, {to_the_node}"
     if pool.size < (chunk := min(pool.chunk, pool.context, pool.gpu_size)):
-        lost = f"SGLang computes up to {chunk} tokens at once, and saves them only if they all fit"
+        lost = f"SGLang computes up to {chunk} tokens per step, and saves them only if they all fit"
         return f"{has}. {lost}. Start it with --hicache-ratio {_ratio_for(chunk, pool)}"
     longest = min(pool.context, pool.gpu_size) * pool.size // pool.loads
     if ratio > OVERSIZE * (enough := max(ADVISED_RATIO, _ratio_for(longest, pool))):
-        unused = "Pages only pass through it, and no prompt needs so much"
+        unused = "It is only a transfer buffer, and no prompt needs that much"
         return f"{has}. {unused}. Start SGLang with --hicache-ratio {enough}, {to_the_node}"
     return ""
 
@@ -73,6 +73,6 @@ def _ratio_for(tokens: float, pool: HostPoolSizes) -> float:
 def cut_hit(found: int, loaded: int) -> str:
     """Returns the warning for a hit of ``found`` tokens, of which only some fit into the pool."""
     return (
-        f"only {loaded} of {found} stored tokens were loaded, since SGLang's host pool takes no "
-        "more: raise --hicache-ratio"
+        f"only {loaded} of {found} stored tokens were loaded, since SGLang's host pool is too "
+        "small: raise --hicache-ratio"
     )

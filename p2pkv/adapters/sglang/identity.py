@@ -112,7 +112,7 @@ def model_name(config: Any, naming: Naming, content: Content | None = None) -> s
     """Returns the model name for the fingerprint. Raises ConfigError if none is known."""
     model = naming.model or (content.architecture if content else config.model_name)
     if not model:
-        raise ConfigError("model: SGLang gives no name of the model, so it must be given")
+        raise ConfigError("model: must be set, since SGLang provides no model name")
     return str(model)[:512]
 
 
@@ -179,17 +179,17 @@ def never_loaded(config: Any, facts: PoolFacts, parallelism: Parallelism = UNKNO
     some_do_not_write = internals.is_replicated(config) and config.tp_size > config.dcp_size
     if some_do_not_write and parallelism.contexts_differ and facts.name == KV:
         return (
-            "nothing will be loaded: the ranks of context parallelism have different pages, and "
-            "SGLang lets only the first one write. Start it without "
-            "--enable-dsa-cache-layer-split, or upgrade to SGLang 1.0"
+            "nothing will be loaded: context-parallel ranks have different pages, and SGLang lets "
+            "only the first one write. Start it without --enable-dsa-cache-layer-split, or "
+            "upgrade to SGLang 1.0"
         )
     if not (some_do_not_write and _sharded(facts)) or facts.name == SHARDED_ALWAYS:
         return ""
     return (
         f"nothing will be loaded: each of the {config.tp_size} ranks needs its own pages of pool "
-        f"{facts.name}, and with an MLA model SGLang lets only its backend for Mooncake write "
-        "them. Start it behind `p2pkv mooncake-shim --` with `--hicache-storage-backend mooncake`, "
-        "or without the draft model, or upgrade to SGLang 1.0"
+        f"{facts.name}, and with an MLA model SGLang lets only its Mooncake backend write them. "
+        "Start it behind `p2pkv mooncake-shim --` with `--hicache-storage-backend mooncake`, or "
+        "without the draft model, or upgrade to SGLang 1.0"
     )
 
 

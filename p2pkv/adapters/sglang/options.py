@@ -60,12 +60,12 @@ def read(extra: Mapping[str, Any]) -> tuple[Options, bool]:
     if options.blocks_per_group > 1 and not zero_copy:
         raise ConfigError(
             f"blocks_per_group = {options.blocks_per_group}: must be 1 without {ZERO_COPY} = 1, "
-            "since the other interface does not say where in a sequence a page stands"
+            "since the other interface does not provide a page's position in its sequence"
         )
     if options.placement == "host" and not zero_copy:
         raise ConfigError(
-            f'placement = "host": needs {ZERO_COPY} = 1, since the other interface does not say '
-            "where in a sequence a page stands"
+            f'placement = "host": needs {ZERO_COPY} = 1, since the other interface does not '
+            "provide a page's position in its sequence"
         )
     return options, zero_copy
 

@@ -47,7 +47,11 @@ def correct_save_prefixes(cache: Any) -> None:
             node = pipeline.ongoing_write_through[arguments[0]].intent.snapshot
             sequence[:] = () if node.prefix_keys is None else (*node.prefix_keys, *node.hash_values)
         except Exception as error:
-            notices.report("store", "position", f"states and windows are placed by hash: {error!r}")
+            notices.report(
+                "store",
+                "position",
+                f"states and windows are placed by hash, so their loads may be remote: {error!r}",
+            )
 
     def write_with_prefix(*arguments: Any, **keywords: Any) -> Any:
         call = signature.bind(*arguments, **keywords)

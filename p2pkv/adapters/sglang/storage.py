@@ -183,7 +183,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         check = PageCheck(pool, self._engine.float8 if self._engine else self._named_dtype())
         self._view = self._view._replace(pools={**pools, name: KeyedPool(pages, keys, check)})
         if not check.can_see:
-            log.info("pool %s: its format hides NaNs and infinities", name)
+            log.info("pool %s: its format cannot be checked for NaNs and infinities", name)
         if state.is_known:
             log.info("pool %s: keys begin with %s; %s", name, keys[0].prefix, pages.facts)
         if (why := too_small(pages.facts)) and self._config.tp_rank == 0:

@@ -201,8 +201,8 @@ class WaitingQueue:
         except Exception as error:
             self._works, self._withheld = False, {}
             log.exception(
-                "requests are looked up when they arrive, so a long queue will miss pages that "
-                "the store has: SGLang's queue cannot be followed: %r",
+                "cannot track SGLang's queue; requests are looked up only on arrival, so a long "
+                "queue will miss stored pages: %r",
                 error,
             )
             return None

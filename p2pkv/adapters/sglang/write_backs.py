@@ -237,6 +237,10 @@ class PageWriteBacks:
             return call()
         except Exception as error:
             if not self._has_failed:
-                log.exception("exclusive caching ends, so a small node adds few hits: %r", error)
+                log.exception(
+                    "exclusive caching is disabled after an error, so a small node adds few hits: "
+                    "%r",
+                    error,
+                )
             self._has_failed = True
             return None

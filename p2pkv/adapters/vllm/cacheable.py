@@ -39,8 +39,8 @@ def check_launcher(engine: Any) -> None:
     ranks = parallel.world_size // parallel.data_parallel_size
     if ranks > 1:
         raise ConfigError(
-            f"under external_launcher each of the {ranks} ranks has a scheduler of its own, and "
-            "the store's answers would make them take different steps: choose another "
+            f"under external_launcher each of the {ranks} ranks has its own scheduler, and "
+            "different lookup results would make them diverge: choose another "
             "--distributed-executor-backend, or start vLLM without p2pkv"
         )
 
@@ -59,9 +59,9 @@ def check_cacheable(caches: Any, engine: Any) -> None:
         if not internals.is_scratch(group)
     }
     if not names:
-        raise ConfigError(f"vLLM leaves all of the model's layers out of its cache: {WITHOUT}")
+        raise ConfigError(f"vLLM excludes all of the model's layers from its cache: {WITHOUT}")
     if getattr(caches, "hisparse_host_num_blocks", None) is not None:
-        raise ConfigError(f"P2PKVConnector does not reach the blocks of HiSparse: {WITHOUT}")
+        raise ConfigError(f"P2PKVConnector cannot access HiSparse's blocks: {WITHOUT}")
     if unknown := sorted(set[str]().union(*names.values()) - KINDS.keys()):
         layers = [groups[n].layer_names for n in names if not names[n].isdisjoint(unknown)]
         example = next((f", such as {some[0]}" for some in layers if some), "")
@@ -74,7 +74,8 @@ def check_cacheable(caches: Any, engine: Any) -> None:
     if left_out := sorted(names.keys() - set(caches.prefix_cacheable_group_ids)):
         kinds = sorted(set[str]().union(*(names[number] for number in left_out)))
         raise ConfigError(
-            f"vLLM lets no store keep this model's layers of kind {', '.join(kinds)}: {WITHOUT}"
+            f"vLLM does not let connectors store this model's layers of kind {', '.join(kinds)}: "
+            f"{WITHOUT}"
         )
     is_recurrent = any("Mamba" in kinds for kinds in names.values())
     if is_recurrent and not engine.cache_config.enable_prefix_caching:
@@ -102,7 +103,7 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int, retention: int | N
     if any(map(internals.misnames_states, managers)):
         raise ConfigError(
             f"with hashes of {hash_tokens} tokens, which are finer than its blocks, this vLLM can "
-            "take one state of this model's Mamba layers for another: leave out "
+            "mistake one state of this model's Mamba layers for another: leave out "
             "--prefix-match-unit, or use vLLM 0.35 or later"
         )
     for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):

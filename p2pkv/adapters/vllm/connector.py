@@ -129,7 +129,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 log.warning(
                     "clients may send raw embeddings, and a wrong one can crash the engine. The "
                     "cause is --enable-mm-embeds, another connector, or VLLM_PLUGINS without "
-                    "p2pkv. A server for text alone can use --language-model-only (vLLM 0.36)"
+                    "p2pkv. A text-only server can use --language-model-only (vLLM 0.36)"
                 )
         self._cache.counts_savings = False  # A worker sees only shards, not a load's final result.
         self._cache.savings.listener = self._tally.add
@@ -154,7 +154,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         core, options, config = self._core, self._options, self._vllm_config
         if core is None:
-            log.warning("nothing is loaded or saved: the scheduler has no EngineCore to ask")
+            log.warning("nothing is loaded or saved: the connector cannot find vLLM's EngineCore")
             return
         _, hash_tokens = resolve_kv_cache_block_sizes(self._kv_cache_config, config)
         retention = config.cache_config.prefix_cache_retention_interval
@@ -192,7 +192,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         recomputes = outermost.kv_load_failure_policy == "recompute"
         if not recomputes:
             log.warning(
-                'kv_load_failure_policy is not "recompute": a failed load fails its request'
+                'kv_load_failure_policy is not "recompute", so a failed load fails its request; '
+                'set it to "recompute" in --kv-transfer-config'
             )
         by_host = places_by_host(options.placement, options.naming)
         writes = transfer.is_kv_producer
@@ -290,7 +291,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 request, own, clock.monotonic(), is_for_others=_is_handed_over(request)
             )
         except Exception:  # The scheduler may have changed its cache meanwhile.
-            log.debug("a request is looked up only at its turn", exc_info=True)
+            log.debug(
+                "the early lookup failed; the request is looked up when it is scheduled",
+                exc_info=True,
+            )
 
     def on_new_request(self, request: Any) -> None:
         if self._scheduler is not None:
@@ -497,12 +501,16 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 left_s = deadline - time.monotonic()
                 if left_s <= 0 or not all(core.ask_workers(_write_back, member, plan, left_s)):
                     is_late = time.monotonic() >= deadline
-                    why = "its time is up" if is_late else "the store is full or has failed"
-                    log.warning("the final write-back ends early, since %s", why)
+                    why = "it timed out" if is_late else "the store is full or has failed"
+                    log.warning(
+                        "the final write-back stopped early because %s; the remaining blocks may "
+                        "miss later",
+                        why,
+                    )
                     break
                 blocks += len(plan.saves[0].blocks)
         except Exception:  # A worker may have exited, and vLLM must still stop or sleep.
-            log.exception("the final write-back failed")
+            log.exception("the final write-back failed; the remaining blocks may miss later")
         if blocks:
             log.info("the %d most recent blocks are written back", blocks)
 
@@ -529,7 +537,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._follow_weights()
         if self._identity.was_updated or self._identity.may_be_updated:
             self._identity.end_update()
-            log.info("the store is not cleared after an update: its keys follow the weights")
+            log.info(
+                "the store is not cleared after a weight update, since new weights get new keys"
+            )
             return True
         self._scheduler.forget_stored()
         try:
@@ -555,7 +565,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             self._vllm_config.model_config.enable_sleep_mode and not internals.announces_sleep()
         )
         if sleeps_unannounced:
-            log.info("blocks are staged, since this vLLM tells no connector when it sleeps")
+            log.info("blocks are staged, since this vLLM does not notify connectors when it sleeps")
         self._worker = ConnectorWorker(
             self._cache,
             first.pages,
@@ -576,7 +586,10 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def unregister_kv_caches(self) -> None:
         """Releases the engine's memory, before the engine sleeps (vLLM 0.33)."""
         if self._worker is not None and not self._worker.release_memory(SETTLE_TIMEOUT_S):
-            log.warning("transfers are under way %s s after vLLM went to sleep", SETTLE_TIMEOUT_S)
+            log.warning(
+                "transfers are still in flight %s s after vLLM began to sleep, and may fail",
+                SETTLE_TIMEOUT_S,
+            )
 
     def restore_kv_caches(self) -> None:
         if self._worker is not None:
@@ -658,7 +671,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
             for reason, blocks in counts.items():
                 self._tally.skip(reason, blocks)
         if dropped := unsaved[NotSaved.TOO_SLOW] + unsaved[NotSaved.AFTER_GAP]:
-            why = "its request has ended while earlier saves were slow or had failed"
+            why = "its request finished while earlier saves were slow or had failed"
             self._notices.report_dropped("save", why)
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
@@ -718,7 +731,9 @@ def _held_shards(facts: Sequence[WorkerFacts]) -> list[set[int]]:
 def _facts_of(worker: Any) -> WorkerFacts:
     """Runs in a worker, and returns the description of its KV cache memory."""
     facts = next(_our_connectors(get_kv_transfer_group()))._facts
-    assert facts is not None, "vLLM gives the workers their caches before it makes the scheduler"
+    assert facts is not None, (
+        "vLLM must register the workers' caches before it creates the scheduler"
+    )
     return facts
 
 
@@ -738,7 +753,7 @@ def _write_back(worker: Any, member: int, plan: StepPlan, timeout_s: float) -> b
     try:
         return ours is not None and ours.write_back_now(plan, timeout_s)
     except Exception:
-        log.exception("a write-back failed")
+        log.exception("a write-back failed; its blocks may miss later")
         return False
 
 
@@ -754,8 +769,8 @@ def _end_transfers(worker: Any) -> bool:
 
 def _refused(request: str, digest: str) -> None:
     log.warning(
-        "request %s was prefilled by an engine with fingerprint %s, which differs from this one's: "
-        "nothing of it is loaded",
+        "request %s was prefilled by an engine with fingerprint %s, which differs from this "
+        "one's: its blocks are not loaded; give both engines the same weights and settings",
         request,
         digest,
     )

@@ -78,4 +78,8 @@ def _reserve_memory(wrapper: Any) -> None:
         if (transfer := wrapper.vllm_config.kv_transfer_config) is not None:
             reserve.take(vars(transfer), wrapper.worker.device)
     except Exception as error:  # The connector reports wrong options when it is created.
-        log.warning("no memory of the GPU is set aside for the connector: %s", error)
+        log.warning(
+            "cannot reserve GPU memory for the connector, so its buffers may not fit beside the "
+            "KV cache: %s",
+            error,
+        )

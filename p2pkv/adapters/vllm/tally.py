@@ -22,7 +22,7 @@ COUNTS = {
     "lookup_seconds": "Time spent in lookups",
     "hit_blocks": "Blocks that lookups found from the sequence's start, once for each request",
     "missed_blocks": "Blocks that lookups did not find, counted once for each request",
-    "unsearched_blocks": "Those of the missed blocks for which no other host or disk was searched",
+    "unsearched_blocks": "Missed blocks for which no other host or disk was searched",
     "declined_blocks": "Blocks that were found but recomputed, because that is faster than loading",
     "loaded_blocks": "Blocks that were loaded, counted once for each worker",
     "loaded_bytes": "Bytes of the blocks that were loaded",
@@ -35,7 +35,7 @@ COUNTS = {
     "saved_bytes": "Bytes of the blocks that were saved",
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store rejected, or that were dropped before saving",
-    "late_saved_blocks": "Those of the saved blocks that were written back for exclusive caching",
+    "late_saved_blocks": "Saved blocks that were written back for exclusive caching",
     "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be written back",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "entries_failed": "Directory entries that were rejected or dropped",
@@ -58,7 +58,9 @@ ENCODER_COUNTS = {
     "encoder_loaded_bytes": "Bytes of the encoders' outputs that were loaded",
     "encoder_nonfinite_outputs": "Outputs that were not saved, because of NaNs or infinities",
 }
-TIER_COUNTS = {"tier_nonfinite_blocks": "Chunks that the tier did not save, for NaNs or infinities"}
+TIER_COUNTS = {
+    "tier_nonfinite_blocks": ("Chunks that the tier did not save, because of NaNs or infinities")
+}
 
 
 class Tally:

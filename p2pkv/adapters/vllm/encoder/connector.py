@@ -67,7 +67,9 @@ class P2PKVEncoderConnector(ECConnectorBase):
         if not is_scheduler:
             return
         if (core := PatchableCore.of_caller()) is None:
-            raise ConfigError("P2PKVEncoderConnector needs an EngineCore to ask for the weights")
+            raise ConfigError(
+                "P2PKVEncoderConnector needs vLLM's EngineCore to identify the weights"
+            )
         self._names = EncoderNames(core, self._cache, options)
         width, itemsize = model.get_inputs_embeds_size(), model.dtype.itemsize
         self._fetches = OutputFetches(self._cache, options, width, itemsize, loads=self.is_consumer)
@@ -164,7 +166,7 @@ def _check(config: Any) -> None:
     media = config.model_config.multimodal_config
     if media is None or config.model_config.is_encoder_decoder:
         raise ConfigError(
-            "vLLM caches no outputs of an encoder for this model: leave out --ec-transfer-config"
+            "vLLM caches no encoder outputs for this model: leave out --ec-transfer-config"
         )
     if media.mm_processor_cache_type == "shm":
         raise ConfigError(
@@ -173,13 +175,13 @@ def _check(config: Any) -> None:
         )
     if not (media.mm_processor_cache_gb or config.cache_config.enable_prefix_caching):
         raise ConfigError(
-            "mm_processor_cache_gb = 0: an engine without a prefix cache, such as a mere encoder, "
-            "then hashes no inputs, so nothing could be shared: leave that cache on"
+            "mm_processor_cache_gb = 0: an engine without a prefix cache, such as an encoder-only "
+            "one, then hashes no inputs, so nothing could be shared: leave that cache on"
         )
     if media.mm_encoder_only and media.is_multimodal_pruning_enabled():
         raise ConfigError(
-            "the output for a pruned video may depend on the language model, which a mere encoder "
-            "does not load: turn pruning off, or use the role ec_both"
+            "the output for a pruned video may depend on the language model, which an "
+            "encoder-only engine does not load: turn pruning off, or use the role ec_both"
         )
     if (naming := naming_of(config)) != "content":
         raise ConfigError(

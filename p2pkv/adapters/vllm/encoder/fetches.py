@@ -100,7 +100,7 @@ class OutputFetches:
         if fits := self._bytes + size <= self._options.fetched_bytes_max:
             fetch.size, self._bytes = size, self._bytes + size
         else:
-            self._notices.report_dropped("read", "more than fetched_bytes_max were waiting")
+            self._notices.report_dropped("read", "pending outputs would exceed fetched_bytes_max")
 
         def drop(why: str) -> None:
             fetch.is_over = True

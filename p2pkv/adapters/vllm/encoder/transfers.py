@@ -53,4 +53,4 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally)
         _notices.report_outcomes("put", cache.store([key], [value], ttl=ttl_s, write_once=True))
 
     if not cache.store_pool.submit(Job(put, drop), on_host.nbytes):
-        drop("too many puts were waiting")
+        drop("the queue was full")

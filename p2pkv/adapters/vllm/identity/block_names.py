@@ -145,7 +145,7 @@ class BlockNames:
 
     def _has_names(self, request: Any) -> bool:
         if unnamed := unnamed_input(request):
-            self.warn_once(f"nothing is loaded or saved of a request with {unnamed}")
+            self.warn_once(f"nothing is loaded or saved for a request with {unnamed}")
         return self._reusable and not unnamed
 
     def _before(self, names: Sequence[bytes], media: Sequence[Any]) -> Sequence[bytes]:
@@ -160,8 +160,8 @@ class BlockNames:
         if not has_digest(medium):
             self.warn_once(
                 "nothing is loaded or saved at or after a multimodal input whose content the "
-                "engine does not see, as with --mm-processor-cache-type shm or another connector "
-                "for encoders"
+                "engine does not see, as with --mm-processor-cache-type shm or another encoder "
+                "connector"
             )
         return has_digest(medium)
 
@@ -250,8 +250,8 @@ class BlockNames:
         if not reuses:
             return origin
         self.warn_once(
-            "vLLM's own cache may hold blocks of weights that it no longer has, so nothing that "
-            "builds on it is saved: call reset_prefix_cache with reset_connector after an update"
+            "vLLM's own cache may hold blocks from previous weights, so nothing that builds on it "
+            "is saved: call reset_prefix_cache with reset_connector after an update"
         )
         return None
 

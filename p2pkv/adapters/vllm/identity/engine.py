@@ -237,7 +237,7 @@ class EngineIdentity:
         try:
             return _combined(self._core.ask_workers(inspection.weights_now, thorough))
         except Exception:  # if a worker has died, the engine learns of it in its own way
-            log.exception("the workers do not tell their weights, so no blocks are shared")
+            log.exception("cannot get the weight digests from the workers, so no blocks are shared")
             return WeightsReport.unknown()
 
     def _follow_reading(self, *, was_changed: bool) -> bool:
@@ -283,7 +283,9 @@ class EngineIdentity:
             for medium in request.mm_features or ():
                 add_digest(self._core.config, medium)
         except Exception:  # The request must be served all the same.
-            log.exception("a multimodal input cannot be hashed, so nothing is shared from there on")
+            log.exception(
+                "a multimodal input cannot be hashed, so nothing is shared at or after it"
+            )
 
     def _add_request(self, call: Call, request: Any) -> Any:
         self.names.arrived(request)

@@ -75,8 +75,8 @@ def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerpr
     layouts = {fact.layout_by_head for fact in facts}
     if len(layouts) > 1:
         raise ConfigError(
-            f"the workers cut their blocks in different ways ({sorted(layouts)}): give them the "
-            "same devices and attention backend"
+            f"the workers have different block layouts ({sorted(layouts)}): give them the same "
+            "devices and attention backend"
         )
     if layouts == {""}:
         return _with_parts(by_name, [fact.parts for fact in facts])
@@ -132,8 +132,8 @@ def _seed(algorithm: str, default: str) -> str:
     seed = os.environ.get("PYTHONHASHSEED")
     if seed is None and algorithm.startswith("xxhash"):
         log.warning(
-            "block hashes by %s have a random seed: nothing is shared with other engines. Set "
-            "PYTHONHASHSEED, or take sha256",
+            "%s block hashes have a random seed: nothing is shared with other engines. Set "
+            "PYTHONHASHSEED, or use --prefix-caching-hash-algo sha256",
             algorithm,
         )
         return RANDOM

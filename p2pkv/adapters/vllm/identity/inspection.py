@@ -167,7 +167,7 @@ def _checkpoint_or_none(
 
     def source() -> WeightsSource:
         if getattr(module, "secondary_weights", None):
-            raise UnknownWeights("the model takes weights from several places")
+            raise UnknownWeights("the model loads weights from several sources")
         usual = _source(config.model_config, config.load_config, started_ns)
         own_formats = not sampled and getattr(module, "allow_patterns_overrides", None)
         return usual._replace(formats=own_formats or usual.formats)
@@ -183,7 +183,7 @@ def _checkpoint_or_none(
 def _check_loader(load: Any) -> None:
     """Raises UnknownWeights."""
     if _loader(load) not in FILE_LOADERS:
-        raise UnknownWeights(f"the loader {_loader(load)!r} does not read the model's folder")
+        raise UnknownWeights(f"the loader {_loader(load)!r} does not read the model's directory")
 
 
 def _loader(load: Any) -> str:
@@ -334,9 +334,12 @@ def _not_reusable(config: Any) -> str:
         "PrefixLM" in c for c in classes
     )
     if reads_both_ways and not config.cache_config.enable_prefix_caching:
-        return "the model reads its prompt in both directions, so its start depends on its end"
+        return (
+            "the model uses bidirectional attention, so a prompt's first blocks depend on later "
+            "tokens"
+        )
     if model.model_arch_config.rswa_window:
-        return "the model treats generated tokens otherwise than the same tokens in a prompt"
+        return "the model treats generated tokens differently from the same tokens in a prompt"
     if not model.is_prefix_caching_supported:
         return "vLLM supports no prefix cache for this model"
     return ""

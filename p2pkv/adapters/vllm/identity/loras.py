@@ -96,7 +96,7 @@ class Loras:
     def _give_up(self, lora: Any, why: str) -> None:
         self._held[lora.lora_int_id] = _Held(None)
         log.warning(
-            "nothing is loaded or saved for LoRA %r until it is loaded anew: %s",
+            "nothing is loaded or saved for LoRA %r until it is reloaded: %s",
             lora.lora_name,
             why,
         )
@@ -117,7 +117,7 @@ class Loras:
 def _folder(lora: Any) -> Path:
     """Returns the adapter's folder, resolved as vLLM resolves it. Raises UnknownWeights."""
     if type(lora).__name__ != "LoRARequest" or getattr(lora, "tensorizer_config_dict", None):
-        raise UnknownWeights("its weights do not come from its folder")
+        raise UnknownWeights("its weights do not come from its directory")
     path = os.path.expanduser(lora.lora_path)
     if os.path.isabs(path) or os.path.exists(path):
         return Path(path)

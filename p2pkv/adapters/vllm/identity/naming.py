@@ -120,6 +120,6 @@ class BlockNaming:
         """
         if self._by_content and not self._options.model:
             log.warning(
-                "there is no EngineCore to ask for the weights: set `model` to share blocks"
+                "cannot identify the weights without vLLM's EngineCore: set `model` to share blocks"
             )
         return self.fingerprint(by_name, by_name.model, self._options.model or unique(), {})

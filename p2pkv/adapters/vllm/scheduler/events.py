@@ -33,8 +33,8 @@ class Events:
         first = layers.groups[0]
         if first.kind is not LayerKind.FULL or layers.block_tokens != layers.hash_tokens:
             raise ConfigError(
-                f"events_medium = {medium!r}: events need layers of full attention and one size "
-                f"for all blocks and hashes, but the model has {layers.describe()}; leave it out",
+                f"events_medium = {medium!r}: events need full-attention layers and one size for "
+                f"all blocks and hashes, but the model has {layers.describe()}; leave it out",
                 "events_medium",
             )
         self._group = None if layers.plain else first.number

@@ -95,8 +95,8 @@ class Proofs:
             return None
         if abs(int(self._time_of_day()) - proof.issued_s) > PROOF_AGE_MAX_S:
             self._names.warn_once(
-                f"a handover is not saved if it comes over {PROOF_AGE_MAX_S} s after its prefill: "
-                "check the proxy, and the clocks of both hosts"
+                f"a handover is not saved if it arrives more than {PROOF_AGE_MAX_S} s after its "
+                "prefill: check the proxy, and the clocks of both hosts"
             )
             return None
         self._fingerprints.pop(proof.source, None)

@@ -118,7 +118,7 @@ class SavePlanner:
         if type(given) in (int, float) and given >= 0:
             return int(min(limit, given))
         if given is not None:
-            self._names.warn_once(f"{LIMIT_PARAM} is ignored unless it is a number from 0 on")
+            self._names.warn_once(f"{LIMIT_PARAM} is ignored unless it is a non-negative number")
         return limit
 
     def _savable(self, tracked: RequestState) -> tuple[Sequence[bytes], int]:

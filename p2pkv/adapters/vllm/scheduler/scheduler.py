@@ -463,7 +463,9 @@ class ConnectorScheduler:
             # saves.
             source = "" if request.request_id in scheduled else self._source_of(tracked)
             if not self._is_trusted(source):
-                names.warn_once("blocks of unknown origin are not saved, nor those behind them")
+                names.warn_once(
+                    "blocks of unknown origin are not saved, nor are the blocks after them"
+                )
                 names.taint(request, self._hashes(own * self._block), source)
                 tracked.origin = None
             elif names.admit(request, reuses=True) is None:

@@ -98,7 +98,7 @@ class Tiering:
                 done([None] * len(keys))
 
             if not self._cache.store_pool.submit(Job(run, drop), len(keys) * self._row_bytes):
-                drop("too many were waiting")
+                drop("the queue was full")
             return True
 
         self._start(job, list(chunks), submit, self._stored)

@@ -44,7 +44,7 @@ from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
 
-LATE = "it had waited for as long as its blocks take to compute"
+LATE = "it was queued for as long as recomputing its blocks would take"
 SAMPLED_RUNS = 8
 """The engine's thread looks up one block in at most this many runs of a load."""
 

@@ -81,7 +81,7 @@ class WorkerMemory:
             self._warn_of_copies(groups)
         memories = self.groups + self.further_parts
         if kernels := [each.pages.kernels for each in memories if each.pages.on_gpu]:
-            log.info("kernels for a batch of blocks, by group of layers: %s", kernels)
+            log.info("copy kernels per batch of blocks, by layer group: %s", kernels)
         held: list[list[int]] = [[] for _ in every]
         saved = [0] * len(every)
         for at, part in enumerate(memories):

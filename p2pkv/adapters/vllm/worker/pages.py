@@ -568,7 +568,7 @@ def _bytes_of(name: str, cache: Any, blocks: int, page: int) -> Any:
         raise ConfigError(
             f"layer {name}: {tuple(cache.shape)} with strides {cache.stride()} is not {blocks} "
             f"blocks of {page} bytes each; start vLLM with VLLM_KV_CACHE_LAYOUT=LBHNC (or LBNHC), "
-            "in which a block lies whole in each layer"
+            "in which a block is contiguous within each layer"
         )
     size = cache.element_size()
     stride = cache.stride(0) * parts * size

@@ -42,7 +42,7 @@ ENGINE_WAIT_MIN_S = 0.01
 ones."""
 JOINED_BLOCKS_MAX = 64
 """Small saves of one step are coalesced into one copy and one put, up to this many blocks."""
-CANCELLED = "saves are too slow for the engine, or an earlier one of its request has failed"
+CANCELLED = "saves cannot keep up with the engine, or an earlier save of the request failed"
 
 
 @dataclass(eq=False)
@@ -153,7 +153,7 @@ class Saver:
             if self._take(save):
                 self._save_ended(save, ())
         elif not self._cache.store_pool.submit(job):
-            job.drop("too many were waiting")
+            job.drop("the queue was full")
 
     def _take(self, save: QueuedSave) -> bool:
         """Returns False if another thread has begun or dropped the save."""
