@@ -103,12 +103,12 @@ def client_config(
     left_out = (_LeftOutText, _LeftOutNumber)
     given = {name: value for name, value in more.items() if not isinstance(value, left_out)}
     if not isinstance(timeout, left_out) and given.setdefault("timeout_s", timeout) is not timeout:
-        raise ConfigError("timeout and timeout_s are the same: give one of them", "timeout_s")
+        raise ConfigError("timeout and timeout_s are aliases: pass only one", "timeout_s")
     given |= {"etcd": etcd, "seeds": _addresses(seeds)}
     if getattr(etcd, "endpoints", USUAL_ENDPOINTS) is USUAL_ENDPOINTS:
         given["etcd.endpoints"] = _addresses(etcd_endpoints)
     elif etcd_endpoints is not None:
-        log.warning("etcd_endpoints is not looked at, since etcd= has endpoints of its own")
+        log.warning("etcd_endpoints is ignored, since etcd= has its own endpoints")
     config = load(ClientConfig, given)
     require_address(config)
     return config
@@ -558,16 +558,16 @@ class Client(BaseClient, TensorCalls):
     def __getitem__(self, key: Key) -> bytes:
         value = self.get(key)
         if value is None:
-            raise Miss(f"key {key!r} is not there")
+            raise Miss(f"key {key!r} was not found")
         return value
 
     def __setitem__(self, key: Key, value: Any) -> None:
         if not self.put(key, value):
-            raise Conflict(f"key {key!r} was put write_once and keeps its value: delete it first")
+            raise Conflict(f"key {key!r} is write_once and cannot be overwritten: delete it first")
 
     def __delitem__(self, key: Key) -> None:
         if not self.delete(key):
-            raise Miss(f"key {key!r} is not there")
+            raise Miss(f"key {key!r} was not found")
 
     def __contains__(self, key: Key) -> bool:
         return self.exists(key)

@@ -133,8 +133,8 @@ class AsyncDriver:
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
                 raise RuntimeError(
-                    "this client belongs to another event loop, which is running: make an "
-                    "AsyncClient on each"
+                    "this client belongs to another event loop that is still running: create one "
+                    "AsyncClient per loop"
                 )
             self._loop, self._thread = loop, threading.get_ident()
             self._finding, self._time_slice_ends_ns, self.deadlines = None, 0, _Deadlines()

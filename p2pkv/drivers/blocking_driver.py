@@ -229,8 +229,8 @@ class SocketDriver:
         if descriptors.can_spare(each + sum(max(0, each - c.descriptors) for c in channels)):
             return ""
         return (
-            f"all {len(channels)} connections are in use, and the process has too few descriptors "
-            f"for another ({descriptors.used()} are open): {descriptors.way_out()}"
+            f"all {len(channels)} connections are in use, and the process has too few file "
+            f"descriptors for another ({descriptors.used()} are open): {descriptors.way_out()}"
         )
 
     def _run_on(

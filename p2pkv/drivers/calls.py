@@ -20,7 +20,7 @@ It yields a message and is sent the reply, or yields a future and resumes when t
 closed if its reply will not come, or is no longer wanted.
 """
 
-LATE = Lost("no answer", deadline=True)
+LATE = Lost("no response", deadline=True)
 CLOSED = Lost("the client was closed")
 
 LOOKS_PER_SILENCE = 8

@@ -266,7 +266,7 @@ class _CallBatch:
         calls = [c for c in self._calls if c.deadline_ns < self._last_ns and not c.done()]
         for call in calls:
             if call.deadline_ns <= now:
-                self._give_up(call, "no answer before the deadline")
+                self._give_up(call, "no response before the deadline")
                 self.leave(call)
         self._deadlines.pop(self, None)
         if deadlines := [call.deadline_ns for call in calls if not call.done()]:

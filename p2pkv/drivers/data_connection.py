@@ -154,7 +154,7 @@ class DataConnection(Stream):
 
     def _too_late(self) -> None:
         self.unreachable = True
-        self.lose(f"no answer within {CONNECT_TIMEOUT_S:g} s")
+        self.lose(f"no response within {CONNECT_TIMEOUT_S:g} s")
 
     @property
     def in_flight(self) -> int:
@@ -305,7 +305,7 @@ class DataConnection(Stream):
             self.native.busy = bool(self._working or self._outgoing) or not self._protocol.idle
             self._owner.connection_freed()
         elif self.refused and not self.in_flight:  # No earlier request can still run.
-            self.lose("the node has forgotten the session")
+            self.lose("the node has dropped the session")
 
     # -- sending
 
@@ -373,8 +373,8 @@ class DataConnection(Stream):
         """Makes a call raise instead of retrying, as the kernel could not access its memory."""
         if (call := self._calls.get(id)) is not None:
             call.error = InvalidArgument(
-                f"{name}: its memory cannot be {access}, as it was freed or is protected; "
-                "give memory that stays allocated and accessible during the call"
+                f"{name}: its memory cannot be {access}, as it was freed or is protected; pass "
+                "memory that stays allocated and accessible during the call"
             )
 
     def _writable(self) -> None:

@@ -463,7 +463,7 @@ class NodePeer:
             return
         try:
             if response.kind != Kind.ATTACHED:
-                raise ProtocolError(getattr(response.body, "message", "no answer to ATTACH"))
+                raise ProtocolError(getattr(response.body, "message", "no response to ATTACH"))
             route = use.rdma.route(str(self._to), response.body, use.may_emulate)
         except P2PKVError as e:
             self._without_ucx(str(e))
@@ -476,7 +476,11 @@ class NodePeer:
         if self._wanted == "ucx":
             self._end_all(Lost(f"{self._to}: path = 'ucx': {why}"))
         else:
-            log.warning("%s: no UCX for now: %s", self._to, why)
+            log.warning(
+                "%s: UCX is unavailable, so transfers use TCP until a later attempt succeeds: %s",
+                self._to,
+                why,
+            )
             self._no_ucx_before = monotonic() + NO_UCX_NS
 
     # -- closing

@@ -128,7 +128,7 @@ class RdmaTransfers(Transfers):
         self._moving.remove(arena.limits)
         call.cancel = None
         if done.cancelled():
-            return MoveFailed(self.route.name, "the call ended first", posted=False)
+            return MoveFailed(self.route.name, "the call was cancelled", posted=False)
         return done.result()
 
 

@@ -110,7 +110,7 @@ def _key_length(key: bytes, limits: Limits, tenant: bytes) -> InvalidArgument:
 
 
 def _key_limit(limits: Limits, tenant: bytes) -> str:
-    more = f"and {len(tenant)} that name the tenant, " if tenant else ""
+    more = f"plus {len(tenant)} for the tenant's prefix, " if tenant else ""
     if limits.key_bytes_max < KEY_BYTES_MAX:
         return more + over_own_limit("key_bytes_max", limits.key_bytes_max)
     return f"{more}limit key_bytes_max = {KEY_BYTES_MAX}"
@@ -240,7 +240,7 @@ def node_names(name: str, nodes: Any) -> list[str]:
     names = listed(name, nodes)
     for node in names:
         if not isinstance(node, str):
-            raise InvalidArgument(f"{name}: {node!r} is no id of a node, which is a str")
+            raise InvalidArgument(f"{name}: {node!r} is not a node id, which must be a str")
     return names
 
 
@@ -308,7 +308,7 @@ def put_options(
         return ONCE if write_once else PLAIN
     ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
     min_replicas = whole_number(
-        "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for what the cluster asks for"
+        "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for the cluster's default"
     )
     soft_pin_s = kept_pins = 0
     if isinstance(soft_pin, PinRules):

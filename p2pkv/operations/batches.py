@@ -40,7 +40,7 @@ _HIT_OR_MISS = bytes([Status.OK, Status.MISS])
 def expect(reply: Reply, kind: Kind) -> Any:
     """Returns the body of a response. Raises ProtocolError if it is of another kind."""
     if reply.kind != kind:
-        raise ProtocolError(f"an answer of kind {reply.kind} where {kind.name} was expected")
+        raise ProtocolError(f"a response of kind {reply.kind} where {kind.name} was expected")
     return reply.body
 
 
@@ -244,7 +244,7 @@ class GetRanges(GetBatch):
                 size != (total - start if length < 0 else length) or start + size > total
             ):
                 raise ProtocolError(
-                    f"{size} bytes from {start} of {total}, where {length} were asked for"
+                    f"{size} bytes from {start} of {total}, where {length} were requested"
                 )
 
     def settle(self, item: int, status: int) -> None:
@@ -360,7 +360,7 @@ class ViewBatch(GetBatch):
         body: wire.Opened = reply.body
         values = reply.values
         if values is None or len(values) != len(items):
-            raise ProtocolError(f"views of other values than those of {len(items)} keys")
+            raise ProtocolError(f"the returned views do not match the {len(items)} keys")
         for i, value in zip(items, values, strict=True):
             if isinstance(value, int):
                 self._views_held, value = value, None
@@ -370,7 +370,7 @@ class ViewBatch(GetBatch):
     def settle(self, item: int, status: int) -> None:
         if status == Status.QUOTA:
             limit = (
-                f"this client's connection has {VIEWS_MAX} views, the most that a node gives one"
+                f"this client's connection has {VIEWS_MAX} views, the limit per connection"
                 if self._views_held >= VIEWS_MAX
                 else "this client's views are over its node's view_quota_bytes"
             )

@@ -33,6 +33,6 @@ class Unconfirmed(Stalled):
 
 def unconfirmed_by(node: object) -> Unconfirmed:
     return Unconfirmed(
-        f"{node} answers only for the write-once values that it holds; `p2pkv status` tells "
-        "whether etcd or another node is away"
+        f"{node} serves only the write-once values that it holds; `p2pkv status` shows whether "
+        "etcd or another node is unavailable"
     )

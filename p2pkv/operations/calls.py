@@ -304,7 +304,9 @@ class Operations:
     ) -> Operation[list[memoryview | None]]:
         """Returns read-only views, which point into a local node's memory where possible."""
         if options is not None:
-            raise InvalidArgument("within: does not go with zero_copy; give it to batch_exists")
+            raise InvalidArgument(
+                "within: cannot be combined with zero_copy; pass it to batch_exists"
+            )
         return all_of((yield from self._views(self.stored_keys(keys), timeout)))
 
     def get_view(self, key: Key, timeout: float | None = None) -> Operation[memoryview | None]:
@@ -599,7 +601,7 @@ class Operations:
         data = self.stored_key(key)
         results = yield from self._flags(Kind.EXPIRE, [data], lambda k: wire.Expire(k, ms), timeout)
         if not only(results):
-            raise Miss(f"{name_of(data)} is not there")
+            raise Miss(f"{name_of(data)} was not found")
 
     def _flags(
         self,
@@ -690,9 +692,7 @@ class Operations:
         _raise_if_denied([response], "drain")
         if not isinstance(response, Reply) or response.kind != Kind.PONG:
             why = response.reason if isinstance(response, Lost) else response.body
-            raise Unreachable(
-                f"node {node!r} did not take the request to drain ({why}): ask it again"
-            )
+            raise Unreachable(f"node {node!r} did not accept the drain request ({why}): try again")
 
     def scrub(
         self, nodes: Iterable[str], bytes_per_s: int, timeout: float | None = None

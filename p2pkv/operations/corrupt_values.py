@@ -62,10 +62,10 @@ class CheckBatch(BatchOperation):
         """Returns the error for a value that is intact on its primary, but arrived corrupt
         twice."""
         place = f"wire from {self._place(item)}"
-        return corrupt_value(self.keys[item], f"was corrupted on the way ({place}), twice", place)
+        return corrupt_value(self.keys[item], f"was corrupted in transit ({place}), twice", place)
 
     def _place(self, item: int) -> str:
-        return f"{self.owners.get(item, 'its owner')}, bucket {self.buckets[item]}"
+        return f"{self.owners.get(item, 'its primary')}, bucket {self.buckets[item]}"
 
 
 def corrupt_value(key: bytes, what: str, place: str) -> CorruptValue:

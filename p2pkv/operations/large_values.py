@@ -132,9 +132,9 @@ def put_large(
             if not isinstance(result, P2PKVError):
                 return int(result)
             if isinstance(result, CorruptValue) and not again:
-                again, failure = True, "it was corrupted on the way"
+                again, failure = True, "it was corrupted in transit"
             elif isinstance(result, Conflict):
-                failure = "the allocation ended"
+                failure = "the allocation is no longer valid"
             else:
                 raise result
         yield from _begin_again(ctx, key, failure)
@@ -156,7 +156,7 @@ def _read_pieces(
                 return reason_of(response)
             body: wire.Values = expect(response, Kind.VALUES)
             if body.statuses.strip(b"\0"):
-                return "the token ended"
+                return "the read token is no longer valid"
             if response.delivered:
                 continue
             view = _only(payloads.packed(response.frames, body.sizes))
@@ -188,7 +188,7 @@ def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts
                 return reason_of(response)
             body: wire.Statuses = expect(response, Kind.STATUSES)
             if body.statuses.strip(b"\0"):
-                return "the allocation ended"
+                return "the allocation is no longer valid"
     return ""
 
 
@@ -204,7 +204,7 @@ def _ask_owner(
     while not ctx.expired():
         table = yield from ctx.table()
         owner = table.owner(ring.bucket_of(key, table.bucket_count))
-        reason, answered = "no owner", False
+        reason, answered = "no primary", False
         if owner is not None:
             response = yield from ctx.ask(Request(owner, kind, body))
             answered = isinstance(response, Reply)

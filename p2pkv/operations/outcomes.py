@@ -23,18 +23,18 @@ PASSING_FAULTS = frozenset({Fault.NOT_READY, Fault.SESSIONS_MAX, Fault.NO_SESSIO
 DEADLINE, DEFERRED = "deadline", "deferred"
 
 _FINAL: dict[int, tuple[type[P2PKVError], str]] = {
-    Status.MISS: (errors.Miss, "is not there"),
+    Status.MISS: (errors.Miss, "was not found"),
     Status.OUT_OF_MEMORY: (
         errors.OutOfMemory,
-        "found no room that eviction could make, and its node has not said why: release hard pins "
-        "or zero_copy views, or raise memory_limit_bytes",
+        "found no room even after eviction, and its node reported no cause: release hard pins or "
+        "zero_copy views, or raise memory_limit_bytes",
     ),
     Status.QUOTA: (errors.QuotaExceeded, "is over its node's hard_pin_quota, or its share of that"),
     Status.TOO_LARGE: (errors.TooLarge, "has a value larger than its node's memory"),
     Status.CONFLICT: (errors.Conflict, "is no longer allocated or open"),
-    Status.CORRUPT: (errors.CorruptValue, "did not arrive as it was sent"),
+    Status.CORRUPT: (errors.CorruptValue, "was corrupted in transit"),
     Status.INVALID: (errors.InvalidArgument, "was refused by its node"),
-    Status.NOT_ENOUGH_REPLICAS: (errors.NotEnoughReplicas, "has fewer copies than asked for"),
+    Status.NOT_ENOUGH_REPLICAS: (errors.NotEnoughReplicas, "has fewer copies than requested"),
     Status.INDETERMINATE: (errors.Indeterminate, "may or may not have been changed"),
 }
 
@@ -55,7 +55,7 @@ _REFUSALS: dict[int, type[P2PKVError]] = {
 }
 
 _BUCKET_WAITS = {Status(status).name.lower() for status in RETRY}
-_IF_GONE = "if a node is gone for good, run `p2pkv forget NODE`"
+_IF_GONE = "if a node is permanently lost, run `p2pkv forget NODE`"
 
 
 def name_of(key: bytes) -> str:
@@ -67,7 +67,7 @@ def over_own_limit(name: str, limit: int) -> str:
     """Returns the message for an exceeded client limit, including how to raise the limit."""
     return (
         f"limit {name} = {limit} of this client: raise limits.{name} "
-        f"({variable_of(f'limits.{name}')}), up to that of the nodes"
+        f"({variable_of(f'limits.{name}')}), up to the nodes' limit"
     )
 
 
@@ -93,21 +93,21 @@ def gave_up(reason: str, what: str) -> P2PKVError:
     """Returns the error for a passed deadline. ``reason`` is why the last attempt was repeated."""
     if reason in _BUCKET_WAITS:
         return errors.Stalled(
-            f"{what}: its bucket is {reason} and the deadline passed; try again later, "
-            f"or ask `p2pkv status` why; {_IF_GONE}"
+            f"{what}: its bucket is {reason} and the deadline passed; try again later, or run "
+            f"`p2pkv status` for the cause; {_IF_GONE}"
         )
     if reason in (DEADLINE, DEFERRED):
-        return errors.DeadlineExceeded(f"{what}: no answer before the deadline")
+        return errors.DeadlineExceeded(f"{what}: no response before the deadline")
     return errors.Unreachable(
-        f"{what}: its owner could not be reached before the deadline ({reason}); {_IF_GONE}"
+        f"{what}: its primary could not be reached before the deadline ({reason}); {_IF_GONE}"
     )
 
 
 def out_of_reach(owner: str, reason: str, what: str) -> errors.Unreachable:
     """Returns the error for a primary that cannot be connected to, and that nobody has replaced."""
     return errors.Unreachable(
-        f"{what}: its owner {owner} could not be reached ({reason}), and no other node has taken "
-        f"over; `p2pkv status` tells whether it runs and etcd answers; {_IF_GONE}"
+        f"{what}: its primary {owner} could not be reached ({reason}), and no other node has "
+        f"taken over; `p2pkv status` shows whether the node and etcd are up; {_IF_GONE}"
     )
 
 

@@ -204,8 +204,8 @@ class RegisteredMemory:
             if start + length <= len(pool):
                 return pool[start : start + length]
         raise InvalidArgument(
-            f"{length} bytes at address {address:#x}: not within a registered buffer; "
-            "register_buffer must be given the pool first"
+            f"{length} bytes at address {address:#x}: not within a registered buffer; pass the "
+            "pool to register_buffer first"
         )
 
 
@@ -213,7 +213,7 @@ def _view_at(address: Any, length: int | None) -> memoryview:
     if not isinstance(length, Integral) or length < 1:
         raise InvalidArgument(f"length = {length!r}: must be 1 or more bytes with an address")
     if not 0 < address <= ADDRESS_MAX - length:
-        raise InvalidArgument(f"address = {address:#x}: with {length} bytes it is no memory")
+        raise InvalidArgument(f"address = {address:#x}: not a valid address for {length} bytes")
     writable = check_mapped(int(address), int(length))
     view = memoryview((ctypes.c_ubyte * int(length)).from_address(int(address))).cast("B")
     return view if writable else view.toreadonly()
@@ -237,8 +237,8 @@ def check_mapped(address: int, size: int, maps: str | None = None) -> bool:
         if at >= end:
             return writable
     raise InvalidArgument(
-        f"{size} bytes at {address:#x}: not all of it is memory of this process that can be read "
-        "(memory of a GPU cannot be registered as host memory)"
+        f"{size} bytes at {address:#x}: not all of it is readable memory of this process (GPU "
+        "memory cannot be registered as host memory)"
     )
 
 

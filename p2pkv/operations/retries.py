@@ -339,7 +339,7 @@ class _Run:
         for owner, items in self._groups(table).items():
             if owner < 0:
                 homeless = items
-                self.why.update(dict.fromkeys(items, "no owner"))
+                self.why.update(dict.fromkeys(items, "no primary"))
                 continue
             # Send the primary an EXISTS or MATCH first, because unlike the zero-length get used for
             # backups, those never wait for the disk.
@@ -430,7 +430,7 @@ class _Run:
         """
         self.op.buckets = ring.buckets_of(self.op.keys, table.bucket_count)
         for one in self.unanswered:
-            self._fail(one.items, "the cluster was made anew")
+            self._fail(one.items, "the cluster was recreated")
         self.unanswered = []
 
     def may_ask_copies(self, table: RoutingTable) -> bool:
@@ -511,7 +511,7 @@ class _Run:
             return ""
         return (
             f"{size} bytes are over limits.message_bytes_max = {limit} of {to}, which is lower "
-            "than that of other nodes; the next call keeps to it"
+            "than that of other nodes; the next call respects that limit"
         )
 
     def _again(self, items: Iterable[int], reason: str) -> None:
@@ -603,9 +603,9 @@ class _Run:
             for i in one.items:
                 bucket = self.op.buckets[i]
                 if table.generations[bucket] > one.generations[bucket] or self.op.repeatable:
-                    self._again((i,), "its owner left")
+                    self._again((i,), "its primary left")
                 else:
-                    self._fail((i,), f"{one.request.to} left without an answer")
+                    self._fail((i,), f"{one.request.to} left without responding")
         self.unanswered = still
 
     def _replaced(self, one: SentRequest, table: RoutingTable) -> bool:
@@ -654,14 +654,14 @@ class _Run:
         if absence is not None and absence.unconnected_ns is not None:
             reason = f"{owner}: {absence.reason}"
         elif absence is not None and self.op.asks_copies:
-            name = f"{name} (its owner {owner}: {absence.reason})"
+            name = f"{name} (its primary {owner}: {absence.reason})"
         return self.ctx.gave_up(reason, name)
 
     def give_up(self, table: RoutingTable) -> None:
         """Fails all open items, since the deadline has passed."""
         for one in self.unanswered:
             cause = f" ({one.why})" if one.why else ""
-            self._fail(one.items, f"no answer before the deadline from {one.request.to}{cause}")
+            self._fail(one.items, f"no response before the deadline from {one.request.to}{cause}")
         for i in self.pending:
             self.op.results[i] = self._at_deadline(i, table)
 

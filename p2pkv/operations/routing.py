@@ -141,7 +141,7 @@ class RoutingTable:
         if len(body.members) != len(body.endpoints):
             raise ProtocolError("members and endpoints differ in number")
         if any(not -1 <= i < len(body.members) for i in body.owners):
-            raise ProtocolError("a bucket's owner is not in the table")
+            raise ProtocolError("a bucket's primary is not in the table")
         if len(body.backups) not in (0, body.bucket_count):
             raise ProtocolError(f"backups of {len(body.backups)} of {body.bucket_count} buckets")
         if any(not 0 <= i < len(body.members) for backups in body.backups for i in backups):
@@ -403,7 +403,9 @@ class Router:
         if old and old.cluster_id == table.cluster_id and old.revision >= table.revision:
             return False
         if old and old.cluster_id != table.cluster_id:
-            log.warning("the cluster was made anew: what the former one held is gone")
+            log.warning(
+                "the cluster was recreated; the previous cluster's values are no longer available"
+            )
             self.revision_seen = 0
         self.table = table
         if self.failures:
@@ -651,10 +653,12 @@ class CallContext:
         if self.mismatch:
             raise ClusterMismatch(self.mismatch)
         router = self.router
-        nowhere = router.nowhere or Nowhere("there was no time to ask one", passing=True)
+        nowhere = router.nowhere or Nowhere(
+            "the deadline passed before any node was contacted", passing=True
+        )
         searched = self.clock() - self.began >= SEARCH_NS
         if self.expired() or (searched and not (self.waits or nowhere.passing)):
-            raise Unreachable(f"no node gave the ring: {nowhere.why}")
+            raise Unreachable(f"cannot fetch the ring from any node: {nowhere.why}")
         if searched and not router.warned:
             router.warned = True
             log.warning("waiting for the p2pkv cluster: %s", nowhere.why)
@@ -843,10 +847,10 @@ class CallContext:
             if wire.is_about_key(response.body):
                 self.mismatch = why
             elif response.body.fault == wire.Fault.CLUSTER:
-                self.mismatch = f"{why}: correct cluster, or seeds"
+                self.mismatch = f"{why}: check the cluster and seeds settings"
             return Nowhere(why, passing=response.body.fault in PASSING_FAULTS)
         if response.kind != Kind.TABLE:
-            return Nowhere(f"{peer}: an answer of kind {response.kind} in place of the ring")
+            return Nowhere(f"{peer}: a response of kind {response.kind} instead of the ring")
         try:
             if response.body.members:
                 self.router.install(response.body)

@@ -55,8 +55,8 @@ class ScanCursor:
         """Prepares the next step. Raises ClusterMismatch if the bucket count has changed."""
         if self.left is not None and bucket_count != self.bucket_count:
             raise ClusterMismatch(
-                f"{self.name}: the cluster was made anew with bucket_count = {bucket_count} (it "
-                f"was {self.bucket_count}): begin again"
+                f"{self.name}: the cluster was recreated with bucket_count = {bucket_count} (it "
+                f"was {self.bucket_count}): start again"
             )
         if self.left is None:
             self.bucket_count = bucket_count
@@ -87,7 +87,7 @@ class ScanCursor:
         if page.keys:
             last = ring.bucket_of(page.keys[-1], self.bucket_count)
             if last not in buckets[: page.finished + 1]:
-                raise ProtocolError("a page with a key of a bucket that was not asked for")
+                raise ProtocolError("a page with a key of a bucket that was not requested")
         self.finish(buckets, page.finished)
         if page.finished < len(buckets) and page.keys and last == buckets[page.finished]:
             self.after, self.begun = page.keys[-1], last
@@ -190,7 +190,7 @@ def _next_owner(ctx: CallContext, cursor: ScanCursor) -> Operation[tuple[Member,
         if owner is not None:
             return owner, cursor.run_of(table)
         if ctx.expired():
-            raise ctx.gave_up("no owner", cursor.name)
+            raise ctx.gave_up("no primary", cursor.name)
         yield from ctx.backoff()
         yield from ctx.refresh()
 
@@ -203,7 +203,7 @@ def _made_progress(ctx: CallContext, body: wire.Page | wire.Deleted) -> bool:
     if body.status:
         return False
     if not body.finished and not (isinstance(body, wire.Deleted) and body.count):
-        raise ProtocolError("an answer that leaves the scan where it was")
+        raise ProtocolError("a response did not advance the scan")
     ctx.attempt = 0
     return True
 

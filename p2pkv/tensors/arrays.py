@@ -105,7 +105,7 @@ def memory_of(tensor: Any, *, writing: bool = False) -> TensorMemory:
         memory = _of_numpy(numpy().asarray(tensor))
     else:
         raise InvalidArgument(
-            f"tensor: must be of numpy, torch or cupy, or have __dlpack__, "
+            "tensor: must be a numpy, torch or cupy array, or have __dlpack__, "
             f"__cuda_array_interface__ or __array_interface__, not {type(tensor).__name__}"
         )
     if not memory.address and memory.layout.nbytes:
@@ -132,14 +132,14 @@ def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
     try:
         if tensor.is_nested:
             raise InvalidArgument(
-                "tensor: is nested or jagged; give the parts from tensor.unbind(), or "
+                "tensor: is nested or jagged; pass the parts from tensor.unbind(), or "
                 "tensor.to_padded_tensor(0)"
             )
         if tensor.requires_grad:
-            raise InvalidArgument("tensor: requires grad; give tensor.detach()")
+            raise InvalidArgument("tensor: requires grad; pass tensor.detach()")
         if tensor.layout != torch.strided or tensor.is_quantized:
             raise InvalidArgument(
-                "tensor: is sparse or quantized; give tensor.to_dense(), .int_repr()"
+                "tensor: is sparse or quantized; pass tensor.to_dense(), .int_repr()"
             )
         if tensor.is_conj() or tensor.is_neg():
             if writing:
@@ -171,7 +171,7 @@ def _torch_device(tensor: Any) -> int:
     kind = device.type
     if kind not in ("cpu", "cuda"):
         fix = "torch.empty_like(tensor, device='cpu')" if kind == "meta" else "tensor.cpu()"
-        raise InvalidArgument(f"tensor: is on the device {kind}; give {fix}")
+        raise InvalidArgument(f"tensor: is on the device {kind}; pass {fix}")
     return HOST if kind == "cpu" else int(device.index)
 
 
@@ -210,14 +210,14 @@ def _without_storage(tensor: Any) -> InvalidArgument:
         "full_tensor() or dequantize()"
     )
     return InvalidArgument(
-        f"tensor: this {type(tensor).__name__} has no storage that holds its elements; give {fix}"
+        f"tensor: this {type(tensor).__name__} has no storage that holds its elements; pass {fix}"
     )
 
 
 def _of_numpy(tensor: Any) -> TensorMemory:
     np = numpy()
     if isinstance(tensor, np.ma.MaskedArray):
-        raise InvalidArgument("tensor: has a mask, which is not stored; give tensor.filled()")
+        raise InvalidArgument("tensor: has a mask, which is not stored; pass tensor.filled()")
     array = np.asarray(tensor)
     dtype = numpy_dtype_name(array.dtype)
     address, readonly = array.__array_interface__["data"]
@@ -232,11 +232,11 @@ def numpy_dtype_name(dtype: Any) -> str:
     """Returns the stored name of a numpy dtype. Raises InvalidArgument if it cannot be stored."""
     if not dtype.isnative:
         raise InvalidArgument(
-            f"dtype {dtype}: has the other byte order; give tensor.astype('"
-            f"{dtype.newbyteorder('=').str}')"
+            f"dtype {dtype}: has non-native byte order; pass "
+            f"tensor.astype('{dtype.newbyteorder('=').str}')"
         )
     if dtype.kind in "mM":
-        raise InvalidArgument(f"dtype {dtype}: has a unit; give tensor.view('int64')")
+        raise InvalidArgument(f"dtype {dtype}: has a unit; pass tensor.view('int64')")
     return known_dtype(dtype.name)
 
 
@@ -387,7 +387,9 @@ def host_builder(framework: str, header: TensorHeader) -> Callable[[memoryview, 
 def _numpy_dtype(name: str, framework: str) -> Any:
     """Returns the dtype of this name for numpy or cupy. Raises InvalidArgument if there is none."""
     if name == FLOAT4_PAIR:
-        raise InvalidArgument(f"dtype {name}: {framework} has none; give framework='torch'")
+        raise InvalidArgument(
+            f"dtype {name}: {framework} does not support it; pass framework='torch'"
+        )
     if name != "bfloat16" and not name.startswith("float8"):
         return numpy().dtype(name)
     try:
@@ -396,8 +398,8 @@ def _numpy_dtype(name: str, framework: str) -> Any:
         return numpy().dtype(getattr(ml_dtypes, name))
     except (ImportError, AttributeError):
         raise InvalidArgument(
-            f"dtype {name}: {framework} has it only with ml_dtypes (pip install ml_dtypes); "
-            "or give framework='torch'"
+            f"dtype {name}: {framework} supports it only with ml_dtypes (pip install ml_dtypes); "
+            "or pass framework='torch'"
         ) from None
 
 
@@ -414,7 +416,7 @@ def torch_dtype(torch: Any, name: str) -> Any:
     """Returns torch's dtype of this name. Raises InvalidArgument if this version has none."""
     dtype = getattr(torch, name, None)
     if not isinstance(dtype, torch.dtype):
-        raise InvalidArgument(f"dtype {name}: this version of torch has none")
+        raise InvalidArgument(f"dtype {name}: this version of torch does not support it")
     return dtype
 
 
@@ -447,7 +449,8 @@ def device_array(framework: str, header: TensorHeader, device: int) -> Any:
         except (TypeError, ValueError) as e:
             raise_if_interrupt(e)
             raise InvalidArgument(
-                f"dtype {header.dtype}: this version of cupy has none; give framework='torch'"
+                f"dtype {header.dtype}: this version of cupy does not support it; pass "
+                "framework='torch'"
             ) from e
 
 
@@ -517,7 +520,7 @@ def place_of(device: Any, like: Any, framework: str | None) -> tuple[str, int]:
     else:
         number = None if framework == "cupy" else HOST
     if framework == "numpy" and number != HOST:
-        raise InvalidArgument(f"device = {device!r}: give framework='torch' or 'cupy' with it")
+        raise InvalidArgument(f"device = {device!r}: pass framework='torch' or 'cupy' with it")
     if framework == "cupy" and number == HOST:
         raise InvalidArgument(f"device = {device!r}: cupy has arrays on GPUs only")
     return framework, _current_device(framework) if number is None else number

@@ -56,7 +56,7 @@ class WantedTensors:
             arrays.imported(self.framework)
             return
         if device is not None or like is not None or framework is not None:
-            raise InvalidArgument("out: is given, so device, like and framework must not be")
+            raise InvalidArgument("out: cannot be combined with device, like or framework")
         if not isinstance(outs, list):
             if getattr(outs, "ndim", None) == 0:
                 raise InvalidArgument("outs: must be a sequence, not a tensor without dimensions")

@@ -327,7 +327,9 @@ def _stream_of(pool: DevicePool, given: Any, writing: bool) -> int:
     if given is not None:
         number = getattr(given, "cuda_stream", getattr(given, "ptr", given))
         if not isinstance(number, Integral) or not 0 <= int(number) < _NUMBER_MAX:
-            raise InvalidArgument(f"stream = {given!r}: must be of torch or cupy, or a number")
+            raise InvalidArgument(
+                f"stream = {given!r}: must be a torch or cupy stream, or a number"
+            )
         # The per-thread default stream would be a different stream on a worker thread. Use the
         # legacy default stream, which synchronizes with all per-thread streams.
         return cuda.LEGACY_STREAM if number == cuda.PER_THREAD_STREAM else int(number)

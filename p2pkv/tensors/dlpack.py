@@ -83,7 +83,7 @@ def read(tensor: Any) -> DlTensor:
     kind, _ = tensor.__dlpack_device__()
     on_gpu = int(kind) in (CUDA, CUDA_MANAGED)
     if not on_gpu and int(kind) not in (CPU, CUDA_HOST):
-        raise InvalidArgument(f"tensor: is on a device of DLPack's kind {int(kind)}")
+        raise InvalidArgument(f"tensor: has the unsupported DLPack device type {int(kind)}")
     options: dict[str, Any] = {"stream": LEGACY_STREAM} if on_gpu else {}
     try:
         capsule = tensor.__dlpack__(max_version=VERSION, **options)
@@ -98,7 +98,7 @@ def _described(capsule: Any, on_gpu: bool) -> DlTensor:
     if _is_valid(capsule, b"dltensor_versioned"):
         held = _Versioned.from_address(_pointer(capsule, b"dltensor_versioned"))
         if held.major != VERSION[0]:
-            raise InvalidArgument(f"tensor: speaks DLPack {held.major}.{held.minor}, not 1")
+            raise InvalidArgument(f"tensor: uses DLPack {held.major}.{held.minor}, not 1")
         found, readonly = held.tensor, bool(held.flags & READ_ONLY)
     else:
         found, readonly = _Tensor.from_address(_pointer(capsule, b"dltensor")), True

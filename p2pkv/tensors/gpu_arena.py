@@ -186,8 +186,8 @@ class GpuArena:
     def _note_refusal(self, reason: str) -> None:
         if not self.refused:
             log.warning(
-                "CUDA does not register more memory of a node on this host (%s): until it does, "
-                "values of GPUs are copied through pinned memory instead",
+                "CUDA cannot register more of a local node's memory (%s); GPU transfers are "
+                "staged through pinned memory until a retry succeeds",
                 reason,
             )
         self._pause_s = min(2 * self._pause_s, RETRY_LAST_S) if self.refused else RETRY_FIRST_S

@@ -100,12 +100,15 @@ def header_bytes(start: memoryview | bytes, name: str) -> int:
     Raises TensorMismatch or CorruptValue.
     """
     if len(start) < PREFIX.size or bytes(start[: len(MAGIC)]) != MAGIC:
-        raise TensorMismatch(f"{name}: its value is no tensor")
+        raise TensorMismatch(f"{name}: its value is not a tensor")
     _, version, length = PREFIX.unpack_from(start)
     if version != VERSION:
-        raise TensorMismatch(f"{name}: a tensor of version {version}; this is version {VERSION}")
+        raise TensorMismatch(
+            f"{name}: the tensor has format version {version}, but this release reads version "
+            f"{VERSION}"
+        )
     if _padded(length) > HEADER_BYTES_MAX:
-        raise CorruptValue(f"{name}: a tensor's header of {length} bytes")
+        raise CorruptValue(f"{name}: invalid tensor header of {length} bytes")
     return _padded(length)
 
 

@@ -209,9 +209,9 @@ class ArenaRegistrar:
         if size > self._bytes_max and not self._has_logged_budget:
             self._has_logged_budget = True
             log.info(
-                "this host's nodes have %d MiB, of which the GPU may reach %d, so the CPU "
-                "copies the other values: set gpu_registered_bytes_max, or start the engine "
-                "after its node",
+                "this host's nodes have %d MiB, but only %d MiB may be registered with the GPU, "
+                "so the CPU copies the other values: set gpu_registered_bytes_max, or start the "
+                "engine after its node",
                 size >> 20,
                 self._bytes_max >> 20,
             )

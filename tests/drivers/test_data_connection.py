@@ -239,7 +239,7 @@ async def test_later_requests_that_a_kernel_takes_do_not_hide_the_silence_of_its
         while not waiting.done():
             connection.notify(Kind.RELEASE, wire.Release([1]))
             await asyncio.sleep(0.002)
-        assert waiting.result() == [Lost("no answer", deadline=True)]
+        assert waiting.result() == [Lost("no response", deadline=True)]
 
 
 # -- where there is no data connection
@@ -311,7 +311,7 @@ async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -
         began = time.monotonic()
         first, second = await asyncio.gather(s.ask(late, timeout_s=0.2), s.ask(good))
         assert time.monotonic() - began >= 0.2
-        assert first == [Lost("no answer", deadline=True)]
+        assert first == [Lost("no response", deadline=True)]
         assert second[0].kind == Kind.PONG
         assert (late.sent, s.path is not None) == (True, True)
         go_on.set()

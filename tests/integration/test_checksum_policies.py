@@ -213,7 +213,7 @@ def test_a_put_that_arrives_damaged_is_not_stored_but_sent_again_once(
         assert kv.get("put") == marked
         kv.delete("put")
         proxy.to_node = 1000
-        with pytest.raises(CorruptValue, match="did not arrive as it was sent"):
+        with pytest.raises(CorruptValue, match="was corrupted in transit"):
             kv.put("put", marked)
         proxy.to_node = 0
         assert kv.get("put") is None

@@ -103,7 +103,7 @@ def test_seeds_where_nobody_listens_are_unreachable_in_time(cluster: Cluster, ki
     config = {"etcd": None, "seeds": ["tcp://127.0.0.1:1", "tcp://[::1]:1"]}
     with client_of(kind, cluster, timeout_s=FOREVER_S, **config) as kv:
         began = time.monotonic()
-        with pytest.raises(Unreachable, match="no node gave the ring"):
+        with pytest.raises(Unreachable, match="cannot fetch the ring"):
             kv.get("a", timeout=0.7)
         assert time.monotonic() - began > 0.6
 

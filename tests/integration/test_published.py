@@ -258,7 +258,7 @@ class TestViews:
         publish(kv, {"k": b"tiny"})
         views = [view for _ in range(4) for view in kv.batch_get(["k"] * 1024, zero_copy=True)]
         try:
-            with pytest.raises(QuotaExceeded, match="has 4096 views, the most"):
+            with pytest.raises(QuotaExceeded, match="has 4096 views, the limit"):
                 kv.get("k", zero_copy=True)
         finally:
             views.clear()

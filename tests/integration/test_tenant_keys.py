@@ -213,12 +213,12 @@ def test_memory_of_a_gpu_is_staged_or_copied_directly(cluster, admin):
 
 
 def test_errors_and_limits_speak_of_the_key_as_it_was_given(a):
-    with pytest.raises(Miss, match=r"^key b'none' is not there"):
+    with pytest.raises(Miss, match=r"^key b'none' was not found"):
         a.expire("none", 1)
     assert a.put(b"k" * 1010, b"v")
     assert a.delete(b"k" * 1010)
     for call in (a.get, a.delete, a.delete_range, lambda key: a.batch_exists([key, "other"])):
-        with pytest.raises(TooLarge, match="1011 bytes, and 14 that name the tenant, limit"):
+        with pytest.raises(TooLarge, match="1011 bytes, plus 14 for the tenant's prefix, limit"):
             call(b"k" * 1011)
     assert a.put(a.tenant_prefix + b"twice", b"v")
     assert not a.exists(b"twice")

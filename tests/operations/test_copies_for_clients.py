@@ -310,7 +310,7 @@ def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -
 
 def test_the_refusal_of_a_copy_does_not_hide_the_silence_of_the_owner(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0)).answer(LATE).pass_time(4).answer(values(NOT_PRIMARY))
-    assert "its owner a@1: no answer" in str(script.error)
+    assert "its primary a@1: no answer" in str(script.error)
 
 
 def put_without_a(desk: Desk, timeout: float, over_s: float = 99) -> tuple[Any, float]:

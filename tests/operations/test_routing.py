@@ -150,7 +150,7 @@ def test_no_ring_before_the_deadline_is_unreachable() -> None:
         else:
             script.found()
     assert isinstance(script.error, Unreachable)
-    assert "no node gave the ring" in str(script.error)
+    assert "cannot fetch the ring" in str(script.error)
     assert desk.now == 12 * SECOND_NS
 
 
@@ -588,7 +588,7 @@ def test_no_owner_until_the_deadline_is_unreachable() -> None:
     script = desk.start(desk.ops.batch_get([K0])).pause().pass_time(9).give_up()
     (outcome,) = outcomes(script)
     assert isinstance(outcome, Unreachable)
-    assert "no owner" in str(outcome)
+    assert "no primary" in str(outcome)
 
 
 def test_nothing_is_sent_after_the_deadline() -> None:

@@ -80,7 +80,7 @@ def test_page_locked_memory_may_be_collected_in_the_middle_of_the_drivers_work(
 
 def test_the_processor_cannot_read_the_stand_ins_memory() -> None:
     gpu = FakeCuda()
-    with pytest.raises(InvalidArgument, match="memory of a GPU"):
+    with pytest.raises(InvalidArgument, match="GPU memory cannot"):
         check_mapped(gpu.allocate(8, 0), 8)
 
 

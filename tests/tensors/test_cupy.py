@@ -87,7 +87,7 @@ def test_each_dtype_is_put_and_got(kv, cupy):
 
 def test_a_dtype_that_cupy_lacks_names_the_alternative(far, cupy):
     far.put("float4", TensorHeader(FLOAT4_PAIR, (2,)).encode() + b"ab")
-    with pytest.raises(InvalidArgument, match="cupy has none; give framework='torch'"):
+    with pytest.raises(InvalidArgument, match="cupy does not support it; pass framework='torch'"):
         far.get_tensor("float4", framework="cupy")
 
 

@@ -400,7 +400,7 @@ def test_memory_that_cannot_be_registered_is_said_once_and_done_without(
                 out = gpu.array(np.zeros_like(data))
                 kv.get_tensor("refused", out=out)
                 assert np.array_equal(out.host, data)
-        said = [r.getMessage() for r in caplog.records if "does not register" in r.getMessage()]
+        said = [r.getMessage() for r in caplog.records if "CUDA cannot register" in r.getMessage()]
         assert len(said) == 1
         assert "operation not supported" in said[0]
         assert kinds(gpu).count("register") == 1

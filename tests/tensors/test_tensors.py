@@ -345,9 +345,9 @@ def test_another_dtype_or_shape_is_an_error_that_names_both(kv: Any, out: Any) -
 def test_a_value_that_is_no_tensor_says_so(kv: Any) -> None:
     for value in (b"", b"x", bytes(5000)):
         kv.put("plain", value)
-        with pytest.raises(TensorMismatch, match="'plain': its value is no tensor"):
+        with pytest.raises(TensorMismatch, match="'plain': its value is not a tensor"):
             kv.get_tensor("plain")
-        with pytest.raises(TensorMismatch, match="'plain': its value is no tensor"):
+        with pytest.raises(TensorMismatch, match="'plain': its value is not a tensor"):
             kv.get_tensor("plain", out=np.zeros(7))
 
 
@@ -386,7 +386,7 @@ def test_each_key_of_a_batch_has_its_own_outcome(kv: Any) -> None:
         (np.zeros(3, "datetime64[s]"), "dtype datetime64"),
         (np.zeros(3, "float128" if hasattr(np, "float128") else "S3"), "dtype"),
         (np.zeros(3, [("a", "f4")]), "dtype"),
-        (np.zeros(3, ">f4"), r"other byte order; give tensor.astype\('<f4'\)"),
+        (np.zeros(3, ">f4"), r"non-native byte order; pass tensor.astype\('<f4'\)"),
         (np.ma.masked_array([1.0], [True]), "has a mask"),
     ],
 )
@@ -403,10 +403,10 @@ def test_what_cannot_be_stored_is_refused_before_anything_is_sent(
     ("options", "says"),
     [
         ({"framework": "jax"}, "framework = 'jax': must be one of numpy, torch, cupy"),
-        ({"device": "cuda"}, "give framework='torch' or 'cupy'"),
+        ({"device": "cuda"}, "pass framework='torch' or 'cupy'"),
         ({"device": "tpu", "framework": "torch"}, "device = 'tpu'"),
         ({"device": "cpu", "framework": "cupy"}, "cupy has arrays on GPUs only"),
-        ({"out": np.zeros(1), "device": "cpu"}, "out: is given"),
+        ({"out": np.zeros(1), "device": "cpu"}, "out: cannot be combined"),
         ({"out": np.broadcast_to(np.zeros(1), (3,))}, "out: is read-only"),
         ({"out": as_strided(np.zeros(5), (3, 3), (8, 8))}, "share memory"),
         ({"out": b"x"}, "not bytes"),
@@ -554,7 +554,7 @@ def test_pairs_of_float4_come_back_only_to_torch(one: Any) -> None:
     assert dlpack.read(tensor).dtype == "float4_e2m1fn_x2"
     one.put_tensor("pairs", tensor)
     assert same(one.get_tensor("pairs", framework="torch"), tensor)
-    with pytest.raises(InvalidArgument, match="numpy has none; give framework='torch'"):
+    with pytest.raises(InvalidArgument, match="numpy does not support it; pass framework='torch'"):
         one.get_tensor("pairs")
 
 
@@ -588,13 +588,13 @@ def test_strides_of_torch_are_kept(one: Any) -> None:
 @needs_torch
 def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
     grad = torch.ones(3, requires_grad=True)
-    with pytest.raises(InvalidArgument, match=r"requires grad; give tensor.detach\(\)"):
+    with pytest.raises(InvalidArgument, match=r"requires grad; pass tensor.detach\(\)"):
         one.put_tensor("torch", grad)
     with pytest.raises(InvalidArgument, match="requires grad"):
         one.get_tensor("torch", out=grad)
-    with pytest.raises(InvalidArgument, match=r"give tensor.to_dense\(\)"):
+    with pytest.raises(InvalidArgument, match=r"pass tensor.to_dense\(\)"):
         one.put_tensor("torch", torch.ones(3).to_sparse())
-    with pytest.raises(InvalidArgument, match=r"on the device meta; give torch.empty_like"):
+    with pytest.raises(InvalidArgument, match=r"on the device meta; pass torch.empty_like"):
         one.put_tensor("torch", torch.ones(3, device="meta"))
     with pytest.raises(InvalidArgument, match="share memory"):
         one.get_tensor("torch", out=torch.ones(1).expand(3))
@@ -985,7 +985,7 @@ def test_the_default_stream_of_one_thread_is_not_taken_for_anothers(gpu: FakeCud
 @pytest.mark.parametrize("dtype", ["datetime64[s]", "timedelta64[ns]"])
 def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> None:
     times = np.arange(3).astype(dtype)
-    with pytest.raises(InvalidArgument, match=r"give tensor.view\('int64'\)"):
+    with pytest.raises(InvalidArgument, match=r"pass tensor.view\('int64'\)"):
         one.put_tensor("times", times)
     one.put_tensor("times", times.view("int64"))
     assert np.array_equal(one.get_tensor("times").view(dtype), times)
@@ -1110,7 +1110,7 @@ def header_with(*body: Any, version: int = 1) -> bytes:
 @pytest.mark.parametrize(
     ("header", "kind", "says"),
     [
-        (header_with("float32", [1], version=2), TensorMismatch, "a tensor of version 2"),
+        (header_with("float32", [1], version=2), TensorMismatch, "has format version 2"),
         (header_with("float99", [1]), TensorMismatch, "unknown dtype 'float99'"),
         (header_with("float32", [-1]), CorruptValue, "not the header"),
         (header_with("float32", [1 << 62]), CorruptValue, "not the header"),
