@@ -301,7 +301,7 @@ def test_a_client_s_arguments_name_its_endpoints_in_every_form(caplog: Any) -> N
     assert (with_login.endpoints, with_login.user) == (("http://a:1",), "me")
     assert not caplog.messages
     assert etcd_of("http://a:1", EtcdConfig(endpoints=("http://b:1",))).endpoints == ("http://b:1",)
-    assert "etcd_endpoints is not looked at" in caplog.text
+    assert "etcd_endpoints is ignored" in caplog.text
     with pytest.raises(ConfigError, match="endpoints = 2379"):
         etcd_of(2379)
 

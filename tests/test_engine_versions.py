@@ -108,7 +108,7 @@ def test_a_newer_release_that_passes_the_check_starts_with_one_line(
     next_vllm: Callable[[str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     next_vllm("def load(request, new=1): ...\ndef store(job): ...")
-    passed = f"{NEWER}, but has all that the adapter relies on"
+    passed = f"{NEWER}, but has everything that the adapter relies on"
     assert doctors_check() == DoctorCheck("vllm", "ok", passed)
     assert "vllm" not in sys.modules
     for adapter in ("P2PKVConnector", "P2PKVConnector", "P2PKVTier"):
@@ -142,7 +142,7 @@ def test_a_release_that_is_too_old_is_refused_whatever_it_has(
 ) -> None:
     monkeypatch.setitem(RELIED_ON, "vllm", {"P2PKVConnector": []})
     install("vllm", "0.31.0")
-    with pytest.raises(ConfigError, match=r"0\.31\.0 does not fit: .*: install a supported"):
+    with pytest.raises(ConfigError, match=r"0\.31\.0 is not supported: .*: install a supported"):
         load_adapter("vllm")
 
 
@@ -212,8 +212,8 @@ def test_doctor_names_the_engines_and_whether_they_fit(install: Install) -> None
     )
     checks = {check["check"]: check for check in json.loads(result.stdout)["checks"]}
     assert [checks[engine]["state"] for engine in SUPPORTED] == ["ok", "note", "note"]
-    assert checks["vllm"]["found"] == "vLLM 0.35.0 fits"
-    assert checks["sglang"]["found"].startswith("SGLang 0.4.1 does not fit")
+    assert checks["vllm"]["found"] == "vLLM 0.35.0 is supported"
+    assert checks["sglang"]["found"].startswith("SGLang 0.4.1 is not supported")
     assert UNTESTED_VARIABLE in checks["sglang"]["remedy"]
 
 

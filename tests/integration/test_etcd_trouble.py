@@ -101,7 +101,7 @@ def test_a_new_client_finds_the_cluster_by_seeds_while_etcd_is_away(cluster: Clu
         assert kv.put("b", b"2") == 1
     with (
         cluster.client(timeout=1.5) as kv,
-        pytest.raises(Unreachable, match="no node gave the ring"),
+        pytest.raises(Unreachable, match="cannot fetch the ring"),
     ):
         kv.get("a")
     cluster.etcd.members[0].resume()

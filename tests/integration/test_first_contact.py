@@ -117,7 +117,7 @@ async def test_every_field_is_an_argument_and_an_own_limit_says_whose_it_is(clos
             await other.put("k", b"four")
     with pytest.raises(ConfigError, match="did you mean `lanes`"):
         Client(**fields, lane=2)
-    with pytest.raises(ConfigError, match="give one"):
+    with pytest.raises(ConfigError, match="pass only one"):
         Client(**fields, timeout=2)
 
 

@@ -518,7 +518,7 @@ def test_expire(desk: Desk) -> None:
     script = desk.start(desk.ops.expire(K0, None))
     assert script.request.body == wire.Expire([K0], 0)
     assert isinstance(script.answer(statuses(Status.MISS)).error, Miss)
-    assert str(script.error) == f"key {K0!r} is not there"
+    assert str(script.error) == f"key {K0!r} was not found"
 
 
 # --- match
@@ -946,7 +946,7 @@ def test_a_scan_waits_for_an_owner_until_its_deadline() -> None:
     desk = Desk(table([None] * BUCKETS, members=[A]))
     script = start_scan(desk, ScanCursor(b"", 9)).pause().pass_time(9).routes()
     assert isinstance(script.error, Unreachable)
-    assert "no owner" in str(script.error)
+    assert "no primary" in str(script.error)
 
 
 @pytest.mark.parametrize(

@@ -410,8 +410,8 @@ def test_a_registered_buffer_is_kept_in_place_until_it_is_let_go() -> None:
         (4096, None, "length = None"),
         (4096, 0, "length = 0"),
         (0, 10, "address = 0x0"),
-        (4096, 10, "not all of it is memory of this process"),
-        ((1 << 64) - 5, 10, "is no memory"),
+        (4096, 10, "not all of it is readable memory of this process"),
+        ((1 << 64) - 5, 10, "not a valid address"),
     ],
 )
 def test_what_is_no_memory_is_not_registered(given: Any, length: int | None, says: str) -> None:
