@@ -16,7 +16,7 @@ S = 1_000_000_000
             KeyNote(KeyOutcome.STORED, 0, generation=1),
             1,
             Reason.EVICTED,
-            "stored 9.0 s ago, and evicted",
+            "stored 9.0 s ago, then evicted",
         ),
         (
             KeyNote(KeyOutcome.STORED, 0, generation=1),
@@ -63,7 +63,7 @@ def test_a_history_that_had_to_forget_says_so() -> None:
     ]
     why = explain(history.of(b"b"), 0, history.forgotten_total, 3)
     assert why.reason is Reason.NEVER_STORED
-    assert "the last 1 keys" in why.text
+    assert "the 1 keys dropped" in why.text
 
 
 def test_a_history_of_nothing_keeps_nothing() -> None:

@@ -176,7 +176,7 @@ def test_the_shared_index_of_a_stopped_node_answers_no_probe(etcd: EtcdCluster) 
         cluster["n0"].pause()
         for _ in range(config.failures_max):
             assert cache.match(["k"]) == 0
-        wait_for(lambda: " 0 probes failed" not in cache.why_miss("k").text, "a probe has ended")
+        wait_for(lambda: "(0 failed probes)" not in cache.why_miss("k").text, "a probe has ended")
         assert cache.figures()["peers_refused"] == cache.figures()["breakers_opened_total"] == 1
         cluster["n0"].resume()
         wait_for(lambda: not cache.failing_nodes, "the node is asked again")

@@ -527,7 +527,7 @@ class Elsewhere(Capsule):
 
 @pytest.mark.processes
 def test_a_device_that_is_not_known_is_refused(one: Any) -> None:
-    with pytest.raises(InvalidArgument, match="DLPack's kind 7"):
+    with pytest.raises(InvalidArgument, match="DLPack device type 7"):
         one.put_tensor("elsewhere", Elsewhere(numbers((1,))))
 
 
