@@ -347,7 +347,7 @@ class UcxEngine:
         budget_ns = int(self.config.budget_us * 1000)
         outcome: int = self._lib.p2pkv_ucx_jobs_progress(self._native, spin_ns, budget_ns)
         if outcome < 0:
-            log.error("UCX: no event can be waited for: %s", say(outcome))
+            log.error("cannot wait for UCX events; polling instead: %s", say(outcome))
             self._loop.call_later(0.01, self._progress_soon)
         while number := self._lib.p2pkv_ucx_job_take(self._native, self._status):
             transfer, status = self._transfers.pop(number), self._status[0]
@@ -546,7 +546,9 @@ class Transfer(asyncio.Future[int]):
         if self.done():
             return
         name = self._link.peer.name
-        log.error("peer %r: %s: UCX still has its memory", name, self)
+        log.error(
+            "peer %r: %s: the transfer failed, but UCX has not released its memory", name, self
+        )
         self._reason = self._reason or TransferTimeout(name, f"{self}: {self._link.why}")
         if isinstance(self._reason, TransferTimeout):
             self._reason.memory_in_use = True

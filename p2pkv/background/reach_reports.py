@@ -108,16 +108,20 @@ class ReachReports:
             await self._authority.update_node(weight=weight)
             self._published = True
         except (AuthorityUnavailable, Conflict) as e:
-            log.debug("this node's weight waits for etcd: %s", e)
+            log.debug("updating this node's weight is waiting for etcd: %s", e)
 
     def _log_change(self) -> None:
         if self.hidden:
             log.warning(
-                "clients cannot connect to this node at %s, and none has used it yet: it gives "
-                "back all but one or two buckets until one does. Look at the network, the "
-                "firewall, and its bind and advertise",
+                "clients cannot connect to this node at %s, and none has used it yet, so it gives "
+                "up all but one or two buckets until one does. Check the network, the firewall, "
+                "and its bind and advertise settings",
                 " ".join(self._record.control),
             )
         else:
-            why = "a client has reached it" if self._used else "no client misses it any more"
-            log.info("this node takes its part of buckets again: %s", why)
+            why = (
+                "a client has reached it"
+                if self._used
+                else "no client reports it as unreachable any more"
+            )
+            log.info("this node accepts its full share of buckets again: %s", why)

@@ -46,8 +46,8 @@ def save(config: NodeConfig, cluster_id: str, tenants: Tenants) -> None:
         else:
             return
     log.warning(
-        "this node cannot record revoked keys and trust (%s); set XDG_STATE_HOME to a writable "
-        "directory",
+        "this node cannot record revoked keys and trust (%s), so restoring etcd could undo "
+        "revocations; set XDG_STATE_HOME to a writable directory",
         "; ".join(failures),
     )
 
@@ -64,7 +64,12 @@ def saved(cluster: str, cluster_id: str) -> list[Tenants]:
                 if path.lstat().st_uid == os.geteuid():
                     records.append(msgspec.json.decode(path.read_bytes(), type=Tenants))
             except (OSError, ValueError, msgspec.DecodeError) as e:
-                log.warning("%s cannot be read, and is passed over: %s", path, e)
+                log.warning(
+                    "ignoring %s, which cannot be read, so its revocations are not reapplied if "
+                    "etcd has lost them: %s",
+                    path,
+                    e,
+                )
     return records
 
 
@@ -79,7 +84,7 @@ async def write_back(authority: Authority, copies: list[Tenants], found: Tenants
 
     if revoke(found) != found:
         log.warning(
-            "etcd has lost removals of tenants, key rotations or changes of trust; repeating them"
+            "etcd has lost tenant removals, key rotations or trust changes; reapplying them"
         )
         await authority.change_tenants(revoke)
 

@@ -401,8 +401,8 @@ class Disk:
         if metrics.refused_size and not self._reported_size:
             self._reported_size = True
             log.warning(
-                "values that do not fit into %d KiB never reach the disk in %s. "
-                "A tier that is created with a disk_limit of 2GiB or more takes up to 64 MiB",
+                "values that do not fit into %d KiB are not written to the disk in %s. A tier that "
+                "is created with a disk_limit of 2GiB or more accepts up to 64 MiB",
                 self.shape.segment_bytes >> 10,
                 self.name,
             )

@@ -243,7 +243,7 @@ def in_words(disk: Disk) -> str:
     """Returns the log text for a reopened disk: the blocks found, and those dropped by cause."""
     losses, metrics = disk.losses(), disk.metrics()
     if losses.failed:
-        return "has dropped all its blocks: it has failed before"
+        return "has dropped all its blocks: it failed during an earlier run"
     if losses.no_header:
         return f"has dropped all its blocks: {MARKS} is missing, or its header is damaged"
     causes = {
@@ -254,7 +254,7 @@ def in_words(disk: Disk) -> str:
     }
     dropped = [f"{count:,} {cause}" for cause, count in causes.items() if count]
     if losses.damaged_marks:
-        dropped.append(f"those of {losses.damaged_marks:,} damaged or missing places in {MARKS}")
+        dropped.append(f"those of {losses.damaged_marks:,} damaged or missing entries in {MARKS}")
     found = f"has found {metrics.blocks:,} blocks of {metrics.value_bytes >> 20:,} MiB"
     return f"{found}, and dropped {'; '.join(dropped) or 'none'}"
 
@@ -431,10 +431,10 @@ def _why_outdated(
         denied = "etcd denies access to /p2pkv/CLUSTER:disk/, which shows if the blocks are current"
         return denied if receipt else ""
     if whole[0].disk_id.encode() == trust_records.failed:
-        return "it has failed before"
+        return "it failed during an earlier run"
     needs_receipt = whole[0].disk_id != trust_records.carried_over
     if needs_receipt and receipt > trust_records.receipt:
-        return "etcd has gone back behind what it knows, as after a restore"
+        return "etcd was rolled back (as by a restore), so they may be stale"
     return ""
 
 
@@ -457,7 +457,10 @@ def _move_guaranteed(
         "next_index_bytes_max": index_bytes,
     }
     with ExitStack() as held, closing(_open(old, folders, held, **options)) as disk:
-        message = "the disk tier in %s %s; it copies the guaranteed ones before it shrinks"
+        message = (
+            "the disk tier in %s %s; it is relocating the tenants' guaranteed blocks before it "
+            "shrinks"
+        )
         log.info(message, disk.name, in_words(disk))
         for bucket in range(old.shape.buckets):
             disk.hold(bucket, True)
@@ -595,7 +598,7 @@ def _open_segments(folder: Path, size: int, held: ExitStack) -> int:
     except OSError as e:
         if e.errno != errno.EINVAL:
             raise
-        log.info("%s allows no direct I/O, so blocks pass through the page cache", folder)
+        log.info("%s does not support direct I/O, so blocks pass through the page cache", folder)
     return fd
 
 
@@ -604,7 +607,10 @@ def _warn_of_small_drives(identity: DiskIdentity, folders: list[Path]) -> None:
     for device, folder in enumerate(folders):
         needed = devices[device] * identity.shape.segment_bytes
         if needed > (space := shutil.disk_usage(folder).free + taken_bytes([folder])):
-            message = "%s has space for %d of its %d bytes, so the tier holds less than disk_limit"
+            message = (
+                "%s has space for %d of its %d bytes, so the tier holds less than disk_limit; free "
+                "space there, or lower disk_limit"
+            )
             log.warning(message, folder, space, needed)
 
 
@@ -615,7 +621,11 @@ def _open_witness(identity: DiskIdentity, held: ExitStack) -> int:
         fd = _open_file(folder / _witness_name(identity), held)
         os.posix_fallocate(fd, 0, 1024)
     except (ConfigError, OSError) as e:
-        log.info("a failure of the disk tier can be noted only on its own drive: %s", e)
+        log.info(
+            "the state directory is not writable, so this host can record a disk tier failure only "
+            "on the tier's own drive: %s",
+            e,
+        )
         return -1
     return fd
 
@@ -651,7 +661,11 @@ def _open_digests(identity: DiskIdentity, held: ExitStack) -> Any:
             os.posix_fallocate(fd, 0, DIGESTS_BYTES)
             memory = mmap.mmap(fd, DIGESTS_BYTES)
     except OSError as e:
-        log.warning("if this node is killed, its disk is treated as after a power cut: %s", e)
+        log.warning(
+            "cannot create the disk tier's digest file, so killing this node can lose unsynced "
+            "blocks, as a power cut does: %s",
+            e,
+        )
         return ffi.new("uint64_t[2]")
     held.callback(path.unlink, missing_ok=True)
     return ffi.from_buffer("uint64_t[]", memory)

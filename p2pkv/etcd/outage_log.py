@@ -61,7 +61,8 @@ class Outage:
         if self._began_ns is None:
             self._began_ns = since_ns
         log.warning(
-            "etcd does not serve this node, which goes on with what it has and tries again: %s",
+            "etcd is unavailable to this node; retrying. Meanwhile the node may become fenced, and "
+            "should not be restarted: %s",
             reason,
         )
 
@@ -73,6 +74,6 @@ class Outage:
             return
         if any(now - last_ns < FORGOTTEN_NS for _, last_ns in self._failing.values()):
             return
-        log.warning("etcd serves this node again, after %d s", (now - self._began_ns) // SECOND_NS)
+        log.warning("etcd is available again after %d s", (now - self._began_ns) // SECOND_NS)
         self._began_ns = None
         self._logged.clear()

@@ -48,7 +48,7 @@ def _run(end: Callable[[], object]) -> None:
     try:
         end()
     except Exception:
-        log.warning("an object that was dropped could not be closed cleanly", exc_info=True)
+        log.warning("could not cleanly close a garbage-collected object", exc_info=True)
 
 
 def watch(

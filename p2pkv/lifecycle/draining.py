@@ -277,7 +277,7 @@ class Draining:
                     await self._authority.update_node(draining=wanted)
                     self._published = wanted
                 except (AuthorityUnavailable, Conflict) as e:
-                    log.debug("draining waits for etcd: %s", e)
+                    log.debug("the drain is waiting for etcd: %s", e)
                     self._asked.set()
                     await asyncio.sleep(self._random.uniform(0.5, 1.0))
         finally:
@@ -308,7 +308,10 @@ class Draining:
                     if absent and not (waits or at_exit):
                         waits = True
                         names = ", ".join(sorted(map(str, absent)))
-                        log.warning("the drain waits for %s to be back and take the buckets", names)
+                        log.warning(
+                            "the drain is waiting for %s to restart and take over the buckets",
+                            names,
+                        )
                     await asyncio.sleep(0.05)
                 await until_forgotten(self._sessions, FORGOTTEN_MAX_NS)
         except TimeoutError:

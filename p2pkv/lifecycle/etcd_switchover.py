@@ -271,7 +271,11 @@ class EtcdSwitchover:
         except OSError as e:
             trouble = f"cannot write to {self._files.folder}: {e.strerror or e}"
             if trouble != self._trouble:
-                log.warning("this node %s, so `p2pkv init --take-over` needs --yes", trouble)
+                log.warning(
+                    "this node %s, so `p2pkv init --take-over` will need --yes; make that "
+                    "directory writable",
+                    trouble,
+                )
             self._trouble = trouble
         else:
             self._trouble = ""

@@ -74,7 +74,9 @@ class ExitHook:
         try:
             await self._lifecycle.exit(self._hurry)
         except Exception as e:
-            log.warning("node %s did not leave in order: %s", self._name, e)
+            log.warning(
+                "node %s did not shut down cleanly, so its values may be lost: %s", self._name, e
+            )
 
     def begin_at_exit(self, hurry: bool) -> None:
         """Asks the node to leave, from outside its event loop."""
@@ -86,7 +88,11 @@ class ExitHook:
         """Waits until the node has stopped, and runs its event loop if nobody else does."""
         while not (self._ended.is_set() or self._loop.is_closed()):
             if time.monotonic() - since_s > (self.limit_s if self._begun.is_set() else BEGIN_S):
-                log.warning("the program ends before node %s has left", self._name)
+                log.warning(
+                    "the program is exiting before node %s has left the cluster, so its values may "
+                    "be lost; stop the node before exiting",
+                    self._name,
+                )
                 return
             if self._loop.is_running() or self._ended.is_set():
                 self._ended.wait(POLL_S)

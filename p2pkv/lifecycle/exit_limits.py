@@ -101,4 +101,4 @@ async def until_stalled(
             task.cancel()
         await asyncio.wait(tasks)
     budget.spend(silent_s)
-    return "etcd does not respond" if silent_s > STALL_S / 2 else "no other node takes them"
+    return "etcd is not responding" if silent_s > STALL_S / 2 else "no other node is accepting them"

@@ -95,4 +95,4 @@ class FinalShutdown:
             async with self._budget.timeout():
                 await call
         except (P2PKVError, TimeoutError) as e:
-            log.info("could not tell etcd: %s", str(e) or "it does not answer")
+            log.info("could not update etcd during shutdown: %s", str(e) or "the request timed out")

@@ -96,7 +96,7 @@ class LateRejoin:
             try:
                 await self._reclaim(wanted)
             except (AuthorityUnavailable, Conflict) as e:
-                log.debug("getting buckets back waits for etcd: %s", e)
+                log.debug("reclaiming buckets is waiting for etcd: %s", e)
             if not wanted:
                 break
             await asyncio.sleep(PAUSE_S)
@@ -126,7 +126,7 @@ class LateRejoin:
             elif status != Status.MOVING:
                 del wanted[bucket]
         if changes:
-            log.info("this node asks for %d buckets back, whose values it has kept", len(changes))
+            log.info("reclaiming %d buckets whose values this node has kept", len(changes))
             outcomes = await self._authority.update_buckets(changes)
             self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 

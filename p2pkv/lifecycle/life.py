@@ -193,7 +193,8 @@ class Lifecycle:
 
     async def _hand_over(self) -> None:
         log.info(
-            "stopping in order to come back within %g s; a second signal stops at once",
+            "stopping for a restart, which the cluster expects within %g s; a second signal stops "
+            "immediately",
             self._config.restart_timeout_s,
         )
         with suppress(ClosedClient):  # The node has just stopped by itself.
@@ -217,12 +218,16 @@ class Lifecycle:
         )
         if self.comes_back:
             if why := await _first(stalled, self._hand_over()):
-                log.warning("this node stops before backups have taken its buckets: %s", why)
+                log.warning(
+                    "stopping before backups have taken over this node's buckets (%s); their keys "
+                    "are unavailable until failover or restart",
+                    why,
+                )
             return
 
         async def drain() -> str:
             await draining.drain(self._config.drain_timeout_s, at_exit=True)
-            return "drain_timeout_s has passed" if draining.live_takers() else "its peers are down"
+            return "drain_timeout_s expired" if draining.live_takers() else "its peers are down"
 
         figures = parts.stats().figures
         stored = figures["value_bytes"] + figures.get("disk_value_bytes", 0)
@@ -239,11 +244,12 @@ class Lifecycle:
     async def _move_away(self) -> End:
         config, parts = self._config, self._parts
         assert parts is not None
-        log.info("handing the buckets over; a second signal stops at once")
+        log.info("handing the buckets over; a second signal stops immediately")
         disk_s = parts.stats().figures.get("disk_value_bytes", 0) / config.move_bytes_per_s
         if disk_s > config.drain_timeout_s:
             log.warning(
-                "the disk needs %d s to move, more than drain_timeout_s, so memory goes first",
+                "draining the disk needs %d s, more than drain_timeout_s, so values in memory move "
+                "first and blocks on disk may be lost; raise drain_timeout_s or move_bytes_per_s",
                 disk_s,
             )
         deadline = time.monotonic() + config.drain_timeout_s
@@ -252,7 +258,11 @@ class Lifecycle:
             return End.DRAINED
         self._warn_of_loss()
         if parts.cluster_view.held and not parts.cluster_view.owned:
-            log.warning("%d backup copies were not handed over", parts.cluster_view.held)
+            log.warning(
+                "%d backup copies were not handed over, so their buckets have one copy fewer until "
+                "they are replicated again",
+                parts.cluster_view.held,
+            )
         if parts.left_behind.values and not parts.cluster_view.owned:
             return End.LEFT_VALUES
         return End.GAVE_UP if time.monotonic() >= deadline - TIMER_SLACK_S else End.STOPPED
@@ -268,8 +278,13 @@ class Lifecycle:
         if not held:
             return
         has_disk = self._config.disk_path
-        but = ", but for what is on disk if this node is back in time" if has_disk else ""
-        log.warning("%d buckets were not handed over%s; what they held is lost%s", held, why, but)
+        but = ", except those on disk if this node restarts in time" if has_disk else ""
+        log.warning(
+            "%d buckets were not handed over%s; values with no other copy are lost%s",
+            held,
+            why,
+            but,
+        )
 
     # -- the order of starting and stopping
 
@@ -284,7 +299,10 @@ class Lifecycle:
                     await self._live(self._authority, key_file, may_wipe, at_stop)
                 if self._stop_requested or not self._must_rejoin:
                     return
-                log.warning("etcd has moved without this node, which joins the cluster anew")
+                log.warning(
+                    "this node missed an etcd take-over; it is dropping the values in its memory "
+                    "and rejoining the cluster"
+                )
             except AuthorityUnavailable as e:
                 if advice := take_over_advice(config.etcd):
                     raise AuthorityUnavailable(f"{e}; {advice}") from None
@@ -488,9 +506,9 @@ class Lifecycle:
             )
         if parts.cluster_view.is_refounded and not self._stop_requested:
             raise _Refounded(
-                f"cluster {self._config.cluster!r}: another one with this name has its place in "
-                "etcd, as when etcd had lost its data and nodes of before write them back; this "
-                "node gives up what it holds, and joins that one"
+                f"cluster {self._config.cluster!r}: another cluster of this name has replaced it "
+                "in etcd, for example because older nodes restored their records after etcd lost "
+                "its data; this node is dropping its values and joining that cluster"
             )
 
     async def _stop_serving(self, parts: NodeParts) -> None:

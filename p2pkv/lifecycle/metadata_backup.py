@@ -113,7 +113,11 @@ class MetadataBackup:
         except OSError as e:
             trouble = f"cannot write {self._files.folder / RECORDS_FILE}: {e.strerror or e}"
             if trouble != copy.trouble:
-                log.warning("this node %s, so that file may be outdated after a power cut", trouble)
+                log.warning(
+                    "this node %s, so a take-over after a power cut may restore outdated metadata; "
+                    "make that file writable",
+                    trouble,
+                )
             copy.trouble = trouble
         else:
             self._noted_state, copy.trouble = state, ""

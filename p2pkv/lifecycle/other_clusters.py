@@ -38,7 +38,7 @@ def why_to_free(kept: Description, config: NodeConfig, is_first_start: bool) -> 
     """
     is_abandoned = time.time() - kept.stopped_at > max(ABANDONED_AFTER_S, config.restart_timeout_s)
     if (is_first_start or is_abandoned) and not has_other_etcd(kept, config):
-        return "it belongs to an earlier cluster of this name"
+        return "it belongs to another cluster of this name, for which no running etcd was found"
     if is_first_start and _free_bytes() < config.memory_limit_bytes + config.index_bytes:
         return "it belongs to another cluster of this name, and the host has no room for both"
     return ""

@@ -79,8 +79,12 @@ class Restarting:
             async with self._budget.timeout():
                 await self._authority.announce_restart(self._config.restart_timeout_s)
         except (AuthorityUnavailable, Conflict, TimeoutError) as e:
-            why = str(e) or "etcd does not answer"
-            log.warning("the cluster was not told that this node will be back: %s", why)
+            why = str(e) or "etcd is not responding"
+            log.warning(
+                "could not announce the restart, so the cluster may treat this node as failed and "
+                "reassign its buckets: %s",
+                why,
+            )
             return False
         return True
 
@@ -103,9 +107,12 @@ class Restarting:
                 end = now + HAND_OVER_NS
                 if not logged:
                     logged = True
-                    log.info("the stop waits for backups that are still catching up")
+                    log.info("waiting for backups to catch up before stopping")
             if now >= end:
-                log.warning("this node stops before all its buckets have gone on without it")
+                log.warning(
+                    "the handover timed out, so this node is stopping while some buckets still "
+                    "depend on it; requests for them may stall until failover or restart"
+                )
                 return False
             await asyncio.sleep(POLL_S * (10 if learners else 1))
 

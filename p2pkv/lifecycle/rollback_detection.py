@@ -69,7 +69,7 @@ class RollbackDetector:
                     await self.take(view)
                     covered = records
                 except P2PKVError as e:
-                    log.debug("etcd gives no receipt: %s", e)
+                    log.debug("could not write this node's receipt to etcd: %s", e)
             await pause(LOOK_S)
 
     async def take(self, view: View) -> None:
@@ -101,8 +101,8 @@ class RollbackDetector:
             if folders.is_removed(path):
                 self._removed.add(path)
                 log.warning(
-                    "the files of the disk tier in %s were removed. This node serves on from "
-                    "them, but its blocks are lost, and their space is freed, only when it ends",
+                    "the files of the disk tier in %s were removed. This node still serves from "
+                    "the open files; when it exits, their blocks are lost and their space is freed",
                     path,
                 )
 

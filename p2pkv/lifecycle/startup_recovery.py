@@ -60,7 +60,10 @@ class StartupRecovery:
         is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
         is_due = is_heir and noted is not None and noted.term_mark != term.mark
         if noted and is_due and await authority.claims.found_again(noted, term):
-            log.warning("no node ran during the take-over, so this host's notes fill etcd")
+            log.warning(
+                "no node was running during the take-over, so etcd was restored from this host's "
+                "local copy of the cluster's metadata"
+            )
 
     async def require_own_cluster(self, last_seen: Meta | None) -> View:
         """Returns etcd's records. Raises ClusterMismatch if they are not of this host's cluster.
@@ -111,13 +114,13 @@ class StartupRecovery:
 
     async def _recover_tenants(self, known: Tenants, found: Tenants) -> None:
         if recovered(known, found) != found:
-            log.warning("etcd has lost changes of the tenants; restoring them from this host")
+            log.warning("etcd has lost changes to the tenants; restoring them from this host")
             found = await self._authority.change_tenants(partial(recovered, known))
         for tenant in known.present:
             if tenant.prefix not in found.prefixes:
                 log.warning(
-                    "the tenant %r cannot be restored, because its name, slot or share was given "
-                    "away after etcd lost it; add it again if it is still needed",
+                    "the tenant %r cannot be restored, because its name, slot or share was "
+                    "reassigned after etcd lost it; add it again if it is still needed",
                     tenant.name,
                 )
 

@@ -97,7 +97,7 @@ class WarmRestart:
             return self._why_not_adopted
         assert store.dormant is not None
         if 0 < self.adopted.values <= store.dormant.recovery.outdated:
-            return "its buckets have gone on without it, or etcd has lost data"
+            return "its buckets were reassigned or changed while it was down, or etcd has lost data"
         return ""
 
     def look_at_files(self) -> None:
@@ -110,8 +110,8 @@ class WarmRestart:
         if self._arena.is_removed and not self._removal_is_logged:
             self._removal_is_logged = True
             log.warning(
-                "%s was removed, so new clients on this host use TCP until this node restarts; let "
-                "no start script clear /dev/shm",
+                "%s was removed, so new clients on this host use TCP until this node restarts; "
+                "make sure that no script clears /dev/shm",
                 self._arena.path,
             )
 
@@ -124,7 +124,8 @@ class WarmRestart:
         size = self._lent.arena_bytes(config.memory_limit_bytes)
         if cut := config.memory_limit_bytes - size:
             message = (
-                "clients access the end of the memory, so it is %d bytes short until a restart"
+                "clients still map the end of the kept memory, so this node has %d bytes less "
+                "until its next restart"
             )
             log.info(message, cut)
         try:
@@ -156,7 +157,10 @@ class WarmRestart:
                 if why := why_to_free(kept, config, self._is_first_start):
                     self._free(path, Unusable(why))
                 else:
-                    log.info("%s stays, because it belongs to another cluster of this name", path)
+                    log.info(
+                        "leaving %s in place, because it belongs to another cluster of this name",
+                        path,
+                    )
             elif kept and path in self._paths:
                 own.append((kept.stopped_at, path))
             elif path in self._paths:
@@ -181,7 +185,7 @@ class WarmRestart:
         except FileNotFoundError:
             return None
         except PermissionError:
-            self._free(self.path, Unusable("it is not a file of this user"))
+            self._free(self.path, Unusable("it is not a file owned by this user"))
             return None
         except (Unusable, OSError) as why:
             if fd is not None:
@@ -197,9 +201,11 @@ class WarmRestart:
         if kept.cluster_id != self._cluster_id:
             raise Unusable("it belongs to another cluster of this name")
         if trust_records is not None and trust_records.receipt < kept.receipt:
-            raise Unusable("etcd has lost data since, so nobody knows what was deleted")
+            raise Unusable(
+                "etcd has lost data since the node stopped, so deleted values could reappear"
+            )
         if kept.host_boot != host_id() or _listed_at(kept) is None:
-            raise Unusable("its times to live go by a clock that this process cannot read")
+            raise Unusable("its TTLs are based on a clock that this process cannot read")
         if any(len(note) < len(NO_NOTE) for note in kept.notes.values()):
             raise Unusable("its description is malformed")
 
@@ -214,13 +220,21 @@ class WarmRestart:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
     def _free(self, path: Path, why: Exception) -> None:
-        self._why_not_adopted = f"its kept memory was not adopted, as {why}"
+        self._why_not_adopted = f"its kept memory was not adopted, because {why}"
         try:
             kept_memory.free(path)
         except OSError as e:
-            log.warning("%s is neither adopted nor freed: %s; %s", path, why, e.strerror)
+            log.warning(
+                "the kept memory in %s cannot be adopted (%s) or freed (%s); run "
+                "`p2pkv memory --free` as its owner or as root",
+                path,
+                why,
+                e.strerror,
+            )
         else:
-            log.warning("the memory kept in %s is freed, because %s", path, why)
+            log.warning(
+                "the memory kept in %s is freed and its values are dropped, because %s", path, why
+            )
 
     @contextmanager
     def earlier(self) -> Iterator[Earlier | None]:
@@ -258,7 +272,7 @@ class WarmRestart:
             return
         stats = store.stats()
         log.info(
-            "%d values of %d bytes are adopted from the memory that the last process has kept",
+            "%d values (%d bytes) are adopted from the previous process's kept memory",
             stats.dormant,
             stats.dormant_bytes,
         )
@@ -328,9 +342,14 @@ class WarmRestart:
             elif self._listed:
                 self._write(*self._listed)
             elif self.adopted:
-                log.info("the memory is freed, because the node has not stopped to come back")
+                log.info("the memory is freed, because this stop is not a warm restart")
         except OSError as e:
-            log.warning("the memory is freed, because it could not be kept in %s: %s", self.path, e)
+            log.warning(
+                "the memory is freed and its values are dropped, because it could not be kept in "
+                "%s: %s",
+                self.path,
+                e,
+            )
         finally:
             arena.close()
 

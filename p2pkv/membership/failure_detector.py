@@ -132,7 +132,7 @@ class FailureDetector:
 
     def _publish(self, event: Event) -> None:
         if isinstance(event, Dead) and self._refuses(event.member):
-            log.info("%s is given up, because it has another key", event.member)
+            log.info("%s is treated as dead, because it has a different cluster key", event.member)
         else:
             log.info("%s is %s", event.member, type(event).__name__.lower())
         if isinstance(event, Alive):

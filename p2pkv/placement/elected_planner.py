@@ -90,7 +90,7 @@ class ElectedPlanner:
             try:
                 at_rest = await self._plan()
             except (AuthorityUnavailable, Conflict) as e:
-                log.debug("planning waits for etcd: %s", e)
+                log.debug("the planner is waiting for etcd: %s", e)
                 at_rest = False
             try:
                 async with asyncio.timeout(AT_REST_S if at_rest else INTERVAL_S):
@@ -141,14 +141,14 @@ class ElectedPlanner:
                 if self._balancer and self._meta:
                     await self._balance(self._balancer, self._meta.cluster_id)
             except AuthorityUnavailable as e:
-                log.debug("balancing waits for etcd: %s", e)
+                log.debug("load balancing is waiting for etcd: %s", e)
 
     async def _balance(self, balancer: Balancer, cluster_id: str) -> None:
         reports, view = await self._authority.loads.reports(), self._cluster_view.view
         if view.planner != self._cluster_view.me or self._planner.busy:
             return
         if moves := balancer.step(self._planner, view, reports):
-            log.info("buckets that move to less loaded nodes: %d", moves)
+            log.info("moving %d buckets to less loaded nodes", moves)
             self.balanced_total += moves
             self.wake()
         if balancer.factors != self._kept:
@@ -195,8 +195,8 @@ class ElectedPlanner:
         changed = not is_same_cluster(self._meta, view.meta)
         if changed and not self._changed:
             log.error(
-                "the cluster's parameters in etcd were changed or deleted: no bucket moves until "
-                "its key meta is again %s",
+                "the cluster's parameters in etcd were changed or deleted; no bucket can move "
+                "until you restore the cluster's `meta` key to %s",
                 msgspec.json.encode(self._meta).decode(),
             )
         self._changed = changed

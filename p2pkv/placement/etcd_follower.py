@@ -111,11 +111,11 @@ class EtcdFollower:
                         if delta:
                             yield delta
             except Compacted as e:
-                log.info("%s; reading everything again", e)
+                log.info("%s; reloading the cluster's state", e)
             except Replaced:
                 replaced = True
             except Declared as e:
-                log.info("%s; reading everything again", e)
+                log.info("%s; reloading the cluster's state", e)
             for delta in await self._catch_up(replaced):
                 on_boots(delta.boots)
                 if delta:
@@ -250,13 +250,13 @@ class EtcdFollower:
                 [if_revision(keys.history, history), if_revision(keys.meta, meta)], puts
             )
         except AuthorityUnavailable as e:
-            log.warning("could not write back what etcd has lost: %s", e)
+            log.warning("could not restore the records that etcd has lost; retrying: %s", e)
             await asyncio.sleep(self._rng.uniform(0.1, 0.3))
             return
         if done.succeeded:
             log.warning(
-                "etcd's data were replaced by older ones (restored from a backup, or emptied): the "
-                "nodes write back what they know, and nothing is to be done"
+                "etcd was rolled back (restored from a backup, or emptied); the nodes are "
+                "restoring its records, and no action is needed"
             )
 
     async def _restore_boots(self, known: Mapping[NodeId, BootId]) -> None:

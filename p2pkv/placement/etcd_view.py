@@ -130,7 +130,7 @@ class Decoder:
         changes = _Changes()
         for event in events:
             if event.kv.key == self._keys.history:
-                raise Declared("another history was declared in etcd")
+                raise Declared("another node has reported an etcd rollback")
             changes.revision = Revision(history.base + event.kv.mod_revision)
             place = self._place(event.kv.key)
             if place is None:
@@ -172,7 +172,7 @@ class Decoder:
             bucket = int(name)
             if bucket < BUCKETS_MAX and str(bucket) == name:
                 return (kind, BucketId(bucket)) if bucket < self.bucket_count else None
-        self._pass_over(key, "not a key of p2pkv's")
+        self._pass_over(key, "not a p2pkv key")
         return None
 
     def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: EtcdHistory) -> Any:
@@ -189,7 +189,7 @@ class Decoder:
         if self._quiet:
             return
         self.malformed += 1
-        log.warning("passed over %r in etcd: %s", key, reason)
+        log.warning("ignoring the invalid record %r in etcd: %s", key, reason)
 
 
 _TYPES: dict[str, Any] = {

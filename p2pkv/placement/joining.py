@@ -21,13 +21,13 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
     given = config_sources.origins(config)
     if "replication_factor" in given and config.replication_factor != view.replication_factor:
         yield (
-            f"{described(config, 'replication_factor')} has no effect: in force is "
+            f"{described(config, 'replication_factor')} has no effect: the cluster uses "
             f"{view.replication_factor}; `p2pkv replicas {config.replication_factor}` changes that"
         )
     if view.meta and "min_in_sync" in given and config.min_in_sync != view.meta.min_in_sync:
         yield (
-            f"{described(config, 'min_in_sync')} has no effect: in force is "
-            f"{view.meta.min_in_sync}, which was fixed when the cluster was created"
+            f"{described(config, 'min_in_sync')} has no effect: the cluster uses "
+            f"{view.meta.min_in_sync}, which was fixed when it was created"
         )
     if is_loopback(config.bind) and not is_loopback(config.advertised):
         yield (
@@ -36,9 +36,9 @@ def warnings(config: NodeConfig, view: View) -> Iterator[str]:
         )
     if is_loopback(config.advertised) and (other := _on_another_host(config, view)):
         yield (
-            f"this node advertises the loopback address {config.advertised}, but {other} seems "
-            "to be on another host, from where nobody reaches it: set bind to an address of this "
-            "host (--bind ADDRESS, with --key-file or --insecure)"
+            f"this node advertises the loopback address {config.advertised}, but {other} seems to "
+            "be on another host, and other hosts cannot reach that address: set bind to an address "
+            "of this host (--bind ADDRESS, with --key-file or --insecure)"
         )
 
 

@@ -55,7 +55,7 @@ class MetadataRestore:
                 await self._write(self._cluster_view.affirmations())
                 await self._write_back()
             except (AuthorityUnavailable, Conflict, InvalidArgument) as e:
-                log.warning("this node's records cannot be written to etcd again yet: %s", e)
+                log.warning("could not restore this node's records in etcd; retrying: %s", e)
                 wanted.set()
                 await self._pause(0.5)
             if not wanted.is_set():

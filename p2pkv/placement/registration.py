@@ -298,7 +298,13 @@ class Registration:
         if self.superseded:
             return
         self.superseded = True
-        log.error("node %s@%d is superseded by boot %d", self._node, self._own.boot, boot)
+        log.error(
+            "node %s@%d is superseded by boot %d, so it is stopping: its node_id was reused or "
+            "forgotten",
+            self._node,
+            self._own.boot,
+            boot,
+        )
         if self._task is not None and self._task is not asyncio.current_task():
             self._task.cancel()
         self._on_superseded()
@@ -314,16 +320,20 @@ class Registration:
                     lost = lease
                 await self._restore(lease)
             except AuthorityUnavailable as e:  # The client has logged it already.
-                log.debug("the session of node %s: %s", self._node, e)
+                log.debug(
+                    "could not renew the etcd session of node %s; retrying: %s", self._node, e
+                )
             except (P2PKVError, LeaseLost) as e:
-                log.warning("the session of node %s: %s", self._node, e)
+                log.warning(
+                    "could not renew the etcd session of node %s; retrying: %s", self._node, e
+                )
             await asyncio.sleep(self._rng.uniform(0.1, 0.5))
 
     async def _restore(self, lost: EtcdLease) -> None:
         """Renews a lost session, unless ``update`` has noticed the loss first and done so."""
         async with self._changing:
             if self._lease is lost and await self._renew():
-                log.warning("node %s had lost its session; it is registered again", self._node)
+                log.warning("node %s lost its etcd session and has registered again", self._node)
 
 
 def _changed(record: NodeRecord, changes: dict[str, Any]) -> NodeRecord:

@@ -79,8 +79,9 @@ class Voting:
             fencing.propose_voters(frozenset())  # The registration has written these.
         else:
             log.warning(
-                "etcd's user may not use the prefix %s: if this node stays away after a power cut, "
-                "its buckets wait for `p2pkv forget`",
+                "etcd denies access to the prefix %s: if this node stays down after a power cut, "
+                "its buckets are unavailable until you run `p2pkv forget`; grant etcd.user "
+                "readwrite on that prefix",
                 authority.voters.prefix.decode(),
             )
 
@@ -99,7 +100,7 @@ class Voting:
             try:
                 at_rest = await self._round()
             except (AuthorityUnavailable, Conflict) as e:
-                log.debug("the records of voters wait for etcd: %s", e)
+                log.debug("updating the voter records is waiting for etcd: %s", e)
                 at_rest = False
             await asyncio.sleep(PAUSE_S)
             with suppress(TimeoutError):

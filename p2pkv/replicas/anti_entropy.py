@@ -242,7 +242,12 @@ class AntiEntropy:
             try:
                 stamps = unpack(b"".join(bytes(frame) for frame in reply.frames))
             except ValueError as e:
-                log.warning("bucket %d: %s sent a malformed answer: %s", bucket, member, e)
+                log.warning(
+                    "bucket %d: anti-entropy is skipping %s, which sent a malformed response: %s",
+                    bucket,
+                    member,
+                    e,
+                )
                 continue
             copies.answers[member] = reply.body
             copies.stamps[member] = stamps
@@ -306,8 +311,8 @@ class AntiEntropy:
         self.extra_total += len(extra)
         if found.stale or extra:
             log.error(
-                "bucket %d: the copy of %s has another write of %d objects, and %d that are not "
-                "here; they are being repaired",
+                "bucket %d: the replica on %s has %d values that differ from the primary's, and %d "
+                "that the primary lacks; repairing them. Report this as a bug",
                 bucket,
                 member,
                 len(found.stale),

@@ -120,7 +120,7 @@ class Copier:
                     # The learner's watch of etcd lags behind this node's, usually by milliseconds.
                     await asyncio.sleep(self._random.uniform(EARLY_S / 2, EARLY_S))
         except Failed as e:
-            log.info("bucket %d is not copied to %s for now: %s", bucket, copy.to, e)
+            log.info("could not copy bucket %d to %s for now: %s", bucket, copy.to, e)
             await asyncio.sleep(self._random.uniform(0.1, 0.3))
         finally:
             now = clock.monotonic()

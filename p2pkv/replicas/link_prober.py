@@ -111,7 +111,7 @@ class LinkProber:
             try:
                 await self._authority.report_links(self._link_monitor.report)
             except (AuthorityUnavailable, Conflict) as e:
-                log.debug("the report on links waits for etcd: %s", e)
+                log.debug("the link report is waiting for etcd: %s", e)
                 await asyncio.sleep(self._random.uniform(0.05, 0.15))
 
     def adopt(self, view: View) -> None:
@@ -125,8 +125,9 @@ class LinkProber:
         news = (apart & knowing) - self._logged_apart
         for node in sorted(news):
             log.warning(
-                "%s (this node, at %s) and %s (at %s) both run, but do not reach each other: look "
-                "at the network, the firewall, and their bind and advertise",
+                "%s (this node, at %s) and %s (at %s) are both running but cannot reach each "
+                "other, so they cannot replicate or move buckets to each other; check the network, "
+                "the firewall, and their bind and advertise settings",
                 me,
                 _ports(view, me),
                 node,
@@ -134,13 +135,14 @@ class LinkProber:
             )
         for node in sorted(self._logged_apart - apart):
             if node in view.nodes and me in view.nodes:
-                log.info("%s and %s reach each other again", me, node)
+                log.info("%s and %s can reach each other again", me, node)
         self._logged_apart = (self._logged_apart | news) & apart
         was_cut_off, self._cut_off = self._cut_off, links.is_cut_off(me)
         if self._cut_off and not was_cut_off:
             log.warning(
-                "this node is cut off from most others (%s): it steps down for those that run, and "
-                "gets no buckets until it is reached",
+                "this node is cut off from most others (%s): it yields its buckets to those that "
+                "are running, and gets none until it is reachable; check those nodes and the "
+                "network",
                 ", ".join(sorted(apart)),
             )
 

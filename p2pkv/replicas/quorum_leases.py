@@ -257,8 +257,9 @@ class QuorumLeases:
         elif promise.free_ns is None and now > promise.warn_ns:
             promise.warn_ns = now + 30 * promise.term_ns
             log.warning(
-                "no bucket changes hands here: %s may still serve reads, as promised while etcd "
-                "was away; start them again or, if they are dead, run `p2pkv forget` for each",
+                "failover and rebalancing are blocked on this node: %s may still serve reads under "
+                "leases granted during an etcd outage; restart them or, if they are dead, run "
+                "`p2pkv forget` for each",
                 ", ".join(behind),
             )
 

@@ -298,7 +298,7 @@ class Replicator:
                     _, writer = await asyncio.open_connection(*address)
             except (ConnectionRefusedError, ConnectionResetError):
                 level = logging.INFO if record.draining else logging.WARNING
-                log.log(level, "%s is gone: it refuses connections", member)
+                log.log(level, "%s is down: it refuses connections", member)
                 self._replicas.suspect(member)
                 self._timer_coalescer.wake()
             except (OSError, TimeoutError, ValueError):

@@ -169,7 +169,7 @@ class OutgoingSnapshot:
             yield from self._passes(clock)
             base = yield CutOver()
             if base is None:
-                raise Failed("the copy is not wanted any more")
+                raise Failed("the copy was cancelled")
             self._base = base
             yield from self._send_tombstones(clock)
             self._take_changes()
@@ -197,10 +197,10 @@ class OutgoingSnapshot:
         """
         copying = self._replica.copying
         if copying is None or copying.session != self.session:
-            raise Failed("the copy is not wanted any more")
+            raise Failed("the copy was cancelled")
         keys = self._store.take_changes(self.bucket, watch=True)
         if keys is None:
-            raise Failed("more keys changed at once than can be kept track of")
+            raise Failed("too many keys changed during the copy")
         self._range_deleted |= b"" in keys
         self._dirty.update(dict.fromkeys(filter(None, keys)))
 
@@ -533,21 +533,23 @@ class OutgoingSnapshot:
 
     def _check(self, response: object, entries: Sequence[Entry]) -> None:
         if not isinstance(response, Reply):
-            raise Failed(f"{self.target} does not answer: {getattr(response, 'reason', response)}")
+            raise Failed(
+                f"{self.target} is not responding: {getattr(response, 'reason', response)}"
+            )
         if response.kind != Kind.SNAPSHOT_ACK:
             raise Failed(
                 f"{self.target} refused: {getattr(response.body, 'message', response.kind)}"
             )
         ack: wire.SnapshotAck = response.body
         if ack.status in (Status.MOVING, Status.NOT_PRIMARY) and self._seq == 0:
-            raise NotYet(f"{self.target} does not know of it yet")
+            raise NotYet(f"{self.target} has not seen the assignment yet")
         if ack.status == Status.CORRUPT:
             with holding(self._store, self.bucket, [e.key for e in entries], 0) as sent:
                 dropped = self._store.corrupt_among(filter(None, sent))
                 self._store.remove_batch(dropped, RemovalReason.CORRUPT)
             raise Failed(f"a value arrived corrupt; {len(dropped)} were corrupt here")
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
-            raise Failed(f"{self.target} answered status {ack.status} to piece {self._seq}")
+            raise Failed(f"{self.target} returned status {ack.status} for piece {self._seq}")
         self.dropped += ack.dropped
 
 

@@ -285,7 +285,7 @@ class DataServer:
                 try:
                     self._take(event)
                 except Exception:  # Continue, or the other connections' events would stall.
-                    log.exception("an event of a data connection failed")
+                    log.exception("unexpected error while handling an event on a data connection")
         if served in self._peers:
             self._busy_poller.after(served, self._peers[served].session[:1] != NODE)
 
@@ -463,7 +463,7 @@ class _Peer:
             _resume(self._server, self._id, bool(self._shared) or self._views, self._targets)
         except Exception as e:
             if not isinstance(e, ProtocolError):
-                log.exception("a connection is closed, as a request failed in the middle")
+                log.exception("closing a connection after an unexpected error in a request")
             _drop(self._server, self._id)
 
     def _handle(self, event: events.Pausing, now: int) -> None:

@@ -148,7 +148,10 @@ class Fabric:
                 return
             elif why := await self._replace_worker():
                 if not warned:
-                    log.warning("the queue pairs of clients that have gone are not freed: %s", why)
+                    log.warning(
+                        "cannot free the RDMA queue pairs of disconnected clients; retrying: %s",
+                        why,
+                    )
                 warned = True
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._closing.wait(), RETRY_S)
@@ -187,7 +190,7 @@ class Fabric:
                 await asyncio.to_thread(self._region.close)
                 return
             await asyncio.sleep(0.01)
-        log.error("UCX has not let go of this node's memory, which stays pinned until it does")
+        log.error("UCX has not released this node's memory, which stays pinned until it does")
         self.rdma.unregister(self._region)
 
 

@@ -173,8 +173,8 @@ class Arena:
                 interleave(self.address, self.size, sockets)
         except OSError as e:
             log.warning(
-                "the node cannot spread its memory over the host's sockets (%s); give it "
-                "CAP_SYS_NICE, or let the host do it by `mount -o remount,mpol=interleave %s`",
+                "the node cannot interleave its memory across NUMA nodes (%s), which may lower its "
+                "bandwidth; give it CAP_SYS_NICE, or run `mount -o remount,mpol=interleave %s`",
                 e.strerror,
                 SHM_DIRECTORY,
             )
@@ -342,8 +342,8 @@ def _huge_pages_given(directory: Path) -> bool:
     given = gets_huge_pages(directory)
     if not given:
         log.warning(
-            "huge_pages: the kernel gives none to shared memory, so small pages are taken; for "
-            "huge ones run %s (as root) and start again",
+            "huge_pages: the kernel provides none for shared memory, so the node uses small pages; "
+            "to enable them, run %s as root and restart the node",
             FOR_HUGE_PAGES,
         )
     return given
@@ -376,7 +376,7 @@ def _check_space(size_bytes: int, index_bytes: int, root: Path, at_once: bool, t
     if at_once or needed > usage.f_blocks * usage.f_frsize:
         raise _no_space(size_bytes, index_bytes, root, WAY_OUT)
     log.warning(
-        "%s: the node begins with what it gets, evicts sooner, and takes more when it is there",
+        "%s: the node starts with less memory and evicts sooner, until more space is free",
         _no_space(size_bytes, index_bytes, root),
     )
     return False

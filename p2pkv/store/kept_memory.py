@@ -138,7 +138,7 @@ def open_locked(path: Path) -> int:
     try:
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
-            raise Unusable("it is not a file of this user")
+            raise Unusable("it is not a file owned by this user")
         if status.st_mode & 0o077 or status.st_nlink != 1:
             raise Unusable("other users may have written to it")
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

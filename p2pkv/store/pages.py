@@ -229,8 +229,8 @@ class PageReserve:
         if not self._warned:
             self._warned = True
             log.warning(
-                "memory_limit_bytes = %d: only %d bytes could be taken so far (%s); the node goes "
-                "on with those, evicts sooner, and tries again now and then",
+                "memory_limit_bytes = %d: only %d bytes could be allocated so far (%s); the node "
+                "evicts sooner, and retries periodically. Free memory, or lower memory_limit_bytes",
                 self.size,
                 self.taken,
                 why,
@@ -322,4 +322,6 @@ def populate(address: int, size: int) -> int:
 def _check_headroom(size: int) -> None:
     left = headroom()
     if left < size:
-        raise OSError(errno.ENOMEM, f"the host or a memory cgroup leaves {left:.0f} bytes")
+        raise OSError(
+            errno.ENOMEM, f"the host or a memory cgroup has only {left:.0f} bytes available"
+        )

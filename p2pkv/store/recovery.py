@@ -284,8 +284,8 @@ class Recovery:
         if (recovered or outdated) and now >= self._log_at:
             self._logged, self._log_at = (self.recovered, self.outdated), now + LOG_EVERY_NS
             log.info(
-                "%d %s are served again; %d were dropped, because their buckets went on without "
-                "them",
+                "%d %s are served again; %d were dropped, because their buckets were reassigned or "
+                "changed in the meantime",
                 recovered,
                 self._where,
                 outdated,

@@ -296,8 +296,8 @@ class Store:
         self._call("set_tenants", _shares_of(tenants), b"".join(tenants.removed))
         if softened := self._call("soften_pins"):
             log.warning(
-                "%d pinned values can be evicted from now on, because the tenants' new shares "
-                "leave them no quota; raise their owner's --memory-min, and pin them again",
+                "%d pinned values can now be evicted, because the tenants' new shares leave them "
+                "no quota; raise their owner's --memory-min, and pin them again",
                 softened,
             )
         self.tenants = tenants

@@ -59,7 +59,9 @@ class Shortage:
         if now - self._logged_s >= LOG_EVERY_S:
             self._logged_s = now
             used, out = descriptors.used(), descriptors.way_out()
-            log.warning("connections are refused: %s (%s are in use): %s", why, used, out)
+            log.warning(
+                "refusing connections: %s (%s file descriptors are in use): %s", why, used, out
+            )
 
 
 shortage = Shortage()

@@ -260,7 +260,7 @@ class KeyFile:
             except ConfigError as e:
                 if str(e) != self._complaint:
                     self._complaint = str(e)
-                    log.warning("%s; the keys of before stay in use", e)
+                    log.warning("%s; the previous keys stay in use", e)
         return self.keys
 
     def _read_again(self) -> Keys:
@@ -288,7 +288,7 @@ class KeyFile:
     def _content(self) -> bytes:
         content = key_syntax.content_of(self.path)
         if os.stat(self.path).st_mode & (stat.S_IROTH | stat.S_IWOTH):
-            _warn_once(f"{self} is open to every user of this host: chmod o-rw it")
+            _warn_once(f"{self} is accessible to every user of this host: run `chmod o-rw` on it")
         return content
 
 

@@ -173,7 +173,7 @@ class Stream:
             raise_if_interrupt(e)
             if not isinstance(e, (Closed, OSError, ProtocolError)):
                 # The rest of the stream cannot be parsed, and its resources must be released.
-                log.exception("a connection is closed, as a message failed in the middle")
+                log.exception("closing a connection after an unexpected error in a message")
             if not self.closed:
                 self._broken(e)
             return

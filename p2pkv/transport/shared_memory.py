@@ -308,7 +308,10 @@ def arena_of(welcome: wire.Welcome, key_file: str = "") -> SharedArena | None:
     if arena is None and (why := why_not_mapped(welcome, key_file)):
         _warn_once(f"values of p2pkv node {welcome.member} take a slower path than shm: {why}")
     elif arena is not None and arena.index is None and arena.index_error:
-        _warn_once(f"the index of p2pkv node {welcome.member} is not used, as {arena.index_error}")
+        _warn_once(
+            f"the index of p2pkv node {welcome.member} is not used, so each local get needs a "
+            f"request: {arena.index_error}"
+        )
     return arena
 
 
@@ -344,15 +347,15 @@ def why_not_mapped(welcome: wire.Welcome, key_file: str = "") -> str:
         )
     except (OSError, ValueError) as e:
         raise_if_interrupt(e)
-        return f"{but} cannot be looked at: {e}"
+        return f"{but} cannot be accessed: {e}"
     if not _is_trusted(owner, key_file):
         remedy = "run both as one user"
         if os.geteuid() == 0 and key_file:
             remedy += f", or let {_user(owner)} own the key file"
         return f"{but} belongs to {_user(owner)}, not {_user(os.geteuid())}: {remedy}"
     if owner != os.geteuid() and not os.access(path, os.R_OK | os.W_OK):
-        return f"{but} is closed to root: give the container the capability DAC_OVERRIDE"
-    return f"{but} cannot be mapped, or was replaced: see its mode, `ulimit -v` and `ulimit -n`"
+        return f"{but} is not accessible to root: give the container the capability DAC_OVERRIDE"
+    return f"{but} cannot be mapped, or was replaced: check its mode, `ulimit -v` and `ulimit -n`"
 
 
 def _user(uid: int) -> str:

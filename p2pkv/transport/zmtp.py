@@ -682,7 +682,7 @@ class ServerSocket:
         try:
             self._on_message(name, frames)
         except Exception:  # An error in handling a message is no reason to close its connection.
-            log.exception("a message failed")
+            log.exception("unexpected error while handling a control message")
 
     def send(
         self, name: bytes, head: bytes, payload: Sequence[wire.Buffer | ArenaRun] = ()

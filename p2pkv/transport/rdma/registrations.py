@@ -88,7 +88,9 @@ class UcxRegistration:
             except P2PKVError as e:
                 self.error = str(e)
                 self._refused_by.add(context)
-                log.warning("RDMA copies the values of a registered buffer once more: %s", e)
+                log.warning(
+                    "cannot register a buffer for RDMA, so its transfers need an extra copy: %s", e
+                )
 
     def unregister(self) -> None:
         """Keeps new transfers from taking the memory as registered, and frees its regions."""

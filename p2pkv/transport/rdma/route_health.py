@@ -47,7 +47,7 @@ class RouteHealth:
 
     def unanswered(self, now: int) -> bool:
         """Notes that the probe is still in flight. Returns True if that should be reported."""
-        return not self.is_young(now) and self._falls_back("the node does not answer by RDMA")
+        return not self.is_young(now) and self._falls_back("the node does not respond over RDMA")
 
     def came_up(self, now: int) -> bool:
         """Notes that the probe has succeeded. Returns True if that ends a reported fallback."""

@@ -64,9 +64,9 @@ POLL_NS: Final = 20 * MILLISECOND_NS
 _REASONS: Final = {
     lib.P2PKV_RDMA_DOWN: "its probe has not succeeded yet",
     lib.P2PKV_RDMA_SILENT: "a transfer made no progress",
-    lib.P2PKV_RDMA_LATE: "a transfer did not end in time",
+    lib.P2PKV_RDMA_LATE: "a transfer timed out",
     lib.P2PKV_RDMA_NOT_REGISTERED: "the memory is not registered",
-    lib.P2PKV_RDMA_OUTSIDE: "a piece lies outside of the node's memory",
+    lib.P2PKV_RDMA_OUTSIDE: "a piece is outside the node's memory",
     lib.P2PKV_RDMA_NO_MEMORY: "this process has no memory left",
     lib.P2PKV_RDMA_SHARED_FAILURE: "the connection was closed during a transfer",
 }
@@ -369,7 +369,7 @@ class Rdma:
             return
         if spare := next((spare for spare in route.spares if spare.up), None):
             route.native.spare = spare.native
-            log.info("%s: values travel by RDMA again, over one NIC", route.name)
+            log.info("%s: RDMA is in use again, over one NIC", route.name)
             return
         devices, now = ucx_library.devices_of(self._context.transports), monotonic()
         last = (route.spares or [route])[-1].health
@@ -382,7 +382,7 @@ class Rdma:
     def _abandon_mover(self) -> None:
         """Permanently abandons a UCX worker (the *mover*) that failed to release a transfer's
         memory. It may have revoked registrations, so all buffers are registered again later."""
-        log.error("UCX did not let go of a transfer's memory, so its UCX worker is abandoned")
+        log.error("UCX did not release a transfer's memory, so its UCX worker is abandoned")
         self._mover = None
         for registration in self._registrations.all():
             registration.unregister()
@@ -421,14 +421,15 @@ class Rdma:
         if not route.health.is_up:
             _ucx().p2pkv_ucx_route_state(self._mover, route.address, True)
             if route.health.came_up(monotonic()) and self._main is None:
-                log.info("%s: values travel by RDMA again", route.name)
+                log.info("%s: RDMA is in use again", route.name)
         with self.changed:
             self.changed.notify_all()
 
     def _report(self, route: Route, is_news: bool) -> None:
         if is_news and route.references and self._main is None:
             log.warning(
-                "%s: values do not travel by RDMA until a probe succeeds: %s",
+                "%s: RDMA is suspended until a probe succeeds, so transfers use TCP (unless path = "
+                "'ucx'): %s",
                 route.name,
                 route.health.why,
             )
