@@ -58,7 +58,7 @@ def find_etcd() -> Path:
     named = os.environ.get(ENVIRONMENT)
     if named:
         if not (found := shutil.which(named)):
-            allowed = "must be an executable file; a running etcd is named by `p2pkv up --etcd`"
+            allowed = "must be an executable file; to use a running etcd, pass `p2pkv up --etcd`"
             raise refusal(ENVIRONMENT, named, allowed)
         return Path(found)
     on_path = [Path(f) for place in os.get_exec_path() if (f := shutil.which("etcd", path=place))]
@@ -317,10 +317,10 @@ class EtcdCluster:
                 if not member.running and "address already in use" in member.log_tail():
                     raise _PortTakenError(member.name)
                 if not member.running or time.monotonic() > deadline:
-                    state = "is not healthy" if member.running else "has ended"
+                    state = "is not healthy" if member.running else "has exited"
                     raise AuthorityUnavailable(
-                        f"etcd member {member.name} ({self.binary}) {state}; {ENVIRONMENT} names "
-                        f"another program. The end of its log:\n{member.log_tail()}"
+                        f"etcd member {member.name} ({self.binary}) {state}; set {ENVIRONMENT} to "
+                        f"use another binary. The end of its log:\n{member.log_tail()}"
                     )
                 time.sleep(0.02)
 

@@ -127,7 +127,7 @@ class UcxConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     def __post_init__(self) -> None:
         for name, value in self.options.items():
             if "\0" in name + value:
-                raise ConfigError(f"options: {name!r} = {value!r}: must be without NUL")
+                raise ConfigError(f"options: {name!r} = {value!r}: must not contain NUL")
 
 
 class Busy(Stalled):
@@ -231,7 +231,9 @@ class UcxEngine:
         """
         self._check()
         if len(self._peers) >= self.config.peers_max:
-            raise TooLarge(f"peer {name!r}: there are {self.config.peers_max} peers, peers_max")
+            raise TooLarge(
+                f"peer {name!r}: the limit peers_max = {self.config.peers_max} is reached"
+            )
         peer = Peer(self, name, unpack_address(address))
         self._peers.add(peer)
         return peer
@@ -300,7 +302,9 @@ class UcxEngine:
         if count > self.config.pieces_max:
             raise TooLarge(f"pieces: {count} in a batch; at most {self.config.pieces_max}")
         if len(self._transfers) >= self.config.batches_max:
-            raise Busy(f"{self.config.batches_max} batches are under way, batches_max")
+            raise Busy(
+                f"{self.config.batches_max} batches are in flight, which is the limit batches_max"
+            )
         link = peer._link or self._open_link(peer)
         transfer = Transfer(self._loop, link, verb, count, sum(numbers[3::4]))
         number = next(self._numbers)
@@ -444,12 +448,12 @@ class UcxEngine:
     def _check(self) -> None:
         self._check_open()
         if self._thread not in (None, threading.get_ident()):
-            raise InvalidArgument("a UCX engine is used on its event loop's thread only")
+            raise InvalidArgument("a UCX engine may be used only on its event loop's thread")
 
     def _check_peer(self, peer: Peer) -> None:
         self._check()
         if peer.closed or peer._engine is not self:
-            raise InvalidArgument(f"peer {peer.name!r} is closed or of another engine")
+            raise InvalidArgument(f"peer {peer.name!r} is closed or belongs to another engine")
 
 
 def _flat(pieces: Any) -> memoryview[int]:
@@ -518,12 +522,12 @@ class Transfer(asyncio.Future[int]):
 
     def _expire(self) -> None:
         if not self.done():
-            self._give_up(TransferTimeout(self._link.peer.name, f"{self}: not done in time"))
+            self._give_up(TransferTimeout(self._link.peer.name, f"{self}: timed out"))
 
     def _give_up(self, reason: BaseException) -> None:
         if self._reason is None or isinstance(reason, asyncio.CancelledError):
             self._reason = reason
-        self._link.close(f"its endpoint was closed after a {VERBS[self._verb]} was given up")
+        self._link.close(f"its endpoint was closed after a {VERBS[self._verb]} was abandoned")
 
     def _end(self, status: int) -> None:
         """Completes the future, once UCX has finished the transfer or it was abandoned."""
@@ -607,7 +611,9 @@ class Peer:
         self._engine._check_peer(self)
         limit = self._engine.config.regions_per_peer_max
         if len(self._remotes) >= limit:
-            raise TooLarge(f"peer {self.name!r}: has {limit} regions, regions_per_peer_max")
+            raise TooLarge(
+                f"peer {self.name!r}: the limit regions_per_peer_max = {limit} is reached"
+            )
         key = next(k for k in range(limit) if k not in self._remotes)
         remote = RemoteRegion(key, unpack_region(handle))
         if self._link is not None:
@@ -624,7 +630,7 @@ class Peer:
         if link is not None and (
             lib.p2pkv_ucx_link_detach(link.route.link, remote.key) == lib.P2PKV_UCX_IN_USE
         ):
-            raise Conflict(f"peer {self.name!r}: batches under way use region {remote.key}")
+            raise Conflict(f"peer {self.name!r}: batches in flight use region {remote.key}")
         del self._remotes[remote.key]
 
     @property

@@ -133,7 +133,7 @@ def copy(
         raise InvalidArgument(
             "copy: an address is 0"
             if error == EFAULT
-            else f"copy: targets of {into.nbytes} bytes, sources of {out_of.nbytes}"
+            else f"copy: the targets have {into.nbytes} bytes, but the sources have {out_of.nbytes}"
         )
 
 
@@ -205,7 +205,9 @@ def _refused(what: str, error: int, sizes: array[int], *batches: Pieces) -> Inva
     if error == EFAULT:
         return InvalidArgument(f"{what}: an address is 0")
     held = " and ".join(str(pieces.nbytes) for pieces in batches)
-    return InvalidArgument(f"{what}: sizes of {sum(sizes)} bytes together, pieces of {held}")
+    return InvalidArgument(
+        f"{what}: the sizes add up to {sum(sizes)} bytes, but the pieces have {held}"
+    )
 
 
 def send_all(
@@ -253,7 +255,7 @@ def describe(error: int) -> str:
     if error == CLOSED:
         return "the peer closed the connection"
     if error == EBADMSG:
-        return "TLS has refused bytes that were altered on their way"
+        return "TLS rejected data that was altered in transit"
     return "the deadline has passed" if error == ETIMEDOUT else os.strerror(error)
 
 

@@ -126,7 +126,7 @@ class Build:
         """
         unfinished = target.with_name(f".{os.getpid()}.{target.name}")
         if subprocess.run([*self._command, *arguments, "-o", unfinished]).returncode:
-            raise SystemExit(f"the C compiler ({self._command[0]}) could not make {target.name}")
+            raise SystemExit(f"the C compiler ({self._command[0]}) could not build {target.name}")
         unfinished.replace(target)
 
 

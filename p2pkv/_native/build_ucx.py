@@ -71,7 +71,7 @@ def build(compiler: Sequence[str], target: Path, verbose: bool = False) -> None:
         if verbose:
             print(shlex.join(command), flush=True)
         if subprocess.run(command).returncode:
-            raise CannotBuild(f"the C compiler ({compiler[0]}) could not make {target.name}")
+            raise CannotBuild(f"the C compiler ({compiler[0]}) could not build {target.name}")
     unfinished.replace(target)
 
 

@@ -175,7 +175,7 @@ class RecencySync:
 
     def _on_used(self, session: Session, body: wire.Used, frames: Frames, now: int) -> Response:
         if session.member is None:
-            raise ProtocolError("only nodes tell which values are used")
+            raise ProtocolError("only nodes may report which values were used")
         statuses = self._journal.logs.keep(body.places, now)
         if Status.DEFERRED in statuses:
             rows = zip(body.places, statuses, strict=True)

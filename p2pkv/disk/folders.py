@@ -199,7 +199,7 @@ def open_disk(
         if why and not (wipe or wipe_unfit):
             raise _refusal(
                 _name(folders),
-                f"{why}. Correct the settings, or give up the blocks with disk_wipe = true or "
+                f"{why}. Correct the settings, or discard the blocks with disk_wipe = true or "
                 f"`p2pkv disk forget {' '.join(map(str, folders))}`",
             )
         if whole and not (is_new or why):
@@ -208,7 +208,7 @@ def open_disk(
                 raise _refusal(
                     _name(folders),
                     f"{why}. Give the node's etcd user read and write access to that prefix again, "
-                    "or give up the blocks with disk_wipe = true or "
+                    "or discard the blocks with disk_wipe = true or "
                     f"`p2pkv disk forget {' '.join(map(str, folders))}`",
                 )
         if whole is None or is_new or why:
@@ -343,7 +343,7 @@ def _require_mounts(paths: Sequence[str | Path], cluster: str, node_id: str) -> 
             raise _refusal(
                 folder,
                 f"the drive that held its blocks is not mounted at {point}. Mount it. If it is "
-                f"gone for good, set disk_wipe = true or delete {mounts.record_path(folder)}",
+                f"permanently lost, set disk_wipe = true or delete {mounts.record_path(folder)}",
             )
 
 
@@ -367,7 +367,7 @@ def _locked(
         if e.errno == errno.ENOLCK:
             why = "is on a file system without locks; mount it with them, or choose a local drive"
             raise _refusal(folder, why) from None
-        raise _refusal(_name(paths), f"must be directories that can be written: {e}") from None
+        raise _refusal(_name(paths), f"must be writable directories: {e}") from None
 
 
 def _identity_of(folder: Path) -> DiskIdentity | None:
@@ -377,8 +377,8 @@ def _identity_of(folder: Path) -> DiskIdentity | None:
         if (version := msgspec.json.decode(text, type=_Versioned).format) > FORMAT:
             raise _refusal(
                 folder,
-                f"has the later format {version}; update p2pkv, "
-                f"or run `p2pkv disk forget {folder}`",
+                f"has the newer format {version}; upgrade p2pkv, or run "
+                f"`p2pkv disk forget {folder}`",
             )
         return msgspec.json.decode(text, type=DiskIdentity)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
@@ -408,10 +408,13 @@ def _why_unfit(
 ) -> str:
     """Returns why the blocks cannot be kept with these settings, or "" if they can."""
     if whole is None:
-        return f"a directory of the tier is missing or another tier's, or its {IDENTITY} is damaged"
+        return (
+            f"a directory of the tier is missing or belongs to another tier, or its {IDENTITY} is "
+            "damaged"
+        )
     old = whole[0]
     if (old.cluster, old.shape.buckets) != (wanted.cluster, wanted.shape.buckets):
-        return "the tier is of another cluster, or of one that was founded in another etcd"
+        return "the tier belongs to another cluster, or to one that was created in another etcd"
     size = old.shape.segment_bytes
     least, most = (
         SEGMENTS_MIN * size,

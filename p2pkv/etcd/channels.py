@@ -179,7 +179,10 @@ def _read_files(config: EtcdConfig, known: Files | None = None) -> Files:
     if files != known:
         _check_files(config)
         if files != _contents(config):
-            raise ConfigError("etcd.ca_file, etcd.cert_file, etcd.key_file: are being written")
+            raise ConfigError(
+                "etcd.ca_file, etcd.cert_file, etcd.key_file: the files changed while they were "
+                "being read"
+            )
     return files
 
 

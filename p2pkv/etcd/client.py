@@ -272,7 +272,7 @@ class EtcdClient:
                 return await self._read_pages(prefix)
             except Compacted:
                 continue  # etcd compacted between two pages. The next try reads a newer revision.
-        raise AuthorityUnavailable(f"{prefix!r} was compacted again and again while it was read")
+        raise AuthorityUnavailable(f"{prefix!r} was compacted repeatedly while it was being read")
 
     async def _read_pages(self, prefix: bytes) -> Range:
         start, end, revision = prefix, prefix_end(prefix), 0
@@ -504,7 +504,7 @@ class EtcdClient:
             left_s = (end - self._clock()) / SECOND_NS
             await self._move_on(call, index, tried, left_s, enduring)
         raise AuthorityUnavailable(
-            f"etcd gave no answer in {total_s:g} s and {failures} attempts; last: "
+            f"etcd did not respond in {total_s:g} s and {failures} attempts; last: "
             f"{self._report(tried) or 'no time for an attempt'}"
         )
 
@@ -588,7 +588,9 @@ class EtcdClient:
                     f"etcd.user = {user}: etcd denies access at {endpoint}: {trouble}"
                 )
             case EtcdFailureCause.ENDPOINT:
-                return ConfigError(f"etcd.endpoints = {endpoint!r}: does not serve us: {trouble}")
+                return ConfigError(
+                    f"etcd.endpoints = {endpoint!r}: the endpoint is unusable: {trouble}"
+                )
             case EtcdFailureCause.REQUEST:
                 return InvalidArgument(f"etcd at {endpoint} refuses the request: {trouble}")
             case _:
@@ -606,7 +608,7 @@ class EtcdClient:
                         self._token = await self._authenticate(total_s)
             except TimeoutError:
                 raise AuthorityUnavailable(
-                    f"etcd did not authenticate us in time; last: {self._last_trouble}"
+                    f"etcd authentication did not finish in time; last: {self._last_trouble}"
                 ) from None
         return (_REQUIRE_LEADER, ("token", self._token)) if self._token else (_REQUIRE_LEADER,)
 
@@ -648,7 +650,7 @@ class EtcdClient:
         if self._closed:
             raise AuthorityUnavailable("the etcd client was closed") from None
         if cancelled:
-            return EtcdDiagnosis("the connection was made anew")
+            return EtcdDiagnosis("the connection was reopened")
         if not isinstance(error, grpc.aio.AioRpcError):
             return EtcdDiagnosis(str(error))
         code, details = error.code(), error.details() or ""
@@ -680,7 +682,7 @@ def _wants_token(details: str) -> bool:
 def _genuine(response: Answer | None) -> Answer:
     """Returns the response, or raises Broken if it comes from a service that is not etcd."""
     if response is None or not response.header.cluster_id:  # type: ignore[attr-defined]
-        raise Broken("what answers is no etcd: correct etcd.endpoints")
+        raise Broken("the endpoint is not an etcd server: correct etcd.endpoints")
     return response
 
 
@@ -690,9 +692,9 @@ async def _exchange(stream: Any, request: object, timeout_s: float) -> Any:
             await stream.write(request)
             response = await stream.read()
     except TimeoutError:
-        raise Broken("no answer to a keep-alive") from None
+        raise Broken("no response to a keep-alive") from None
     if response is grpc.aio.EOF:
-        raise Broken("the keep-alive stream ended without an answer")
+        raise Broken("the keep-alive stream ended without a response")
     return _genuine(response)
 
 

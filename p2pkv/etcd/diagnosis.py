@@ -34,17 +34,17 @@ class EtcdDiagnosis(NamedTuple):
 
 
 _CERTIFICATES = (
-    "renew the certificates, or correct etcd.ca_file, etcd.cert_file and etcd.key_file; they are "
-    "read again"
+    "renew the certificates, or correct etcd.ca_file, etcd.cert_file and etcd.key_file; the files "
+    "are reloaded automatically"
 )
-_START_AGAIN = "set etcd.user and etcd.password and start again, or change the user in etcd"
+_START_AGAIN = "set etcd.user and etcd.password and restart, or change the user in etcd"
 _NO_ETCD = "is it etcd? Correct etcd.endpoints"
 _CODE_AND_ADDRESS = re.compile(r"^[A-Z_]+: ipv[46]:\S+: ")
 _CLOSED_AT_ONCE = re.compile(r"failed to connect.*(socket closed|reset by peer)", re.IGNORECASE)
 _PLAIN = "write http:// in etcd.endpoints"
 _NO_NAME = "correct the host's name in etcd.endpoints"
 _KNOWN = (
-    ("user name is empty", EtcdFailureCause.USER, f"it wants a user: {_START_AGAIN}"),
+    ("user name is empty", EtcdFailureCause.USER, f"etcd requires a user: {_START_AGAIN}"),
     ("authentication failed", EtcdFailureCause.USER, _START_AGAIN),
     ("permission denied", EtcdFailureCause.USER, "grant its role readwrite on the prefix /p2pkv/"),
     (
@@ -69,8 +69,8 @@ _KNOWN = (
         EtcdFailureCause.REQUEST,
         "start etcd with --max-request-bytes=1572864",
     ),
-    ("wrong_version_number", EtcdFailureCause.ADDRESS, f"it speaks no TLS: {_PLAIN}"),
-    ("handshake read failed", EtcdFailureCause.ADDRESS, f"if it speaks no TLS, {_PLAIN}"),
+    ("wrong_version_number", EtcdFailureCause.ADDRESS, f"it does not use TLS: {_PLAIN}"),
+    ("handshake read failed", EtcdFailureCause.ADDRESS, f"if it does not use TLS, {_PLAIN}"),
     ("(tsi_", EtcdFailureCause.ADDRESS, _CERTIFICATES),
     ("parsing http/2", EtcdFailureCause.ADDRESS, _NO_ETCD),
     ("http1.x server", EtcdFailureCause.ADDRESS, _NO_ETCD),
@@ -111,7 +111,7 @@ def explain(code: str, details: str) -> EtcdDiagnosis:
             return EtcdDiagnosis(said, against, remedy)
     if _CLOSED_AT_ONCE.search(details):
         return EtcdDiagnosis(
-            said, EtcdFailureCause.ADDRESS, f"does it want https://, or {_NO_ETCD}"
+            said, EtcdFailureCause.ADDRESS, f"does it require https://, or {_NO_ETCD}"
         )
     remedy = _NO_ETCD if code == "UNIMPLEMENTED" else ""
     return EtcdDiagnosis(f"{code} {said}", _CODES.get(code, EtcdFailureCause.NOTHING), remedy)

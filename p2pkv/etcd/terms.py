@@ -32,8 +32,8 @@ def if_host_is_lost(url: str = "") -> str:
     name = urlsplit(url).hostname
     host = f"etcd's host {name}" if name else "the host with the etcd of `p2pkv init`"
     return (
-        f"if {host} is lost, run `p2pkv init --take-over` on another, "
-        "and restart no node before that"
+        f"if {host} is lost, run `p2pkv init --take-over` on another host before you restart any "
+        "node"
     )
 
 

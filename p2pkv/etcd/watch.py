@@ -59,7 +59,7 @@ class WatchStream:
         )
         await self._write(pb.WatchRequest(create_request=request))
         if not await self._readable(self._response_s):
-            raise Broken("no answer to the request for a watch")
+            raise Broken("no response to a watch request")
         self._take()
 
     async def next_batch(self) -> list[pb.Event]:
@@ -86,7 +86,7 @@ class WatchStream:
             return
         await self._write(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
         if not await self._readable(self._response_s):
-            raise Broken("no answer to a request for progress")
+            raise Broken("no response to a progress request")
 
     async def _readable(self, timeout_s: float) -> bool:
         if self._reading is None:

@@ -70,7 +70,9 @@ def _drop(end: Callable[[], object], name: str, pid: int, warn: bool) -> None:
         return
     end()
     if warn:
-        warnings.warn(f"{name} was dropped without being closed", ResourceWarning, stacklevel=3)
+        warnings.warn(
+            f"{name} was garbage-collected without being closed", ResourceWarning, stacklevel=3
+        )
 
 
 class _Socket(zmq.Socket[bytes]):

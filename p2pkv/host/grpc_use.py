@@ -40,14 +40,14 @@ def begin(user: object) -> None:
     global _was_used
     if (patcher := _thread_patcher()) is not None:
         raise ConfigError(
-            f"etcd cannot be asked in this process: {patcher} has patched its threads, and gRPC "
-            "would block all of them; run nodes in processes of their own",
+            f"cannot connect to etcd from this process: {patcher} has patched its threads, and "
+            "gRPC would block all of them; run nodes in separate processes",
             "etcd.endpoints",
         )
     if _inherited:
         raise ForkedClient(
-            "etcd cannot be asked in this process: it was forked from one that was connected to "
-            "etcd; start it by multiprocessing's 'spawn' or 'forkserver'"
+            "cannot connect to etcd from this process: it was forked from one that was connected "
+            "to etcd; start it with multiprocessing's 'spawn' or 'forkserver'"
         )
     descriptors.require(DESCRIPTORS, "a connection to etcd")
     os.environ.setdefault(FORK_SUPPORT, "0")

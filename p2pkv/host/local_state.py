@@ -59,7 +59,9 @@ def directory(cluster: str) -> Path:
         raise ConfigError(f"cluster = {cluster!r}: must be {NAME_IN_WORDS}", "cluster")
     found = _root(os.environ)
     if found is None:
-        raise ConfigError("this user has no home for the cluster's state: set XDG_STATE_HOME")
+        raise ConfigError(
+            "this user has no home directory for the cluster's state: set XDG_STATE_HOME"
+        )
     return found / cluster
 
 

@@ -31,7 +31,7 @@ from p2pkv.protocol.wire import Fault, Kind
 
 RESPONSE_S = 2.0
 ASKED_AT_A_START = 16
-FOREIGN = "has another cluster key: give it this one, or --yes if it has left the cluster"
+FOREIGN = "has a different cluster key: give it this one, or pass --yes if it has left the cluster"
 
 
 def digest_of(term: Term, peers: Peers) -> str:
@@ -105,7 +105,7 @@ class TermExchange:
             report = self.files.verified(response.body.content, TermReport)
             if report and report.is_as_noted:
                 return msgspec.structs.replace(report, term=term, peers=peers)
-            return report or "has another key for etcd: run `p2pkv join --renew` there"
+            return report or "has a different key for etcd: run `p2pkv join --renew` there"
         if wire.is_about_key(response.body):
             return FOREIGN
         if response.kind == Kind.ERROR and response.body.fault != Fault.BAD_REQUEST:

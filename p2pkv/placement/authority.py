@@ -354,7 +354,7 @@ class EtcdAuthority:
         guard = if_revision(key, kv.mod_revision if kv else 0)
         done = await self._client.txn([guard], [put(key, value)], [get(key)])
         if not done.succeeded and [found.value for found in done.reads[0]] != [value]:
-            raise Conflict("somebody else has changed the number of copies just now")
+            raise Conflict("the number of copies was changed concurrently; check it and retry")
 
     async def change_tenants(self, change: Change) -> Tenants:
         names = self._keys.tenants, self._keys.meta

@@ -158,7 +158,7 @@ def too_late(config: ClientConfig) -> Found:
 
 
 def _timed_out(etcd: EtcdConfig, origin: str) -> Nowhere:
-    return Nowhere(f"{_name(etcd, origin)} did not answer in time", passing=True)
+    return Nowhere(f"{_name(etcd, origin)} did not respond in time", passing=True)
 
 
 def seconds_until(deadline_ns: int) -> float:
@@ -208,7 +208,7 @@ def no_such_cluster(cluster: str, etcd: EtcdConfig, origin: str, names: list[str
     """Explains that etcd, whose address is from ``origin``, has only the clusters ``names``."""
     missing = f"there is no cluster {cluster!r} in {_name(etcd, origin)}"
     if not names or cluster in names:
-        return Nowhere(f"{missing}: its first node makes it, so {_START}", passing=True)
+        return Nowhere(f"{missing}: its first node creates it, so {_START}", passing=True)
     return Nowhere(f"{missing}, which has {_listed(names)}: set cluster (P2PKV_CLUSTER)")
 
 
@@ -216,8 +216,8 @@ def require_address(config: ClientConfig) -> None:
     """Raises ConfigError if the cluster's address is only the built-in default."""
     if config_sources.origins(config).get("etcd.endpoints") == BY_DEFAULT:
         raise ConfigError(
-            f"nothing says where cluster {config.cluster!r} is: give etcd_endpoints or seeds, set "
-            "P2PKV_ETCD__ENDPOINTS or P2PKV_CONFIG, or start one with `p2pkv up`"
+            f"no address is configured for cluster {config.cluster!r}: pass etcd_endpoints or "
+            "seeds, set P2PKV_ETCD__ENDPOINTS or P2PKV_CONFIG, or start a cluster with `p2pkv up`"
             + _others_here(config.cluster, BY_DEFAULT),
             "etcd.endpoints",
         )

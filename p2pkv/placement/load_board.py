@@ -55,8 +55,8 @@ class LoadBoard:
         self._allowed = self._allowed or await self._client.may_read(self._factors)
         if not self._allowed:
             raise AuthorityUnavailable(
-                f"etcd refuses {self._factors.decode()}: give etcd.user readwrite on the prefix "
-                f"{ROOT.decode()}, or set balance_every_s = 0"
+                f"etcd denies access to {self._factors.decode()}: give etcd.user readwrite on the "
+                f"prefix {ROOT.decode()}, or set balance_every_s = 0"
             )
 
     async def publish(self, node: NodeId, report: LoadReport) -> None:

@@ -176,7 +176,9 @@ class Registration:
                 try:
                     published = await self._renew()
                 except LeaseLost:
-                    raise AuthorityUnavailable("etcd lost a session that was just made") from None
+                    raise AuthorityUnavailable(
+                        "etcd lost a session that was just created"
+                    ) from None
         if not published:
             raise Conflict(f"node {self._node} was superseded")
 
@@ -193,7 +195,7 @@ class Registration:
             [put(self._keys.restart(self._node), msgspec.json.encode(restart), lease.id)],
         )
         if not done.succeeded:
-            raise Conflict(f"etcd no longer names boot {own.boot} of node {self._node}")
+            raise Conflict(f"boot {own.boot} of node {self._node} is no longer registered in etcd")
 
     def observe(self, boot: BootId | None) -> None:
         """Handles an update of ``boots/<id>``. A higher boot number supersedes this process."""

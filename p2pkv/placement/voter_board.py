@@ -153,7 +153,7 @@ class VoterBoard:
             if_value(self._keys.boot(member.node), b"%d" % member.boot),
         ]
         if not (await self._client.txn([*own, *guards], puts)).succeeded:
-            raise Conflict(f"the records of {member} have changed meanwhile")
+            raise Conflict(f"the records of {member} were changed concurrently")
 
     async def drop_unused_lists(self, voters: Set[NodeId], revision: int) -> None:
         """Garbage-collects the shared voter lists that no relevant record references.
@@ -190,7 +190,7 @@ class VoterBoard:
         unchanged = if_revision(found.key, found.mod_revision)
         done = await self._client.txn([unchanged], [get(self._lists + record.list_hash.encode())])
         if not done.succeeded:
-            raise Conflict(f"the voters of {member} have changed meanwhile")
+            raise Conflict(f"the voters of {member} were changed concurrently")
         intact = [kv for kv in done.reads[0] if _hash_of(kv.value) == record.list_hash]
         names = _decoded(intact[0], list[NodeId]) if intact else None
         return frozenset(names or UNKNOWN_VOTERS)

@@ -33,7 +33,7 @@ def bytes_of(value: Any, name: str) -> memoryview:
         view = memoryview(value)
     except TypeError:
         raise InvalidArgument(
-            f"{name}: must offer its bytes as a buffer, not {type(value).__name__}"
+            f"{name}: must support the buffer protocol, which {type(value).__name__} does not"
         ) from None
     except (ValueError, BufferError) as e:
         view = _without_format(value, name, e)
@@ -41,14 +41,14 @@ def bytes_of(value: Any, name: str) -> memoryview:
         raise InvalidArgument(f"{name}: must be contiguous (C order)")
     if view.nbytes and not ffi.from_buffer(view):
         raise InvalidArgument(
-            f"{name}: has {view.nbytes} bytes at address 0; give memory that is allocated"
+            f"{name}: has {view.nbytes} bytes at address 0; pass allocated memory"
         )
     if view.format == "B" and view.itemsize == 1:
         return view if view.ndim == 1 else _flat(view)
     if _refers(view):
         raise InvalidArgument(
-            f"{name}: has elements that refer to other memory (format {view.format!r}), and no "
-            "values; give the bytes that they stand for"
+            f"{name}: has elements that refer to other memory (format {view.format!r}); serialize "
+            "them to bytes first"
         )
     return _flat(view)
 
@@ -62,7 +62,7 @@ def _without_format(value: Any, name: str, error: Exception) -> memoryview:
     datetime64 or bfloat16."""
     dtype: Any = getattr(value, "dtype", None)
     if getattr(dtype, "hasobject", True) or not hasattr(value, "view"):
-        raise InvalidArgument(f"{name}: offers no bytes: {error}") from None
+        raise InvalidArgument(f"{name}: cannot be read as a buffer: {error}") from None
     return memoryview(value.view(f"V{dtype.itemsize}"))
 
 

@@ -45,7 +45,7 @@ class Denial(StrEnum):
 
 EXPLANATIONS: Final = {
     Denial.REQUEST: "this request needs the cluster's key, and not a tenant's",
-    Denial.FOREIGN_KEY: "a tenant may name only its own keys",
+    Denial.FOREIGN_KEY: "a tenant may access only its own keys",
     Denial.READ_ONLY: "this key of the tenant is read-only",
     Denial.UNTRUSTED: "shared memory and RDMA need a trusted tenant, and a key that may write",
     Denial.IDENTITY: "a tenant may act neither as a node nor as another client",

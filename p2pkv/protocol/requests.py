@@ -160,7 +160,7 @@ class Lost(msgspec.Struct, frozen=True):
 
 
 RequestResult = Reply | Lost
-OVERDUE = Lost("no answer in the usual time", deadline=True)
+OVERDUE = Lost("no response within the usual latency", deadline=True)
 DECLINED = Reply(Kind.STATUSES, wire.Statuses(b""), ())
 """The driver's own response to an ``in_place`` PUT that it cannot write. Nothing was stored."""
 Hedge = Callable[[Sequence[Request]], bool]

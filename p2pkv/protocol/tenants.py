@@ -123,7 +123,7 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
             if (least := getattr(self, f"{kind}_min")) > (most := getattr(self, f"{kind}_max")):
                 raise ValueError(
                     f"--{kind}-min would be {100 * least:g}% and --{kind}-max {100 * most:g}%, but "
-                    "a guaranteed share must not exceed the greatest share: give both"
+                    "a guaranteed share must not exceed the maximum share: give both"
                 )
         behind, previous = self.generation - self.oldest_generation, self.previous_generation
         if behind not in (0, 1) or (

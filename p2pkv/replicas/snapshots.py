@@ -709,7 +709,7 @@ class Incoming:
         entry is a part of a value.
         """
         if any(e.piece >= 0 for e in entries):
-            raise ProtocolError("a part of a value among others")
+            raise ProtocolError("a partial value must be sent alone")
         self.give_up_large()
         self._store.delete_batch([self.bucket] * len(entries), [e.key for e in entries], now)
         return self._allocate(entries, now)

@@ -110,7 +110,7 @@ class AllocationHandlers:
         if body.remote and self._quarantine.full:
             return "too much memory is in quarantine"
         if self._store.awaits(sum(body.sizes)):
-            return "memory for it is being taken"
+            return "the node is still allocating its memory"
         self._sessions.held_memory.check(session.tenant, body.sizes)
         return ""
 

@@ -113,7 +113,7 @@ class Frontend:
         if body.session[:OWNER_BYTES] != session.owner:
             if session.tenant is not None:
                 return self._handlers.deny(session.tenant, Denial.IDENTITY)
-            raise ProtocolError("the writes of another client")
+            raise ProtocolError("the request refers to another client's writes")
         self._sessions.cancel(body.session, body.requests, now)
         return Kind.PONG, wire.Empty(), ()
 
@@ -215,8 +215,8 @@ class Frontend:
         if session is None and tenant is not None:
             guard.deny(tenant, Denial.CONNECTIONS)
             why = (
-                f"this tenant has its share of sessions_max = {self._config.sessions_max}: close "
-                "some of its clients, or ask for a higher sessions_max"
+                f"this tenant has used up its share of sessions_max = {self._config.sessions_max}: "
+                "close some of its clients, or have the operator raise sessions_max"
             )
             return self._handlers.refuse(Fault.SESSIONS_MAX, why)
         if session is None:

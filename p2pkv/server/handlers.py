@@ -259,7 +259,7 @@ class Handlers:
         return known
 
     def _no_session(self) -> Response:
-        return self.refuse(Fault.NO_SESSION, "no session; say HELLO first")
+        return self.refuse(Fault.NO_SESSION, "no session; send HELLO first")
 
     def _failed(self, kind: int, error: Exception) -> Response:
         if isinstance(error, HeldMemoryExceeded):

@@ -87,8 +87,8 @@ class HeldMemoryQuota:
         if weight_of(sum(sizes), len(sizes)) > self.bytes_left(tenant):
             self._guard.deny(tenant, Denial.HELD_MEMORY)
             raise HeldMemoryExceeded(
-                "this tenant has too many values open or half written on the node: finish some, "
-                "or ask for a higher --memory-min"
+                "this tenant has too many values open or partly written on the node: finish some, "
+                "or have the operator raise its --memory-min"
             )
 
     def add(

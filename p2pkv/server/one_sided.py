@@ -207,7 +207,11 @@ class OneSided:
 
     def _on_attach(self, session: Session, body: wire.Attach, frames: Frames, now: int) -> Response:
         if self._fabric is None or session.shared is not None:
-            where = "this node has no UCX" if self._fabric is None else "on control connections"
+            where = (
+                "this node has no UCX"
+                if self._fabric is None
+                else "allowed only on control connections"
+            )
             raise ProtocolError(f"ATTACH: {where}")
         attached = self._fabric.attach(session, body)
         session.attach()
@@ -225,8 +229,8 @@ def _check_headroom(size: int) -> None:
     """Raises OutOfMemory unless this process may lock ``size`` more bytes."""
     if (left := headroom()) < size:
         raise OutOfMemory(
-            f"RDMA would lock {size} more bytes, but the host or a cgroup leaves {left:.0f}: "
-            "raise that limit, lower memory_limit_bytes, or name fewer rdma_devices"
+            f"RDMA would lock {size} more bytes, but the host or a cgroup has only {left:.0f} "
+            "available: raise that limit, lower memory_limit_bytes, or list fewer rdma_devices"
         )
 
 

@@ -34,30 +34,32 @@ class OomCauses:
             cause = _about_shares(found, *self._store.accounts([slot]), of_tenant=bool(slot))
         elif found and slot:
             # The node-wide metrics would reveal other tenants' activity.
-            cause = "values that are pinned or in use are in the way; put it again later"
+            cause = "the space is held by values that are pinned or in use; retry the put later"
         else:
             cause = self._in_words(found, self._store.stats())
         return Kind.EXPLAINED, wire.Explained(cause), ()
 
     def _in_words(self, found: OomCause, stats: StoreStats) -> str:
         if not found:
-            return "what was in the way has gone since; put it again"
+            return "space has become available since; retry the put"
         if OomCause.FULL_INDEX in found:
             return (
-                f"its index is full with {stats.metadata_bytes} bytes, and the keys are of values "
-                f"that cannot be evicted ({stats.hard_pinned} have hard pins); release some, or "
-                "raise metadata_limit_bytes"
+                f"its index is full with {stats.metadata_bytes} bytes, and its values cannot be "
+                f"evicted ({stats.hard_pinned} have hard pins); release some, or raise "
+                "metadata_limit_bytes"
             )
         memory, more = f"its {stats.size_bytes} bytes of memory", "raise memory_limit_bytes"
         if stats.size_bytes < self._store.arena.size & -GRANULE:
-            more = "make room in the host's shared memory, which gives less than memory_limit_bytes"
+            more = (
+                "make room in the host's shared memory, which provides less than memory_limit_bytes"
+            )
         if OomCause.SMALL_MEMORY in found:
             return f"the value is larger than {memory}; {more}"
         pins = f"{stats.hard_pinned} hard pins take {stats.hard_pinned_bytes} bytes of {memory}"
         if OomCause.PINNED_BYTES in found:
             return f"{pins}; unpin or delete some, or {more}"
         if OomCause.SCATTERED_PINS in found:
-            return f"{pins}, too many to move aside for one put; unpin or delete some, or {more}"
+            return f"{pins}, too many to relocate for one put; unpin or delete some, or {more}"
         causes, remedies = zip(*(self._immovable(one, stats) for one in found), strict=True)
         return (
             f"no gap in {memory} is large enough between {' and '.join(causes)}, which cannot be "
@@ -71,7 +73,10 @@ class OomCauses:
             reserved = f"the {stats.reserved_bytes} bytes that clients on its host have reserved"
             return reserved, "close some of these clients"
         if obstacle is OomCause.UNFINISHED_WRITE:
-            return f"{stats.allocated} unfinished writes", "wait for their end or alloc_deadline_s"
+            return (
+                f"{stats.allocated} unfinished writes",
+                "wait until they finish or alloc_deadline_s expires",
+            )
         if views:
             return f"the values of {views} zero_copy views", "release some views"
         if quarantine:

@@ -65,7 +65,7 @@ class ReplicatedWriteReceiver:
             if body.source and body.offsets:
                 memory = SharedArena.open(*body.source)
                 if memory is None or not arrival.pull(memory.view):
-                    why = "values in another memory cannot be read"
+                    why = "this node cannot read values from a peer's memory"
                     return self._admission.refuse(Fault.NOT_READY, why)
             if self._arrivals.policy >= Checksums.SENT:
                 self._arrivals.corrupt_total += arrival.verify()

@@ -158,9 +158,9 @@ class ReadHandlers:
         if token is None:
             return Kind.VALUES, wire.Values(bytes([Status.CONFLICT]), [0], []), ()
         if body.length > self._limits.message_bytes_max:
-            raise ProtocolError(f"a read of {body.length} bytes, limit message_bytes_max")
+            raise ProtocolError(f"a read of {body.length} bytes exceeds message_bytes_max")
         if body.offset + body.length > token.item.size:
-            raise ProtocolError(f"a read behind the end of a value of {token.item.size} bytes")
+            raise ProtocolError(f"a read past the end of a value of {token.item.size} bytes")
         payload = self._payload(session, [Span(token.item, body.offset, body.length)])
         return Kind.VALUES, wire.Values(b"", [body.length], []), payload
 

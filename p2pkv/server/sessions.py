@@ -59,7 +59,7 @@ CANCELLED: Response = (Kind.ERROR, Error(Fault.FORGOTTEN, "this write was cancel
 """The response to a write that was cancelled before it began."""
 FORGOTTEN: Response = (
     Kind.ERROR,
-    Error(Fault.FORGOTTEN, "the answer of this write is no longer kept"),
+    Error(Fault.FORGOTTEN, "the response to this write is no longer cached"),
     (),
 )
 

@@ -79,7 +79,7 @@ class Touches:
 
     def _check(self, body: wire.Touch) -> None:
         if any(len(span.tails) % span.tail_bytes for span in body.spans):
-            raise ProtocolError("the tails of a span are no multiple of its tail_bytes")
+            raise ProtocolError("the length of a span's tails is not a multiple of its tail_bytes")
         # A span without blocks still costs work for each key prefix in ``heads``, so those count
         # against the limit.
         keys = sum(span.key_count or len(span.heads) for span in body.spans)

@@ -44,8 +44,8 @@ BEHIND_BYTES: Final = BEHIND.size
 _NAME = re.compile(r"p2pkv-([A-Za-z0-9._-]*)-(\d+)-(\d+)-\d+")
 _LABEL = re.compile(r"[A-Za-z0-9._-]{0,64}")
 WAY_OUT: Final = (
-    "lower memory_limit_bytes, free some, or enlarge it (`mount -o remount,size=SIZE`; containers: "
-    "--shm-size)"
+    "lower memory_limit_bytes, free space there, or enlarge it (`mount -o remount,size=SIZE`; "
+    "containers: --shm-size)"
 )
 _numbers = itertools.count()
 
@@ -410,4 +410,4 @@ def create_file(root: Path, label: str) -> tuple[Path, int]:
         if os.fstat(fd).st_nlink:
             return path, fd
         os.close(fd)
-    raise ConfigError(f"{root}: files made there are removed at once by another process")
+    raise ConfigError(f"{root}: another process immediately removes files that are created there")

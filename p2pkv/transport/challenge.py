@@ -53,7 +53,7 @@ class Prover:
         given = receive(sock, self._received, CHALLENGE_BYTES)
         challenge, response = exchange(self._secret, self._preface, given[:NONCE_BYTES])
         if not hmac.compare_digest(challenge, given):
-            raise PermissionError("what listens there has not proved the cluster's key")
+            raise PermissionError("the peer did not authenticate with the cluster key")
         return response
 
     async def prove(self, sock: socket.socket) -> None:

@@ -112,7 +112,7 @@ class ClientConnection:
         self._start = begin + head_bytes
         head = wire.decode(self._buffer[begin : self._start], self._head_max)
         if head.request not in self.awaited:
-            raise ProtocolError(f"an answer to request {head.request}, which waits for none")
+            raise ProtocolError(f"unexpected response to request {head.request}")
         if not payload_bytes:
             return head.request, Reply(head.kind, head.body, (), head.revision)
         sink, end = self.awaited[head.request], self._start + payload_bytes
@@ -146,11 +146,11 @@ def _place(head: wire.Head, size: int, sink: Sink | None) -> tuple[Reply, list[m
     if isinstance(body, wire.Values):
         sizes = inline_sizes(body)
         if sum(sizes) != size:
-            raise ProtocolError(f"a payload of {size} bytes for other values")
+            raise ProtocolError(f"a payload of {size} bytes does not match the values' sizes")
         if sink is not None and not body.offsets:  # Responses with offsets are placed later.
             targets = flat(sink(body))
             if sum(map(len, targets)) != size:
-                raise ProtocolError(f"a payload of {size} bytes for other buffers")
+                raise ProtocolError(f"a payload of {size} bytes does not match the buffers' sizes")
             return Reply(head.kind, body, (), head.revision, None, True), targets
         if sink is None and (len(sizes) == 1 or size >= OWN_OBJECT_MIN * len(sizes)):
             values, views = zip(*map(blank_bytes, sizes), strict=True)

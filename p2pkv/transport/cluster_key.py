@@ -188,7 +188,7 @@ def _parse(content: bytes) -> tuple[Keys, TenantFile | None]:
 def _cluster_keys(fields: dict[str, Any]) -> Keys:
     version = fields.get("version")
     if type(version) is int and version > VERSION:
-        raise ValueError(f"has a version after {VERSION}: upgrade p2pkv")
+        raise ValueError(f"has a version newer than {VERSION}: upgrade p2pkv")
     if version != VERSION or fields.keys() - {"previous"} != {"version", "key"}:
         raise ValueError(f"must hold `version = 1`, `key` and at most `previous`: {COPY_AGAIN}")
     key, previous = _key("key", fields["key"]), fields.get("previous")
@@ -275,7 +275,10 @@ class KeyFile:
         try:
             keys, tenant = _parse(self._content())
         except FileNotFoundError:
-            why = "no such file: copy the cluster's there, or make one by `p2pkv keys new`"
+            why = (
+                "no such file: copy the cluster's key file there, or create one with "
+                "`p2pkv keys new`"
+            )
         except (OSError, ValueError) as e:
             why = getattr(e, "strerror", None) or str(e)
         else:

@@ -45,7 +45,7 @@ class CurveConnection:
 
     def __init__(self, keys: Keys, hello: bytes) -> None:
         if len(hello) != HELLO.size or hello[:2] != b"\x01\x00":
-            raise ProtocolError("no HELLO of CurveZMQ 1.0")
+            raise ProtocolError("expected a CurveZMQ 1.0 HELLO")
         _, self._client, self._received, box = HELLO.unpack(hello)
         self.key, shared = self._key_of(keys, box)
         public, self._secret = sodium.crypto_box_keypair()
@@ -72,7 +72,7 @@ class CurveConnection:
         permanent public key (C) to its key.
         """
         if len(body) < INITIATE.size:
-            raise ProtocolError("an INITIATE that is cut off")
+            raise ProtocolError("truncated INITIATE")
         cookie, nonce = INITIATE.unpack_from(body)
         plain = self._open(b"CurveZMQINITIATE", nonce, body[INITIATE.size :])
         if len(plain) < VOUCH.size or not hmac.compare_digest(cookie, self._cookie):
@@ -108,7 +108,7 @@ class CurveConnection:
         """
         plain = self._open(b"CurveZMQMESSAGEC", bytes(message[8:16]), bytes(message[16:]))
         if message[:8] != MESSAGE or not plain:
-            raise ProtocolError("no MESSAGE")
+            raise ProtocolError("expected a MESSAGE")
         return memoryview(plain)[1:], bool(plain[0] & MORE), bool(plain[0] & COMMAND)
 
     def _seal(self, name: bytes, prefix: bytes, plain: bytes) -> bytes:
@@ -120,9 +120,9 @@ class CurveConnection:
         # Require consecutive nonces. Accepting any higher nonce would let an on-path attacker drop
         # frames unnoticed.
         if int.from_bytes(nonce, "big") != int.from_bytes(self._received, "big") + 1:
-            raise ProtocolError("a box out of its turn")
+            raise ProtocolError("an encrypted frame is out of sequence")
         self._received = nonce
         try:
             return sodium.crypto_box_open_afternm(box, prefix + nonce, self._shared)
         except CryptoError:
-            raise ProtocolError("a box that does not open") from None
+            raise ProtocolError("an encrypted frame failed authentication") from None

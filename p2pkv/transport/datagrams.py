@@ -300,10 +300,10 @@ class GossipSocket:
 
     def _take(self, frames: list[bytes]) -> None:
         if len(frames) != 3 or frames[0] != self._token:
-            raise ProtocolError("not of this cluster")
+            raise ProtocolError("the datagram is from another cluster")
         handler = self._handlers.get(frames[1])
         if handler is None:
-            raise ProtocolError("of an unknown kind")
+            raise ProtocolError("unknown datagram kind")
         handler(frames[2])
 
     def close(self) -> None:

@@ -268,5 +268,5 @@ def inline_sizes(body: wire.Values) -> list[int]:
     if not body.offsets:
         return body.sizes
     if len(body.offsets) != len(body.sizes):
-        raise ProtocolError(f"{len(body.offsets)} places of {len(body.sizes)} values")
+        raise ProtocolError(f"{len(body.offsets)} offsets for {len(body.sizes)} values")
     return [0 if at else n for n, at in zip(body.sizes, body.offsets, strict=True)]

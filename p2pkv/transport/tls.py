@@ -198,7 +198,7 @@ class Handshake:
         assert isinstance(sock, TlsSocket)
         while error := self.step(sock):
             if error == errno.EBADMSG:
-                raise PermissionError("the peer has not proved the cluster's key by TLS")
+                raise PermissionError("the peer did not authenticate with the cluster key over TLS")
             if error == _native.CLOSED:
                 raise ConnectionResetError("the peer closed the connection")
             if error != errno.EAGAIN or sock.gettimeout() == 0:

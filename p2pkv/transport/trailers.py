@@ -29,5 +29,5 @@ def trailer(head: Buffer, payload: Sequence[Buffer | ArenaRun]) -> bytes:
 def without_trailer(frames: list[Buffer]) -> list[Buffer]:
     """Returns the head and the payload. Raises ProtocolError if frames were cut out."""
     if frames[-1] != trailer(frames[0], frames[1:-1]):
-        raise ProtocolError("an answer was altered on its way")
+        raise ProtocolError("a response was altered in transit")
     return frames[:-1]

@@ -64,7 +64,7 @@ class ViewConnection:
             welcome, session, local=True, patient=True, owner=arena.owner
         )
         self._protocol = ClientConnection(limits)
-        self._lost = Lost("the connection of the views was lost")
+        self._lost = Lost("the connection for zero-copy views was lost")
         """The response for calls that waited behind the one that failed."""
         self._lock = threading.Lock()
         self._number = 0
@@ -166,7 +166,7 @@ class ViewConnection:
                 self._wait_until(deadline_ns)
                 count = self._socket.recv_into(self._protocol.buffers()[0])
                 if not count:
-                    raise ConnectionError("the node closed the connection of the views")
+                    raise ConnectionError("the node closed the connection for zero-copy views")
                 self._protocol.received(count)
         return response[1]
 
@@ -204,7 +204,7 @@ class ViewConnection:
         body: wire.Opened = reply.body
         given = (len(body.tokens), len(body.sizes), len(body.offsets))
         if given != (count, count, count) or len(body.statuses) not in (0, count):
-            raise ProtocolError(f"{given} tokens, sizes and places for {count} keys")
+            raise ProtocolError(f"{given} tokens, sizes and offsets for {count} keys")
         opened = [
             (t, at, n) for t, at, n in zip(body.tokens, body.offsets, body.sizes, strict=True)
         ]

@@ -161,7 +161,7 @@ def refusal_in(event: bytes) -> str:
     if kind == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return _ANOTHER_KEY
     if (kind, value) == _OTHER_MECHANISM:
-        return "the cluster has none; unset key_file, or introduce a key by `p2pkv keys add`"
+        return "the cluster has none; unset key_file, or introduce a key with `p2pkv keys add`"
     return ""
 
 
@@ -452,14 +452,14 @@ class ZmqLink:
         to = f"no connection to {self.endpoint}"
         if not self._accepted:
             refused = self._ended and monotonic() - self._opened_ns < REFUSED_NS
-            why = "nothing listens there" if refused else "its host does not answer"
-            return Lost(f"{to}: {why}, or the network does not let us through", unconnected=True)
+            why = "nothing listens there" if refused else "its host does not respond"
+            return Lost(f"{to}: {why}, or the network blocks the connection", unconnected=True)
         if self._refused and self._key_file.path:
-            return Lost(f"{to}: it refuses our key", wrong_key=True)
-        foreign = "is no control port of a p2pkv node"
+            return Lost(f"{to}: it rejects this process's key", wrong_key=True)
+        foreign = "is not a p2pkv node's control port"
         if self._ended and monotonic() - self._opened_ns < HANDSHAKE_MS * MILLISECOND_NS:
-            return Lost(f"{to}: what listens there {foreign}, or turns us away")
-        return Lost(f"{to}: what listens there stands still, or {foreign}", stands_still=True)
+            return Lost(f"{to}: the listener {foreign}, or rejects the connection")
+        return Lost(f"{to}: the listener is unresponsive, or {foreign}", stands_still=True)
 
     def close_idle(self) -> None:
         """Closes a link whose connection has ended while no request waited on it."""
@@ -494,7 +494,7 @@ class ZmqLink:
             self.lost()
         if not self.connected:
             return self._unmet()
-        return Lost("no answer", deadline=True)
+        return Lost("no response", deadline=True)
 
 
 def send_frames(socket: zmq.Socket[bytes], head: bytes, payload: Sequence[wire.Buffer]) -> bool:

@@ -126,10 +126,10 @@ def properties(body: bytes) -> Iterator[tuple[bytes, bytes]]:
     while at < len(body):
         begin = at + 1 + body[at]
         if begin + PROPERTY.size > len(body):
-            raise ProtocolError("a property that is cut off")
+            raise ProtocolError("truncated property")
         end = begin + PROPERTY.size + PROPERTY.unpack_from(body, begin)[0]
         if end > len(body):
-            raise ProtocolError("a property that is cut off")
+            raise ProtocolError("truncated property")
         yield body[at + 1 : begin].lower(), body[begin + PROPERTY.size : end]
         at = end
 
@@ -231,7 +231,7 @@ class _Peer(Connection):
         if self._bytes > 2 * server.frame_bytes_max or frames >= FRAMES_MAX:
             raise ProtocolError(f"a message of {self._bytes} bytes in {frames + 1} frames")
         if server.arriving > ARRIVING_MAX and not server.knows(self.name):
-            raise ProtocolError("too much from peers without a session")
+            raise ProtocolError("too much data from peers without a session")
 
     def _has_message(self) -> None:
         """Stops counting the arriving message, which is complete or lost."""
@@ -273,7 +273,7 @@ class _Peer(Connection):
 
     def _agree_on(self, mechanism: bytes) -> None:
         if mechanism != GREETING[MECHANISM]:
-            raise ProtocolError("not ZMTP without keys")
+            raise ProtocolError("expected ZMTP's NULL mechanism")
 
     def _take_frame(self, flags: int, data: wire.Buffer) -> None:
         if flags & COMMAND:
@@ -309,9 +309,9 @@ class _Peer(Connection):
         role, wanted = self._server.role.value
         name = said.get(b"identity", b"")
         if said.get(b"socket-type") not in wanted:
-            raise ProtocolError(f"not for a {role.decode()}")
+            raise ProtocolError(f"the peer's socket type is incompatible with {role.decode()}")
         if self._last and self._server.role is SocketRole.ROUTER and name[:1] != NODE:
-            raise ProtocolError("the last descriptors are for nodes")
+            raise ProtocolError("the remaining file descriptors are reserved for nodes")
         self.ready = True
         self.name = name or b"\0" + secrets.token_bytes(8)
         self._say_ready(_listed({b"Socket-Type": role, b"Identity": b""}))
@@ -410,7 +410,7 @@ class _GuardedPeer(_Peer):
 
     def _grow_buffer(self) -> None:
         if not self.ready:
-            raise ProtocolError("a handshake without end")
+            raise ProtocolError("the handshake is too long")
         super()._grow_buffer()
 
     def _shake_hands(self, name: bytes, body: bytes) -> None:
@@ -426,7 +426,7 @@ class _GuardedPeer(_Peer):
                 self._curve = CurveConnection(self._server.guard.keys, body)
                 self._queue(OutgoingMessage(command(b"WELCOME", self._curve.welcome)))
             else:
-                raise ProtocolError("a command out of its turn")
+                raise ProtocolError("a command is out of sequence")
         except Refused as e:
             if e.reason is Refusal.CROWDED:  # The peer must not take this for a wrong key.
                 self._unauthenticated.refuse(e.reason)
@@ -471,7 +471,7 @@ class _GuardedPeer(_Peer):
         self._ignored += self._end - self._start
         self._start = self._end
         if self._ignored > IGNORED_MAX:
-            raise ProtocolError("a peer that was refused goes on")
+            raise ProtocolError("a rejected peer keeps sending")
         if self._refusal and not self._outgoing:
             self._queue(OutgoingMessage(self._refusal))
         return False
@@ -481,7 +481,7 @@ class _GuardedPeer(_Peer):
     def _take_frame(self, flags: int, data: wire.Buffer) -> None:
         if self._curve and self.ready:
             if flags & COMMAND:  # its size was not counted
-                raise ProtocolError("a command in the clear")
+                raise ProtocolError("unencrypted command")
             data, more, is_command = self._curve.open(data)
             flags = (MORE if more else 0) | (COMMAND if is_command else 0)
             if is_command and not self._frames:

@@ -34,11 +34,11 @@ def require_gpudirect(libcuda: Any = None) -> None:
     it through bounce buffers.
     """
     if not ucx_library.rdma_devices():
-        raise ucx_library.UcxUnavailable("this host has no RDMA NIC to take a GPU's memory")
+        raise ucx_library.UcxUnavailable("this host has no RDMA NIC that could register GPU memory")
     if not (any(map(os.path.exists, PEER_MEMORY_FILES)) or _has_dma_buf(libcuda)):
         raise ucx_library.UcxUnavailable(
-            "no NIC can take a GPU's memory: load the module nvidia-peermem, or use NVIDIA's "
-            "open kernel modules, which have dma-buf"
+            "no NIC can register GPU memory: load the module nvidia-peermem, or use NVIDIA's open "
+            "kernel modules, which have dma-buf"
         )
 
 

@@ -80,7 +80,7 @@ def unpack_region(data: bytes) -> RegionHandle:
         )
     start = _REGION.size + 4 * chunks
     if len(body) < start:
-        raise ProtocolError(f"region: cut off after {len(body)} bytes")
+        raise ProtocolError(f"region: truncated after {len(body)} bytes")
     ends = array("Q", struct.unpack_from(f"<{chunks}I", body, _REGION.size))
     keys = body[start:]
     sizes = (end - begin for begin, end in itertools.pairwise([0, *ends]))
@@ -105,7 +105,7 @@ def _opened(data: bytes, magic: bytes, what: str, head: struct.Struct, limit: in
     if version != _VERSION:
         raise ProtocolError(f"{what}: version {version}, must be {_VERSION}")
     if _DIGEST.unpack(digest)[0] != xxhash.xxh3_64_intdigest(body):
-        raise ProtocolError(f"{what}: damaged on the way (its digest does not fit)")
+        raise ProtocolError(f"{what}: damaged in transit (its digest does not match)")
     return body
 
 

@@ -132,7 +132,7 @@ def extension() -> tuple[Any, Any]:
         from p2pkv._native._ucx import ffi, lib
     except ImportError as e:
         raise UcxUnavailable(
-            f"the extension p2pkv._native._ucx is not there ({e}): install the headers of UCX "
+            f"the extension p2pkv._native._ucx is missing ({e}): install the headers of UCX "
             "(libucx-dev, ucx-devel or the wheel libucx-cu12) and run "
             "`python -m p2pkv._native.build_ucx`"
         ) from None
@@ -435,21 +435,21 @@ def _judge_rdma(
     if found:
         return True, "RDMA by " + ", ".join(found), _memlock_advice(memlock)
     if not devices:
-        reason = "the kernel knows no RDMA device"
+        reason = "the kernel reports no RDMA device"
         return False, reason, (f"{INFINIBAND} is empty: an RDMA NIC and its driver are needed",)
     names = ", ".join(devices)
     if not has_verbs(library):
         return (
             False,
-            f"there is {names}, but {library} was built without verbs",
-            ("install UCX with verbs (libucx0, ucx-ib or the vendor's); it is preferred then",),
+            f"found {names}, but {library} was built without verbs",
+            ("install UCX with verbs (libucx0, ucx-ib or the vendor's), which p2pkv then prefers",),
         )
     return (
         False,
-        f"there is {names}, but UCX has no RDMA transport on it",
+        f"found {names}, but UCX has no RDMA transport on it",
         (
-            "see whether UCX_TLS or UCX_NET_DEVICES leave it out, whether a port is ACTIVE "
-            "(`ibv_devinfo`), and whether /dev/infiniband may be opened (pass it to containers)",
+            "check whether UCX_TLS or UCX_NET_DEVICES exclude it, whether a port is ACTIVE "
+            "(`ibv_devinfo`), and whether /dev/infiniband is accessible (pass it to containers)",
             *_memlock_advice(memlock),
         ),
     )
@@ -459,7 +459,7 @@ def _memlock_advice(memlock: int | None) -> tuple[str, ...]:
     if memlock is None:
         return ()
     return (
-        f"locked memory is limited to {memlock} bytes, registration of more fails: "
+        f"locked memory is limited to {memlock} bytes, so registering more fails: raise it with "
         "LimitMEMLOCK=infinity (systemd), --ulimit memlock=-1 (containers) or limits.conf",
     )
 

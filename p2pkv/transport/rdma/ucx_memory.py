@@ -146,8 +146,8 @@ class Regions:
         )
         if error == self._lib.P2PKV_UCX_NOT_DEVICE:
             raise InvalidArgument(
-                f"memory: UCX takes the {length} bytes at {address:#x} for host memory; "
-                "install a UCX that was built with support for this GPU"
+                f"memory: UCX treats the {length} bytes at {address:#x} as host memory; install a "
+                "UCX that was built with support for this GPU"
             )
         if error == self._lib.P2PKV_UCX_OVERLAP:
             raise Conflict(f"memory: {length} bytes at {address:#x} overlap a registered region")
@@ -175,7 +175,7 @@ class Regions:
             if region not in self._all:
                 return
             if self._lib.p2pkv_ucx_region_unmap(region._native) != 0:
-                raise Conflict(f"region at {region.address:#x}: batches under way use it")
+                raise Conflict(f"region at {region.address:#x}: batches in flight use it")
             self._all.discard(region)
             region._keep = None
 
