@@ -300,8 +300,8 @@ class Lifecycle:
                 if self._stop_requested or not self._must_rejoin:
                     return
                 log.warning(
-                    "this node missed an etcd take-over; it is dropping the values in its memory "
-                    "and rejoining the cluster"
+                    "this node missed an etcd take-over; it is rejoining the cluster, and loses its "
+                    "values in memory and possibly those on disk"
                 )
             except AuthorityUnavailable as e:
                 if advice := take_over_advice(config.etcd):
