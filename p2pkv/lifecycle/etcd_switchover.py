@@ -168,8 +168,8 @@ class EtcdSwitchover:
                     if former.mark != term.mark:
                         self._foundings.put_nowait((former, term, known))
                 case TermStep.REJOIN:
-                    # Shutdown still uses the old etcd. A receipt (see ``receipts``) from the new
-                    # etcd would make the next startup trust the disk's possibly stale blocks.
+                    # Shutdown still uses the old etcd. A receipt (see ``rollback_detection``) from
+                    # the new etcd would make the next startup trust possibly stale disk blocks.
                     self.must_rejoin = True
                     stopping.set()
 

@@ -300,7 +300,7 @@ class Lifecycle:
                 if self._stop_requested or not self._must_rejoin:
                     return
                 log.warning(
-                    "this node missed an etcd take-over; it is rejoining the cluster, and loses its "
+                    "this node missed an etcd take-over; it is rejoining the cluster and loses its "
                     "values in memory and possibly those on disk"
                 )
             except AuthorityUnavailable as e:
@@ -341,7 +341,7 @@ class Lifecycle:
 
         # 3. It adopts its kept memory, or allocates new memory, and registers it for RDMA. Holding
         # the host lock proves that the previous process has written its final receipt (see
-        # ``receipts``).
+        # ``rollback_detection``).
         trust_records = returning.for_disk(await authority.disks.trust_records(config.node_id))
         is_first_start = config.node_id not in found.view.boots
         warm_restart = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)

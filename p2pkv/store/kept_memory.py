@@ -42,7 +42,7 @@ class Unusable(Exception):
 
 
 class LentPart(msgspec.Struct, frozen=True, array_like=True):
-    """A region that clients of the node's earlier ``boots`` may access. See ``lent_memory``."""
+    """A region that clients of the node's earlier ``boots`` may access (``stale_mappings``)."""
 
     start: Number
     length: Number
