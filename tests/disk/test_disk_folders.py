@@ -439,7 +439,7 @@ def test_refusals_name_the_field_and_harm_nothing(paths):
     for why, these, options in [
         ("belongs to node 'n'", paths, {"node_id": "m"}),
         ("named twice", paths * 2, {}),
-        ("can be written", [paths[0] / folders.MARKS], {}),
+        ("must be writable", [paths[0] / folders.MARKS], {}),
         ("1000: must be", paths, {"limit": 1000}),
     ]:
         with pytest.raises(ConfigError, match=f"disk_.*{why}"):
@@ -449,7 +449,7 @@ def test_refusals_name_the_field_and_harm_nothing(paths):
         assert "in use" in command("forget", paths)[1]["message"]
         assert content(disk) == VALUES
     (paths[0] / folders.IDENTITY).write_text('{"format": 4}')
-    with pytest.raises(ConfigError, match="later format 4"):
+    with pytest.raises(ConfigError, match="newer format 4"):
         opened(paths)
 
 

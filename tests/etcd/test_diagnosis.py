@@ -133,7 +133,7 @@ def test_the_end_is_told_when_every_kind_of_call_is_served(told: Told) -> None:
     told.outage.answered("put")
     told.wait(3)
     told.outage.answered("read")
-    assert told.lines == ["etcd serves this node again, after 23 s"]
+    assert told.lines == ["etcd is available again after 23 s"]
     told.outage.answered("read")
     told.wait(10)
     told.outage.failed("put", "no space", True)

@@ -58,7 +58,7 @@ def test_a_node_with_a_slow_network_gets_less_also_from_the_next_planner(etcd):
 
             cluster.wait(lambda: read() or loads() == [1, 1], "routers hear of the load")
             assert sum(s.figures["buckets_balanced_total"] for s in kv.stats().values()) >= 8
-        assert not any(node.said("passed over") for node in cluster)
+        assert not any(node.said("ignoring the invalid record") for node in cluster)
         first.terminate()
         cluster.wait(lambda: cluster.view().planner, "another one plans")
         standing_still(cluster, lambda: None, lambda: True)

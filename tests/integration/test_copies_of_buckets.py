@@ -319,7 +319,7 @@ def test_reads_go_on_when_a_node_dies_without_etcd_and_writes_once_it_is_back() 
                     f"{name} has the promises",
                 )
         cluster["n0"].kill()
-        cluster.wait(lambda: cluster["n1"].said("n0@1 is gone"), "n0 is missed")
+        cluster.wait(lambda: cluster["n1"].said("n0@1 is down: it refuses"), "n0 is missed")
         assert kv.batch_get(keys, timeout=30) == keys
         assert all(kv.batch_exists(keys, timeout=30))
         cluster.etcd.members[0].resume()

@@ -210,7 +210,7 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
         assert time.monotonic() - began > 0.9 * timeout
         with pytest.raises(LATE):
             kv.get(theirs, timeout=0.3)
-        with pytest.raises(Unreachable, match="stands still"):
+        with pytest.raises(Unreachable, match="listener is unresponsive"):
             unsent.result()
         with pytest.raises(Indeterminate):
             delete.result()

@@ -71,7 +71,7 @@ def test_clients_get_by_a_node_whose_packets_are_dropped() -> None:
 
         network.cut(network.client_address, a)
         for kv in new:
-            with pytest.raises(Unreachable, match="its host does not answer"):
+            with pytest.raises(Unreachable, match="its host does not respond"):
                 kv.put(key, b"never sent", timeout=0.2)
         network.cut(a, network.etcd_address)
         network.cut(a, network.address("b"))

@@ -278,7 +278,7 @@ def test_a_tenant_passes_for_nobody_else(world, who):
         with world.caller(who) as caller:
             welcome = caller.greeting().body
             caller.session.id = world.victim.session.id
-            with pytest.raises(PermissionError, match="has not proved"):
+            with pytest.raises(PermissionError, match="did not authenticate"):
                 caller.connect(welcome)
 
 
@@ -432,7 +432,7 @@ def test_a_tenant_cannot_use_up_the_sessions_or_connections(world):
         refused.socket.send(wire.encode(Kind.PING, 1, 0, wire.Empty()))
         [(_, reply)] = wait_for(refused.receive, "an answer")
         assert reply.body.fault == Fault.NO_SESSION
-        assert "this tenant has its share of sessions_max" in reply.body.message
+        assert "this tenant has used up its share of sessions_max" in reply.body.message
         first = callers[faults.index(None)]
         with suppress(ConnectionError):
             for _ in range(2 * SESSIONS_MAX):

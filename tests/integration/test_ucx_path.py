@@ -355,7 +355,7 @@ def test_a_call_whose_transfer_fails_goes_on_by_tcp_and_rdma_comes_back(
         assert kv.batch_get(list(values)) == list(values.values())
         wait_for(lambda: shared.metrics()["fallbacks"] == fallbacks + 2, "both are counted")
         wait_for(lambda: shared.metrics()["routes_up"] == 2, "the probes succeed")
-        assert caplog.text.count("do not travel by RDMA") == 2
+        assert caplog.text.count("RDMA is suspended") == 2
         copied = moved()[1]
         assert kv.batch_get(list(values)) == list(values.values())
         assert moved()[1] - copied == 30 * 200 * KiB

@@ -370,7 +370,7 @@ def test_an_heir_that_stops_before_it_hears_of_its_bucket_passes_it_on(start, bo
     third = start()
     third.store.dormant.recovery.confirm_succession(0, Succession(boot, epoch=2, generation=2))
     assert third.serve(3).missing(KEYS) == ([] if inherits else KEYS)
-    assert ("gone on without it" in third.warm_restart.why_empty(third.store)) != inherits
+    assert ("were reassigned" in third.warm_restart.why_empty(third.store)) != inherits
 
 
 def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypatch):
@@ -406,7 +406,7 @@ def test_a_new_user_keeps_its_memory_beside_that_of_the_former(start, cluster):
         second = start().serve(2)
         second.warm_restart.look_at_files()
         assert second.warm_restart.stranded_bytes >= MEMORY
-        assert "not a file of this user" in second.warm_restart.why_empty(second.store)
+        assert "not a file owned by this user" in second.warm_restart.why_empty(second.store)
         second.fill(KEYS)
         second.stop()
         assert [f.node_id for f in kept_memory.find_all() if f.cluster == cluster] == ["n", "n"]
@@ -436,7 +436,9 @@ def test_clusters_of_one_name_each_keep_their_memory(start):
 
 
 @pytest.mark.parametrize("other", ["live", "deleted", "deleted later", "too large"])
-def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(start, monkeypatch, other):
+def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(
+    start, monkeypatch, caplog, other
+):
     with socket.socket() as etcd:
         etcd.bind(("127.0.0.1", 0))
         if "deleted" not in other:
@@ -449,6 +451,8 @@ def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(start, monk
             monkeypatch.setattr("p2pkv.lifecycle.other_clusters.headroom", lambda: 0)
         start(cluster_id="new", is_first=other != "deleted later")
         assert first.warm_restart.path.exists() == (other == "live")
+        # A deleted cluster looks like one whose etcd is down, so the log says only what is known.
+        assert ("no running etcd was found" in caplog.text) == ("deleted" in other)
 
 
 # -- what is not
@@ -469,7 +473,7 @@ def test_values_do_not_count_in_another_history_of_etcd(start):
 
 @pytest.mark.parametrize(
     ("change", "why"),
-    [({"cluster_id": "other"}, "an earlier cluster"), ({"receipt": 8}, "etcd has lost data")],
+    [({"cluster_id": "other"}, "no running etcd"), ({"receipt": 8}, "etcd has lost data")],
 )
 def test_memory_that_cannot_be_trusted_is_freed_with_its_reason(start, caplog, change, why):
     stopped_full(start)

@@ -132,7 +132,7 @@ def test_streaming_writes_not_a_byte_beside_the_target(shift: int, length: int) 
 
 def test_totals_that_differ_are_refused_and_nothing_is_copied() -> None:
     target = bytearray(3)
-    with pytest.raises(InvalidArgument, match="targets of 3 bytes, sources of 4"):
+    with pytest.raises(InvalidArgument, match="targets have 3 bytes, but the sources have 4"):
         native.copy([target], [b"ab", b"cd"])
     assert target == bytes(3)
 
@@ -620,9 +620,9 @@ def test_a_copy_around_the_caches_has_the_same_checksum() -> None:
 
 
 def test_sizes_that_are_not_those_of_the_pieces_are_refused() -> None:
-    with pytest.raises(InvalidArgument, match="sizes of 4 bytes together, pieces of 3"):
+    with pytest.raises(InvalidArgument, match="add up to 4 bytes, but the pieces have 3"):
         native.checksums([b"abc"], [2, 2])
-    with pytest.raises(InvalidArgument, match="pieces of 3 and 3"):
+    with pytest.raises(InvalidArgument, match="pieces have 3 and 3"):
         native.copy_checksums([bytearray(3)], [b"abc"], [1])
     with pytest.raises(InvalidArgument, match="sizes"):
         native.checksums([b"abc"], [-3])

@@ -27,7 +27,7 @@ def test_copies_that_were_set_are_compared_with_those_in_force():
     environ = {"P2PKV_REPLICATION_FACTOR": "3"}
     assert warnings(environ) == []
     assert warnings(environ, copies=2) == [
-        "replication_factor = 3 (from P2PKV_REPLICATION_FACTOR) has no effect: in force is 2; "
+        "replication_factor = 3 (from P2PKV_REPLICATION_FACTOR) has no effect: the cluster uses 2; "
         "`p2pkv replicas 3` changes that"
     ]
 
@@ -35,7 +35,7 @@ def test_copies_that_were_set_are_compared_with_those_in_force():
 @pytest.mark.parametrize(
     ("environ", "words"),
     [
-        ({"P2PKV_MIN_IN_SYNC": "1"}, "in force is 2"),
+        ({"P2PKV_MIN_IN_SYNC": "1"}, "the cluster uses 2"),
         ({"P2PKV_ETCD__ENDPOINTS": "http://etcd-1:2379"}, "etcd at http://etcd-1:2379 seems"),
         ({"P2PKV_ADVERTISE": "192.0.2.1"}, "listens on 127.0.0.1 only"),
     ],

@@ -93,10 +93,10 @@ def test_all_plain_values_have_bytes(value: Any) -> None:
                 (Either * 2)(),
             )
         ],
-        (np.zeros(2, [("a", "M8[s]"), ("b", "O")]), "offers no bytes"),
+        (np.zeros(2, [("a", "M8[s]"), ("b", "O")]), "cannot be read as a buffer"),
         (np.arange(5)[::-1], "must be contiguous"),
         (np.zeros(5, "M8[s]")[::2], "must be contiguous"),
-        ("text", "must offer its bytes as a buffer, not str"),
+        ("text", "must support the buffer protocol, which str does not"),
     ],
 )
 def test_references_and_pointers_are_no_bytes(value: Any, says: str) -> None:

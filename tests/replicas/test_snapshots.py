@@ -427,7 +427,7 @@ def test_a_learner_that_does_not_answer_ends_the_attempt_and_the_primary_serves_
             break
         except Failed as e:
             reason = str(e)
-        assert reason == "b@1 does not answer: no answer"
+        assert reason == "b@1 is not responding: no answer"
         assert peers.source.get(KEYS[0]) == [b"v" * 300]
         assert peers.source.content() == was
         assert not peers.is_watched()
@@ -480,7 +480,7 @@ def test_a_copy_that_is_not_wanted_any_more_ends_at_the_cut(peers: Peers) -> Non
     peers.put(KEYS[0], b"1")
     copy = peers.wanted()
     peers.cluster.write(BUCKET, assigned=(A.node,), primary=A, epoch=2)
-    with pytest.raises(Failed, match="not wanted"):
+    with pytest.raises(Failed, match="copy was cancelled"):
         peers.drive(copy=copy)
     assert not peers.is_watched()
     assert peers.source.get(KEYS[0]) == [b"1"]
@@ -508,7 +508,7 @@ def test_an_attempt_that_was_given_up_takes_no_changes_from_the_next(peers: Peer
         if body.seq == 1:
             peers.put(OTHER_KEY, b"1")
             ack = wire.SnapshotAck(BUCKET, first.session.nonce, 0, Status.OK)
-            with pytest.raises(Failed, match="not wanted"):
+            with pytest.raises(Failed, match="copy was cancelled"):
                 old.send([Reply(Kind.SNAPSHOT_ACK, ack, ())])
         return peers.deliver(body, frames)
 
@@ -547,7 +547,7 @@ def test_a_learner_that_forgot_ends_the_attempt(peers: Peers) -> None:
             peers.target.learning._forget(BUCKET)
         return peers.deliver(body, frames)
 
-    with pytest.raises(Failed, match="status 9 to piece 2"):
+    with pytest.raises(Failed, match="status 9 for piece 2"):
         peers.drive(restarts)
     assert BUCKET in peers.source.replicas.served
     peers.copied()

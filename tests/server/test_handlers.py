@@ -479,7 +479,7 @@ def test_reading_on_while_a_frame_is_on_its_way_keeps_the_bytes_until_the_last_i
 
 @pytest.mark.parametrize(
     ("offset", "length", "message"),
-    [(0, 4, "behind the end"), (3, 1, "behind the end"), (0, MIB + 1, "message_bytes_max")],
+    [(0, 4, "past the end"), (3, 1, "past the end"), (0, MIB + 1, "message_bytes_max")],
 )
 def test_reads_outside_of_the_value_or_over_a_message_are_refused(
     host: Host, offset: int, length: int, message: str

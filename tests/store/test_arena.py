@@ -271,7 +271,7 @@ def test_files_that_are_always_removed_are_an_error_in_the_end(
             path.unlink()
 
     monkeypatch.setattr(fcntl, "flock", remove_all)
-    with pytest.raises(ConfigError, match="removed at once by another process"):
+    with pytest.raises(ConfigError, match="another process immediately removes"):
         Arena.create(MIB, directory=tmp_path)
 
 

@@ -239,7 +239,7 @@ def test_earlier_pins_give_way_to_a_new_guarantee(make, caplog, pinner, pin):
     assert (kv.stats.hard_pinned, caplog.text) == (16, "")
     share(kv, (A, 0, 1), (B, 0.875, 1))
     assert kv.stats.hard_pinned == 2
-    assert "14 pinned values can be evicted" in caplog.text
+    assert "14 pinned values can now be evicted" in caplog.text
     if pin == "unfinished":
         assert set(kv.commit(made)) == {OK}
     assert kv.missing(keys(pinner, 16)) == []

@@ -126,7 +126,9 @@ def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> No
             limits.deadline_ns = monotonic()
         elif end == "cancel":
             routes.cancel(limits)
-    with pytest.raises(MoveFailed, match="progress" if end == "silence" else "in time") as failure:
+    with pytest.raises(
+        MoveFailed, match="progress" if end == "silence" else "timed out"
+    ) as failure:
         move.result()
     assert failure.value.posted
     assert not lab.route.up
@@ -136,7 +138,7 @@ def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> No
 
 
 def test_a_move_that_begins_too_late_leaves_the_route_to_others(lab: Lab) -> None:
-    with pytest.raises(MoveFailed, match="in time"):
+    with pytest.raises(MoveFailed, match="timed out"):
         lab.move(False, [(lab.registered, 0, SIZE)], routes.limits(monotonic() - 1))
     assert lab.route.up
     assert lab.memory == bytes(2 * SIZE)

@@ -277,9 +277,9 @@ async def test_regions_are_held_also_for_pieces_that_are_not_posted_yet(
     last = ours.engine.write(peer, [(here.address, second.key, second.address, 4)], FOREVER_S)
 
     # The peer shares this loop, so it has answered nothing, and the link is still full.
-    with pytest.raises(Conflict, match="under way"):
+    with pytest.raises(Conflict, match="in flight"):
         here.close()
-    with pytest.raises(Conflict, match="under way"):
+    with pytest.raises(Conflict, match="in flight"):
         peer.detach(second)
 
     assert await asyncio.gather(*ahead, last) == [500, 500, 4]
@@ -487,7 +487,7 @@ async def test_memory_is_free_once_a_transfer_has_timed_out(
     theirs, ours = await start(), engines()
     transfer, _ = await big_write(ours, theirs, "node-7", timeout=0.3)
     theirs.signal(signal.SIGSTOP)
-    with pytest.raises(Conflict, match="under way"):
+    with pytest.raises(Conflict, match="in flight"):
         ours.region.close()
     with pytest.raises(TransferTimeout):
         await transfer
@@ -688,7 +688,7 @@ async def test_a_detached_region_is_refused_and_its_number_used_again(
     remote = peer.attach(theirs.region.handle)
     transfer = ours.engine.write(peer, [ours.whole(remote, 4 * MiB)])
     if not transfer.done():
-        with pytest.raises(Conflict, match="under way"):
+        with pytest.raises(Conflict, match="in flight"):
             peer.detach(remote)
     await transfer
     peer.detach(remote)

@@ -478,7 +478,7 @@ async def test_an_error_of_the_receiver_is_logged_and_ends_no_connection(
     push.close(0)
     server.close()
     assert heard == [b"0", b"1", b"2"]
-    assert "a message failed" in caplog.text
+    assert "error while handling a control message" in caplog.text
 
 
 async def test_what_is_said_before_it_starts_is_heard_then(context: zmq.Context[Any]) -> None:
@@ -561,8 +561,8 @@ async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
     node = connect(b"node")
     await until(lambda: b"node" in server._named, "the node")
     assert await does_not_spin()
-    assert caplog.text.count("connections are refused") == 1
-    assert f"of {few} are in use" in caplog.text
+    assert caplog.text.count("refusing connections") == 1
+    assert f"of {few} file descriptors are in use" in caplog.text
     assert "ulimit -n" in caplog.text
     for client in clients:
         client.close()
