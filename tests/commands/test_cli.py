@@ -212,8 +212,8 @@ def test_up_refuses_an_etcd_that_is_no_program_and_warns_of_seeds(named: str) ->
     environ = {"P2PKV_ETCD": named, "P2PKV_SEEDS": "tcp://127.0.0.1:1"}
     command = Command("up", "--nodes=1", "--memory=8m", environ=environ)
     assert command.end() == 2
-    assert command.said("must be an executable file; a running etcd is named by `p2pkv up --etcd`")
     assert command.said("(from P2PKV_SEEDS) directs clients elsewhere")
+    assert command.said("must be an executable file; to use a running etcd, pass `p2pkv up --etcd`")
     assert not command.said("hunter2")
 
 

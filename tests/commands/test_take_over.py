@@ -62,7 +62,7 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
         as_engine = TermExchange(replace(first.config, **{"etcd.key_file": first.config.key_file}))
         forged = first.term.taken_over("f", "https://127.0.0.1:1", {}).taken_over("f", "", {})
         place = f"tcp://{first.address}:{first.config.control_port}"
-        assert "another key for etcd" in asyncio.run(as_engine.ask([place], forged, 60))[place]
+        assert "different key for etcd" in asyncio.run(as_engine.ask([place], forged, 60))[place]
 
         def is_spared_the_peers():
             asked = TermExchange(second.config).ask([place], second.term, 60)

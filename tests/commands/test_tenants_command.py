@@ -94,7 +94,7 @@ async def test_what_is_refused_changes_nothing(cluster, tmp_path):
         run(cluster, "add", "b", "--memory-min=70%", "--out", file)
         before = cluster.view().tenants
         assert "add up to 110%" in refused("add", "c", "--memory-min=40%", *new)
-        assert "must not exceed the greatest" in refused("set", "b", "--memory-max=60%")
+        assert "must not exceed the maximum" in refused("set", "b", "--memory-max=60%")
         assert "percent sign is missing" in refused("set", "b", "--memory-min=0.5")
         assert "--disk-min" in refused("add", "c", "--memory-min=30%", "--disk-max=0%", *new)
         assert "must be 1 to 64 of" in refused("add", "c d", *new)

@@ -266,14 +266,14 @@ def test_every_piece_of_a_block_must_lie_in_a_pool(kv: Counted, pool: Pool) -> N
         for call in (kv.put_from, kv.get_into):
             with pytest.raises(InvalidArgument, match="not within a registered buffer"):
                 call("k", (block, table))
-    with pytest.raises(InvalidArgument, match="must offer its bytes"):
+    with pytest.raises(InvalidArgument, match="must support the buffer protocol"):
         kv.put("k", (3, table))
     assert (kv.get("k"), bytes(pool.memory)) == (wanted, before)
 
 
 def test_only_the_calls_that_gather_take_parts_and_those_only_one_level_deep(kv: Counted) -> None:
     for call, value in ((kv.put, [b"a"]), (kv.put, ()), (kv.put_from, [[b"a"]])):
-        with pytest.raises(InvalidArgument, match="must offer its bytes"):
+        with pytest.raises(InvalidArgument, match="must support the buffer protocol"):
             call("k", value)
 
 

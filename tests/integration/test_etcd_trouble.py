@@ -157,13 +157,13 @@ def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
         kv.batch_put([(key, b"1") for key in keys])
         allow = refuse(etcd)
         for node in cluster:
-            cluster.wait(lambda n=node: n.said("does not serve this node"), "it is told")
+            cluster.wait(lambda n=node: n.said("unavailable to this node"), "it is told")
         time.sleep(2 * SOON_FENCE["fence_after_s"])
         assert kv.batch_get(keys) == [b"1"] * 50
         allow()
         for node in cluster:
-            cluster.wait(lambda n=node: n.said("serves this node again"), "its end is told")
-            assert node.log(1 << 20).count("does not serve this node") <= 2
+            cluster.wait(lambda n=node: n.said("etcd is available again"), "its end is told")
+            assert node.log(1 << 20).count("unavailable to this node") <= 2
         cluster.add_node()
         assert kv.batch_get(keys) == [b"1"] * 50
 
@@ -229,7 +229,7 @@ def test_a_node_that_leaves_waits_for_those_that_lost_their_session() -> None:
         cluster["n1"].pause()
         cluster["n1"].expire()
         cluster["n0"].send(Signals.SIGTERM)
-        cluster.wait(lambda: cluster["n0"].said("waits for n1@1"), "n0 waits")
+        cluster.wait(lambda: cluster["n0"].said("waiting for n1@1"), "n0 waits")
         assert cluster["n0"].running
         cluster["n1"].resume()
         assert cluster["n0"].wait() == 0

@@ -82,7 +82,7 @@ def test_a_wrong_name_is_told_with_those_that_there_are(cluster: Cluster) -> Non
 def test_each_seed_is_told_with_its_cause(closed: str, stranger: str) -> None:
     said = complaint("AsyncClient", seeds=[f"tcp://{closed}", f"tcp://{stranger}"])
     assert f"{closed}: nothing listens there" in said
-    assert f"{stranger}: what listens there is no control port" in said
+    assert f"{stranger}: the listener is not a p2pkv node's control port" in said
 
 
 @both

@@ -177,7 +177,7 @@ def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, sessio
             assert not answer_to(sock, words)
     with socket.create_connection(address, 10) as sock:
         sock.sendall(preface)
-        with pytest.raises(PermissionError, match="has not proved"):
+        with pytest.raises(PermissionError, match="did not authenticate"):
             challenge.Prover(bytes(32), preface).respond(sock)
 
 
@@ -247,7 +247,7 @@ def test_a_node_that_missed_a_change_of_key_is_not_called_dead(etcd, tmp_path, m
         def by_page():
             return json.loads(get(page, "/status", Authorization=f"Bearer {NEW.token}")[1])
 
-        cluster.wait(lambda: cluster["n0"].said("is given up"), "gossip gives n1 up")
+        cluster.wait(lambda: cluster["n0"].said("is treated as dead"), "gossip gives n1 up")
         cluster.wait(lambda: get(old_page, "/ready")[1] == "key refused\n", "n1 is not ready")
         cluster.wait(lambda: cluster["n0"].said("event=node_has_other_key"), "n0 knows why")
         assert not cluster["n0"].said("event=key_refused")

@@ -271,7 +271,7 @@ def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_no
             rank.worker.count_rdma()
             counts = rank.tally.take()
         assert (counts["rdma_refused_buffers"], counts["staged_bytes"]) == (8, 2 * PROMPT_BYTES)
-        assert "no RDMA NIC to take a GPU's memory" in caplog.text
+        assert "no RDMA NIC that could register GPU memory" in caplog.text
         register_as_host(client)
         with a_rank(cache, readable=True) as rank:
             before = client.rdma_metrics()["rdma_direct_bytes_total"]

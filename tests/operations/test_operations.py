@@ -138,8 +138,8 @@ def test_good_keys_are_sent_as_bytes(desk: Desk, key: Any) -> None:
     ("bad", "complaint"),
     [
         ("text", "value: must be bytes or a buffer, not str; encode it first"),
-        (5, "value: must offer its bytes as a buffer, not int"),
-        (None, "value: must offer its bytes as a buffer, not NoneType"),
+        (5, "value: must support the buffer protocol, which int does not"),
+        (None, "value: must support the buffer protocol, which NoneType does not"),
         (np.zeros((4, 4))[:, 1], "value: must be contiguous (C order)"),
         (bytes(201), "value: 201 bytes, limit value_bytes_max = 200"),
         (np.zeros(26), "value: 208 bytes, limit value_bytes_max = 200"),

@@ -108,11 +108,11 @@ def test_the_options_of_a_put_apply_to_parts(kv: Any) -> None:
     ("parts", "says"),
     [
         ("text", "not str"),
-        (["text"], "part: must offer its bytes as a buffer, not str"),
-        ([1, 2], "part: must offer its bytes as a buffer, not int"),
+        (["text"], "part: must support the buffer protocol, which str does not"),
+        ([1, 2], "part: must support the buffer protocol, which int does not"),
         ([memoryview(b"abcd")[::2]], "part: must be contiguous"),
         ([bytes(5 * MIB), bytes(4 * MIB)], "9437184 bytes, limit value_bytes_max"),
-        (None, "not NoneType"),
+        (None, "which NoneType does not"),
     ],
 )
 def test_bad_parts_are_refused_by_name(kv: Any, parts: Any, says: str) -> None:
@@ -406,7 +406,7 @@ def test_a_registered_buffer_is_kept_in_place_until_it_is_let_go() -> None:
         (b"", None, "is empty"),
         (memoryview(b"abcd")[::2], None, "must be contiguous"),
         (b"abc", 2, "length = 2: the buffer has 3 bytes"),
-        ("text", None, "not str"),
+        ("text", None, "which str does not"),
         (4096, None, "length = None"),
         (4096, 0, "length = 0"),
         (0, 10, "address = 0x0"),
