@@ -303,13 +303,20 @@ bool p2pkv_server_drop_unless_sharing(Server *server, uint64_t id) {
     return !stays;
 }
 
+/* Locks and returns the first connection in a slot from `*at` on, or returns NULL. */
+static struct peer *enter_next(Server *server, size_t *at) {
+    struct peer *peer = NULL;
+    while (peer == NULL && *at < server->slots_used) {
+        uint64_t id = server->slots[(*at)++].id;
+        peer = id ? peer_enter(server, id) : NULL;
+    }
+    return peer;
+}
+
 struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
     struct p2pkv_survey survey = {0};
-    for (size_t at = 0; at < server->slots_used; at++) {
-        uint64_t id = server->slots[at].id;
-        struct peer *peer = id ? peer_enter(server, id) : NULL;
-        if (peer == NULL)
-            continue;
+    struct peer *peer;
+    for (size_t at = 0; (peer = enter_next(server, &at));) {
         bool busy = p2pkv_is_busy(&peer->connection);
         bool remote = peer->transport == P2PKV_OVER_TCP && p2pkv_is_client(&peer->connection);
         survey.busy += busy, survey.reading += peer->has_read;
@@ -326,11 +333,8 @@ struct p2pkv_survey p2pkv_server_sweep(Server *server, uint64_t now) {
 
 void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
     struct p2pkv_items all = {0};
-    for (size_t at = 0; at < server->slots_used; at++) {
-        uint64_t id = server->slots[at].id;
-        struct peer *peer = id ? peer_enter(server, id) : NULL;
-        if (peer == NULL)
-            continue;
+    struct peer *peer;
+    for (size_t at = 0; (peer = enter_next(server, &at));) {
         const struct p2pkv_connection *c = &peer->connection;
         if (p2pkv_is_busy(c) && c->state != P2PKV_AT_PREFACE && !c->stream) {
             p2pkv_add_array(&all.packed, 2);
@@ -345,11 +349,8 @@ void p2pkv_server_transfers(Server *server, struct p2pkv_packer *out) {
 
 void p2pkv_server_session_ids(Server *server, struct p2pkv_packer *out) {
     struct p2pkv_items all = {0};
-    for (size_t at = 0; at < server->slots_used; at++) {
-        uint64_t id = server->slots[at].id;
-        struct peer *peer = id ? peer_enter(server, id) : NULL;
-        if (peer == NULL)
-            continue;
+    struct peer *peer;
+    for (size_t at = 0; (peer = enter_next(server, &at));) {
         p2pkv_add_bytes(&all.packed, peer->connection.session, sizeof peer->connection.session);
         all.count++;
         peer_leave(server, peer, GOES_ON);
@@ -359,14 +360,12 @@ void p2pkv_server_session_ids(Server *server, struct p2pkv_packer *out) {
 
 void p2pkv_server_held(Server *server, struct p2pkv_packer *out) {
     struct p2pkv_items all = {0};
-    for (size_t at = 0; at < server->slots_used; at++) {
-        uint64_t id = server->slots[at].id;
-        struct peer *peer = id ? peer_enter(server, id) : NULL;
-        if (peer == NULL)
-            continue;
+    struct peer *peer;
+    for (size_t at = 0; (peer = enter_next(server, &at));) {
         struct p2pkv_held held = p2pkv_held_by(&peer->connection);
         if (held.values) {
-            const uint64_t row[] = {id, held.bytes, held.values, held.since, peer_shares_memory(peer)};
+            const uint64_t row[] = {peer->connection.id, held.bytes, held.values, held.since,
+                                    peer_shares_memory(peer)};
             p2pkv_add_uints(&all.packed, row, sizeof row / sizeof *row);
             all.count++;
         }
