@@ -9,6 +9,7 @@ enum { P2PKV_WIRE_VERSION = 1, P2PKV_CANCELS_MAX = 1024 };
 
 /* These are the kinds of messages (wire.Kind) that C sends or handles. */
 enum p2pkv_kind {
+    P2PKV_KIND_BYE = 3,
     P2PKV_KIND_PING = 4,
     P2PKV_KIND_PONG = 5,
     P2PKV_KIND_GET = 10,

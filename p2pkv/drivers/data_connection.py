@@ -512,7 +512,19 @@ class DataConnection(Stream):
             raise error
         refused = isinstance(error, (ConnectionResetError, BrokenPipeError))
         self.unreachable = isinstance(error, OSError) and not refused
+        if refused and self.proven:
+            self._read_rest()
         self.lose(f"data connection to {self._endpoint} lost: {error}")
+
+    def _read_rest(self) -> None:
+        """Reads what the node sent before it closed, since a send may have noticed that first."""
+        before = -1
+        try:
+            while not self.closed and before < self._received:
+                before = self._received
+                self._step()
+        except (Closed, OSError, ProtocolError) as e:
+            raise_if_interrupt(e)
 
     def lose(self, reason: str) -> None:
         """Closes the connection. All calls on it end without a response."""
@@ -527,6 +539,7 @@ class DataConnection(Stream):
         self._settle()
         calls, self._calls = self._calls, {}
         for call in calls.values():
+            call.request.take_bye(self._protocol.bye_number)
             self._finish(call, Lost(reason))
         self._owner.connection_lost(self)
 

@@ -356,6 +356,8 @@ class NodePeer:
         """Closes the control link and ends its calls. The next request that needs it reconnects."""
         self._unwatch()
         self.link.close()
+        for call in self.waiting.values():
+            call.request.take_bye(self.link.bye_number)
         self._end_all(lost)
 
     # -- the data connection

@@ -1,7 +1,7 @@
 """Drains a node: hands over all its buckets, at the request of its program or an operator.
 
 A drained node keeps redirecting clients to the new primaries until requests stop arriving, for at
-most 2 s, because a write that arrived as it exits would be Indeterminate. If no other node is
+most 2 s, because clients before 0.9 fail a write that arrives as it exits. If no other node is
 registered in etcd, the drain waits for the peers that may return. The reason is that all
 registrations expire together when etcd's leader stalls, and are restored a moment later.
 
@@ -406,7 +406,7 @@ class Draining:
 async def until_forgotten(sessions: Sessions, limit_ns: int) -> None:
     """Waits, for at most ``limit_ns``, until clients with a stale ring stop sending requests.
 
-    If the node exited during such a request, the client could not tell whether it was executed.
+    If the node exited during such a request, only its BYE would show that the request has not run.
     """
     end = monotonic() + limit_ns
     while True:

@@ -116,6 +116,11 @@ class Request:
         self.kind, self.body = Kind.COMMIT, wire.Commit([0] * keys)
         self.payload, self.source, self.seal, self.in_place = (), None, None, False
 
+    def take_bye(self, number: int) -> None:
+        """Counts a write as unsent if its node's BYE (``wire.NODE_BYE``) shows it has not run."""
+        if self.kind in wire.MUTATING and wire.NODE_BYE <= number < wire.NODE_BYE + self.id:
+            self.sent = self.unsure
+
     def prepare(self) -> None:
         """Stages the payload and adds its checksums. The driver calls this before sending."""
         if self.source is not None and not self.payload:

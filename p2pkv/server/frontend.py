@@ -121,6 +121,12 @@ class Frontend:
         """Return whether a session with this id exists."""
         return self._sessions.get(session_id) is not None
 
+    def send_byes(self) -> None:
+        """Reports to each client which of its writes have not run. None may begin afterwards."""
+        for session in filter(None, map(self._sessions.get, self._server.names())):
+            if session.member is None:
+                self._answer(session.id, session.bye_number, (Kind.BYE, wire.Empty(), ()))
+
     def on_message(self, session_id: bytes, frames: list[wire.Buffer]) -> None:
         """Responds to a ZeroMQ message, now or later."""
         now = clock.monotonic()

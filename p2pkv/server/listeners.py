@@ -97,6 +97,7 @@ class Listeners:
             Encryption.of(config.encrypt),
         )
         self._config = config
+        self._frontend: Frontend | None = None
         self.ports: set[int] = set()
         leave_ports(self)
         try:
@@ -147,6 +148,7 @@ class Listeners:
 
     def start(self, frontend: Frontend, handlers: Handlers) -> None:
         """Starts to serve all sockets."""
+        self._frontend = frontend
         self.server.knows = frontend.knows
         self.server.on_close = handlers.sessions.disconnected
         handlers.sessions.connected = lambda: self.server.names() | self.data.session_ids()
@@ -174,6 +176,8 @@ class Listeners:
         """Closes all sockets, lingering briefly to flush gossip and control messages."""
         self.guard.close()
         self.data.close()
+        if self._frontend:
+            self._frontend.send_byes()
         self.server.close()
         self.gossip.close()
         self.control_messages.close()

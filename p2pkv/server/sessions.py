@@ -227,6 +227,11 @@ class Session:
     def last_seen(self) -> int:
         return int(self._call("heard", 0))
 
+    @property
+    def bye_number(self) -> int:
+        """The request number of the BYE that a stopping node sends (``wire.NODE_BYE``)."""
+        return int(self._call("bye_number"))
+
     def keep_alive(self, now: int) -> None:
         self._call("heard", now)
 

@@ -34,6 +34,8 @@ class ClientConnection:
         values."""
         self.arriving: tuple[int, Reply] | None = None
         """The response whose payload is still arriving, with its request's number."""
+        self.bye_number = 0
+        """The request number of the node's BYE, which is its last message, or 0."""
         self._head_max = limits.head_bytes_max
         self._payload_max = 2 * limits.message_bytes_max
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
@@ -112,6 +114,9 @@ class ClientConnection:
         self._start = begin + head_bytes
         head = wire.decode(self._buffer[begin : self._start], self._head_max)
         if head.request not in self.awaited:
+            if head.kind == wire.Kind.BYE:
+                self.bye_number = head.request
+                return None
             raise ProtocolError(f"unexpected response to request {head.request}")
         if not payload_bytes:
             return head.request, Reply(head.kind, head.body, (), head.revision)

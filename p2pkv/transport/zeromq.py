@@ -273,6 +273,8 @@ class ZmqLink:
         self.connected = False
         self.welcome: wire.Welcome | None = None
         """The peer's WELCOME for this session, once it has arrived."""
+        self.bye_number = 0
+        """The request number of the peer's BYE, which is its last message, or 0."""
         self.last_seen_ns = 0
         self._opened_ns = monotonic()
         self._accepted = self._ended = False
@@ -390,6 +392,8 @@ class ZmqLink:
             self.last_seen_ns = monotonic()
             if head.kind == Kind.WELCOME:
                 self._take_welcome(head.body)
+            elif head.kind == Kind.BYE:
+                self.bye_number = head.request
             self.connected = True
             body = self._explained(head.body) if head.kind == Kind.ERROR else head.body
             replies.append((head.request, Reply(head.kind, body, frames[1:], head.revision)))

@@ -93,6 +93,10 @@ METHOD(heard) {
     give(c, session->last_seen);
 }
 
+METHOD(bye_number) {
+    give(c, p2pkv_bye_number(take_session(c)));
+}
+
 /* Atomic duplicate check for a write. If its request number is new, adds it to the session's reply
  * cache in the given state, and returns None. Otherwise changes nothing, and returns the cached
  * (state, response kind, response body). */

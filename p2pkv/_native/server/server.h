@@ -23,7 +23,7 @@ struct p2pkv_server;
 struct p2pkv_server *p2pkv_server_start(struct p2pkv_service *service, size_t threads,
                                         size_t connections_max, uint64_t stall_ns);
 /* Closes all connections without notifying Python, and frees the server. None of its threads runs
- * when this returns. */
+ * when this returns. Clients get a BYE, so the node must begin no write of theirs afterwards. */
 void p2pkv_server_stop(struct p2pkv_server *server);
 
 enum p2pkv_transport {

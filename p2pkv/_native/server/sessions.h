@@ -96,6 +96,12 @@ struct p2pkv_session *p2pkv_session_named(struct p2pkv_sessions *sessions, const
  * placeholder in state NEW or FORGOTTEN, never NULL. Request number 0 always counts as new. */
 const struct p2pkv_write *p2pkv_recall(const struct p2pkv_session *session, uint64_t number);
 
+/* Returns the request number of the BYE that a stopping node sends (wire.NODE_BYE). */
+static inline uint64_t p2pkv_bye_number(const struct p2pkv_session *session) {
+    uint64_t last = session->highest > session->forgotten ? session->highest : session->forgotten;
+    return UINT64_C(1) << 63 | last;
+}
+
 /* Sets a write's state in the reply cache, with its response if it has one. The state NEW removes
  * the entry, for a write that was not executed and so may run when it is retried. */
 void p2pkv_remember(struct p2pkv_session *session, uint64_t number,

@@ -415,15 +415,31 @@ int p2pkv_server_fd(const Server *server) {
     return server->pollers[0].epoll;
 }
 
+/* Sends a client the BYE that says which of its writes have not run, if the socket has room. */
+static void send_bye(struct peer *peer) {
+    struct p2pkv_connection *c = &peer->connection;
+    p2pkv_lock(c->service->store);
+    const struct p2pkv_session *session =
+        p2pkv_session_named(c->service->sessions, c->session, &c->session_index);
+    uint64_t number = session ? p2pkv_bye_number(session) : 0;
+    p2pkv_unlock(c->service->store);
+    uint8_t empty_array = 0x90;
+    if (number && p2pkv_queue(c, P2PKV_KIND_BYE, number, (struct iovec){&empty_array, 1}, NULL, 0))
+        peer_send(peer);
+}
+
 void p2pkv_server_stop(Server *server) {
     server->stopping = true;
     for (size_t i = 1; i <= server->threads && server->pollers[i].started; i++) {
         eventfd_write(server->pollers[i].wake, 1);
         pthread_join(server->pollers[i].thread, NULL);
     }
-    for (size_t at = 0; at < server->slots_used; at++)
-        if (server->slots[at].id)
-            p2pkv_server_drop(server, server->slots[at].id);
+    struct peer *peer;
+    for (size_t at = 0; (peer = enter_next(server, &at));) {
+        if (p2pkv_is_client(&peer->connection))
+            send_bye(peer);
+        peer_leave(server, peer, DROPPED);
+    }
     pulls_stop(server);
     for (size_t i = 0; i <= server->threads && server->pollers[i].server; i++)
         close(server->pollers[i].epoll), close(server->pollers[i].wake);

@@ -10,6 +10,13 @@ from enum import IntEnum
 
 VERSION = 1
 
+NODE_BYE = 1 << 63
+"""A stopping node sends a BYE on each client connection, like HTTP/2's GOAWAY.
+
+Its request number is NODE_BYE plus the highest number of a write that may have run in the session.
+No request has such a number, so earlier clients do not take the BYE for a response.
+"""
+
 
 class Kind(IntEnum):
     """The type of a message. ``codec.BODIES`` gives the body of each kind.
