@@ -18,6 +18,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -26,6 +27,7 @@ from leftover_threads import leftover_threads
 from seeds import new_seed
 from timeouts import PATIENT_ENVIRON
 
+from p2pkv import Client
 from p2pkv.adapters.mooncake import (
     ErrorCode,
     ExistOptions,
@@ -1021,6 +1023,36 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
     cache.config = patient
     wait_for(lambda: store.batch_is_exist(keys) == [1] * 64, "the nodes are not asked again")
     assert store.batch_get_into(keys, pointers, [100] * 64) == [100] * 64
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize(("call", "hit"), [("batch_is_exist", 1), ("batch_get_session_start", 0)])
+def test_a_paused_node_costs_a_lookup_one_timeout(store, cluster, caplog, monkeypatch, call, hit):
+    keys, cache, touches = [f"k{i}" for i in range(64)], store._ready(), []
+    assert store.put_batch(keys, [b"x"] * 64) == 0
+    healthy = [place.member.node == "n0" for place in cache.client.locate(store._names(keys))]
+    touch, exists = Client.touch_prompts, mock.create_autospec(Client.batch_exists)
+    exists.side_effect = Client.batch_exists
+
+    def noted(*arguments, timeout):
+        touches.append((timeout, result := touch(*arguments, timeout=timeout)))
+        return result
+
+    assert getattr(store, call)(keys) == [hit] * 64
+    assert "touch: " not in caplog.text
+    monkeypatch.setattr(Client, "touch_prompts", noted)
+    monkeypatch.setattr(Client, "batch_exists", exists)
+    cache.config = CacheConfig(lookup_timeout_s=3)
+    cluster["n1"].pause()
+    try:
+        assert [code == hit for code in getattr(store, call)(keys)] == healthy
+    finally:
+        cluster["n1"].resume()
+    ((touch_s, touched),), (lookup,) = touches, exists.call_args_list
+    assert touch_s + lookup.kwargs["timeout"] == pytest.approx(3, abs=0.1)
+    assert sum(touched.found) == sum(healthy)
+    assert [peer.node for peer in cache.calls.health.records] == ["n1"]
+    assert "touch: n1@" in caplog.text
 
 
 def test_a_value_that_is_overwritten_is_read_whole_and_is_never_missing(

@@ -8,24 +8,43 @@ write, waits for the disk, and uses up the quota of the program's hard pins.
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Sequence
-from contextlib import suppress
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
+from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.wire import Touching, TouchSpan
 from p2pkv.types import Member
 
 _ENGINE = 1
 """Nodes ignore the engine's id in a ``SHARED`` touch."""
+_TIMEOUT_SHARE = 0.4
+"""A touch may use this fraction of ``lookup_timeout_s``. The lookup needs more than half, or its
+timeouts would not count towards the circuit breakers."""
 
 
-def touch(cache: Cache, prefix: bytes, keys: Sequence[bytes]) -> None:
+def touch(cache: Cache, prefix: bytes, keys: Sequence[bytes], failures: FailureLog) -> float:
     """Makes the keys, which all have this prefix, the last that their nodes evict.
 
-    A touch clears the reference bits, so the lookup must follow it. That also reports any failure.
+    A touch clears the reference bits, so the lookup must follow it. Returns the lookup's timeout,
+    which is the rest of ``lookup_timeout_s``.
     """
+    whole_s, longest_s = cache.config.lookup_timeout_s, 0.0
+    timeout = _TIMEOUT_SHARE * whole_s
+    # As in a lookup, each part has its own timeout. The first keys are to be evicted last.
+    for start in reversed(range(0, len(keys), LOOKUP_KEYS_MAX)):
+        began = time.monotonic()
+        if why := _touch_part(cache, prefix, keys[start : start + LOOKUP_KEYS_MAX], timeout):
+            failures.report("touch", "failed", f"{why}; found keys may be evicted before their get")
+        longest_s = max(longest_s, time.monotonic() - began)
+    return whole_s - min(longest_s, timeout)
+
+
+def _touch_part(cache: Cache, prefix: bytes, keys: Sequence[bytes], timeout: float) -> str:
+    """Returns why some of the keys were not touched, or ""."""
     # A span goes to one node, and its keys have one length.
     groups: dict[tuple[Member, int], list[bytes]] = defaultdict(list)
     start = len(prefix)
@@ -36,6 +55,11 @@ def touch(cache: Cache, prefix: bytes, keys: Sequence[bytes]) -> None:
         TouchSpan([prefix], b"".join(tails), length, Touching.SHARED)
         for (_, length), tails in groups.items()
     ]
-    timeout, failing = cache.config.lookup_timeout_s, set(filter(None, cache.failing_nodes))
-    with suppress(P2PKVError):
-        cache.client.touch_prompts([spans], _ENGINE, failing, {}, timeout=timeout)
+    failing, welcomes = set(filter(None, cache.failing_nodes)), cache.client.router.welcomes.of
+    able = {node for node, _ in groups if (w := welcomes.get(node)) and w.abilities.touches}
+    try:
+        result = cache.client.touch_prompts([spans], _ENGINE, failing, {}, timeout=timeout)
+    except P2PKVError as e:
+        return str(e)
+    nodes = ", ".join(sorted(map(str, able - failing - result.answers.keys())))
+    return nodes and f"{nodes} did not confirm the recency update within {timeout:g} s"

@@ -157,8 +157,7 @@ class SessionCalls(PointerCalls):
         """Starts reading values in ranges. Returns 0 for each key that exists, or its code."""
 
         def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[Any]:
-            self._touch(cache, names)
-            return cache.present(names, prefetch=True)
+            return self._touch_and_look_up(cache, names)
 
         outcomes = self._batch("batch_get_session_start", keys, NOTHING, None, look_up)
         found = codes(Miss() if outcome is False else outcome for outcome in outcomes)

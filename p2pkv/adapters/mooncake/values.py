@@ -124,16 +124,22 @@ class ValueCalls(Base):
 
     def _exist(self, keys: Sequence[str], *, touches: bool) -> list[int]:
         def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[bool]:
-            if touches:
-                self._touch(cache, names)
-            return cache.exists(names)
+            if not touches:
+                return cache.exists(names)
+            found = cache.exists_by(
+                lambda within: (names, self._touch_and_look_up(cache, names, within)), len(names)
+            )
+            return [outcome is True for outcome in found]
 
         outcomes = self._batch("is_exist", keys, NOTHING, None, look_up)
         return [-1 if isinstance(o, P2PKVError) else int(o) for o in outcomes]
 
-    def _touch(self, cache: Cache, names: list[bytes]) -> None:
-        if not self._is_read_only:  # Nodes would deny the request, and count that.
-            touch(cache, self._prefix, names)
+    def _touch_and_look_up(
+        self, cache: Cache, names: list[bytes], within: float | None = None
+    ) -> list[Any]:
+        # Nodes would deny a read-only tenant's touch, and count that.
+        timeout = None if self._is_read_only else touch(cache, self._prefix, names, self._notices)
+        return cache.present(names, prefetch=True, within=within, timeout=timeout)
 
     def probe_key(self, key: str) -> int:
         """Works like ``is_exist``, but protects the key from eviction no more than a get does."""
