@@ -97,6 +97,32 @@ async def test_gets_wait_for_neither_a_large_value_nor_a_stalled_disk(
         assert order == ["small", "medium", "large", "small", "disk"]
 
 
+@pytest.mark.parametrize("path", ["auto", "tcp"])
+async def test_only_an_idle_local_node_gets_a_call_that_others_would_join(
+    etcd, tmp_path, monkeypatch, path
+):
+    async def is_queued(last_count, busy):
+        coalescer = coalescing.Coalescer(kv._driver, kv._ops)
+        coalescer._last_count, native.busy = last_count, busy
+        queued = coalescer.queue(coalescing.GET, "key", None, None, 10**12)
+        native.busy = False
+        if queued is not None:
+            await queued.coalesced
+        return queued is not None
+
+    monkeypatch.setattr(async_driver, "TIME_SLICE_NS", 10**12)
+    where = {"cluster": tmp_path.name, "etcd": {"endpoints": etcd.endpoints}, "node_id": "n0"}
+    config = build(NodeConfig, {"bucket_count": 8, "memory_limit_bytes": 16 << 20} | where)
+    options = {"cluster": config.cluster, "path": path, "timeout": FOREVER_S}
+    async with Node(config) as node, AsyncClient(seeds=node.endpoint, **options) as kv:
+        await kv.put("key", b"value")
+        await until(lambda: kv._driver.connection_to(node.member))
+        native = kv._driver.connection_to(node.member).native
+        assert await is_queued(coalescing.WORTHWHILE_CALLS, busy=False) == (path == "tcp")
+        assert await is_queued(coalescing.WORTHWHILE_CALLS, busy=True)
+        assert await is_queued(coalescing.DIRECT_TASKS + 1, busy=False)
+
+
 def test_coalesced_gets_turn_to_the_backup_of_a_paused_node(etcd):
     keys = [b"%d" % number for number in range(64)]
 
