@@ -69,7 +69,7 @@ check_devices() {
         done
     done
     if [ -z "$found" ]; then
-        bad "the kernel knows no RDMA device (/sys/class/infiniband): NIC and driver (mlx5_ib, irdma, efa, rdma_rxe) needed"
+        bad "the kernel reports no RDMA device (/sys/class/infiniband): NIC and driver (mlx5_ib, irdma, efa, rdma_rxe) needed"
     elif ! compgen -G '/dev/infiniband/uverbs*' >/dev/null; then
         bad "/dev/infiniband/uverbs* is missing: load ib_uverbs; in a container pass --device=/dev/infiniband"
     else
