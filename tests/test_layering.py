@@ -16,7 +16,7 @@ ORDER = """
     < config < _native
     < protocol < ring | disk < store | operations | transport | etcd < ucx_transfer < membership
     < placement < replication
-    < drivers < replicas < server | tensors < chores | client
+    < drivers < replicas < server | tensors < background | client
     < async_client | client_access | embedded_clients < lifecycle
     < monitoring < node < node_thread < hosted | etcd_server < commands
     < adapters | testing < cli < __main__

@@ -11,9 +11,20 @@ COMMANDS = """
     p2pkv pip uv helm kubectl docker systemctl etcdctl vllm python git apt-get ulimit
 """.split()  # noqa: SIM905
 NOT_OURS = {
+    "disk compact",
+    "ring show",
+    "External prefix cache hit rate",
+    "GPU KV cache size",
+    "has already been bootstrapped",
+    "Watchdog timeout",
 }
-"""Other programs and earlier releases print these."""
-VARIABLE = r"…|\b[A-Z]\b|\S*\d\S*"
+"""These are subcommands, or messages of vLLM, etcd and systemd."""
+TEMPLATES = {
+    r"a (load|save|put) was dropped": "a {job} was dropped",
+    r"are still (misses|not saved)": "are still {effect}",
+}
+"""For a quotation that includes a word which the code fills in, this gives the code's text."""
+VARIABLE = r"…|\b[A-Z]\b|MODEL@REVISION|\S*\d\S*"
 """In a quotation, an ellipsis, a capital letter or a word with a digit stands for a value."""
 
 
@@ -38,11 +49,14 @@ def quotations(text):
     for span in re.findall(r"`([^`]+)`", text):
         words = span.split()
         is_prose = re.search(r"(^|\s)[A-Za-z][a-z']+\s+[a-z]+\b", span)
-        if is_prose and words[0] not in COMMANDS and not re.match(r"-|\S*[/=]", span):
+        if is_prose and words[0] not in COMMANDS and not re.match(r"[-<]|\S*[/=]", span):
             yield " ".join(words)
 
 
 def occurs(quotation, source):
+    for pattern, template in TEMPLATES.items():
+        if word := re.fullmatch(pattern, quotation):
+            return template in source and f'"{word[1]}"' in source
     return all(part.strip(" :;,.") in source for part in re.split(VARIABLE, quotation))
 
 
