@@ -65,7 +65,7 @@ def environment(host):
     return os.environ | host.variables | {host_files.VARIABLE: str(host.folder)}
 
 
-def follow_manual(host, containing):
+def follow_manual(host, containing, init_options=""):
     """Runs the manual's block of shell commands that contains this text."""
     blocks = re.findall(r"(?s)```sh\n(.*?)```", MANUAL.read_text())
     (script,) = (block for block in blocks if containing in block)
@@ -73,6 +73,7 @@ def follow_manual(host, containing):
     path = os.pathsep.join(map(str, folders))
     if not shutil.which("etcdutl", path=path):
         script = script.replace("etcdutl", "etcdctl")
+    script = script.replace("p2pkv init", f"p2pkv init {init_options}")
     command = ["sh", "-ec", script.replace("/etc/p2pkv", str(host.folder))]
     subprocess.run(
         command, env=environment(host) | {"PATH": path}, cwd=host.folder.parent, check=True
@@ -119,6 +120,25 @@ def test_the_manuals_steps_restore_a_snapshot(tmp_path, is_replaced):
         follow_manual(host, "p2pkv forget")
         assert_recovered(host, saved if is_replaced else last)
         with host.client() as client:
+            client.put("key", b"value")
+
+
+@pytest.mark.long
+def test_a_remaining_host_joins_an_etcd_that_was_restored_at_another_address(tmp_path):
+    with loopback_hosts(tmp_path, 3, SHORT_SESSIONS) as (lost, remaining, replacement):
+        make_cluster(lost, remaining)
+        follow_manual(lost, "snapshot save")
+        saved = power_off(lost, remaining)
+        shutil.rmtree(lost.folder / "state")
+        for name in ("records", "peers"):
+            (lost.folder / name).unlink()
+        # Every loopback address stays local, so ``init`` cannot notice the change by itself.
+        follow_manual(lost, "snapshot restore", f"--address={replacement.address}")
+        remaining.run("join", lost.ticket)
+        assert replacement.address in remaining.term.url
+        assert_recovered(remaining, saved)
+        assert own_etcd.read_cluster(lost.config).nodes.keys() == saved.nodes.keys()
+        with remaining.client() as client:
             client.put("key", b"value")
 
 
