@@ -56,7 +56,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta as Limit
 
-from p2pkv._native.library import ffi
+from p2pkv._native.library import array_of, ffi
 from p2pkv.config import Positive, replace
 from p2pkv.errors import (
     ClosedClient,
@@ -308,7 +308,7 @@ class UcxEngine:
         link = peer._link or self._open_link(peer)
         transfer = Transfer(self._loop, link, verb, count, sum(numbers[3::4]))
         number = next(self._numbers)
-        table = self._ffi.from_buffer("p2pkv_ucx_piece[]", numbers)
+        table = array_of(numbers, "p2pkv_ucx_piece[]", ffi=self._ffi)
         error = self._lib.p2pkv_ucx_job_start(link.address, verb, number, table, count, self._piece)
         if error != 0:
             raise self._refusal(peer, error, numbers)

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Sequence
 from errno import EBADMSG, EFAULT, EINTR, ETIMEDOUT
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from p2pkv._native.library import array_of as _array_of
 from p2pkv._native.library import builtin as builtin
 from p2pkv._native.library import ffi as _ffi
 from p2pkv._native.library import lib as _lib
@@ -107,7 +108,7 @@ class Region:
     __slots__ = ("_address", "_hold", "nbytes", "writable")
 
     def __init__(self, buffer: Buffer) -> None:
-        self._hold = _ffi.from_buffer(buffer)
+        self._hold = _array_of(buffer)
         self._address = int(_ffi.cast("uintptr_t", self._hold))
         self.nbytes = len(self._hold)
         self.writable = not memoryview(buffer).readonly

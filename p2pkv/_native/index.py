@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
-from p2pkv._native.library import builtin, ffi, lib
+from p2pkv._native.library import array_of, builtin, ffi, lib
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
@@ -38,7 +38,7 @@ class Map:
 
         The node's clock is ``ahead_ns`` ahead of this process's.
         """
-        self._index, self._arena = ffi.from_buffer(index), ffi.from_buffer(arena)
+        self._index, self._arena = array_of(index), array_of(arena)
         at = int(ffi.cast("uintptr_t", self._index))
         if not lib.p2pkv_index_attach(at, len(self._index)):
             raise ValueError("not an index, or one of another layout")

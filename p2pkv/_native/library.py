@@ -16,6 +16,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -83,3 +84,16 @@ def builtin(name: str) -> Callable[..., Any]:
     """
     made: Callable[..., Any] = _make_builtin(name.encode(), _library[name])
     return made
+
+
+def array_of(buffer: Any, kind: str = "char[]", *, writable: bool = False, ffi: Any = ffi) -> Any:
+    """Works like ``ffi.from_buffer``. Use it if the buffer may be a memoryview, and the result is
+    kept, even in a local variable, which a traceback can put into a reference cycle.
+
+    Older CPythons crash when they collect a cycle that contains an exported memoryview. So the view
+    gets a reference from outside for as long as the array exists.
+    """
+    array = ffi.from_buffer(kind, buffer, require_writable=writable)
+    if type(buffer) is memoryview:
+        weakref.finalize(array, id, buffer).atexit = False
+    return array

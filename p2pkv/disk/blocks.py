@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from p2pkv._native.library import ffi, lib
+from p2pkv._native.library import array_of, ffi, lib
 from p2pkv.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -433,7 +433,7 @@ class Disk:
 
 
 def _memory(buffer: Buffer, block: Block, *, writable: bool) -> Any:
-    memory = ffi.from_buffer(buffer, require_writable=writable)
+    memory = array_of(buffer, writable=writable)
     if len(memory) != block.size:
         raise InvalidArgument(f"a buffer of {len(memory)} bytes for a block of {block.size}")
     return memory

@@ -94,9 +94,6 @@ class SharedArena:
         self.owner = os.fstat(fd).st_uid
         self.view = mapping.view()
         self.size = mapping.size
-        # Native code references the mapping's buffer, not ``self.view``. CPython crashes when it
-        # garbage-collects a reference cycle that contains an exported memoryview, and an
-        # interrupt's traceback can create such a cycle.
         self._mapping = mapping
         self.region = _native.Region(mapping.buffer)
         """The mapping as native code takes it."""

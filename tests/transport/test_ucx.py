@@ -902,3 +902,53 @@ def test_a_new_context_does_not_try_memory_hooks_out(hooks: dict[str, str]) -> N
     first, second = said.split(", second context")
     assert first.endswith(f"patched: {bool(hooks)}")
     assert "sbrk" not in second
+
+
+CYCLES = """
+import asyncio, gc, sys, weakref
+from array import array
+from p2pkv import InvalidArgument, _native
+from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma.ucx_memory import UcxContext
+from p2pkv.ucx_transfer import UcxConfig, UcxEngine
+
+def dropped_context(view):
+    UcxContext({"TLS": "tcp"}).regions.register(view)
+
+def region(view):
+    cycle = [_native.Region(view)]
+    cycle.append(cycle)
+
+def interrupted_move(view):
+    class Route:
+        native = property(sys.exit)
+    try:
+        routes.move_all(0, {Route(): view}, None)
+    except SystemExit as e:
+        cycle = e
+
+def rejected_batch(view):
+    async def main():
+        engine = UcxEngine(UcxConfig(options={"TLS": "tcp"}))
+        try:
+            engine.write(engine.connect(engine.address, "self"), view)
+        except InvalidArgument as e:
+            assert "has no bytes" in str(e)
+            cycle = e
+        await engine.close()
+    asyncio.run(main())
+
+gc.disable()
+for name in sys.argv[1:]:
+    memory = array("Q", [0] * 12)
+    globals()[name](memoryview(memory))
+    memory = weakref.ref(memory)
+    gc.collect()
+    assert memory() is None, name
+"""
+
+
+@pytest.mark.processes
+def test_collecting_a_cycle_with_a_view_that_native_code_has_used_does_not_crash() -> None:
+    cases = "dropped_context", "region", "interrupted_move", "rejected_batch"
+    subprocess.run([sys.executable, "-c", CYCLES, *cases], check=True)

@@ -25,7 +25,7 @@ from contextlib import suppress
 from random import SystemRandom
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from p2pkv._native.library import ffi, lib
+from p2pkv._native.library import array_of, ffi, lib
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.errors import TooLarge
 from p2pkv.host.forks import after_fork
@@ -171,7 +171,7 @@ class Route:
 def move_all(verb: int, pieces: Mapping[Route, Buffer], limits: Any) -> dict[Route, int]:
     """Moves pieces over several routes concurrently. Returns the status of each, or 0 for
     success."""
-    tables = {route: ffi.from_buffer("p2pkv_rdma_piece[]", some) for route, some in pieces.items()}
+    tables = {route: array_of(some, "p2pkv_rdma_piece[]") for route, some in pieces.items()}
     rows = [(route.native, table, len(table)) for route, table in tables.items()]
     transfers = ffi.new("p2pkv_rdma_transfer[]", rows)
     lib.p2pkv_rdma_move(transfers, len(rows), verb, limits)

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from p2pkv._native.library import array_of
 from p2pkv.config import GiB
 from p2pkv.errors import ClosedClient, Conflict, InvalidArgument, OutOfMemory, TooLarge
 from p2pkv.transport.rdma.ucx_handles import CHUNKS_MAX, KEY_BYTES_MAX, pack_region
@@ -122,7 +123,7 @@ class Regions:
             keep = None
         else:
             try:
-                keep = self._ffi.from_buffer("char[]", memory, require_writable=True)
+                keep = array_of(memory, writable=True, ffi=self._ffi)
             except (TypeError, ValueError, BufferError) as e:
                 raise InvalidArgument(f"memory: must be a writable contiguous buffer: {e}") from e
             address, length, device = int(self._ffi.cast("uintptr_t", keep)), len(keep), "host"
