@@ -184,5 +184,5 @@ def test_the_cluster_that_runs_here_is_found_again_when_it_is_made_anew(
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_client_that_is_told_of_no_cluster_says_so_as_it_is_made(kind) -> None:
-    with pytest.raises(ConfigError, match=r"where cluster 'nowhere' is: give .* `p2pkv up`"):
+    with pytest.raises(ConfigError, match=r"for cluster 'nowhere': pass .* `p2pkv up`"):
         kind(cluster="nowhere")
