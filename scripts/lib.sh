@@ -16,7 +16,7 @@ venv_of() {
     fi
 }
 
-find_python() {
+default_python() {
     local candidate
     for candidate in ${P2PKV_PYTHON:-} python3 python3.14 python3.13 python3.12 python3.11; do
         if command -v "$candidate" >/dev/null &&
@@ -27,6 +27,29 @@ find_python() {
     done
     die "Python 3.11 or later is needed: apt-get install python3 python3-venv, or set P2PKV_PYTHON"
 }
+
+# is_like_system_python PYTHON: whether the distribution's Python has the same minor version.
+is_like_system_python() {
+    local version
+    version=$("$1" -V)
+    [[ $(/usr/bin/python3 -V 2>/dev/null) == "${version%.*}".* ]]
+}
+
+# The tests are CPU-bound. Distributions build Python with profile-guided optimization, which pyenv
+# does not do by default, so theirs is used if it is complete. P2PKV_PYTHON overrides this.
+find_python() {
+    local python
+    python=$(default_python) || exit
+    if [ -z "${P2PKV_PYTHON:-}" ] && is_like_system_python "$python" &&
+        has_venv /usr/bin/python3 && has_headers /usr/bin/python3; then
+        python=/usr/bin/python3
+    fi
+    printf '%s\n' "$python"
+}
+
+has_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
+
+has_headers() { [ -e "$("$1" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" ]; }
 
 can_use_apt() { [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; }
 
@@ -44,8 +67,7 @@ apt_install() {
 
 # For the UCX part and for engines. p2pkv's own library needs no headers, and pip finds it a compiler.
 need_compiler() {
-    local header='import os, sysconfig as s; print(os.path.join(s.get_path("include"), "Python.h"))'
-    if command -v cc >/dev/null && [ -e "$("$1" -c "$header")" ]; then
+    if command -v cc >/dev/null && has_headers "$1"; then
         return
     fi
     can_use_apt || die "a C compiler and Python's headers are needed: apt-get install gcc python3-dev"
@@ -59,7 +81,7 @@ need_cpp_compiler() {
 }
 
 need_venv() {
-    ! "$1" -c 'import ensurepip, venv' 2>/dev/null || return 0
+    ! has_venv "$1" || return 0
     can_use_apt || die "the module venv is missing: apt-get install python3-venv"
     apt_install python3-venv
 }
@@ -121,7 +143,7 @@ ucx_digest() {
 # has itself.
 lend_model_libraries() {
     local python path
-    python=$(find_python)
+    python=$(default_python)
     for path in "$1"/lib/python3*/site-packages; do
         "$python" - >"$path/lent.pth" <<'END'
 from importlib.util import find_spec
