@@ -78,6 +78,7 @@ def test_a_second_wheel_has_nothing_of_the_first(backend, tmp_path):
     assert wheel_files(backend, tmp_path) == first - {module, extension}
 
 
+@pytest.mark.long
 @needs_ucx
 @pytest.mark.slow
 def test_the_module_for_ucx_is_built_in_place_without_setuptools(tmp_path):

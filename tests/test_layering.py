@@ -1,7 +1,6 @@
 """The shape of the package: who may import whom, and what is pure."""
 
 import ast
-import functools
 import gc
 import graphlib
 import re
@@ -58,14 +57,12 @@ IMPURE = {"asyncio", "os", "random", "selectors", "socket", "ssl", "subprocess",
 IMPURE |= {"time", "uvloop", "zmq", "grpc", "multiprocessing", "concurrent", "secrets", "signal"}
 
 
-@functools.cache
 def imports(tree):
     """Dotted names of all that is imported: also in functions, and for annotations alone."""
-    return list(_imports(tree))
-
-
-def _imports(tree):
-    for node in ast.walk(tree):
+    nodes = [tree]
+    for node in nodes:
+        for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+            nodes += getattr(node, block, [])
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -82,8 +79,7 @@ def trees():
         found[name.removesuffix(".__init__")] = ast.parse(path.read_text())
     gc.enable()
     del found["__init__"]
-    yield found
-    imports.cache_clear()
+    return found
 
 
 @pytest.fixture(scope="module")

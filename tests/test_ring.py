@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from seeds import amount
 from untimed import calls_made_by
 from xxhash import xxh3_64_intdigest
 
@@ -319,7 +320,7 @@ def clusters(draw: st.DrawFn) -> dict[NodeId, NodeSpec]:
     return {NodeId(name): NodeSpec(draw(weight), draw(host), draw(zone)) for name in names}
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=amount(50, 150), deadline=None)
 @given(st.lists(st.tuples(clusters(), st.integers(1, 4)), min_size=1, max_size=4))
 def test_any_sequence_of_clusters_is_planned_legally(
     steps: list[tuple[dict[NodeId, NodeSpec], int]],
@@ -355,7 +356,7 @@ def check_spread(specs: Mapping[NodeId, NodeSpec], takers: set[NodeId], table: T
         assert most <= 1 or sum(min(n, most - 1) for n in room.values()) < len(held)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=amount(20, 60), deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_no_node_is_over_its_cap_whatever_came_before(seed: int) -> None:
     rng = random.Random(seed)

@@ -80,7 +80,8 @@ def follow_manual(host, containing, init_options=""):
     )
 
 
-@pytest.mark.parametrize("takes_over", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("takes_over", [False, True])
 def test_a_damaged_and_then_emptied_etcd_costs_no_tenant(tmp_path, takes_over):
     with loopback_hosts(tmp_path, 1, variables={}) as (host,):
         make_cluster(host)

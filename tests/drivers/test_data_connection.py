@@ -720,6 +720,7 @@ def etcd() -> Iterator[EtcdCluster]:
         yield etcd
 
 
+@pytest.mark.long_unless("auto")
 @pytest.mark.processes
 @pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
 def test_a_node_that_is_killed_and_started_again_is_used_again(

@@ -34,15 +34,16 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.long_unless("Client-auto", "AsyncClient-tcp")
 @pytest.mark.parametrize(
     ("kind", "path"),
     [
         ("Client", "auto"),
         ("Client", "zmq"),
         ("AsyncClient", "tcp"),
-        pytest.param("Client", "tcp", marks=pytest.mark.long),
-        pytest.param("AsyncClient", "auto", marks=pytest.mark.long),
-        pytest.param("AsyncClient", "zmq", marks=pytest.mark.long),
+        ("Client", "tcp"),
+        ("AsyncClient", "auto"),
+        ("AsyncClient", "zmq"),
     ],
 )
 def test_a_write_that_was_given_up_undoes_no_later_one(

@@ -35,6 +35,7 @@ def standing_still(cluster, work, reached):
     return seen[-1]
 
 
+@pytest.mark.long
 def test_a_node_with_a_slow_network_gets_less_also_from_the_next_planner(etcd):
     values = {f"k{i}": VALUE for i in range(512)}
     with Cluster(0, etcd=etcd, balance_every_s=ROUND_S) as cluster:

@@ -66,14 +66,15 @@ def doctor(cluster: Cluster, *more: str, prefix: Sequence[str] = ()) -> dict[str
     return dict(check)
 
 
+@pytest.mark.long_unless("86400--1")
 @pytest.mark.parametrize(
     ("of_node", "of_client"),
     [
         (None, 0),
         (DAY_S, -1),
         (None, DAY_S),
-        pytest.param(0, None, marks=pytest.mark.long),
-        pytest.param(0, 0, marks=pytest.mark.long),
+        (0, None),
+        (0, 0),
     ],
 )
 def test_the_index_is_read_across_time_namespaces_until_its_values_end(

@@ -254,6 +254,7 @@ def test_one_node_after_the_other_is_killed_and_comes_back(etcd: EtcdCluster) ->
 # -- nodes that leave
 
 
+@pytest.mark.long
 def test_a_node_is_drained_under_traffic_and_no_request_fails(etcd: EtcdCluster) -> None:
     seed = new_seed()
     with copied(etcd) as cluster, Traffic(cluster, seed, copies=COUNTS) as traffic:

@@ -183,6 +183,7 @@ LATE = (DeadlineExceeded, Unreachable)
 """The second when the last attempt, on a new connection, did not get as far as to be answered."""
 
 
+@pytest.mark.long_unless("Client")
 @pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
@@ -239,6 +240,7 @@ def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
         assert kv.stats().keys() == {"n0@1", "n1@1", "n2@1"}
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(resetting: Cluster) -> None:
     """One whose calls are short, and one that waits in a single call."""

@@ -255,6 +255,7 @@ def test_blocks_go_with_their_bucket(etcd, tmp_path):
         assert wrong(kv, values) == []
 
 
+@pytest.mark.long
 def test_a_drain_needs_no_budget_and_only_readable_blocks_count(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
@@ -301,6 +302,7 @@ def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
         assert drain(cluster, etcd, "n0") == (0, 0)
 
 
+@pytest.mark.long
 def test_a_drain_with_a_limit_moves_the_memory_of_all_buckets(etcd, tmp_path):
     config = SMALL | {"move_bytes_per_s": 8 * MIB}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
@@ -456,6 +458,7 @@ def test_an_etcd_restored_while_no_node_lived_brings_no_old_value_back(tmp_path)
             assert kv.get("k") == b"newer"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_an_etcd_whose_folder_is_copied_back_brings_no_old_value_back(tmp_path):
     """The buckets of n0 move away after the copy, and etcd forgets that."""

@@ -292,6 +292,7 @@ else:
     run(cluster, script, str(left))
 
 
+@pytest.mark.long
 def test_children_outlive_that_their_parent_talks_to_etcd(cluster: Cluster) -> None:
     """By its own handlers gRPC ended one of some thirty."""
     script = """

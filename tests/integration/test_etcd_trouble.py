@@ -141,8 +141,9 @@ def fill(etcd: EtcdCluster) -> Callable[[], object]:
     return free
 
 
+@pytest.mark.long
 @pytest.mark.timed
-@pytest.mark.parametrize("refuse", [demand_users, pytest.param(fill, marks=pytest.mark.long)])
+@pytest.mark.parametrize("refuse", [demand_users, fill])
 @pytest.mark.slow
 def test_a_refusal_by_etcd_ends_no_node_and_is_told_with_its_end(
     refuse: Callable[[EtcdCluster], Callable[[], object]],

@@ -55,6 +55,7 @@ def test_without_faults_nothing_is_found_but_too_little_load() -> None:
     assert report.errors == {}
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -> None:
     report = hurt("kill=1", registers=500)  # a few might all be overwritten before they are read

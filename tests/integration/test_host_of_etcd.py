@@ -68,6 +68,7 @@ def replace_etcd(cluster: Cluster, dead: list[str]) -> None:
     cluster.wait_settled()
 
 
+@pytest.mark.long
 def test_second_copies_outlast_the_loss_and_a_power_cut_after_it(tmp_path: Path) -> None:
     with Cluster(0, replication_factor=2, **SETTINGS) as cluster:
         for name in ("n0", "n1"):

@@ -65,6 +65,7 @@ def metric(kv: Client, name: str) -> float:
     return sum(stats.figures.get(name, 0) for stats in kv.stats().values())
 
 
+@pytest.mark.long_unless("*-Client", "tcp-Async*")
 @both_clients
 @pytest.mark.parametrize("path", ["auto", UCX, "tcp"])
 def test_even_a_clients_first_put_goes_in_pieces_only_over_tcp(

@@ -186,6 +186,7 @@ def test_only_a_trusted_tenant_reads_the_index_and_finds_only_its_own(cluster, e
     assert tenant.hit(names) == (9, trusted)
 
 
+@pytest.mark.long_unless("*-windows", "long-*")
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("case", ["long", "handover", "hint", "rate", "tcp", "new"])
 def test_these_lookups_always_search_for_the_rest(engine, model, case):

@@ -94,6 +94,7 @@ with FakeTorchGpu(FakeCuda()).installed() as mock:
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs torch")
 def test_the_example_for_gpus_runs_on_the_mock_driver(shell, trial):
     (example,) = examples("docs/python.md", "python", "import torch")
@@ -117,7 +118,8 @@ def test_the_example_for_cupy_runs_on_the_mock_driver(shell, trial):
     run_program(shell, CUPY_ON_THE_MOCK.format(example=textwrap.indent(example, "    ")))
 
 
-@pytest.mark.parametrize("transport", [pytest.param("tcp", marks=pytest.mark.long), "sm"])
+@pytest.mark.long
+@pytest.mark.parametrize("transport", ["tcp", "sm"])
 def test_the_example_for_ucx_moves_its_bytes_by_ucx(shell, transport):
     if not (facts := doctor()).usable:
         pytest.skip(f"no UCX here: {facts.why_not}")

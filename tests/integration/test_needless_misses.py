@@ -60,6 +60,7 @@ def test_one_size_loses_and_moves_next_to_nothing(kv):
     assert moved <= 0.001
 
 
+@pytest.mark.long_unless("(4096, 10240)-eight_saves-8")
 @pytest.mark.parametrize(
     ("sizes", "condition", "turnovers"),
     [
@@ -76,6 +77,7 @@ def test_mixed_sizes_cost_few_hits_and_moves(kv, sizes, condition, turnovers):
     assert moved <= 0.1
 
 
+@pytest.mark.long_unless("*-6-auto")
 @pytest.mark.parametrize("path", ["tcp", "auto"])
 @pytest.mark.parametrize(
     ("sizes", "turnovers"),

@@ -576,6 +576,7 @@ def test_a_relay_waits_no_longer_than_its_load_may_take(cluster, engine):
 # -- with other features
 
 
+@pytest.mark.long
 def test_blocks_outlive_a_death_with_two_copies_and_a_drain(etcd, stack, engine):
     cluster = on_hosts(stack.enter_context(Cluster(0, etcd=etcd, replication_factor=2)))
     a, b = engine(cluster, "a"), engine(cluster, "b")

@@ -216,6 +216,7 @@ def test_process_1_ends_at_a_sigterm_that_comes_before_the_nodes_handler(tmp_pat
             outer.kill()
 
 
+@pytest.mark.long
 def test_buckets_of_many_steps_survive_a_restart_and_a_move(etcd, tmp_path):
     def disk(name):
         return {"disk_path": [str(tmp_path / name)], "disk_limit": "1GiB", "disk_writes_per_day": 0}

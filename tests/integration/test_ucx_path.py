@@ -542,7 +542,8 @@ def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
             child.stdout.close()
 
 
-@pytest.mark.parametrize("kind", ["Client", pytest.param("AsyncClient", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_a_node_that_has_too_much_in_quarantine_takes_puts_over_the_connection(
     etcd: EtcdCluster, kind: str
 ) -> None:
@@ -585,7 +586,8 @@ def mappings(pid: int | str) -> int:
     return Path(f"/proc/{pid}/maps").read_text().count("\n")
 
 
-@pytest.mark.parametrize("kind", [pytest.param("Client", marks=pytest.mark.long), "AsyncClient"])
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
 def test_many_clients_leave_nothing_behind(etcd: EtcdCluster, kind: str) -> None:
     """P2PKV_TEST_CONNECTS sets how many, one after the other."""
     with make_cluster(etcd, 1) as cluster, cluster.client() as watcher:

@@ -69,7 +69,8 @@ def test_a_killed_process_is_suspected_at_once_and_dead_when_its_time_is_over(se
     assert found["dead_everywhere_s"] < SUSPICION_64_S
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [0, 1])
 def test_a_host_that_is_gone_without_a_word_is_known_everywhere_in_a_few_probes(seed: int) -> None:
     found = detection(64, notice=False, seed=seed, config=LAN)
     assert found["suspect_everywhere_s"] < 4

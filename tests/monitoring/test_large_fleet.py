@@ -21,6 +21,7 @@ from p2pkv.transport.shared_memory import host_id
 from p2pkv.types import Member
 
 
+@pytest.mark.long_unless("silent")
 @pytest.mark.parametrize("how", ["silent", "dead", "restarting"])
 def test_a_thousand_nodes_fit_a_terminal(how, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")

@@ -24,6 +24,7 @@ from types import FrameType
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from seeds import amount
 from untimed import FOREVER_S, releases_the_gil
 from xxhash import xxh3_64_intdigest
 
@@ -106,6 +107,7 @@ def source() -> bytes:
     return random.Random(1).randbytes(33 * MIB + 4097)
 
 
+@pytest.mark.long_unless("*-3", "0-64")
 @pytest.mark.parametrize("threads", [1, 2, 3, 64])
 @pytest.mark.parametrize("streaming_min", [0, native.STREAMING_MIN, 1 << 40])
 def test_a_large_copy_by_threads_is_right_at_every_seam(
@@ -268,7 +270,7 @@ def test_making_pieces_leaks_nothing() -> None:
 # Sockets
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=amount(20, 60))
 @given(runs, st.integers(1, 60), st.integers(0, 1 << 32), st.booleans())
 def test_what_is_sent_in_pieces_arrives_in_others(
     sources: list[bytes], count: int, seed: int, blocking: bool
@@ -590,7 +592,7 @@ LENGTHS = st.one_of(st.integers(0, 260), st.integers(0, 5000))
 
 
 @given(st.lists(LENGTHS, max_size=6), st.integers(1, 12), st.integers())
-@settings(max_examples=300)
+@settings(max_examples=amount(100, 300))
 def test_checksums_are_those_of_the_reference_however_values_are_cut(
     sizes: list[int], count: int, seed: int
 ) -> None:

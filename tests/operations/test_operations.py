@@ -173,7 +173,9 @@ def test_any_contiguous_buffer_is_a_value(value: Any) -> None:
 
 def test_a_buffer_must_be_writable(desk: Desk) -> None:
     assert refuses(desk.ops.get_into("k", b"abc")) == "buffer: must be writable"
-    assert refuses(desk.ops.batch_get_into(["k"], ["x"])).startswith("buffer: must support the buffer")
+    assert refuses(desk.ops.batch_get_into(["k"], ["x"])).startswith(
+        "buffer: must support the buffer"
+    )
 
 
 def test_an_empty_buffer_is_one(desk: Desk) -> None:

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from seeds import amount
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import InvalidArgument
@@ -687,4 +688,6 @@ class AnyCourse(RuleBasedStateMachine):
 
 
 TestAnyCourse = AnyCourse.TestCase
-TestAnyCourse.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestAnyCourse.settings = settings(
+    max_examples=amount(20, 60), stateful_step_count=40, deadline=None
+)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from seeds import amount
 from ways import KIB, MIB, WAYS, a_client, a_node
 
 from p2pkv import NodeThread
@@ -270,9 +271,12 @@ def cuts(draw: Callable[[Any], Any], size: int) -> list[int]:
     return sorted(ends)
 
 
+@pytest.mark.long_unless("auto", "zmq")
 @pytest.mark.processes
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=amount(20, 60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(data=st.data())
 def test_any_parts_and_ranges_act_as_the_joined_value_does(kv: Any, data: st.DataObject) -> None:

@@ -293,7 +293,9 @@ def mutated(frame: bytes, chance: random.Random) -> bytes:
     return bytes(damaged)
 
 
-@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(
+    max_examples=amount(100, 300), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 @given(message=MESSAGE, seed=st.integers(0, 1 << 32))
 def test_a_damaged_frame_is_decoded_to_its_type_or_refused(
     message: tuple[Kind, wire.Body], seed: int
@@ -312,7 +314,7 @@ def test_a_damaged_frame_is_decoded_to_its_type_or_refused(
         )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=amount(100, 300), deadline=None)
 @given(frame=st.binary(max_size=200))
 @example(frame=b"")
 def test_noise_is_refused_or_decoded_but_never_raises_anything_else(frame: bytes) -> None:

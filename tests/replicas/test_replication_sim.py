@@ -204,13 +204,13 @@ def test_no_race_violates_an_invariant(pool: Pool, seeds: range) -> None:
 
 
 @pytest.mark.slow
-@with_seeds(5, 40)
+@with_seeds(3, 40)
 def test_no_promise_is_broken(pool: Pool, seeds: range) -> None:
     assert sum(v.quorum_leased for v in passed(pool, "outages", seeds)) > len(seeds)
 
 
 @pytest.mark.slow
-@with_seeds(5, 40)
+@with_seeds(3, 40)
 def test_no_disk_tells_an_old_value(pool: Pool, seeds: range) -> None:
     assert any(v.recovered for v in passed(pool, "disks", seeds))
 
@@ -248,6 +248,7 @@ def test_stopped_nodes_bring_the_right_values_through_a_take_over(pool: Pool, se
     assert any(v.recovered for v in passed(pool, "powercuts", seeds))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @with_seeds(4, 40)
 def test_nodes_of_two_versions_violate_no_invariant(pool: Pool, seeds: range) -> None:
@@ -376,6 +377,7 @@ def test_a_seed_means_the_same_in_each_process() -> None:
     assert b"promotions" in told[0]
 
 
+@pytest.mark.long
 def test_the_command_tells_what_it_found(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "2", "--processes", "1", "--json"]) == 0
     assert '"violations": 0' in capsys.readouterr().out

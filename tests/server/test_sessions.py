@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodeside import MIB, MS, B, S, holds_of, leaked_bytes, make_store, stored
+from seeds import amount
 
 from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status, Statuses
 from p2pkv.server.sessions import CANCELLED, FORGOTTEN, Allocation, Session, Sessions
@@ -179,7 +180,7 @@ def test_answers_of_old_writes_go_and_the_highest_of_them_is_known(sessions: Ses
     assert told(session, 2, 3, 4, 6) == [FORGOTTEN] * 3 + [None]
 
 
-@settings(max_examples=200)
+@settings(max_examples=amount(60, 200))
 @given(
     size=st.integers(0, 40),
     pieces=st.lists(st.tuples(st.integers(0, 39), st.integers(1, 20)), max_size=12),

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from nodeside import KIB, MIB, flat, holds_of, leaked_bytes, make_store, stored
+from seeds import amount
 
 from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.payloads import packed
@@ -92,7 +93,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=amount(50, 150), deadline=None)
 @given(
     steps=steps,
     order=st.lists(st.integers(0, 15), min_size=1, max_size=30),

@@ -179,6 +179,7 @@ def test_a_command_that_is_ended_leaves_its_file_and_no_memory(doctor, tmp_path)
     assert not list(Path("/dev/shm").glob(f"p2pkv-doctor-{os.getpid()}-*"))
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_without_a_gpu_the_script_says_the_way_out_and_writes_the_file(tmp_path):
     environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}

@@ -22,6 +22,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.lib.stride_tricks import as_strided
+from seeds import amount
 from ways import KIB, MIB, WAYS, a_client, a_node
 
 from p2pkv import NodeThread
@@ -1045,7 +1046,9 @@ def test_the_runs_of_a_view_are_its_elements_in_the_stored_order(array: Any) -> 
 
 @pytest.mark.processes
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=amount(20, 60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(array=views(), data=st.data())
 def test_any_view_comes_back_and_goes_into_any_other(

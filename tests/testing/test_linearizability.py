@@ -227,7 +227,7 @@ def any_operation(draw: st.DrawFn) -> Operation:
 
 
 @pytest.mark.slow
-@settings(max_examples=amount(400, 1500), deadline=None)
+@settings(max_examples=amount(150, 1500), deadline=None)
 @given(st.lists(any_operation(), max_size=6), st.booleans())
 def test_agrees_with_brute_force(history: list[Operation], evictions: bool) -> None:
     assert (check(history, evictions=evictions) is None) == possible(history, evictions)
@@ -289,14 +289,14 @@ def test_a_put_if_absent_of_unknown_outcome_may_have_followed_an_eviction() -> N
 
 
 @pytest.mark.slow
-@settings(max_examples=amount(50, 300), deadline=None)
+@settings(max_examples=amount(20, 300), deadline=None)
 @given(histories, st.booleans())
 def test_a_real_register_s_history_passes(history: list[Operation], evictions: bool) -> None:
     assert check(history, evictions=evictions) is None
 
 
 @pytest.mark.slow
-@settings(max_examples=amount(50, 300), deadline=None)
+@settings(max_examples=amount(20, 300), deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_a_get_of_a_value_overwritten_before_fails(
     history: list[Operation], rng: random.Random
@@ -328,8 +328,9 @@ def test_one_client_s_history_with_any_wrong_result_fails(rng: random.Random, si
         assert check(mutant) is not None
 
 
-@pytest.mark.parametrize("unknown", [pytest.param(0.0, marks=pytest.mark.long), 0.03])
-@pytest.mark.parametrize("evictions", [pytest.param(False, marks=pytest.mark.long), True])
+@pytest.mark.long
+@pytest.mark.parametrize("unknown", [0.0, 0.03])
+@pytest.mark.parametrize("evictions", [False, True])
 def test_two_thousand_operations_of_eight_clients_are_far_from_exponential_work(
     unknown: float, evictions: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

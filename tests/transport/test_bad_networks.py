@@ -94,6 +94,7 @@ async def test_silences_of_a_host_end_nobody(
         await until(lambda: len(heard) == 8, "all clients again")
 
 
+@pytest.mark.long
 async def test_a_host_that_is_heard_and_does_not_hear_keeps_no_descriptors(
     network: Namespaces, server: ServerSocket
 ) -> None:
