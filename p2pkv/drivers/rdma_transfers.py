@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
+from p2pkv.clock import monotonic
 from p2pkv.drivers.calls import LATE, Call, Steps
 from p2pkv.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.host.thread_pool import ThreadPool
@@ -86,7 +87,7 @@ class RdmaTransfers(Transfers):
         if failure is None and (self.needs_route or not values.changed()):
             return values.reply()
         if self.needs_route:
-            return Lost(str(failure))
+            return _lost(call, failure)
         # Fall back to TCP. The node holds a reference to a value while sending it, so this read
         # succeeds even if the key is overwritten constantly.
         return (yield from ask(in_place_of(call.request, carrier, Kind.GET, get)))
@@ -99,7 +100,7 @@ class RdmaTransfers(Transfers):
             return put
         carrier.notify(Kind.ABORT, wire.Abort(put.ids, late=failure.posted))
         if self.needs_route:
-            call.answer(Lost(str(failure)))
+            call.answer(_lost(call, failure))
         return None
 
     def _arena_for(self, call: Call) -> RemoteArena:
@@ -130,6 +131,11 @@ class RdmaTransfers(Transfers):
         if done.cancelled():
             return MoveFailed(self.route.name, "the call was cancelled", posted=False)
         return done.result()
+
+
+def _lost(call: Call, failure: MoveFailed | None) -> Lost:
+    """A transfer shares its call's deadline, and may report it before the call's timer does."""
+    return LATE if 0 < call.ends_ns <= monotonic() else Lost(str(failure))
 
 
 def _work(route: Route, limits: Any, job: Callable[[], None], waits: bool) -> MoveFailed | None:

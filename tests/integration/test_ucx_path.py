@@ -463,13 +463,16 @@ def disturb(node: NodeProcess, trouble: str) -> None:
 
 
 @pytest.mark.timed
+@pytest.mark.long_unless("AsyncClient")
+@pytest.mark.parametrize("kind", ["AsyncClient", "Client"])
 def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
-    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
+    etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """The node is stopped between ALLOC and the write, and wakes after the client has given up."""
+    monkeypatch.setattr("p2pkv.drivers.fast_path.FastPath.put", lambda *_: None)
     with (
         make_cluster(etcd, 1) as cluster,
-        client_of("AsyncClient", cluster, path="ucx", timeout_s=20.0) as kv,
+        client_of(kind, cluster, path="ucx", timeout_s=20.0) as kv,
     ):
         connected(kv, cluster)
         kv.put("before", b"b" * MiB)
