@@ -17,7 +17,7 @@ from typing import Protocol
 
 from p2pkv import clock
 from p2pkv.membership import messages
-from p2pkv.membership.members import Alive, Dead, Event, MemberEntry
+from p2pkv.membership.members import Alive, Dead, Event, Left, MemberEntry
 from p2pkv.membership.messages import Digest, MemberStatus
 from p2pkv.membership.swim import Action, Send, Swim
 from p2pkv.types import Member
@@ -133,6 +133,8 @@ class FailureDetector:
     def _publish(self, event: Event) -> None:
         if isinstance(event, Dead) and self._refuses(event.member):
             log.info("%s is treated as dead, because it has a different cluster key", event.member)
+        elif isinstance(event, Left):
+            log.info("%s has left", event.member)
         else:
             log.info("%s is %s", event.member, type(event).__name__.lower())
         if isinstance(event, Alive):
