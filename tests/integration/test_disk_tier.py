@@ -27,6 +27,7 @@ from p2pkv.host.processes import python_command
 from p2pkv.lifecycle.life import End
 from p2pkv.node import Node
 from p2pkv.operations.calls import Operations
+from p2pkv.placement.authority import discover
 from p2pkv.server import disk_requests
 from p2pkv.store import loads
 from p2pkv.testing.etcd import restore
@@ -422,8 +423,15 @@ async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_p
     def count(name, *nodes):
         return sum(one.stats().figures[name] for one in nodes)
 
+    async def is_as_planned():
+        # The nodes share the primaries 4:4, or 5:3 if the first has planned before the second came.
+        view = await discover(first.config.etcd, first.config.cluster)
+        records = [found.record for found in view.buckets.values()]
+        return sum(len(r.in_sync) == 2 and r.primary.node == r.assigned[0] for r in records) == 8
+
     async with node("n0") as first, node("n1") as second:
-        await until(lambda: count("buckets_owned", first) == count("buckets_owned", second) == 4)
+        await until(is_as_planned)
+        await until(lambda: 0 < count("buckets_owned", second) < 8)
         await until(lambda: count("buckets_backed_up", first, second) == 8)
         await first.client(timeout=30).batch_put(list(values.items()))
         second._replicas.adopt = second._replicas.decided = lambda *_: None

@@ -137,7 +137,7 @@ def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone, caplog):
 
 def test_a_fenced_node_that_has_the_key_of_a_failed_save_has_not_recovered(lone, caplog):
     caplog.set_level("INFO", "p2pkv")
-    config = CacheConfig(open_first_s=0.01, probe_timeout_s=0.2)
+    config = CacheConfig(open_first_s=0.01, probe_timeout_s=2)  # A probe may have to reconnect.
     with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
         assert kv.exists(lone.tagged)
         while "is read-only; saves skip it" not in caplog.text:
