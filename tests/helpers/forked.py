@@ -87,7 +87,8 @@ def _launch_of(given) -> Launch | None:
         return None
     environ = os.environ if given["env"] is None else given["env"]
     environ = {name: os.fspath(value) for name, value in environ.items()}
-    if _startup_variables(environ) != _startup_variables(_ENVIRON):
+    # An engine changes these when it is imported. A node that needs others has a command prefix.
+    if words[1] != NODE and _startup_variables(environ) != _startup_variables(_ENVIRON):
         return None
     if given["umask"] != -1 or given["process_group"] != -1:
         return None
