@@ -59,19 +59,27 @@ _ENVIRON = dict(os.environ)
 
 
 @functools.cache
-def _server(pid: int) -> tuple[socket.socket, subprocess.Popen]:
+def _server(pid: int) -> socket.socket:
     """Starts the server of this process. It exits when its socket is closed."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    atexit.register(ours.close)
     with theirs:
         installation = Path(importlib.import_module("p2pkv").__file__).parents[1]
-        return ours, subprocess.Popen(
+        process = subprocess.Popen(
             [_PYTHON, __file__, installation],
             stdin=theirs,
             stdout=subprocess.DEVNULL,
             env=_ENVIRON,
             start_new_session=True,
         )
+
+    @atexit.register
+    def close() -> None:
+        ours.close()
+        if os.getpid() == pid:
+            process.kill()
+            process.wait()
+
+    return ours
 
 
 def _launch_of(given) -> Launch | None:
@@ -116,7 +124,7 @@ def _execute_or_fork(process: subprocess.Popen, *arguments) -> None:
     pipes = [given[pipe + end] for pipe in ("p2c", "c2p", "err") for end in ("read", "write")]
     streams = [n if fd == -1 else fd for n, fd in enumerate((pipes[0], pipes[3], pipes[5]))]
     with _lock, adopting_orphans():
-        server = _server(os.getpid())[0]
+        server = _server(os.getpid())
         socket.send_fds(server, [pickle.dumps(tuple(launch))], streams)
         pid = server.recv(32)
     assert pid, "the fork server has exited"
