@@ -36,8 +36,10 @@ def worker_count(cores: int, free_bytes: float) -> int:
 
 
 def _count(text: str) -> int:
-    if text != "auto":
+    if text.isdecimal():
         return int(text)
+    if text != "auto":
+        raise pytest.UsageError(f"P2PKV_TEST_WORKERS or --workers = {text!r}: use a number or auto")
     from p2pkv.host import cores, free_memory
 
     return worker_count(cores.usable_cores(), free_memory.headroom())
