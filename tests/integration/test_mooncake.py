@@ -1027,7 +1027,9 @@ def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
 
 @pytest.mark.timed
 @pytest.mark.parametrize(("call", "hit"), [("batch_is_exist", 1), ("batch_get_session_start", 0)])
-def test_a_paused_node_costs_a_lookup_one_timeout(store, cluster, caplog, monkeypatch, call, hit):
+def test_a_touch_waits_briefly_and_leaves_the_lookup_its_timeout(
+    store, cluster, caplog, monkeypatch, call, hit
+):
     keys, cache, touches = [f"k{i}" for i in range(64)], store._ready(), []
     assert store.put_batch(keys, [b"x"] * 64) == 0
     healthy = [place.member.node == "n0" for place in cache.client.locate(store._names(keys))]
@@ -1049,7 +1051,7 @@ def test_a_paused_node_costs_a_lookup_one_timeout(store, cluster, caplog, monkey
     finally:
         cluster["n1"].resume()
     ((touch_s, touched),), (lookup,) = touches, exists.call_args_list
-    assert touch_s + lookup.kwargs["timeout"] == pytest.approx(3, abs=0.1)
+    assert (touch_s, lookup.kwargs["timeout"]) == pytest.approx((1.2, 3), abs=0.1)
     assert sum(touched.found) == sum(healthy)
     assert [peer.node for peer in cache.calls.health.records] == ["n1"]
     assert "touch: n1@" in caplog.text

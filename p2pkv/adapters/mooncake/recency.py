@@ -8,7 +8,6 @@ write, waits for the disk, and uses up the quota of the program's hard pins.
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -22,25 +21,20 @@ from p2pkv.types import Member
 _ENGINE = 1
 """Nodes ignore the engine's id in a ``SHARED`` touch."""
 _TIMEOUT_SHARE = 0.4
-"""A touch may use this fraction of ``lookup_timeout_s``. The lookup needs more than half, or its
-timeouts would not count towards the circuit breakers."""
+"""A touch waits for this fraction of ``lookup_timeout_s``, since it is only a hint. The lookup
+keeps its whole timeout, or a slow node's keys would miss."""
 
 
-def touch(cache: Cache, prefix: bytes, keys: Sequence[bytes], failures: FailureLog) -> float:
+def touch(cache: Cache, prefix: bytes, keys: Sequence[bytes], failures: FailureLog) -> None:
     """Makes the keys, which all have this prefix, the last that their nodes evict.
 
-    A touch clears the reference bits, so the lookup must follow it. Returns the lookup's timeout,
-    which is the rest of ``lookup_timeout_s``.
+    A touch clears the reference bits, so the lookup must follow it.
     """
-    whole_s, longest_s = cache.config.lookup_timeout_s, 0.0
-    timeout = _TIMEOUT_SHARE * whole_s
+    timeout = _TIMEOUT_SHARE * cache.config.lookup_timeout_s
     # As in a lookup, each part has its own timeout. The first keys are to be evicted last.
     for start in reversed(range(0, len(keys), LOOKUP_KEYS_MAX)):
-        began = time.monotonic()
         if why := _touch_part(cache, prefix, keys[start : start + LOOKUP_KEYS_MAX], timeout):
             failures.report("touch", "failed", f"{why}; found keys may be evicted before their get")
-        longest_s = max(longest_s, time.monotonic() - began)
-    return whole_s - min(longest_s, timeout)
 
 
 def _touch_part(cache: Cache, prefix: bytes, keys: Sequence[bytes], timeout: float) -> str:

@@ -138,8 +138,9 @@ class ValueCalls(Base):
         self, cache: Cache, names: list[bytes], within: float | None = None
     ) -> list[Any]:
         # Nodes would deny a read-only tenant's touch, and count that.
-        timeout = None if self._is_read_only else touch(cache, self._prefix, names, self._notices)
-        return cache.present(names, prefetch=True, within=within, timeout=timeout)
+        if not self._is_read_only:
+            touch(cache, self._prefix, names, self._notices)
+        return cache.present(names, prefetch=True, within=within)
 
     def probe_key(self, key: str) -> int:
         """Works like ``is_exist``, but protects the key from eviction no more than a get does."""
