@@ -1,7 +1,7 @@
 """Keeps the module paths and names of earlier releases importable.
 
-An old name is resolved only after its import or attribute lookup has failed. Type checkers do not
-see the old names, so p2pkv itself cannot use them.
+An old name is resolved only when a program uses it. Type checkers do not see the old names, so
+p2pkv itself cannot use them.
 """
 
 from __future__ import annotations
@@ -126,16 +126,86 @@ RENAMED = {
     "ANSWER_BLOCKS": "OUTPUT_BLOCKS",
     "ANSWER_S": "RESPONSE_S",
     "ANSWER_TIMEOUT_NS": "RESPONSE_TIMEOUT_NS",
+    "ANSWER_TOKENS": "OUTPUT_TOKENS",
     "CHORES_GRID_S": "BACKGROUND_GRID_S",
     "CHORES_STRETCH": "BACKGROUND_STRETCH",
+    "LATE_ANSWER_NS": "LATE_RESPONSE_NS",
     "UNDER_WAY_NS": "IN_FLIGHT_NS",
     "aside": "run_in_background",
     "for_answers": "for_responses",
+    # Attributes, under the new name of their class. Its module calls keep_old_names.
+    "AntiEntropy.tell_dropped": "report_dropped",
+    "Arena.tell_taken": "publish_taken",
+    "AsyncDriver.heard_ns": "last_seen_ns",
+    "BatchOrder.under_way": "in_flight",
+    "BlockNames.builds_on_distrusted": "builds_on_tainted",
+    "BlockNames.distrust": "taint",
+    "BusyLoad.answer_tokens": "output_tokens",
+    "CircuitBreakers.away": "unavailable",
+    "ClientConnection.next_answer": "next_response",
+    "Copier.under_way": "in_flight",
+    "DataConnection.heard_ns": "last_seen_ns",
+    "DataConnection.in_mid_answer": "in_mid_response",
+    "DataConnection.tell": "notify",
+    "DataConnection.under_way": "in_flight",
+    "DiskBoard.tell_failed": "report_failed",
+    "DiskBoard.tell_nothing_left": "report_nothing_left",
+    "DiskBoard.testimony": "trust_records",
+    "FailureLog.tell": "report",
+    "FailureLog.tell_declined": "report_declined",
+    "FailureLog.tell_dropped": "report_dropped",
+    "FailureLog.tell_loads": "report_loads",
+    "FailureLog.tell_nonfinite": "report_nonfinite",
+    "FailureLog.tell_outcomes": "report_outcomes",
+    "GpuReport.tell": "show",
+    "InFlightLoads.tokens_under_way": "tokens_in_flight",
+    "Metrics.keeping": "warm_restart",
+    "Metrics.used_values": "recency_sync",
+    "NodeParts.rhythm": "timer_coalescer",
+    "NodeState.AWAY": "UNAVAILABLE",
+    "Planner.census": "bucket_index",
+    "Planner.detours": "avoidance",
+    "ReadLeases.heard_ns": "last_seen_ns",
+    "Replica.rivals": "candidates",
+    "Replicas.has_rivals": "has_backups",
+    "ReplyState.UNDER_WAY": "IN_FLIGHT",
+    "RequestLookup.is_under_way": "is_in_flight",
+    "RequestLookups.under_way": "in_flight",
+    "RequestState.saves_answer": "saves_output",
+    "Resources.keeping": "warm_restart",
+    "RollbackDetector.distrust_uncovered": "taint_uncovered",
+    "Router.absences": "failing_nodes",
+    "Router.revision_heard": "revision_seen",
+    "ServerCore.tell_revision": "publish_revision",
+    "Sessions.holdings": "held_memory",
+    "Shortage.tell": "report",
+    "SnapshotReceiver.under_way": "in_flight",
+    "TimerCoalescer.for_chores": "for_background",
+    "TimerCoalescer.pause_chore": "pause_background",
+    "ZmqLink.heard_ns": "last_seen_ns",
 }
 
 
+_ATTRIBUTES = [
+    (*old.split("."), new) for old, new in RENAMED.items() if old[0].isupper() and "." in old
+]
+
+
+class _OldAttribute:
+    """Forwards to the new name. A ``__getattr__`` would slow down all attributes of the class."""
+
+    def __init__(self, new: str) -> None:
+        self._new = new
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner if instance is None else instance, self._new)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._new, value)
+
+
 def keep_old_names(module_name: str) -> None:
-    """Makes a module respond to the old names of its classes, functions and constants."""
+    """Makes a module respond to the old names of its members, and of their attributes."""
     members = vars(sys.modules[module_name])
 
     def get(name: str) -> Any:
@@ -145,7 +215,10 @@ def keep_old_names(module_name: str) -> None:
 
     members["__getattr__"] = get
     if exported := members.get("__all__"):
-        exported += [old for old, new in RENAMED.items() if new in exported]
+        exported += [old for old, new in RENAMED.items() if new in exported and "." not in old]
+    for owner, old, new in _ATTRIBUTES:
+        if owner in members and members[owner].__module__ == module_name:
+            setattr(members[owner], old, _OldAttribute(new))
 
 
 def _new_path(path: str) -> str:

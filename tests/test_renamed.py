@@ -12,9 +12,13 @@ import pytest
 
 import p2pkv
 from p2pkv._renamed import RENAMED
+from p2pkv.adapters.nodes.circuit_breaker import NodeState
+from p2pkv.membership.timer_coalescing import TimerCoalescer
+from p2pkv.operations.routing import Router
 
 PACKAGE = Path(p2pkv.__file__).parent
-MODULES = [old for old in RENAMED if "." in old]
+MODULES = [old for old in RENAMED if "." in old and old.islower()]
+ATTRIBUTES = [old for old in RENAMED if "." in old and old not in MODULES]
 
 
 @pytest.mark.parametrize("old", MODULES)
@@ -26,8 +30,26 @@ def test_each_old_name_is_served_by_the_module_that_defines_its_successor():
     moved = {RENAMED[old] for old in MODULES}
     sources = ((path, path.read_text()) for path in PACKAGE.rglob("*.py"))
     serving = [s for path, s in sources if path.stem in moved or "keep_old_names(__name__)" in s]
-    defined = set(re.findall(r"^(?:class |def )?(\w+)", "".join(serving), re.MULTILINE))
-    assert {RENAMED[old] for old in RENAMED.keys() - {*MODULES, "chores"}} - defined == set()
+    defined = set(re.findall(r"^(?:class |def |(?:\w+, )*)(\w+)", "".join(serving), re.MULTILINE))
+    names = RENAMED.keys() - {*MODULES, *ATTRIBUTES, "chores"}
+    assert {RENAMED[old] for old in names} - defined == set()
+
+
+def test_each_old_attribute_has_a_successor_in_a_module_that_serves_it():
+    sources = (path.read_text() for path in PACKAGE.rglob("*.py"))
+    serving = "".join(source for source in sources if "keep_old_names(__name__)" in source)
+    classes = dict(re.findall(r"^class (\w+)(.*\n(?: .*\n|\n)+)", serving, re.MULTILINE))
+    for old in ATTRIBUTES:
+        assert re.search(rf"\b{RENAMED[old]}\b", classes[old.partition(".")[0]]), old
+
+
+def test_old_attributes_can_be_called_read_and_written():
+    assert NodeState.AWAY is NodeState.UNAVAILABLE
+    timers = TimerCoalescer(1, list, object())
+    assert timers.for_chores == timers.for_background
+    router = Router.__new__(Router)
+    router.revision_heard = 7
+    assert router.revision_heard == router.revision_seen == 7
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 
 import zmq
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers import idle_connections
@@ -469,3 +470,6 @@ async def _copies_ended(calls: Sequence[Call]) -> None:
             cancelled = e
     if cancelled is not None:
         raise cancelled
+
+
+keep_old_names(__name__)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import asdict
 
+from p2pkv._renamed import keep_old_names
 from p2pkv._version import __version__
 from p2pkv.background.hot_holder import HotHolder
 from p2pkv.background.hot_primary import HotPrimary
@@ -435,3 +436,6 @@ class Metrics:
             **{f"objects_{reason.name.lower()}_total": lost[reason] for reason in RemovalReason},
             **{f"requests_{kind_label(kind)}_total": n for kind, n in requests.items()},
         }
+
+
+keep_old_names(__name__)

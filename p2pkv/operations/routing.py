@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.operations.backoff import (
@@ -860,3 +861,6 @@ class CallContext:
             return Nowhere(f"{peer} knows of no members yet", passing=True)
         self.router.silent, self.router.nowhere = frozenset(), None
         return None
+
+
+keep_old_names(__name__)

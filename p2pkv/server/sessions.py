@@ -21,6 +21,7 @@ from typing import Any, Final
 from msgspec.msgpack import encode
 
 from p2pkv._native.library import lib
+from p2pkv._renamed import keep_old_names
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import tenant_limits
 from p2pkv.protocol.arena_layout import ObjectState
@@ -591,3 +592,6 @@ class Sessions:
         while self._unborn and now - next(iter(self._unborn.values()))[1] > self.ttl_ns:
             self._unborn.popitem(last=False)
         self.pins.reap(now)
+
+
+keep_old_names(__name__)

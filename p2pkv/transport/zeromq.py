@@ -27,6 +27,7 @@ import zmq
 from zmq.backend import zmq_poll
 from zmq.utils import z85
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
 from p2pkv.errors import ConfigError, ProtocolError, TooManyOpenFiles
@@ -601,3 +602,6 @@ def new_client_id(kind: bytes) -> bytes:
 def new_session(client_id: bytes) -> bytes:
     """Returns a new session id of 16 bytes, which is also the socket's routing id."""
     return client_id + os.urandom(SESSION_BYTES - CLIENT_ID_BYTES)
+
+
+keep_old_names(__name__)

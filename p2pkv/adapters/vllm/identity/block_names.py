@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.vllm.identity.media import KnownIdentifiers, digest_of_medium, has_digest
 from p2pkv.adapters.vllm.identity.taint import IsCached, TaintedBlocks
 
@@ -287,3 +288,6 @@ class BlockNames:
         if text not in self._warned:
             self._warned.add(text)
             self._warn(text)
+
+
+keep_old_names(__name__)
