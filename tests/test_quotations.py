@@ -33,7 +33,7 @@ def source():
     files = [*ROOT.glob("p2pkv/**/*.py"), *ROOT.glob("p2pkv/**/*.html"), *ROOT.glob("scripts/*.sh")]
     files += ROOT.glob("deploy/helm/p2pkv/templates/*")
     code = "".join(file.read_text() for file in files)
-    code = re.sub(r'^ *(""".*?"""|# [^\n]*)', "", code, flags=re.MULTILINE | re.DOTALL)
+    code = re.sub(r'^ *(""".*?"""|# [^\n]*)|  # [^\n]*', "", code, flags=re.MULTILINE | re.DOTALL)
     return re.sub(r'"\n\s*f?"', "", code)  # This joins the lines of a long message.
 
 

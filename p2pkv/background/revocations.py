@@ -46,8 +46,8 @@ def save(config: NodeConfig, cluster_id: str, tenants: Tenants) -> None:
         else:
             return
     log.warning(
-        "this node cannot record revoked keys and trust (%s), so restoring etcd could undo "
-        "revocations; set XDG_STATE_HOME to a writable directory",
+        "this node cannot record tenant removals, key rotations and trust changes (%s), so "
+        "restoring etcd could undo them; set XDG_STATE_HOME to a writable directory",
         "; ".join(failures),
     )
 

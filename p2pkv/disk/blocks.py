@@ -392,8 +392,8 @@ class Disk:
         if metrics.full and not self._reported_full:
             log.warning(
                 "a drive of the disk tier in %s is full, with %s of values in the tier. New blocks "
-                "wait a minute for space, and then replace the oldest. Free the drive, or lower "
-                "disk_limit",
+                "wait a minute for space, and then replace the oldest. Free space on the drive, or "
+                "lower disk_limit",
                 self.name,
                 f"{metrics.value_bytes >> 20:,} MiB",
             )

@@ -161,7 +161,11 @@ def _check_fields(config: EtcdConfig) -> None:
 
 @cache
 def _warn_unused(cert_file: str) -> None:
-    log.warning("etcd.cert_file = %r has no effect: write https:// in etcd.endpoints", cert_file)
+    log.warning(
+        "etcd.cert_file = %r has no effect, and connections to etcd are not encrypted: write "
+        "https:// in etcd.endpoints",
+        cert_file,
+    )
 
 
 Files = tuple[bytes | None, bytes | None, bytes | None]

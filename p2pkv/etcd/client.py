@@ -552,7 +552,7 @@ class EtcdClient:
             raise AuthorityUnavailable(why)
         if not self._absence_logged:
             self._absence_logged = True
-            log.warning("%s; trying for %g s", why, self._config.total_timeout_s)
+            log.warning("%s; retrying for %g s", why, self._config.total_timeout_s)
 
     async def _renew_channels(self, index: int, tried: dict[int, EtcdDiagnosis]) -> None:
         """Reopens the channels if the certificate files have changed, which may fix the failure."""

@@ -187,7 +187,11 @@ class LeftBehind:
 
     def _warn_of_backups(self) -> None:
         if self._evicted:
-            log.warning("the drain loses %d values that the backups had evicted", self._evicted)
+            log.warning(
+                "the drain loses %d values, because the backups that take over had already evicted "
+                "them",
+                self._evicted,
+            )
         if not self.backups.is_complete:
             log.warning(
                 "the drain could not check all backups in time, so it may lose more values than "

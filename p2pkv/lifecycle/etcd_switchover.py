@@ -272,8 +272,8 @@ class EtcdSwitchover:
             trouble = f"cannot write to {self._files.folder}: {e.strerror or e}"
             if trouble != self._trouble:
                 log.warning(
-                    "this node %s, so `p2pkv init --take-over` will need --yes; make that "
-                    "directory writable",
+                    "this node %s, so `p2pkv init --take-over` will need --yes; check that "
+                    "directory's permissions and free space",
                     trouble,
                 )
             self._trouble = trouble

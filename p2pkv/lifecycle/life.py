@@ -273,7 +273,9 @@ class Lifecycle:
         held, left = parts.cluster_view.owned, parts.left_behind.values
         if left:
             log.warning(
-                "%d values were not handed over: there was no space, disk or time for them", left
+                "%d values were not handed over: the other nodes had no space or no disk tier for "
+                "them, or the drain ran out of time",
+                left,
             )
         if not held:
             return

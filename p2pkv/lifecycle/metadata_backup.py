@@ -115,7 +115,7 @@ class MetadataBackup:
             if trouble != copy.trouble:
                 log.warning(
                     "this node %s, so a take-over after a power cut may restore outdated metadata; "
-                    "make that file writable",
+                    "check the permissions and the free space of the file's directory",
                     trouble,
                 )
             copy.trouble = trouble

@@ -256,7 +256,8 @@ class EtcdFollower:
         if done.succeeded:
             log.warning(
                 "etcd was rolled back (restored from a backup, or emptied); the nodes are "
-                "restoring its records, and no action is needed"
+                "restoring its records. Blocks on disk may be dropped. If you use tenants, check "
+                "`p2pkv tenants list`, and repeat any missing changes"
             )
 
     async def _restore_boots(self, known: Mapping[NodeId, BootId]) -> None:

@@ -549,7 +549,8 @@ class OutgoingSnapshot:
                 self._store.remove_batch(dropped, RemovalReason.CORRUPT)
             raise Failed(f"a value arrived corrupt; {len(dropped)} were corrupt here")
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
-            raise Failed(f"{self.target} returned status {ack.status} for piece {self._seq}")
+            status = next((s.name for s in Status if s == ack.status), ack.status)
+            raise Failed(f"{self.target} returned status {status} for piece {self._seq}")
         self.dropped += ack.dropped
 
 

@@ -276,7 +276,7 @@ def test_blocks_are_staged_if_the_client_refuses_the_memory(
         assert (load(worker), has_staged(worker)) == ([], True)
         with pytest.raises(InvalidArgument, match="not within a registered buffer"):
             cache.client.put("k", (layers[0].data_ptr(), 8))
-    assert sum("cache was not registered" in line for line in caplog.messages) == 1
+    assert sum("cannot register the engine" in line for line in caplog.messages) == 1
     assert all(layer[LOADED].equal(layer[SAVED]) for layer in layers)
 
 

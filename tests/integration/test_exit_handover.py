@@ -125,7 +125,7 @@ async def test_an_exit_reports_the_values_that_a_small_backup_had_evicted(etcd, 
         for key in VALUES:
             await kv.put(key, bytes(128 << 10))
         await end_of_with(node)
-    assert "values that the backups had evicted" in caplog.text
+    assert "had already evicted them" in caplog.text
 
 
 async def test_an_interrupted_drain_reports_its_loss(etcd, caplog):

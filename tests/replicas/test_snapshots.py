@@ -547,7 +547,7 @@ def test_a_learner_that_forgot_ends_the_attempt(peers: Peers) -> None:
             peers.target.learning._forget(BUCKET)
         return peers.deliver(body, frames)
 
-    with pytest.raises(Failed, match="status 9 for piece 2"):
+    with pytest.raises(Failed, match="status CONFLICT for piece 2"):
         peers.drive(restarts)
     assert BUCKET in peers.source.replicas.served
     peers.copied()

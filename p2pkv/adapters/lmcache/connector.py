@@ -304,7 +304,7 @@ def _names_below(cache: Cache, prefix: str) -> list[str]:
         keys = islice(cache.client.scan_keys(prefix), LISTED_MAX)
         return [key.decode(errors="replace").removeprefix(prefix) for key, _ in keys]
     except P2PKVError as e:
-        log.warning("list: %s", e)
+        log.warning("cannot list the stored keys, so LMCache gets an empty list: %s", e)
         return []
 
 

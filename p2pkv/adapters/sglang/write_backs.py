@@ -238,8 +238,8 @@ class PageWriteBacks:
         except Exception as error:
             if not self._has_failed:
                 log.exception(
-                    "exclusive caching is disabled after an error, so a small node adds few hits: "
-                    "%r",
+                    "exclusive caching is disabled after an error, so the store duplicates the GPU "
+                    "cache and the hit rate may fall: %r",
                     error,
                 )
             self._has_failed = True

@@ -129,7 +129,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 log.warning(
                     "clients may send raw embeddings, and a wrong one can crash the engine. The "
                     "cause is --enable-mm-embeds, another connector, or VLLM_PLUGINS without "
-                    "p2pkv. A text-only server can use --language-model-only (vLLM 0.36)"
+                    "p2pkv. Allow only trusted clients. A text-only server can instead use "
+                    "--language-model-only (vLLM 0.36)"
                 )
         self._cache.counts_savings = False  # A worker sees only shards, not a load's final result.
         self._cache.savings.listener = self._tally.add
@@ -545,7 +546,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         try:
             self._cache.client.delete_range(self._scheduler.prefix)
         except P2PKVError as e:
-            log.warning("the cache was not reset: %s", e)
+            log.warning(
+                "the cache was not reset, so the store may still serve this engine's blocks; retry "
+                "the reset: %s",
+                e,
+            )
             return False
         return True
 

@@ -170,8 +170,9 @@ class WorkerMemory:
                 doubtful += equal_ranks.may_be_copied(self._engine, name, spec, self._heads)
         if doubtful and self._rank == 0:
             log.warning(
-                "each rank stores its own copy of %d layers, since their KV heads are not known to "
-                "be equal on several ranks: a tensor parallelism of at most %d takes less memory",
+                "each rank stores its own copy of %d layers, because p2pkv cannot tell which ranks "
+                "have the same KV heads; to use less memory, set --tensor-parallel-size to at most "
+                "%d",
                 doubtful,
                 self._engine.model_config.get_total_num_kv_heads(),
             )

@@ -98,7 +98,11 @@ class RegisteredPages:
                     self._map_nodes(self._registrar)
                 self._registrar.start()
         except P2PKVError as e:
-            log.warning("blocks are staged, since the engine's cache was not registered: %s", e)
+            log.warning(
+                "cannot register the engine's KV cache, so blocks are staged, which adds a copy to "
+                "each load and save: %s",
+                e,
+            )
             self.release()
             self.tables, self._mirrored = {}, []
 
