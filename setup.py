@@ -27,7 +27,9 @@ class BuildNative(build_ext):
         library = Path(self.get_ext_fullpath(LIBRARY.name))
         library.parent.mkdir(parents=True, exist_ok=True)
         flags = shlex.split(os.environ.get("CFLAGS", ""))
-        native.Build("release", Path(self.build_temp), flags).library(library)
+        # A checkout's environments share its object files.
+        cache = native.CACHE if self.editable_mode else Path(self.build_temp)
+        native.Build("release", cache, flags).library(library)
         try:
             ucx.build(native.compiler(), Path(self.get_ext_fullpath(UCX.name)))
         except ucx.CannotBuild as e:
