@@ -145,6 +145,14 @@ def pytest_configure(config) -> None:
     _used = Path(tempfile.mkdtemp(prefix="p2pkv-commands-"))
     config.add_cleanup(functools.partial(shutil.rmtree, _used))
     install()
+    _build_command_line_once()
+
+
+def _build_command_line_once() -> None:
+    """typer builds all subcommands at each invocation, which takes longer than most of them run."""
+    import typer.testing
+
+    typer.main.get_command = typer.testing._get_command = functools.cache(typer.main.get_command)
 
 
 # -- the server
@@ -161,8 +169,13 @@ def _preload_node() -> None:
 
 @functools.cache
 def _preload_commands() -> None:
+    from typer.testing import CliRunner
+
     for module in ("__main__", "cli", "client", "commands.checks", "commands.hosts.joining"):
         importlib.import_module(f"p2pkv.{module}")
+    _build_command_line_once()
+    # typer imports its validators when it first parses an option.
+    CliRunner().invoke(sys.modules["p2pkv.cli"].app, ["status", "--timeout=never"])
 
 
 def _serve() -> None:
