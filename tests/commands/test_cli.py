@@ -948,7 +948,6 @@ def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None
         assert first.end(signal.SIGINT) == 0
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.slow
 def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:

@@ -7,6 +7,7 @@ need root's folders, accounts and units.
 import fcntl
 import json
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -17,13 +18,13 @@ import pytest
 from loopback_hosts import loopback_hosts, make_cluster
 from typer.testing import CliRunner
 
-from p2pkv import Client
+from p2pkv import Client, P2PKVError
 from p2pkv.cli import app
 from p2pkv.commands import mooncake
 from p2pkv.commands.hosts import addresses, installation, leaving, own_etcd, settings, ticket, units
 from p2pkv.commands.hosts.installation import HostFolders, Installation, InstallRecord, engines_user
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure
-from p2pkv.config import ClientConfig, NodeConfig, config_sources, host_files, load
+from p2pkv.config import ClientConfig, NodeConfig, config_sources, host_files, load, replace
 from p2pkv.host import SHM_DIRECTORY, local_state
 
 DEPLOY = Path(__file__).parents[2] / "deploy/systemd"
@@ -279,6 +280,20 @@ def test_the_ticket_of_a_new_cluster_has_buckets_for_any_fleet(hosts):
     first.run("init", "--etcd-only", "--replicas=2", f"--address={first.address}")
     assert "a three-member etcd" in first.last_stderr
     assert ticket.read_ticket(first.ticket).settings["bucket_count"] == "4096"
+
+
+@pytest.mark.processes
+def test_etcd_rejects_the_certificate_of_a_revoked_ticket(hosts, tmp_path):
+    first = hosts[0]
+    make_cluster(first)
+    files = {"etcd.cert_file": "etcd.crt", "etcd.key_file": "etcd.key"}
+    leaked = {f: shutil.copy(first.folder / name, str(tmp_path)) for f, name in files.items()}
+    assert own_etcd.read_cluster(replace(first.config, **leaked)).nodes
+    first.run("init", "--revoke")
+    first.run("init")
+    assert own_etcd.read_cluster(first.config).nodes
+    with pytest.raises(P2PKVError, match="cert"):
+        own_etcd.read_cluster(replace(first.config, **leaked))
 
 
 @pytest.mark.processes

@@ -34,7 +34,7 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.long_unless("Client-auto", "AsyncClient-tcp")
+@pytest.mark.long_unless("Client-auto", "AsyncClient-tcp", "Client-zmq")
 @pytest.mark.parametrize(
     ("kind", "path"),
     [

@@ -272,7 +272,6 @@ def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
         store(kv, b"2")
 
 
-@pytest.mark.long
 def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living() -> None:
     with (
         Cluster(2, replication_factor=2, **SOON) as cluster,

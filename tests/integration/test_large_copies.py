@@ -96,6 +96,7 @@ class Put(threading.Thread):
         return self.outcome
 
 
+@pytest.mark.long
 def test_a_value_of_three_messages_has_both_copies_and_no_bucket_is_copied_anew(
     etcd: EtcdCluster,
 ) -> None:

@@ -8,7 +8,6 @@ from support import KINDS, client_of, figure
 KIB, MIB = 1 << 10, 1 << 20
 
 
-@pytest.mark.long
 @pytest.mark.quick
 def test_values_outlive_a_kill_a_drain_and_a_restart(etcd):
     config = {"replication_factor": 2, "on_stop": "keep", "rebuild_delay_s": 0.1}

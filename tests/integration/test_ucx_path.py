@@ -463,7 +463,6 @@ def disturb(node: NodeProcess, trouble: str) -> None:
 
 
 @pytest.mark.timed
-@pytest.mark.long_unless("AsyncClient")
 @pytest.mark.parametrize("kind", ["AsyncClient", "Client"])
 def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, kind: str

@@ -268,6 +268,7 @@ def test_a_pickled_client_of_a_node_without_rdma_uses_none(cluster):
         assert copy._config.ucx == "off"
 
 
+@pytest.mark.long
 def test_a_client_is_an_argument_for_a_process_pool(run):
     run("""
         if __name__ == "__main__":

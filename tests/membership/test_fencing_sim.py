@@ -476,6 +476,7 @@ def test_no_two_owners_in_random_schedules(first: int) -> None:
     assert counts["fenced"] > 0, "too little happened"
 
 
+@pytest.mark.long
 @settings(max_examples=amount(30, 200), deadline=None)
 @given(data=st.data())
 def test_no_two_owners_in_searched_schedules(data: st.DataObject) -> None:

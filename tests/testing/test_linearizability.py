@@ -295,6 +295,7 @@ def test_a_real_register_s_history_passes(history: list[Operation], evictions: b
     assert check(history, evictions=evictions) is None
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @settings(max_examples=amount(20, 300), deadline=None)
 @given(histories, st.randoms(use_true_random=False))
