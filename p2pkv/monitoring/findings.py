@@ -6,6 +6,7 @@ status page all show them. To add a rule, write a function and list it in ``_RUL
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from errno import errorcode
@@ -203,7 +204,8 @@ def _versions(seen: Observation) -> Findings:
     for node, said in _each(seen):
         nodes[said.label("version")].append(node)
     if len(nodes) > 1:
-        which = "; ".join(f"{version} on {listed(nodes[version])}" for version in sorted(nodes))
+        versions = sorted(nodes, key=lambda text: list(map(int, re.findall(r"\d{1,9}", text))))
+        which = "; ".join(f"{version} on {listed(nodes[version])}" for version in versions)
         remedy = "finish the upgrade, one node at a time"
         yield Finding(WARNING, "versions", f"versions differ ({which})", remedy)
 

@@ -104,6 +104,10 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(b=SILENT, a={"members": "b@1=alive"}), ["error b is unreachable"]),
         (seen(b={"version": "2"}), ["warning versions differ (1 on a and c; 2 on b)"]),
         (
+            seen(a={"version": "0.10.0"}, b={"version": "0.9.0"}),
+            ["warning versions differ (0.9.0 on b; 0.10.0 on a; 1 on c)"],
+        ),
+        (
             seen(a=trips(b=60, c=1), c=trips(b=40, a=1)),
             ["warning b responds slowly to its peers (50 ms"],
         ),
