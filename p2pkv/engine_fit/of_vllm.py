@@ -149,7 +149,7 @@ _SCHEDULER: list[FitRule] = [
         "connector kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees",
     ),
     Uses("vllm.config:CacheConfig", "prefix_cache_retention_interval"),
-    Uses("vllm.v1.request:RequestStatus", "WAITING_FOR_REMOTE_KVS"),
+    Uses("vllm.v1.request:RequestStatus", "RUNNING WAITING_FOR_REMOTE_KVS"),
     Uses("vllm.v1.worker.gpu_worker:Worker", "synchronize_device()"),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
     Uses(

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from vllmside import BLOCK, PLAIN, request
+from vllmside import BLOCK, PLAIN, Request, request
 
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, StoreState
@@ -65,12 +65,49 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
     assert cache.queue() == order
 
 
+def write_backs_of(cache):
+    saving, policy = InFlightSaves(cache.held), Policy(cache.held.pool_size * BLOCK, BLOCK)
+    policy.store, ageing = StoreState.FULL, Ageing(Touching.SAVED_LATE, 1, {})
+    return WriteBacks(cache.late, policy, saving, PLAIN, CostModel(), ageing), saving
+
+
+def with_status(status, blocks, computed=0):
+    from vllm.v1.request import RequestStatus
+
+    tracked = RequestState(Request("r", blocks * BLOCK), computed=computed)
+    tracked.request.status = RequestStatus[status]
+    return tracked
+
+
+@pytest.mark.parametrize(
+    "status", ["RUNNING", "WAITING", "WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"]
+)
+def test_without_room_for_a_write_back_a_request_waits_only_for_one_that_computes(status):
+    cache = Cache(200)
+    write_backs, saving = write_backs_of(cache)
+    cache.finish(cache.compute(200))
+    write_backs.admitted(with_status(status, 200))
+    assert write_backs.must_wait(with_status("WAITING", 40), (), 2) == (status == "RUNNING")
+    write_backs.step(0, is_prefill=False)
+    assert not saving.planned
+
+
+@pytest.mark.parametrize(("blocks", "waits"), [(7000, True), (3000, False)])
+def test_an_idle_engine_delays_a_long_prompt_only_if_a_write_back_starts(blocks, waits):
+    cache = Cache(10_000)
+    write_backs, saving = write_backs_of(cache)
+    clean, dirty = cache.compute(6000), cache.compute(4000)
+    cache.finish(clean, may_be_saved=False)
+    cache.finish(dirty)
+    assert write_backs.must_wait(with_status("WAITING", blocks), (), 1) == waits
+    write_backs.step(0, is_prefill=False)
+    assert len(saving.planned) == waits
+
+
 def test_new_requests_leave_room_for_a_write_back_while_many_short_ones_run():
-    cache, policy = Cache(200), Policy(200 * BLOCK, BLOCK)
-    saving, policy.store = InFlightSaves(cache.held), StoreState.FULL
-    ageing = Ageing(Touching.SAVED_LATE, 1, {})
-    write_backs = WriteBacks(cache.late, policy, saving, PLAIN, CostModel(), ageing)
-    running = {RequestState(request(4 * BLOCK), computed=4): cache.compute(4) for _ in range(50)}
+    cache = Cache(200)
+    write_backs, saving = write_backs_of(cache)
+    running = {with_status("RUNNING", 4, computed=4): cache.compute(4) for _ in range(50)}
     for tracked in running:
         write_backs.admitted(tracked)
     while not saving.planned:

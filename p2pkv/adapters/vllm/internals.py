@@ -203,6 +203,11 @@ def group_managers(manager: Any) -> Sequence[Any]:
     return managers
 
 
+def is_running(request: Any) -> bool:
+    """Returns True if a request is in vLLM's running batch, and waits for no load or input."""
+    return bool(request.status.name == "RUNNING")
+
+
 def queued_events(pool: Any) -> Sequence[Any]:
     """Returns the KV events of a block pool that vLLM has yet to publish."""
     events: Sequence[Any] = pool.kv_event_queue

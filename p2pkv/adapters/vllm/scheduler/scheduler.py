@@ -290,6 +290,8 @@ class ConnectorScheduler:
         """Returns the loadable tokens beyond the engine's own, or None to retry in a later step."""
         tracked, self._now = self._track(request), now
         self._loads.take(request.request_id)  # If it had a load, that has failed as a whole.
+        if self.ageing and tracked.is_allocated:
+            self.ageing.write_backs.released(tracked)
         tracked.own_blocks, tracked.computed = computed_tokens // self._block, 0
         self._tried.add(request.request_id)
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block

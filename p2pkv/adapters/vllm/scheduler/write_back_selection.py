@@ -273,12 +273,16 @@ class WriteBackSelector:
             return True
         return self._budget <= 0 and clean < count
 
-    def sweep(self, wanted: int, room: int, *, only_redundant: bool) -> list[Run]:
+    def sweep(
+        self, wanted: int, room: int, *, only_redundant: bool, is_idle: bool = False
+    ) -> list[Run]:
         """Advances the cursor, and returns the runs of at most ``room`` blocks to write back.
 
-        The caller holds them immediately, and releases them with ``give_back``.
+        The caller holds them immediately, and releases them with ``give_back``. If the engine
+        ``is_idle``, a long search delays no request, so the cursor may pass any number of blocks.
         """
-        self._budget, due, passing = STEP_BLOCKS_MAX, list[int](), {}
+        self._budget = len(self._pool.blocks) if is_idle else STEP_BLOCKS_MAX
+        room, due, passing = min(room, STEP_BLOCKS_MAX), list[int](), {}
         eligible = self._dirty if only_redundant else self._unwritten
         for block in self._after_cursor(max(self.ahead, wanted + 2 * self._headroom)):
             if (number := block.block_id) in eligible:

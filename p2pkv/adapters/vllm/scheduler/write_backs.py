@@ -4,6 +4,7 @@ Write-backs are needed under exclusive caching, where the store first evicts the
 also has. ``write_back_selection.py`` selects the blocks. A write-back pins its blocks in vLLM's
 cache, so it may use only blocks that requests can spare. A write-back may delay the admission of a
 waiting request, and so of those behind it, but a running request never waits for one.
+``WriteBacks.must_wait`` has the rule that ends every such delay.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 from p2pkv._renamed import keep_old_names
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
@@ -92,7 +94,7 @@ class WriteBacks:
         self._prefilling.add(tracked)
 
     def released(self, tracked: RequestState) -> None:
-        """Notes that a request has finished or was preempted."""
+        """Notes that a request has finished, was preempted, or has lost its whole load."""
         self._running.discard(tracked)
         self._prefilling.discard(tracked)
 
@@ -168,11 +170,22 @@ class WriteBacks:
     def must_wait(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if a request's admission must wait for a write-back.
 
-        It waits if write-backs pin enough blocks that admitting it would make vLLM preempt a
-        running request. It also waits if admitting it would evict dirty blocks, unless write-backs
-        have proved too slow. ``hit`` has the blocks that it reuses from vLLM's prefix cache, and
-        ``requests`` is the number of unfinished requests.
+        A request waits only while something will end that wait: a write-back that is in flight or
+        starts now, or a request that is computing, and will free its blocks. A request that only
+        holds blocks does not count, since it may be queued behind this one.
+
+        ``hit`` has the blocks that the request reuses from vLLM's prefix cache, and ``requests`` is
+        the number of unfinished requests.
         """
+        return self._gains_by_waiting(tracked, hit, requests) and (
+            self._saving.write_back_blocks > 0
+            or any(internals.is_running(each.request) for each in self._running)
+            or self._sweep(is_idle=True)
+        )
+
+    def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
+        """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
+        preempt another, or if it would evict dirty blocks and write-backs are not too slow."""
         late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
         if not (self._in_flight or late.has_dirty) or blocks > free:
@@ -185,7 +198,7 @@ class WriteBacks:
         if not self._policy.trusts_write_backs:
             return False
         # Room for a write-back appears when requests finish, but only if no new one takes it.
-        if not self._in_flight and (self._allowed if self._running else self._room()) <= 0:
+        if not self._in_flight and self._allowed <= 0:
             return False
         if not late.would_lose(blocks + self._need.prefills, reused):
             return False
@@ -195,24 +208,33 @@ class WriteBacks:
 
     def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
-        late, wanted, is_exclusive = self._late, self._wanted, self._policy.is_exclusive
-        self._wanted = self._kept = 0
+        late, is_exclusive = self._late, self._policy.is_exclusive
         since, self._timed_since = self._timed_since, None if is_prefill else now
         step_s = 0 if since is None else min(STEP_MAX_S, (now - since) / SECOND_NS)
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
         self._was_exclusive = is_exclusive
         is_active = (is_exclusive or late.has_dirty) and not late.swept
-        is_due = is_active and bool(wanted or late.is_due)
+        is_due = is_active and bool(self._wanted or late.is_due)
         for job, write_back in self._in_flight.items():
             self._watch(job, write_back, step_s)
-        if is_due and (room := self._room()) > 0:
-            # While write-backs may be slow, half of the free blocks are left to new requests.
-            room = room if self._policy.trusts_write_backs else room // 2
-            if late.sweep(wanted + self._need.prefills, room, only_redundant=not is_exclusive):
-                job = self._saving.hold_for_write_back(list(late.swept), late.give_back)
-                self._start(job, late.swept)
+        if is_due:
+            self._sweep()
+        self._wanted = self._kept = 0
         late.end_step()
+
+    def _sweep(self, *, is_idle: bool = False) -> bool:
+        """Advances the cursor, and returns True if that has started a write-back."""
+        late, policy = self._late, self._policy
+        if (room := self._room()) <= 0:
+            return False
+        # While write-backs may be slow, half of the free blocks are left to new requests.
+        room = room if policy.trusts_write_backs else room // 2
+        wanted = self._wanted + self._need.prefills
+        if not late.sweep(wanted, room, only_redundant=not policy.is_exclusive, is_idle=is_idle):
+            return False
+        self._start(self._saving.hold_for_write_back(list(late.swept), late.give_back), late.swept)
+        return True
 
     def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
         write_back.elapsed_s += step_s
