@@ -87,19 +87,14 @@ def windows(saved):
     return [block - 30 for block in saved if block >= 30]
 
 
-@pytest.mark.parametrize(
-    ("is_local", "blocks", "at_once"), [(True, 4, 0), (True, 5, 5), (False, 4, 4)]
-)
-def test_a_short_question_that_no_host_shares_is_saved_with_its_answer(
-    monkeypatch, is_local, blocks, at_once
-):
-    monkeypatch.setattr("p2pkv.adapters.vllm.scheduler.save_planning.TAIL_TOKENS", 4 * BLOCK)
-    engine, asking = Engine(), prompt(chain(blocks))
+def test_a_short_question_is_saved_before_its_answer_even_after_a_local_lookup():
+    """Another host may get the same question, and must neither wait for it nor lose its entry."""
+    engine, asking = Engine(), prompt(chain(4))
     assert engine.scheduling.matched(asking, 0, 0) == 0
-    engine.scheduling._tracked["r"].found.is_local = is_local
+    engine.scheduling._tracked["r"].found.is_local = True
     engine.scheduling.allocated(asking, TABLES, 0)
     first = engine.step(asking, asking.num_tokens)
-    assert len(first) == at_once
+    assert len(first) == 4
     assert first + engine.answer(asking, chain(8)) == list(TABLES[0][:8])
 
 

@@ -9,8 +9,7 @@ vLLM's ``prefix_cache_retention_interval`` (see ``LayerGroups.window_interval``)
 Prompt blocks are saved in the step that computes them. Output blocks are batched, since a put's
 fixed cost equals that of dozens of blocks. They wait until ``RUN_BLOCKS`` of them have accumulated,
 or until the request finishes or is at risk of preemption. The request holds them in the
-meantime. While lookups show that hosts do not share the last tokens of prompts
-(``placement/remote_search.py``), up to ``TAIL_TOKENS`` of a prompt wait in the same way.
+meantime.
 """
 
 from __future__ import annotations
@@ -33,8 +32,6 @@ LIMIT_PARAM = "max_offload_tokens"
 """The ``kv_transfer_params`` entry that limits how many of a request's tokens are saved."""
 RUN_BLOCKS = 64
 """Output blocks are saved when this many are waiting."""
-TAIL_TOKENS = 256
-"""This many unsaved tokens may be worth neither a save of their own nor an announcement."""
 TEMPLATE_TOKENS = 16
 """A chat template may leave this many of a prompt's last tokens out of the next prompt."""
 
@@ -215,11 +212,8 @@ class SavePlanner:
             return
         # The last output token is never computed.
         last = min(limit, request.num_prompt_tokens + request.max_tokens - 1) // self._block
-        # Other models need the prompt's last blocks together with its window or state.
-        defers = tracked.defers_tail and self._layers.plain
-        tail_end = start + (TAIL_TOKENS // self._block if defers else 0)
         is_due = (
-            tail_end < request.num_prompt_tokens // self._block
+            start < request.num_prompt_tokens // self._block
             or full >= min(start + RUN_BLOCKS, last)
             or is_endangered
             or self._loses_window(tracked, full)
@@ -227,7 +221,7 @@ class SavePlanner:
         if self._windows and full > max(tracked.considered, tracked.postponed):
             self._keep_window(tracked, full, tables_of)
         if not is_due:
-            if tracked.considered <= tail_end < full and not tracked.has_gap:
+            if tracked.considered <= start and not tracked.has_gap:
                 self._blocks_of(tracked).announce(chain, start * self._block)
             tracked.considered = full
             return

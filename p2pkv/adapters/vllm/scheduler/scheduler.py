@@ -359,9 +359,6 @@ class ConnectorScheduler:
         tracked.waits_for_own_node = bool(
             found and found.waits_for_own_node and not self._hands_over
         )
-        tracked.defers_tail = bool(
-            found and found.has_unsearched_tail and not tracked.is_for_others
-        )
         # After a preemption, the cached prefix may include output blocks that were not saved yet.
         tracked.saved = own if is_new else min(own, tracked.saved)
         tracked.considered, tracked.has_gap, tracked.has_run = 0, False, False

@@ -133,8 +133,6 @@ class RequestState:
     """The weights and LoRA at its admission, or None if its blocks must not be saved."""
     waits_for_own_node: bool = False
     """True if its blocks are on the local node, which is unavailable. None are saved elsewhere."""
-    defers_tail: bool = False
-    """True if a few new prompt blocks may wait, to be saved together with the output."""
     saves_output: bool = True
     """False if only the blocks of its prompt are saved."""
     saved: int = 0
