@@ -211,6 +211,16 @@ def test_searches_resume_once_a_sampled_one_has_found_a_tail(engine):
 
 
 @pytest.mark.parametrize("model", MODELS)
+def test_moved_turns_hit_although_most_chats_have_one_turn(engine, model):
+    a, b = engine("a", model), engine("b", model)
+    for names in prompt(2), prompt(2):
+        b.save(names)
+        assert a.hit(names) == (2, False)
+        for _ in range(EMPTY_SEARCHES + 1):
+            a.find(prompt(1))
+
+
+@pytest.mark.parametrize("model", MODELS)
 def test_a_system_prompt_on_another_host_is_neither_queried_nor_copied(engine, model):
     a, system = engine("a", model), prompt(42)
     remote = engine("b", model).save(system)[: 42 * 8]

@@ -172,10 +172,17 @@ class Placer:
             self._cache.submit_lookup(Job(partial(self._refresh, due), lambda _: None), ahead=True)
         return True
 
-    def note_search(self, tail_tokens: int, *, has_found: bool) -> None:
-        """Records whether ``find`` has added to the hit of ``find_local``."""
+    def note_search(self, tail_tokens: int, *, has_found: bool, is_foreign: bool = False) -> None:
+        """Records whether ``find`` has added to the hit of ``find_local``, and whether another
+        engine has saved that hit."""
         with self._lock:
-            self._remote_search.searched(tail_tokens, has_found=has_found)
+            self._remote_search.searched(tail_tokens, has_found=has_found, is_foreign=is_foreign)
+
+    def foreign_blocks(self, known: BlockLocations) -> int:
+        """Returns the blocks up to the last directory entry that a lookup has read, or 0 if this
+        engine has written that entry."""
+        position, engine = known.last_entry
+        return 0 if engine == self.toucher.engine else position + 1
 
     def _refresh(self, searches: Sequence[Search]) -> None:
         """Protects or rewrites the directory entries that a search would have read."""

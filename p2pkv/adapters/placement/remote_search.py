@@ -18,6 +18,10 @@ SHORT_TOKENS = 512
 EMPTY_SEARCHES = 16
 """Skipping begins after this many consecutive searches for short tails have found nothing. From
 then on, one in this many is still searched."""
+_EMPTY_SEARCHES_AFTER_MOVE = EMPTY_SEARCHES**2
+"""It takes this many once a search has found another engine's tail, since the router may not be
+sticky. A few empty searches then prove little, as most chats may have only one turn, and sampling
+would miss about ``EMPTY_SEARCHES`` moved turns before it noticed the mistake."""
 
 
 class RemoteSearchPolicy:
@@ -25,22 +29,26 @@ class RemoteSearchPolicy:
 
     def __init__(self, *, may_skip: bool) -> None:
         self._short = SHORT_TOKENS if may_skip else 0
-        self._empty = self._skipped = 0
+        self._searches_left, self._skipped = EMPTY_SEARCHES, 0
         self._saved: OrderedDict[bytes, None] = OrderedDict()
 
     def skips(self, tail_tokens: int) -> bool:
         """Returns True if a lookup that lacks this many tokens needs no search."""
         if tail_tokens <= 0:
             return True
-        if tail_tokens > self._short or self._empty < EMPTY_SEARCHES:
+        if tail_tokens > self._short or self._searches_left:
             return False
         self._skipped = (self._skipped + 1) % EMPTY_SEARCHES
         return bool(self._skipped)
 
-    def searched(self, tail_tokens: int, *, has_found: bool) -> None:
-        """Records whether a search has found any part of a tail, on another host or on a disk."""
+    def searched(self, tail_tokens: int, *, has_found: bool, is_foreign: bool = False) -> None:
+        """Records whether a search has found any part of a tail, on another host or on a disk.
+
+        ``is_foreign`` is True if another engine has saved that part.
+        """
         if 0 < tail_tokens <= self._short:
-            self._empty = 0 if has_found else self._empty + 1
+            after_find = _EMPTY_SEARCHES_AFTER_MOVE if is_foreign else EMPTY_SEARCHES
+            self._searches_left = max(self._searches_left - 1, after_find if has_found else 0)
 
     def note_saved(self, names: Iterable[bytes]) -> None:
         """Records blocks that this engine saves, and at which a later hit is likely to end."""

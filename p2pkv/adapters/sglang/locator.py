@@ -215,12 +215,13 @@ class PageLocator:
             return
         search()
         if plans:
-            self._placer.note_search(tail, has_found=hit() > local)
+            is_foreign = self._placer.foreign_blocks(searches[0].into) > 0
+            self._placer.note_search(tail, has_found=hit() > local, is_foreign=is_foreign)
 
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)
-        position, engine = search.searches[0].into.last_entry
-        if position in search.positions and engine != self.toucher.engine:
+        position = self._placer.foreign_blocks(search.searches[0].into) - 1
+        if position in search.positions:
             self.foreign_pages.add([span.pages[position - search.positions.start]])
         if known := span.pages[:saved_before] or span.ahead:
             self._note_returned(known[-1])

@@ -256,9 +256,9 @@ class RequestBlocks:
         that entry, or if its prefix cache hit of ``own_tokens`` reaches that far.
         """
         group = self._layers.groups[0]
-        position, engine = self._known[group.number].last_entry
-        tokens = (position + 1) * self._layers.name_tokens(group)
-        return tokens if tokens > own_tokens and engine != self._placer.toucher.engine else 0
+        blocks = self._placer.foreign_blocks(self._known[group.number])
+        tokens = blocks * self._layers.name_tokens(group)
+        return tokens if tokens > own_tokens else 0
 
     def end_of_run(self, tokens: int) -> int:
         """Rounds a token position up to a run boundary, and converts it to blocks."""

@@ -261,7 +261,8 @@ class Lookups:
         self._conclude(found, there, on_disk)
         if (local := found.local_tokens) is not None:
             has_found = found.tokens > max(local, question.own_tokens) or found.is_announced
-            self._placer.note_search(question.tokens_max - local, has_found=has_found)
+            tail, is_foreign = question.tokens_max - local, blocks.foreign_tokens(0) > 0
+            self._placer.note_search(tail, has_found=has_found, is_foreign=is_foreign)
 
     def _conclude(self, found: Found, there: Presence, on_disk: set[bytes]) -> None:
         question, blocks, layers = found.question, found.blocks, found.question.layers
