@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from p2pkv import clock
-from p2pkv.commands.output import FAILED, Failure, print_json, progress, size
+from p2pkv.commands.output import FAILED, Failure, print_json, progress, say, size
 from p2pkv.commands.parameters import Json
 
 if TYPE_CHECKING:
@@ -46,12 +46,15 @@ def compact(paths: Directories, *, as_json: Json = False) -> None:
 def forget(paths: Directories, *, as_json: Json = False) -> None:
     """Remove all blocks, so that any node may use the directories. Other files are kept.
 
-    With --json: {"freed_bytes"}.
+    A directory may be missing, as on a replaced drive. With --json: {"freed_bytes"}.
     """
     from p2pkv.disk import folders
 
     taken = folders.taken_bytes(paths)
     folders.forget(paths)
+    for path in paths:
+        if not os.path.exists(os.path.expanduser(path)):
+            say(f"{path} does not exist. If its drive is only unmounted, mount it and repeat this.")
     if as_json:
         print_json({"freed_bytes": taken})
     else:

@@ -292,8 +292,13 @@ def held_buckets(paths: Sequence[str | Path], buckets: int) -> Sequence[int]:
 
 def is_removed(path: str | Path) -> bool:
     """Returns True if an open disk's segments file was deleted from this directory. Blocks."""
+    return _is_missing(Path(path, SEGMENTS))
+
+
+def _is_missing(path: Path) -> bool:
+    """Returns True if the path is known not to exist, as opposed to being inaccessible."""
     try:
-        Path(path, SEGMENTS).expanduser().stat()
+        path.expanduser().stat()
     except OSError as e:
         return e.errno == errno.ENOENT
     return False
@@ -309,10 +314,16 @@ def open_as_it_is(paths: Sequence[str | Path]) -> Disk:
 
 
 def forget(paths: Sequence[str | Path]) -> None:
-    """Removes the tier's files, and no others. Raises ConfigError."""
-    with _locked(paths) as (folders, _):
+    """Removes the tier's files, and no others. Raises ConfigError.
+
+    A directory may be missing, as on a replaced drive. Only its mount record is then removed.
+    """
+    missing = [path for path in paths if _is_missing(Path(path))]
+    with _locked([path for path in paths if path not in missing]) as (folders, _):
         for folder in folders:
             _remove(folder)
+    for path in missing:
+        mounts.forget(Path(path).expanduser())
 
 
 def taken_bytes(paths: Sequence[str | Path]) -> int:

@@ -475,6 +475,15 @@ def test_check_compact_and_forget(paths):
     assert [file.name for file in paths[0].parent.rglob("*") if file.is_file()] == ["other"]
 
 
+def test_forget_accepts_the_missing_directory_of_a_replaced_drive(paths):
+    fill(paths)
+    paths[0].rename(paths[0].with_name("gone"))
+    assert mounts.record_path(paths[0]).exists()
+    assert command("forget", paths)[0] == 0
+    assert not any(mounts.record_path(path).exists() for path in paths)
+    assert (paths[0].exists(), list(paths[1].iterdir())) == (False, [])
+
+
 def test_the_index_takes_at_most_48_bytes_a_block(paths):
     count = 6200  # its table has just doubled
     fill(paths, {b"%d" % n: b"" for n in range(count)})
