@@ -227,20 +227,33 @@ def test_a_pipe_among_a_trials_files_is_not_waited_for(host, name):
     lock.release()
 
 
-def test_the_unit_waits_for_the_drives_that_are_configured_now():
-    own = "RequiresMountsFor=/own"
-    text = plain = services.drop_in_for(NodeConfig(), "one", "").replace("After=", f"{own}\nAfter=")
-    for paths, quoted in (["/a", "/b c"], '"/a" "/b c"'), (["/d"], '"/d"'):
-        text = services.drop_in_for(NodeConfig(disk_path=paths, disk_limit="1GiB"), "one", text)
-        unit = text.partition("[Service]")[0].splitlines()
-        assert [line for line in unit if "Mounts" in line] == [f"RequiresMountsFor={quoted}", own]
-    assert services.drop_in_for(NodeConfig(), "one", text) == plain
+def test_a_target_requires_the_configured_drives_in_the_nodes_place(host, tmp_path, monkeypatch):
+    folder = tmp_path / "units"
+    folder.mkdir()
+    monkeypatch.setattr(services, "UNITS", folder)
+    monkeypatch.setattr(services, "run", lambda *_: "")
+    host.update(user="root")
+    systemd = services.SystemdServices(host)
+    for paths, quoted in (["/a", "/b c"], '"/a" "/b c"'), ([], ""), (["/d"], '"/d"'):
+        systemd.start_node(NodeConfig(disk_path=paths, disk_limit="1GiB" if paths else 0))
+        drop_ins = "".join(file.read_text() for file in folder.glob("*/*.conf"))
+        assert "Requires" not in drop_ins
+        assert ("Wants=p2pkv-drives.target" in drop_ins) == bool(paths)
+        if paths:
+            assert f"RequiresMountsFor={quoted}\n" in (folder / "p2pkv-drives.target").read_text()
+    systemd.remove_node(NodeConfig())
+    assert not list(folder.iterdir())
+
+
+def test_an_upgrade_removes_only_the_required_mounts_that_0_9_wrote():
+    ours = '# The drives of disk_path. `p2pkv init` rewrites the next line.\nRequiresMountsFor="/a"'
+    own, config = "RequiresMountsFor=/own\n", NodeConfig(disk_path=["/a"], disk_limit="1GiB")
+    assert services.drop_in_for(config, "one", f"[Unit]\n{ours}\n{own}") == f"[Unit]\n{own}"
 
 
 def test_the_writable_paths_of_an_earlier_drop_in_follow_the_disk():
     former, own = 'ReadWritePaths="/old"\n', "ReadWritePaths=/own\n"
     config = NodeConfig(disk_path=["/new"], disk_limit="1GiB")
     drop_in = services.drop_in_for(config, "one", former + own)
-    assert drop_in.endswith('\nReadWritePaths="-/new"\n' + own)
-    assert "/old" not in drop_in
+    assert drop_in == 'ReadWritePaths="-/new"\n' + own
     assert services.drop_in_for(NodeConfig(), "one", former + own) == own

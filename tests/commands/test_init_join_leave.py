@@ -123,6 +123,9 @@ def test_the_users_file_comes_before_the_systems(tmp_path, monkeypatch):
 def test_the_units_and_the_advice_are_those_in_deploy():
     assert (DEPLOY / "p2pkv.service").read_text() == units.NODE
     assert (DEPLOY / "system-p2pkv.slice").read_text() == units.SLICE
+    assert (DEPLOY / "drives.conf").read_text() == units._NODE_WITH_DRIVES
+    target = units._DRIVES_TARGET.format(paths='"/mnt/nvme0/p2pkv"')
+    assert (DEPLOY / "p2pkv-drives.target").read_text() == target
     deployed = load(NodeConfig, {}, environ=settings.read_variables(DEPLOY / "p2pkv.env"))
     ours = settings.ADVICE | settings.NODE_PORTS | {"drain_timeout_s": settings.DRAIN_S_MIN}
     assert {name: getattr(deployed, name) for name in ours} == ours

@@ -38,6 +38,9 @@ install_unit() {  # COPIES
 
 add_disk() {  # OWNER: as docs/disk.md says. It takes effect at the next start.
     on install -d -o "$1" /mnt/nvme0/p2pkv
+    on install -D -m 644 -t /etc/systemd/system/p2pkv.service.d /src/deploy/systemd/drives.conf
+    on cp /src/deploy/systemd/p2pkv-drives.target /etc/systemd/system
+    on systemctl daemon-reload
     setting P2PKV_DISK_PATH /mnt/nvme0/p2pkv
     setting P2PKV_DISK_LIMIT 512MiB
 }

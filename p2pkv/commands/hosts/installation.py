@@ -99,6 +99,7 @@ class HostFolders(NamedTuple):
         if self.has_systemd:
             paths += [UNITS / "p2pkv.service", UNITS / "p2pkv.service.d/host.conf"]
             paths += [UNITS / "p2pkv-etcd.service", UNITS / "system-p2pkv.slice"]
+            paths += [UNITS / "p2pkv-drives.target", UNITS / "p2pkv.service.d/drives.conf"]
         for path in paths:
             if os.path.lexists(path):
                 raise Failure(

@@ -53,6 +53,10 @@ _PRIVATE_TMP = ("/tmp/", "/var/tmp/")
 _PASSED_ON = ("PATH", "LANG", "LC_", "TZ", "LD_LIBRARY_PATH", "PYTHON", "UCX_", "P2PKV_")
 _NODE_ARGUMENTS = ("-P", "-m", "p2pkv", "node")
 _OUR_NODE_COMMAND = re.compile(r'(?m)^ExecStart="[^"]*" (?:"-P" )?"-m" "p2pkv" "node"$')
+_MOUNTS_OF_0_9 = re.compile(
+    r"# The drives of disk_path\. `p2pkv init` rewrites the next line\.\n(RequiresMountsFor=.*\n?)?"
+)
+"""Version 0.9 wrote these lines into the drop-in. They stop the node when a drive vanishes."""
 
 
 class SystemdServices:
@@ -87,6 +91,7 @@ class SystemdServices:
     def start_node(self, config: NodeConfig) -> None:
         self._set_lingering(self._host.record.user)
         unit, drop_in = UNITS / f"{NODE}.service", UNITS / f"{NODE}.service.d/host.conf"
+        _set_drives(config.disk_path)
         former = drop_in.read_text() if drop_in.exists() else ""
         on_this_host = drop_in_for(config, self._host.record.user, former)
         if former not in ("", on_this_host):
@@ -136,9 +141,7 @@ class SystemdServices:
         for file, text in files.items():
             path = UNITS / file
             if not path.exists():  # The operator may have edited it.
-                path.parent.mkdir(exist_ok=True)
-                path.write_text(text)
-                path.chmod(0o644)
+                _write_unit(path, text)
         self._began = int(time.time())
         try:
             run("systemctl", "enable", "--now", f"{name}.service")
@@ -156,6 +159,7 @@ class SystemdServices:
         return ""
 
     def remove_node(self, config: NodeConfig) -> None:
+        _set_drives(())
         self._remove(NODE, "system-p2pkv.slice")
         self._set_lingering(None)
 
@@ -205,19 +209,26 @@ def drop_in_for(config: NodeConfig, user: str, former: str) -> str:
     text = re.sub(r'(?m)^ReadWritePaths=".*\n?', lambda _: line, text, count=1)
     if any(f"{os.path.realpath(path)}/".startswith(_HOMES) for path in config.disk_path):
         text = text.replace("ProtectHome=read-only", "ProtectHome=no")
-    return _with_mounts(text, config.disk_path)
+    return _MOUNTS_OF_0_9.sub("", text)
 
 
-def _with_mounts(drop_in: str, paths: Sequence[str]) -> str:
-    """Makes the unit wait for the mounts of these directories. The operator's own lines stay."""
-    comment = "# The drives of disk_path. `p2pkv init` rewrites the next line.\n"
-    drop_in = re.sub(rf"{re.escape(comment)}(RequiresMountsFor=.*\n?)?", "", drop_in)
+def _set_drives(paths: Sequence[str]) -> None:
+    """Makes the node start only once these directories are mounted, without stopping with them."""
+    target, drop_in = UNITS / f"{NODE}-drives.target", UNITS / f"{NODE}.service.d/drives.conf"
     # systemd takes only absolute paths, and follows no links.
     if real := [os.path.realpath(path) for path in paths if os.path.isabs(path)]:
-        drop_in = drop_in if "[Unit]\n" in drop_in else f"[Unit]\n{drop_in}"
-        lines = f"[Unit]\n{comment}RequiresMountsFor={_quoted(real)}\n"
-        drop_in = drop_in.replace("[Unit]\n", lines, 1)
-    return drop_in
+        _write_unit(target, units._DRIVES_TARGET.format(paths=_quoted(real)))
+        _write_unit(drop_in, units._NODE_WITH_DRIVES)
+    else:
+        drop_in.unlink(missing_ok=True)
+        target.unlink(missing_ok=True)
+
+
+def _write_unit(path: Path, text: str) -> None:
+    if not path.exists() or path.read_text() != text:
+        path.parent.mkdir(exist_ok=True)
+        write_secret(str(path), text)  # It is atomic.
+        path.chmod(0o644)
 
 
 def with_program(unit: str, program: str) -> str:

@@ -7,7 +7,7 @@ Wants=network-online.target
 # Units stop in the reverse order, and a node that stops needs both.
 After=network-online.target etcd.service
 After=local-fs.target remote-fs.target
-# Those targets do not wait for `nofail` mounts, so add the directories of disk_path in a drop-in.
+# Those targets do not wait for `nofail` mounts, so a disk tier needs p2pkv-drives.target.
 RequiresMountsFor=/etc/p2pkv /var/lib/p2pkv
 # A node that finds no etcd ends: try again for as long as that lasts.
 StartLimitIntervalSec=0
@@ -60,6 +60,7 @@ WantedBy=multi-user.target
 FORMER_NODES = (
     "805a6946fab925130aefdf00774d0e3e774f671aecc87433eacc7a5a42a1ba0b",
     "8ba00691d3eba3534411ecfdf07d225a7f45cee84178ff38d2ce6ae942916cab",
+    "3c8013316c1a903f91c51c47ed73f461d35b2866f01ac5427e77b9f9115b29b6",
 )
 """The SHA-256 digests of the NODE unit in earlier releases. An installed unit with one of these
 digests has not been edited, so it is safe to replace."""
@@ -87,6 +88,30 @@ ExecStart=
 ExecStart={command}
 TimeoutStopSec={stop_s}
 ProtectHome=read-only
+"""
+
+_DRIVES_TARGET = """\
+# A node that required its mounts itself would stop when a drive vanishes, and systemd would not
+# retry a start that a failed mount has cancelled. So this target requires them in its place.
+[Unit]
+Description=drives of the p2pkv node
+# The directories of disk_path, without symbolic links. `p2pkv init` rewrites this file.
+RequiresMountsFor={paths}
+Before=p2pkv.service
+# It stops with the node, so that each start checks the mounts again.
+PartOf=p2pkv.service
+"""
+
+_NODE_WITH_DRIVES = """\
+# Each start of the node tries to mount its drives. `p2pkv init` rewrites this file.
+[Unit]
+Wants=p2pkv-drives.target
+
+[Service]
+# The node itself notices a missing drive only if it has recorded the mount at an earlier start.
+ExecStartPre=+/bin/sh -c 'systemctl --quiet is-active p2pkv-drives.target || { \\
+    echo "a drive is not mounted: see systemctl list-dependencies p2pkv-drives.target"; \\
+    exit 1; }'
 """
 
 ETCD = """\
