@@ -35,13 +35,31 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
+
+
+class _FalseUnlessSet:
+    """The default of an exception's flag.
+
+    Ray raises a proxy that subclasses the exception's class, and forwards only missing attributes.
+    A plain class attribute would therefore hide the value that was set on the exception.
+    """
+
+    def __set_name__(self, kind: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, error: object, kind: type | None = None) -> bool:
+        forward = getattr(type(error), "__getattr__", None)
+        try:
+            return bool(forward and forward(error, self._name))
+        except AttributeError:
+            return False
 
 
 class P2PKVError(Exception):
     """The base class of every exception that p2pkv raises on purpose."""
 
-    may_have_taken_effect: bool = False
+    may_have_taken_effect: bool = cast("bool", _FalseUnlessSet())
 
     def __str__(self) -> str:
         return str(self.args[0]) if self.args else type(self).__name__
@@ -165,9 +183,7 @@ class TooManyOpenFiles(P2PKVError, OSError):
     The message usually names the limit and how many are in use.
     """
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.errno = errno.EMFILE
+    errno = errno.EMFILE  # On the class, since OSError's own attribute is None in Ray's proxy.
 
 
 class DeviceError(P2PKVError, RuntimeError):
@@ -187,7 +203,7 @@ class BatchError(P2PKVError):
 
     ``results`` has one entry for each key, in the order of the call: either what the call would
     have returned for that key, or its exception. The message says how many keys failed, and gives
-    the first reason.
+    the first reason. Pickling turns zero-copy views among the results into bytes.
     """
 
     def __init__(self, results: Sequence[Any]) -> None:
@@ -200,6 +216,10 @@ class BatchError(P2PKVError):
         )
         self.failures = failures
         self.may_have_taken_effect = self.indeterminate
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        results = [bytes(r) if isinstance(r, memoryview) else r for r in self.results]
+        return type(self), (results,), vars(self) | {"args": self.args, "results": results}
 
     @property
     def indeterminate(self) -> bool:
