@@ -257,10 +257,11 @@ def is_value(view: memoryview, offset: int, key: bytes, size: int, version: int)
 def are_values(headers: wire.Buffer, values: Iterable[tuple[bytes, int, int]]) -> list[bool]:
     """Returns, for each packed header, whether it is committed and matches the corresponding (key,
     size, version)."""
-    committed = ObjectState.COMMITTED
+    # The iterator must not hold an export of a memoryview (see ``array_of``), so it gets a copy.
+    committed, rows = ObjectState.COMMITTED, HEADER.iter_unpack(bytes(headers))
     return [
         found[:4] == (MAGIC, xxh3_64_intdigest(key), size, version) and found[5] == committed
-        for found, (key, size, version) in zip(HEADER.iter_unpack(headers), values, strict=True)
+        for found, (key, size, version) in zip(rows, values, strict=True)
     ]
 
 

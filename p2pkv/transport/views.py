@@ -251,10 +251,14 @@ class ViewConnection:
 
     def _flush(self) -> None:
         """Releases the dropped views now, unless the connection is in use."""
-        if self._lock.acquire(blocking=False):
-            try:
+        acquired: list[bool] = []
+        try:
+            # One C call tries the lock and notes the result, so no interrupt can come in between.
+            acquired.extend(map(self._lock.acquire, [False]))
+            if acquired == [True]:
                 self._release()
-            finally:
+        finally:
+            if acquired == [True]:
                 self._lock.release()
 
     def _release(self) -> None:

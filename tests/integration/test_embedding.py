@@ -35,9 +35,9 @@ def settles(before):
 
     wait_for(settled, f"it holds {before} again")
 
-def node(port=0):
+def node(port=0, **settings):
     config = p2pkv.NodeConfig(node_id="own", cluster="own", memory_limit_bytes=16 << 20,
-        bucket_count=16, control_port=port, etcd=p2pkv.EtcdConfig(endpoints=(etcd,)))
+        bucket_count=16, control_port=port, etcd=p2pkv.EtcdConfig(endpoints=(etcd,)), **settings)
     return p2pkv.NodeThread(config)
 
 def client(**options):
@@ -376,3 +376,59 @@ for closed in copy, pickle.loads(pickle.dumps(kv)):
         print("closed")
 """
     assert run(cluster, script) == "closed\n" * 2
+
+
+@pytest.mark.long_unless("auto-get", "auto-view")
+@pytest.mark.parametrize("call", ["get", "get_into", "view", "put", "tensor"])
+@pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
+def test_an_interrupt_at_any_step_leaves_no_lock_held_and_a_collectable_traceback(
+    cluster: Cluster, path: str, call: str
+) -> None:
+    """Older CPythons crash if the frames in a cycle hold an export of a memoryview."""
+    script = """
+def memory():
+    return memoryview(bytearray(300_000))
+
+def tensor():
+    import numpy
+    kv.put_tensor("t", numpy.asarray(memory()))
+    kv.get_tensor("t")
+    kv.get_tensor("t", out=numpy.asarray(memory()))
+
+ForPython = type("ForPython", (list,), {})  # Native code leaves a subclass to an operation.
+call = {
+    "get": lambda: kv.get("k"),
+    "get_into": lambda: kv.get_into("k", ForPython([memory()])),
+    "view": lambda: kv.get("k", zero_copy=True),
+    "put": lambda: kv.put_from("k", ForPython([memory()])),
+    "tensor": tensor,
+}[sys.argv[4]]
+tried = set()
+
+def interrupt_at_a_new_line(frame, event, _):
+    line = frame.f_code.co_filename, frame.f_lineno
+    if event == "c_return" and frame.f_globals is not globals() and line not in tried:
+        tried.add(line)
+        raise KeyboardInterrupt
+
+def is_interrupted():
+    call(), call()  # An interrupt closes the connections.
+    before = len(tried)
+    try:
+        sys.setprofile(interrupt_at_a_new_line)
+        call()
+    except KeyboardInterrupt as error:
+        cycle = error
+    finally:
+        sys.setprofile(None)
+    return len(tried) > before
+
+with node(published_index=False) as own:
+    kv = p2pkv.Client(seeds=[own.node.endpoint], cluster="own", path=sys.argv[3], timeout=60)
+    kv.put("k", memory())
+    gc.freeze()
+    while is_interrupted():
+        gc.collect()
+print(len(tried))
+"""
+    assert int(run(cluster, script, path, call)) > 0
