@@ -61,9 +61,13 @@ def _without_format(value: Any, name: str, error: Exception) -> memoryview:
     """Return a raw view of a numpy array whose dtype the buffer protocol does not support, such as
     datetime64 or bfloat16."""
     dtype: Any = getattr(value, "dtype", None)
-    if getattr(dtype, "hasobject", True) or not hasattr(value, "view"):
-        raise InvalidArgument(f"{name}: cannot be read as a buffer: {error}") from None
-    return memoryview(value.view(f"V{dtype.itemsize}"))
+    advice = ""
+    if not getattr(dtype, "hasobject", True) and hasattr(value, "view"):
+        try:
+            return memoryview(value.view(f"V{dtype.itemsize}"))
+        except TypeError:  # JAX has numpy's dtypes, except for the raw ones.
+            advice = "; convert it with numpy.asarray"
+    raise InvalidArgument(f"{name}: cannot be read as a buffer: {error}{advice}") from None
 
 
 def _refers(view: memoryview) -> bool:

@@ -9,6 +9,7 @@ import ctypes
 from typing import Any, Final, NamedTuple
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.tensors.cuda import LEGACY_STREAM
 from p2pkv.tensors.header import FLOAT4_PAIR, FLOAT8
 
@@ -80,6 +81,19 @@ def read(tensor: Any) -> DlTensor:
     The producer's pending work on a GPU tensor is ordered before any later work on ``stream``. A
     tensor that does not say whether it may be changed counts as read-only.
     """
+    try:
+        capsule, on_gpu = _exported(tensor)
+    except (BufferError, RuntimeError, TypeError) as e:  # JAX raises TypeError for a donated array.
+        raise_if_interrupt(e)
+        raise InvalidArgument(
+            f"tensor: cannot be read by DLPack: {e}; if it spans several devices, pass "
+            "numpy.asarray(tensor); if it was deleted or donated, it has no contents"
+        ) from None
+    return _described(capsule, on_gpu)
+
+
+def _exported(tensor: Any) -> tuple[Any, bool]:
+    """Returns the tensor's capsule, and whether it is on a GPU."""
     kind, _ = tensor.__dlpack_device__()
     on_gpu = int(kind) in (CUDA, CUDA_MANAGED)
     if not on_gpu and int(kind) not in (CPU, CUDA_HOST):
@@ -89,9 +103,7 @@ def read(tensor: Any) -> DlTensor:
         capsule = tensor.__dlpack__(max_version=VERSION, **options)
     except TypeError:  # The producer is older than DLPack 1.0.
         capsule = tensor.__dlpack__(**options)
-    except (BufferError, RuntimeError) as e:
-        raise InvalidArgument(f"tensor: cannot be read by DLPack: {e}") from None
-    return _described(capsule, on_gpu)
+    return capsule, on_gpu
 
 
 def _described(capsule: Any, on_gpu: bool) -> DlTensor:

@@ -11,6 +11,7 @@ import pytest
 from ways import KIB, MIB, WAYS, a_client, a_node
 
 from p2pkv.errors import InvalidArgument
+from p2pkv.protocol.buffers import bytes_of
 from p2pkv.tensors import arrays
 from p2pkv.transport.shared_memory import SharedArena
 
@@ -162,3 +163,22 @@ def test_a_failed_copy_into_shared_memory_is_raised_and_not_retried(node, monkey
         assert len(attempts) == 1
         assert not kv.exists("copied")
         assert kv.put("copied", bytes(800 * KIB)) == 1
+
+
+@pytest.mark.parametrize("error", [BufferError("sharded"), TypeError("donated")], ids=str)
+def test_an_array_that_jax_cannot_export_is_rejected(error):
+    def export(**_):
+        raise error
+
+    for device in (export, lambda: (1, 0)):
+        with pytest.raises(InvalidArgument, match=f"{error}.*numpy.asarray"):
+            arrays.memory_of(SimpleNamespace(__dlpack__=export, __dlpack_device__=device))
+
+
+def test_a_value_that_jax_cannot_view_as_bytes_is_rejected():
+    class LikeJax(np.ndarray):
+        def view(self, dtype):
+            raise TypeError(f"got dtype {dtype} in view")
+
+    with pytest.raises(InvalidArgument, match=r"numpy\.asarray"):
+        bytes_of(LikeJax(4, "datetime64[s]"), "value")
