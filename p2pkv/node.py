@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from random import Random
 from types import TracebackType
@@ -33,7 +33,7 @@ from p2pkv.client import TIMEOUT_S, BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.embedded_clients import EmbeddedClients, client_config_of
-from p2pkv.errors import ClosedClient
+from p2pkv.errors import ClosedClient, P2PKVError
 from p2pkv.host import descriptors
 from p2pkv.lifecycle.draining import LeftBehind
 from p2pkv.lifecycle.exit_hooks import ExitHook
@@ -144,6 +144,9 @@ class Node:
         the node leave, and then terminates the process.
 
         This call also increases the process's soft limit on open files to the hard limit.
+
+        If this call is cancelled, the node goes on starting until ``stop`` is called. A cancelled
+        ``async with`` stops the node itself.
         """
         descriptors.raise_limit()
         on_end = ExitHook(self.config, self.lifecycle).on_end if leave_at_exit else None
@@ -217,7 +220,12 @@ class Node:
         return self.lifecycle.comes_back
 
     async def __aenter__(self) -> Self:
-        await self.start()
+        try:
+            await self.start()
+        except asyncio.CancelledError:  # The node goes on starting, and ``__aexit__`` will not run.
+            with suppress(P2PKVError):
+                await self.lifecycle.exit(asyncio.Event())
+            raise
         return self
 
     async def __aexit__(

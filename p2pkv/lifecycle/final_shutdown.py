@@ -6,12 +6,12 @@ it may serve after a restart.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable
 
 from p2pkv import clock
 from p2pkv.errors import P2PKVError
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.lifecycle.exit_limits import EtcdBudget
 from p2pkv.lifecycle.parts import NodeParts
 from p2pkv.lifecycle.rollback_detection import RollbackDetector
@@ -56,7 +56,7 @@ class FinalShutdown:
             await parts.close()
             if self.keeps_memory:
                 boot = parts.cluster_view.me.boot
-                await asyncio.to_thread(self._warm_restart.freeze, self._store, boot)
+                await to_the_end(self._warm_restart.freeze, self._store, boot)
         except BaseException:
             # The memory cannot be kept without a record of the regions that clients may still write
             # to.
@@ -88,7 +88,7 @@ class FinalShutdown:
             parts.replicas.bequeath(clock.monotonic())
             self._receipts.taint_uncovered(parts.cluster_view.view)
         if self.keeps_memory:
-            await asyncio.to_thread(warm_restart.list_values, store, self._receipts.last)
+            await to_the_end(warm_restart.list_values, store, self._receipts.last)
 
     async def _quietly(self, call: Awaitable[None]) -> None:
         try:

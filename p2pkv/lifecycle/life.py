@@ -38,6 +38,7 @@ from p2pkv.config.config_sources import located
 from p2pkv.disk.blocks import Disk
 from p2pkv.errors import AuthorityUnavailable, ClosedClient, ConfigError, Conflict
 from p2pkv.etcd.term_files import TermFiles, can_move, take_over_advice
+from p2pkv.host._thread_jobs import outlast, start_job, to_the_end
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
@@ -347,8 +348,8 @@ class Lifecycle:
         trust_records = returning.for_disk(await authority.disks.trust_records(config.node_id))
         is_first_start = config.node_id not in found.view.boots
         warm_restart = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)
-        arena = await asyncio.to_thread(warm_restart.open_arena, trust_records)
         at_stop.push_async_callback(warm_restart.aclose)
+        arena = await to_the_end(warm_restart.open_arena, trust_records)
         leave_memory(arena)
         ucx = config.ucx if may_use_rdma(config) else "off"
         if fabric := await Fabric.open(ucx, config.rdma_devices, arena):
@@ -356,13 +357,13 @@ class Lifecycle:
 
         # 4. It opens its disk and its store concurrently, since each may take minutes.
         of_disk = meta.cluster_id, meta.bucket_count, trust_records, may_wipe, found.view.tenants
-        disk, store = await asyncio.gather(
-            asyncio.to_thread(disk_of, config, *of_disk),
-            asyncio.to_thread(
-                starting.open_store, config, found, warm_restart, arena, self._lineage
-            ),
+        opening = asyncio.gather(
+            start_job(disk_of, config, *of_disk),
+            start_job(starting.open_store, config, found, warm_restart, arena, self._lineage),
             return_exceptions=True,
         )
+        cancelled = await outlast(opening)
+        disk, store = opening.result()
         if isinstance(disk, Disk):
             at_stop.callback(disk.close)
         if isinstance(store, BaseException):
@@ -377,8 +378,8 @@ class Lifecycle:
         )
         shutdown = FinalShutdown(authority, store, warm_restart, receipts, self._budget)
         at_stop.push_async_callback(shutdown.leave_values)
-        if isinstance(disk, BaseException):
-            raise disk  # Raised only now, so that ``leave_values`` keeps the adopted memory.
+        if isinstance(error := cancelled or disk, BaseException):
+            raise error  # Raised only now, so that ``leave_values`` keeps the adopted memory.
         await returning.carry_over(store, found.view)
         if config.published_index:
             store.publish()

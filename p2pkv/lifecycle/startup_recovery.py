@@ -22,6 +22,7 @@ from p2pkv.disk.folders import DiskTrustRecords
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch
 from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
 from p2pkv.etcd.terms import Term
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.lifecycle.metadata_backup import LocalCopy
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.local_metadata import HeldBucket, homecomings
@@ -153,7 +154,7 @@ class StartupRecovery:
         if not (noted and kept and store.tier and store.tier.disk.id == noted.disk_id):
             return
         present, former = (Lineage(mark, 0) for mark in self._marks)
-        await asyncio.to_thread(store.carry_over, kept, former, present, view.history.base)
+        await to_the_end(store.carry_over, kept, former, present, view.history.base)
         self._kept = {b: held for b, held in kept.items() if store.tier.disk.count(b)}
         log.warning(
             "etcd was taken over while this node was stopped, so its disk keeps only %d write-once "

@@ -15,7 +15,6 @@ The lifecycle calls the methods of ``WarmRestart`` in this order:
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import mmap
 import os
@@ -32,6 +31,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import DiskTrustRecords
 from p2pkv.errors import ConfigError
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.lifecycle.other_clusters import etcd_addresses, why_to_free
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
@@ -325,15 +325,15 @@ class WarmRestart:
 
     async def aclose(self) -> None:
         """Calls ``close`` on a thread, since unmapping a terabyte takes most of a minute."""
-        await asyncio.to_thread(self.close)
+        await to_the_end(self.close)
 
     def close(self) -> None:
         """Closes the arena, once the store is closed and no NIC can write to it.
 
         The memory is kept if ``list_values`` was called, or if startup failed before modifying it.
         """
-        arena = self._arena
-        if arena.closed:
+        arena: Arena | None = getattr(self, "_arena", None)  # ``open_arena`` may have failed.
+        if arena is None or arena.closed:
             return
         try:
             if self._untouched:

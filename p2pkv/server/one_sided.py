@@ -16,6 +16,7 @@ from typing import Final
 from p2pkv.clock import monotonic
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, Conflict, OutOfMemory, P2PKVError, ProtocolError
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.host.free_memory import headroom
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
@@ -85,13 +86,13 @@ class Fabric:
             # get the node OOM-killed, so check first. Two UCX workers are counted: one serves
             # clients, and one reads from other nodes.
             _check_headroom(arena.size - arena.reserve.taken + 2 * _worker_bytes(context))
-            await asyncio.to_thread(arena.reserve.take_all)
+            await to_the_end(arena.reserve.take_all)
         elif not use.may_emulate:
             raise UcxUnavailable("UCX has no RDMA transport here; see `p2pkv doctor`")
         engine = await UcxEngine.open_on(context)
         try:
             # The region keeps the view, so the arena stays mapped for as long as it is registered.
-            region = await asyncio.to_thread(context.regions.register, arena.view)
+            region = await to_the_end(context.regions.register, arena.view)
         except BaseException:
             await engine.close()
             raise

@@ -7,10 +7,8 @@ A tensor is stored as a small header and its elements, packed in memory order (s
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import copy_context
 from functools import partial
 from operator import call
 from typing import Any, TypeVar
@@ -18,6 +16,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.operations.arguments import Key, encode_parts, key_list, listed, pairs_of, put_options
 from p2pkv.operations.batches import Make
 from p2pkv.operations.calls import Operations
@@ -412,23 +411,6 @@ class TensorCalls:
         return self._run_steps(_get_tensors(self, encoded, wanted, timeout))
 
 
-async def _to_the_end(call: Callable[..., T], *arguments: Any) -> T:
-    """Runs a function on a thread and returns its result.
-
-    It waits for the thread even if it is cancelled, because the function uses the caller's memory.
-    """
-    # Use a plain future instead of a task, which a program that cancels all its tasks would cancel.
-    in_context = partial(copy_context().run, call, *arguments)
-    running = asyncio.get_running_loop().run_in_executor(None, in_context)
-    try:
-        return await asyncio.shield(running)
-    except asyncio.CancelledError:
-        while not running.done():
-            with suppress(asyncio.CancelledError):
-                await asyncio.wait([running])
-        raise
-
-
 class AsyncTensorCalls:
     """The tensor calls of the asyncio client. Work that waits for a GPU runs on a thread."""
 
@@ -460,7 +442,7 @@ class AsyncTensorCalls:
         raise NotImplementedError
 
     async def _block(self, call: Callable[..., T], *arguments: Any) -> T:
-        return await _to_the_end(call, *arguments)
+        return await to_the_end(call, *arguments)  # The call uses the caller's memory.
 
     async def _run_steps(self, steps: Steps[T]) -> T:
         """Drives a call's generator: awaits each yielded step, and sends back its result."""

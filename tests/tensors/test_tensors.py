@@ -36,9 +36,9 @@ from p2pkv.errors import (
     P2PKVError,
     TensorMismatch,
 )
+from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda, dlpack, staging
-from p2pkv.tensors.calls import _to_the_end
 from p2pkv.tensors.header import ITEMSIZES, PREFIX, TensorHeader, decode
 from p2pkv.tensors.layouts import Layout, packed
 from p2pkv.testing.fakecuda import FakeCuda, synchronize
@@ -1151,7 +1151,7 @@ def test_groups_are_neighbours_that_fit_together(sizes: list[int], keys_max: int
 
 async def test_a_copy_on_a_thread_is_waited_for_however_often_its_call_is_cancelled() -> None:
     may_end, others = threading.Event(), asyncio.all_tasks()
-    call = asyncio.create_task(_to_the_end(may_end.wait, 10))
+    call = asyncio.create_task(to_the_end(may_end.wait, 10))
     for _ in range(3):
         await asyncio.sleep(0.001)
         for task in asyncio.all_tasks() - others:  # as a program does that shuts down
