@@ -31,7 +31,7 @@ from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
 from p2pkv.drivers.parallel_reads import Lanes
 from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
 from p2pkv.host import uwsgi
-from p2pkv.host.finalizers import run_in_background, watch
+from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.arguments import (
     get_options,
@@ -948,7 +948,7 @@ class Client(BaseClient, TensorCalls):
 
     def close(self) -> None:
         """Close the sockets. Calls in flight on other threads keep theirs until they return."""
-        if self._begin_closing():
+        if self._begin_closing() and not defer_if_on_own_thread(self.close):
             _close(self._lanes, self._driver)
             self._dropped.detach()
 

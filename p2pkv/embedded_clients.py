@@ -62,7 +62,7 @@ class EmbeddedClients(PerProcess):
         self._reopen()
 
     def _reopen(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A finalizer may interrupt ``get``, and call it again.
         self._follow_forks()
 
     def get(self, kind: type[C], config: ClientConfig, table: RoutingTable | None) -> C:

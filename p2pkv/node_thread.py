@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar
 from p2pkv.client import TIMEOUT_S, Client
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
+from p2pkv.host.finalizers import defer_if_on_own_thread
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.node import Node
 
@@ -37,6 +38,10 @@ class NodeThread:
     the same errors as ``Node.start``. A node that was started serves until ``leave`` or ``stop`` is
     called, whether or not the program keeps this object. It leaves the cluster when the program
     exits.
+
+    The garbage collector may run a ``__del__`` on one of p2pkv's threads, which cannot wait for the
+    node. There, ``leave``, ``stop``, ``drain`` and ``prepare_restart`` return immediately, the last
+    two with False, and are carried out in order in the background.
     """
 
     def __init__(self, config: NodeConfig) -> None:
@@ -76,11 +81,16 @@ class NodeThread:
     def drain(self, timeout_s: float | None = None) -> bool:
         """Hand all buckets over to the other nodes. See ``Node.drain``."""
         node = self._own_node()
+        if defer_if_on_own_thread(lambda: self.drain(timeout_s)):
+            return False
         return self._call(lambda: node.drain(timeout_s))
 
     def prepare_restart(self) -> bool:
         """Announce a restart, and hand buckets to their backups. See ``Node.prepare_restart``."""
-        return self._call(self._own_node().prepare_restart)
+        node = self._own_node()
+        if defer_if_on_own_thread(self.prepare_restart):
+            return False
+        return self._call(node.prepare_restart)
 
     def _own_node(self) -> Node:
         node = self.node
@@ -93,6 +103,8 @@ class NodeThread:
         self._leave_by(Node.leave)
 
     def _leave_by(self, leave: Callable[[Node], Coroutine[Any, Any, None]]) -> None:
+        if defer_if_on_own_thread(lambda: self._leave_by(leave)):
+            return
         try:
             if (node := self._node) is not None and os.getpid() == self._pid:
                 with suppress(CancelledError):  # Stopped by another thread or a signal.
@@ -102,7 +114,7 @@ class NodeThread:
 
     def stop(self) -> None:
         """Leave immediately, as ``Node.stop`` does. In a forked process this does nothing."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self._pid or defer_if_on_own_thread(self.stop):
             return
         node, self._node = self._node, None
         if node is not None:

@@ -2,6 +2,9 @@
 
 The garbage collector may finalize an object in any thread, whatever locks that thread holds. Work
 that may block therefore runs on a separate thread, through ``run_in_background``.
+
+The program's own finalizers run on p2pkv's threads too, and may close a client or stop a node. Such
+calls wait for those threads, so they begin with ``defer_if_on_own_thread``.
 """
 
 from __future__ import annotations
@@ -27,6 +30,12 @@ log = logging.getLogger(__name__)
 DESCRIPTORS: Final = 12
 """A context takes six descriptors and a monitored socket four. Two are spare for other threads."""
 
+_OWN_THREADS: Final = "p2pkv-"
+"""The name of every thread that p2pkv starts has this prefix."""
+_BACKGROUND_THREAD: Final = "p2pkv-closing"
+_deferred = threading.local()
+"""Its lock ``running`` is held until the last call that this thread has deferred is over."""
+
 
 def run_in_background(end: Callable[[], object]) -> None:
     """Runs ``end`` on a daemon thread, which not even the interpreter's exit waits for.
@@ -41,7 +50,7 @@ def run_in_background(end: Callable[[], object]) -> None:
 
 def _start(end: Callable[[], object]) -> None:
     with suppress(RuntimeError):
-        threading.Thread(target=_run, args=(end,), name="p2pkv-closing", daemon=True).start()
+        threading.Thread(target=_run, args=(end,), name=_BACKGROUND_THREAD, daemon=True).start()
 
 
 def _run(end: Callable[[], object]) -> None:
@@ -49,6 +58,29 @@ def _run(end: Callable[[], object]) -> None:
         end()
     except Exception:
         log.warning("could not cleanly close a garbage-collected object", exc_info=True)
+
+
+def defer_if_on_own_thread(call: Callable[[], object]) -> bool:
+    """On a thread of p2pkv, runs ``call`` in the background and returns True.
+
+    One thread's calls keep their order, so that a ``stop`` cannot cut an earlier ``drain`` short.
+    """
+    name = threading.current_thread().name
+    if not name.startswith(_OWN_THREADS) or name == _BACKGROUND_THREAD:
+        return False
+    earlier = getattr(_deferred, "running", None) or threading.Lock()
+    running = _deferred.running = threading.Lock()
+    running.acquire()
+
+    def in_turn() -> None:
+        try:
+            with earlier:
+                call()
+        finally:
+            running.release()
+
+    run_in_background(in_turn)
+    return True
 
 
 def watch(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ctypes
 import threading
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from numbers import Integral
 from pathlib import Path
@@ -98,7 +98,8 @@ class RegisteredMemory:
         """The client's driver sets this where RDMA may be used."""
         self.registrations: dict[int, RdmaRegistration] = {}
         """The RDMA registration of each pool, by the pool's address."""
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        """Reentrant, because a finalizer may interrupt a change to unregister another pool."""
 
     def register(self, memory: Any, length: int | None = None) -> int:
         """Registers a buffer, or ``length`` bytes at an address. Returns the address.
@@ -109,13 +110,8 @@ class RegisteredMemory:
         view = _view_at(memory, length) if isinstance(memory, Integral) else _view(memory, length)
         address = address_of(view)
         with self._lock:
-            _, views, starts = self.pools
-            i = bisect_right(starts, address)
             self._check_free(address, len(view))
-            self.pools = Pools.of(
-                (*starts[:i], address, *starts[i:]),
-                (*views[:i], view, *views[i:]),
-            )
+            self._set_pool(address, view)
         self._register_for_rdma(address, len(view), "host", not view.readonly)
         return address
 
@@ -123,7 +119,7 @@ class RegisteredMemory:
         """Registers memory of a GPU, and returns its address. Raises InvalidArgument."""
         with self._lock:
             self._check_free(pool.address, pool.size)
-            self.device_pools = tuple(sorted((*self.device_pools, pool)))
+            self._set_device_pool(pool.address, pool)
         self._register_for_rdma(pool.address, pool.size, "cuda", pool.writable)
         return pool.address
 
@@ -155,15 +151,33 @@ class RegisteredMemory:
         with self._lock:
             if (registration := self.registrations.pop(address, None)) is not None:
                 registration.close()
-            _, views, starts = self.pools
-            others = tuple(pool for pool in self.device_pools if pool.address != address)
-            if len(others) < len(self.device_pools):
-                self.device_pools = others
-                return
-            if address not in starts:
+            if any(pool.address == address for pool in self.device_pools):
+                self._set_device_pool(address)
+            elif address in self.pools.starts:
+                self._set_pool(address)
+            else:
                 raise InvalidArgument(f"address {address:#x}: no registered buffer begins there")
-            i = starts.index(address)
-            self.pools = Pools.of(starts[:i] + starts[i + 1 :], views[:i] + views[i + 1 :])
+
+    def _set_pool(self, address: int, *view: memoryview) -> None:
+        """Adds the host pool at an address, or without ``view`` removes it.
+
+        It starts over if a finalizer has changed the pools meanwhile.
+        """
+        before = None
+        while self.pools is not before:
+            _, views, starts = before = self.pools
+            i, j = bisect_left(starts, address), bisect_right(starts, address)
+            start = (address,) if view else ()
+            after = Pools.of(starts[:i] + start + starts[j:], views[:i] + view + views[j:])
+        self.pools = after
+
+    def _set_device_pool(self, address: int, *pool: DevicePool) -> None:
+        """Works like ``_set_pool`` for the memory of a GPU."""
+        before = None
+        while self.device_pools is not before:
+            before = self.device_pools
+            after = tuple(sorted([*pool, *(each for each in before if each.address != address)]))
+        self.device_pools = after
 
     def rdma_device_pools(self) -> list[DevicePool]:
         """Returns the pools on GPUs that RDMA NICs reach at the moment."""

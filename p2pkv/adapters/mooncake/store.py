@@ -21,7 +21,7 @@ from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import ClientConfig
 from p2pkv.errors import ConfigError, InvalidArgument, P2PKVError
-from p2pkv.host.finalizers import run_in_background, watch
+from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.transport.cluster_key import KeyFile
 
@@ -156,6 +156,8 @@ class MooncakeDistributedStore(ReplicaCalls):
 
         All memory is unregistered. The call is idempotent, and ``setup`` may be called afterwards.
         """
+        if defer_if_on_own_thread(self.close):
+            return 0
         with self._life:
             self._end()
             self._used = False
@@ -222,6 +224,10 @@ class MooncakeDistributedStore(ReplicaCalls):
 
         That may take ``grace_period_seconds``, or the node's ``drain_timeout_s`` if that is 0.
         """
+        if defer_if_on_own_thread(
+            partial(self.unmount_and_free_segment, list(segment_ids), grace_period_seconds)
+        ):
+            return 0
         with self._life:
             unknown = [name for name in segment_ids if name not in self._nodes]
             if unknown:
