@@ -230,18 +230,20 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """See ``Client.delete``."""
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.delete([key], timeout)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.delete(key, timeout, done))
+        with self._driver.removing(timeout) as left_s:
+            if self._driver.time_slice_is_over():
+                await self._driver.let_others_run()
+            done = self._direct.delete([key], left_s)
+            if type(done) is PartialResult and done.coalesced:
+                done = await done.coalesced
+            if isinstance(done, list):
+                return done[0]  # type: ignore[no-any-return]
+            return await self._finish(done, self._ops.delete(key, left_s, done))
 
     async def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
         """See ``Client.expire``."""
-        await self._driver.run(self._ops.expire(key, ttl, timeout))
+        with self._driver.removing(timeout) as left_s:
+            await self._driver.run(self._ops.expire(key, ttl, left_s))
 
     async def batch_put(
         self,
@@ -445,14 +447,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> list[bool]:
         """See ``Client.batch_delete``."""
         keys = key_list(keys)
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.delete(keys, timeout)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done
-        return await self._finish(done, self._ops.batch_delete(keys, timeout, done))
+        with self._driver.removing(timeout) as left_s:
+            if self._driver.time_slice_is_over():
+                await self._driver.let_others_run()
+            done = self._direct.delete(keys, left_s)
+            if type(done) is PartialResult and done.coalesced:
+                done = await done.coalesced
+            if isinstance(done, list):
+                return done
+            return await self._finish(done, self._ops.batch_delete(keys, left_s, done))
 
     async def match_prefix(
         self,
@@ -510,7 +513,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     async def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
         """See ``Client.delete_range``."""
-        return await self._driver.run(self._ops.delete_range(prefix, timeout))
+        with self._driver.removing(timeout):
+            return await self._driver.run(self._ops.delete_range(prefix, timeout))
 
     async def pin(
         self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None

@@ -543,17 +543,19 @@ class Client(BaseClient, TensorCalls):
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete the key. Returns whether it existed."""
-        done = self._direct.delete([key], timeout)
-        if isinstance(done, list):
-            return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.delete(key, timeout, done))
+        with self._driver.removing(timeout) as left_s:
+            done = self._direct.delete([key], left_s)
+            if isinstance(done, list):
+                return done[0]  # type: ignore[no-any-return]
+            return self._finish(done, self._ops.delete(key, left_s, done))
 
     def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
         """Make the key expire after ``ttl`` seconds, or never if ``ttl`` is None.
 
         Raises Miss if the key does not exist.
         """
-        self._driver.run(self._ops.expire(key, ttl, timeout))
+        with self._driver.removing(timeout) as left_s:
+            self._driver.run(self._ops.expire(key, ttl, left_s))
 
     def __getitem__(self, key: Key) -> bytes:
         value = self.get(key)
@@ -774,10 +776,11 @@ class Client(BaseClient, TensorCalls):
     def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
         """Delete many keys. Returns whether each one existed."""
         keys = key_list(keys)
-        done = self._direct.delete(keys, timeout)
-        if isinstance(done, list):
-            return done
-        return self._finish(done, self._ops.batch_delete(keys, timeout, done))
+        with self._driver.removing(timeout) as left_s:
+            done = self._direct.delete(keys, left_s)
+            if isinstance(done, list):
+                return done
+            return self._finish(done, self._ops.batch_delete(keys, left_s, done))
 
     def match_prefix(
         self,
@@ -852,7 +855,8 @@ class Client(BaseClient, TensorCalls):
         An empty prefix matches all keys, except that a client with the cluster key skips tenants'
         keys. The call works in steps, and ``timeout`` applies to each.
         """
-        return self._driver.run(self._ops.delete_range(prefix, timeout))
+        with self._driver.removing(timeout):
+            return self._driver.run(self._ops.delete_range(prefix, timeout))
 
     # -- pins and administration
 

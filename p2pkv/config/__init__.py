@@ -114,7 +114,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """The maximum number of value bytes in one message. Without shared memory or RDMA, a larger
     value is sent in pieces."""
     inflight_max: Annotated[int, Limit(ge=1, le=4096)] = 64
-    """The maximum number of requests that one session may have in flight."""
+    """The maximum number of requests that one session may have in flight. Deletes and ``expire``
+    use at most half of them."""
     scan_keys_max: Annotated[int, Limit(ge=1, le=BATCH_KEYS_MAX)] = 4096
     """The maximum number of keys in one scan response."""
 
@@ -603,7 +604,7 @@ class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fiel
     connections_max: Annotated[int, Limit(ge=1, le=1024)] = 64
     """The maximum number of threads that may call one Client at the same time. Further threads
     wait, in no particular order. The limit is lower while the process is short of file
-    descriptors."""
+    descriptors. Deletes and ``expire`` use at most half of it."""
     lanes: Annotated[int, Limit(ge=1, le=16)] = 1
     """The number of parallel TCP streams over which a ``Client`` receives one ``batch_get_into``
     from another host. Each stream carries at least 4 MiB, and counts towards ``connections_max``.

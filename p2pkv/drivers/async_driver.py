@@ -6,7 +6,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Protocol, TypeVar
 
 import zmq
@@ -256,6 +256,10 @@ class AsyncDriver:
         asyncio.get_running_loop().call_soon(setattr, self, "_delays_calls", False)
 
     # -- operations
+
+    def removing(self, timeout: float | None) -> nullcontext[float | None]:
+        """Mirror ``SocketDriver.removing``. Here all calls share one channel, so none waits."""
+        return nullcontext(timeout)
 
     async def run(self, operation: Operation[T]) -> T:
         """Run an operation to completion. Raises its errors, ClosedClient or ForkedClient."""

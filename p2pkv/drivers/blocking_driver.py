@@ -8,13 +8,15 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
+from p2pkv.drivers._removals import removals_max
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
@@ -24,10 +26,11 @@ from p2pkv.drivers.pool import Checkout, Pool
 from p2pkv.drivers.reactor import Reactor
 from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.drivers.upkeep import Upkeep
-from p2pkv.errors import ClosedClient, P2PKVError
+from p2pkv.errors import ClosedClient, DeadlineExceeded, P2PKVError
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import run_in_background
 from p2pkv.operations.abandoned_writes import in_order
+from p2pkv.operations.arguments import nanoseconds
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
@@ -137,6 +140,19 @@ class BlockingChannel(Channel):
                 return
 
 
+def _removal_permits(connections_max: int) -> Pool[None]:
+    """Returns a pool that serves as a semaphore, since an interrupt cannot leak its permits."""
+    most = removals_max(connections_max)
+    why = f"other deletes use their {most} of connections_max = {connections_max} connections"
+    return Pool(
+        most + 1,  # The shortage applies first, and names the cause.
+        make=lambda: None,
+        close=lambda _: None,
+        end=lambda: None,
+        shortage=lambda permits: why if len(permits) >= most else "",
+    )
+
+
 class SocketDriver:
     """The blocking client's driver, which runs each operation on a pooled channel. Thread-safe.
 
@@ -154,6 +170,7 @@ class SocketDriver:
             self._end,
             self._shortage,
         )
+        self._removal_permits = _removal_permits(config.connections_max)
         self._upkeep = Upkeep(self._give_back)
         self._swept_ns = monotonic()
         self._searching = threading.RLock()
@@ -201,11 +218,31 @@ class SocketDriver:
             e.may_have_taken_effect = True
             raise
 
-    def run(self, operation: Operation[T]) -> T:
-        """Run an operation to completion. Raises its errors, ClosedClient or ForkedClient."""
+    def _require_open(self) -> None:
         self._shared.check_process("Client")
         if self._aborted or self._channels.closed:
             raise ClosedClient(self._aborted or "the client is closed")
+
+    @contextmanager
+    def removing(self, timeout: float | None) -> Iterator[float | None]:
+        """Wait until a removal may take a channel (``_removals.py``), and yield the time left."""
+        self._require_open()
+        permits = self._removal_permits
+        try:
+            permit = permits.take(0)
+        except DeadlineExceeded:
+            wait_ns = nanoseconds("timeout", self._config.timeout_s if timeout is None else timeout)
+            deadline_ns = monotonic() + wait_ns
+            permit = permits.take(wait_ns / SECOND_NS)
+            timeout = max(deadline_ns - monotonic(), 1) / SECOND_NS
+        try:
+            yield timeout
+        finally:
+            permits.give(permit)
+
+    def run(self, operation: Operation[T]) -> T:
+        """Run an operation to completion. Raises its errors, ClosedClient or ForkedClient."""
+        self._require_open()
         try:
             first = operation.send(None)
         except StopIteration as stop:  # The operation did not have to contact any node.
@@ -361,6 +398,7 @@ class SocketDriver:
             self._upkeep.stop()
             self._shared.published.close()
             self._shared.router.memory.close_registrations()
+            self._removal_permits.close()
             self._channels.close()
 
     def abort(self, reason: str) -> None:

@@ -22,6 +22,7 @@ from p2pkv._native.library import ffi, lib
 from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
+from p2pkv.drivers._removals import REMOVALS
 from p2pkv.drivers.calls import LATE, Call
 from p2pkv.drivers.transfers import Transfers
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError, ProtocolError
@@ -125,6 +126,9 @@ class DataConnection(Stream):
         """True if the connection was never established."""
         self.refused: list[tuple[Call, Reply]] = []
         """The calls that have not run, since the node has forgotten the session."""
+        self.removals: set[int] = set()
+        """The numbers of the removals in flight. An abandoned one uses credit until its response
+        arrives, so it stays here too."""
         self.last_seen_ns = self._asked_ns = self._received = 0
         self._worked_ns = 0
         """The time at which a copy or a transfer by UCX last ended."""
@@ -247,6 +251,8 @@ class DataConnection(Stream):
         if id not in protocol.awaited or (protocol.arriving and protocol.arriving[0] == id):
             return False
         protocol.awaited[id], self._calls[id] = request.sink, call
+        if request.kind in REMOVALS:
+            self.removals.add(id)
         native.unanswered, call.queued_until = 0, self.queued_total
         # Do not measure the speed for a blocking client: this response may have been buffered while
         # the client read another.
@@ -335,6 +341,8 @@ class DataConnection(Stream):
         message.id = message.id or self.session.next_number()
         if message.kind in _CHANGE_RESERVATION:
             self.native.room.request = message.id
+        elif message.kind in REMOVALS:
+            self.removals.add(message.id)
         first = not self._protocol.awaited
         head = self._protocol.send(message)
         if first:
@@ -440,6 +448,7 @@ class DataConnection(Stream):
         if id == self.native.room.request:
             reservation = reply.body.room if reply.kind == Kind.STATUSES else (0, 0)
             lib.p2pkv_client_set_reservation(self.native, *reservation)
+        self.removals.discard(id)
         call = self._calls.pop(id, None)
         if call is None:
             self._take_unwanted(reply)

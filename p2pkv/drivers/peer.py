@@ -19,6 +19,7 @@ from typing import Protocol
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
+from p2pkv.drivers._removals import REMOVALS, RemovalQueue, removals_max
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.idle_connections import PeerUse
@@ -64,7 +65,9 @@ class NodePeer:
     """Sends calls to one node, over its data connection or its control link.
 
     ``waiting`` has the calls that await a response on the control link, and ``backlog`` those that
-    wait for flow-control credit or for a transport.
+    wait for flow-control credit or for a transport. A removal that exceeds its share of the credit
+    moves from the front of the backlog to a queue of its own (``_removals.py``), so it neither
+    overtakes a CANCEL nor delays the calls behind it.
     """
 
     def __init__(self, to: Peer, link: ZmqLink, home: Home) -> None:
@@ -72,6 +75,7 @@ class NodePeer:
         self.connection: DataConnection | None = None
         self.waiting: dict[int, Call] = {}
         self.backlog: deque[Call] = deque()
+        self._removals = RemovalQueue()
         self._to = to
         self._home = home
         self.router = home.router
@@ -111,7 +115,7 @@ class NodePeer:
 
     @property
     def idle(self) -> bool:
-        return not (self.backlog or self._in_flight)
+        return not (self.backlog or self._removals.calls or self._in_flight)
 
     @property
     def _in_flight(self) -> int:
@@ -146,7 +150,7 @@ class NodePeer:
             return
         if begun:
             call.answer(Lost("the data connection was lost"))
-        elif self.backlog or not self._send(call):
+        elif self.backlog or not self._dispatch(call):
             self.backlog.append(call)
 
     def _send_backlog(self) -> None:
@@ -154,13 +158,37 @@ class NodePeer:
             return
         self._sending = True
         try:
-            while self.backlog and not self._closed:
-                call = self.backlog.popleft()
-                if not (call.ended or self._send(call)):
-                    self.backlog.appendleft(call)
-                    break
+            while not self._closed and self._send_next():
+                pass
         finally:
             self._sending = False
+
+    def _send_next(self) -> bool:
+        """Advances the oldest queued call that can proceed. Returns False if there is none."""
+        call = next(iter(self._removals.calls), None)
+        if call and (call.ended or (not self._exceeds_share(call) and self._send(call))):
+            self._removals.discard(call)
+            return True
+        if self.backlog:
+            call = self.backlog.popleft()
+            if call.ended or self._dispatch(call):
+                return True
+            self.backlog.appendleft(call)
+        return False
+
+    def _dispatch(self, call: Call) -> bool:
+        """Sends the call, or queues it with the removals. Returns False if it has to wait."""
+        if self._removals.precedes(call) or self._exceeds_share(call):
+            self._removals.append(call)
+            return True
+        return self._send(call)
+
+    def _exceeds_share(self, call: Call) -> bool:
+        if call.request.kind not in REMOVALS:
+            return False
+        count = sum(each.request.kind in REMOVALS for each in self.waiting.values())
+        count += len(self.connection.removals) if self.connection else 0
+        return count >= removals_max(self.link.credit)
 
     def _send(self, call: Call) -> bool:
         """Sends the call. Returns False if it has to wait."""
@@ -346,7 +374,8 @@ class NodePeer:
         return bool(numbers)
 
     def _end_all(self, response: RequestResult) -> None:
-        calls = [*self.waiting.values(), *self.backlog]
+        calls = [*self.waiting.values(), *self._removals.calls, *self.backlog]
+        self._removals = RemovalQueue()
         self.waiting.clear()
         self.backlog.clear()
         for call in calls:
@@ -420,7 +449,7 @@ class NodePeer:
         self._home.connection_changed(self._to, self.connection)
 
     def connection_freed(self) -> None:
-        if self.backlog:
+        if self.backlog or self._removals.calls:
             self._send_backlog()
 
     def connection_lost(self, connection: DataConnection) -> None:
@@ -496,6 +525,7 @@ class NodePeer:
         for call in sent:
             del self.waiting[call.request.id]
         for call in calls:
+            self._removals.discard(call)
             call.answer(silence)
         self.backlog = deque(call for call in self.backlog if not call.ended)
         # A blocking client does not read between calls, so a timeout closes its connections. After

@@ -447,6 +447,15 @@ def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
         assert why.reason is Reason.LOST
 
 
+def test_deletes_still_find_an_unreachable_node(
+    cache: Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache.client, "batch_delete", lambda *_, **__: [Unreachable("refused")])
+    for _ in range(cache.config.failures_max):
+        cache.delete(["k0"])
+    assert cache.figures()["breakers_opened_total"] == 1
+
+
 # -- few messages
 
 

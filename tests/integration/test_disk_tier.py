@@ -23,6 +23,7 @@ from p2pkv.cli import app
 from p2pkv.commands.drain import held
 from p2pkv.config import NodeConfig, build
 from p2pkv.disk.folders import RECEIPT
+from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.host.processes import python_command
 from p2pkv.lifecycle.life import End
 from p2pkv.node import Node
@@ -506,18 +507,24 @@ int fdatasync(int file) {
 """
 
 
-@pytest.mark.parametrize(
-    ("copies", "hold_s"), [(1, 0), (2, 0), pytest.param(1, 7, marks=pytest.mark.long)]
-)
-def test_a_slow_sync_delays_only_deletes_and_overwrites(etcd, tmp_path, copies, hold_s):
+def syncs_held_by_a_file(tmp_path):
+    """Returns a path, and the prefix of a command whose syncs wait while that path exists."""
     library, hold = tmp_path / "held.so", tmp_path / "hold"
     compiler = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library]
     subprocess.run(compiler, input=HELD_SYNC, text=True, check=True)
     preload = f"LD_PRELOAD={os.environ.get('LD_PRELOAD', '')} {library}"
+    return hold, ["env", preload, f"HOLD_SYNCS={hold}"]
+
+
+@pytest.mark.parametrize(
+    ("copies", "hold_s"), [(1, 0), (2, 0), pytest.param(1, 7, marks=pytest.mark.long)]
+)
+def test_a_slow_sync_delays_only_deletes_and_overwrites(etcd, tmp_path, copies, hold_s):
+    hold, prefix = syncs_held_by_a_file(tmp_path)
     with Cluster(0, etcd=etcd, replication_factor=copies, **SMALL) as cluster:
         for n in range(copies):
             disk = {"disk_path": [str(tmp_path / str(n))], "disk_limit": 256 * MIB}
-            cluster.add_node(wait=False, prefix=["env", preload, f"HOLD_SYNCS={hold}"], **disk)
+            cluster.add_node(wait=False, prefix=prefix, **disk)
         cluster.wait_settled()
         cluster.wait_copied()
         with cluster.client() as kv, ThreadPoolExecutor() as pool:
@@ -537,6 +544,93 @@ def test_a_slow_sync_delays_only_deletes_and_overwrites(etcd, tmp_path, copies, 
                 hold.unlink()
             assert all(change.result() for change in changes)
             assert figure(kv, "disk_value_bytes") >= len(values) * 32 * KIB
+
+
+@pytest.fixture(scope="module")
+def slow_node(etcd, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("slow")
+    hold, prefix = syncs_held_by_a_file(folder)
+    with Cluster(0, etcd=etcd, **SMALL) as cluster:
+        cluster.add_node(prefix=prefix, disk_path=[str(folder / "disk")], disk_limit=256 * MIB)
+        cluster.wait_settled()
+        yield cluster, hold
+
+
+@pytest.fixture
+def stalled(slow_node):
+    """Yields a cluster, keys on its disk, and a function that lets its syncs finish."""
+    cluster, hold = slow_node
+    with cluster.client() as kv:
+        kv.delete_range("")
+        keys = list(fill(kv, b"{k}", 20, KIB, write_once=True))
+        kv.delete(keys.pop())  # Its sync covers the others.
+    hold.touch()
+    yield cluster, keys, hold.unlink
+    hold.unlink(missing_ok=True)
+
+
+REMOVALS = {
+    "delete": lambda kv, key, **options: kv.delete(key, **options),
+    "batch_delete": lambda kv, key, **options: kv.batch_delete([key, key + b"x"], **options),
+    "expire": lambda kv, key, **options: kv.expire(key, FOREVER_S, **options),
+    "delete_range": lambda kv, key, **options: kv.delete_range(key, **options),
+}
+
+
+@pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
+@pytest.mark.parametrize("name", REMOVALS)
+async def test_waiting_removals_leave_credit_for_other_calls(stalled, name, path):
+    cluster, keys, resume = stalled
+    async with cluster.async_client(path=path, limits={"inflight_max": 4}) as kv:
+        removals, kept = [], keys.pop()
+        await kv.get(kept)
+        for n, key in enumerate(keys):
+            removals.append(asyncio.create_task(REMOVALS[name](kv, key)))
+            assert await kv.put(f"{{k}}new{n}", b"new")
+            assert await kv.get(kept)
+            if n % 3 == 1:  # An abandoned request still uses credit, and causes a CANCEL.
+                removals.pop().cancel()
+        assert not any(removal.done() for removal in removals)
+        resume()
+        await asyncio.gather(*removals)
+
+
+async def test_a_put_does_not_overtake_a_queued_delete_of_its_key(stalled):
+    cluster, keys, resume = stalled
+    async with cluster.async_client(limits={"inflight_max": 4}) as kv:
+        await kv.put(b"other", b"", write_once=True)
+        writes = [asyncio.create_task(kv.batch_delete([key, b"absent"])) for key in keys]
+        writes.append(asyncio.create_task(kv.put(keys[-1], b"new")))
+        await asyncio.create_task(kv.batch_put({b"a": b"", b"b": b""}))
+        resume()
+        assert all(await asyncio.gather(*writes))
+        assert await kv.get(keys[-1]) == b"new"
+
+
+@pytest.mark.parametrize("name", REMOVALS)
+def test_waiting_removals_leave_connections_for_other_threads(stalled, name):
+    cluster, keys, resume = stalled
+    with cluster.client(connections_max=2) as kv, ThreadPoolExecutor(3) as pool:
+        removals = [pool.submit(REMOVALS[name], kv, key) for key in keys[:3]]
+        wait_for(lambda: kv._driver._removal_permits.waiting == 2, "two of them are queued")
+        with pytest.raises(DeadlineExceeded, match="other deletes"):
+            REMOVALS[name](kv, keys[3], timeout=0.01)
+        assert kv.put(b"new", b"new")
+        assert not any(removal.done() for removal in removals)
+        resume()
+        assert not any(removal.exception() for removal in removals)
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("write_once", [True, False])
+def test_deletes_that_time_out_do_not_open_the_circuit_breaker(stalled, write_once):
+    cluster, keys, _ = stalled
+    config = CacheConfig(transfer_timeout_s=0.2)
+    with Cache(cluster.client(), config, owned=True, write_once=write_once) as cache:
+        cache.connect(FOREVER_S)
+        for key in keys[: config.failures_max]:
+            assert isinstance(cache.delete([key])[0], P2PKVError)
+        assert not cache.figures()["breakers_opened_total"]
 
 
 def test_a_failure_that_no_file_records_brings_no_old_value_back(etcd, tmp_path):

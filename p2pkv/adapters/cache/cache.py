@@ -436,7 +436,9 @@ class Cache:
     def delete(self, keys: Sequence[Key]) -> list[Any]:
         """Deletes keys, and returns for each key whether it existed."""
         timeout = self.config.transfer_timeout_s
-        outcomes = self.ask(keys, lambda i: self.client.batch_delete(_of(keys, i), timeout=timeout))
+        outcomes = self.calls.write_uncounted(
+            keys, lambda i: self.client.batch_delete(_of(keys, i), timeout=timeout)
+        )
         self._misses.deleted([k for k, o in zip(keys, outcomes, strict=True) if o is True])
         return outcomes
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from itertools import repeat
+from itertools import compress, repeat
 from typing import Any
 
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, outcomes_of
@@ -18,7 +18,7 @@ from p2pkv.adapters.nodes.circuit_breaker import NodeState, Peer
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
-from p2pkv.errors import DeadlineExceeded, P2PKVError
+from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError
 from p2pkv.operations.arguments import Key
 from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.types import Member
@@ -41,6 +41,7 @@ class GuardedCalls:
     ) -> None:
         self._client, self._access = client, ClientAccess(client)
         self._write_once = write_once
+        self._after_failed_writes = NodeState.READ_ONLY if write_once else NodeState.UNAVAILABLE
         self.prober = Prober(client, config, CacheReads(hits_only=write_once), recovered)
         self.health = self.prober.health
         self.follow_ring: Callable[[], None] = lambda: None
@@ -50,15 +51,21 @@ class GuardedCalls:
 
     def write(self, keys: Sequence[Key], call: Call) -> list[Any]:
         """Runs a call that needs healthy primaries. Keys of other nodes get ``NotAsked``."""
-        outcomes = self.write_uncounted(keys, call)
-        self._learn(
-            keys, outcomes, NodeState.READ_ONLY if self._write_once else NodeState.UNAVAILABLE
-        )
+        outcomes = _outcomes(len(keys), call, self.refused(keys, self.health.failing))
+        self._learn(keys, outcomes, self._after_failed_writes)
         return outcomes
 
     def write_uncounted(self, keys: Sequence[Key], call: Call) -> list[Any]:
-        """Works like ``write``, but the outcomes do not count towards the circuit breakers."""
-        return _outcomes(len(keys), call, self.refused(keys, self.health.failing))
+        """Works like ``write``, but timeouts do not count towards the circuit breakers.
+
+        This is for writes that wait for a sync, since a node with a slow drive still serves others.
+        """
+        outcomes = _outcomes(len(keys), call, self.refused(keys, self.health.failing))
+        counts = [not isinstance(o, DeadlineExceeded | Indeterminate) for o in outcomes]
+        self._learn(
+            [*compress(keys, counts)], [*compress(outcomes, counts)], self._after_failed_writes
+        )
+        return outcomes
 
     def read(
         self,
