@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from clusters import Cluster
+from sglang_failed_loads import HeldLoads
 from sglang_pages import PAGE, backend, with_stand_ins
 from vllm_models import tiny
 
@@ -440,6 +441,8 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         os.environ["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = str(log.with_name("pages"))
     if arguments.pop("always_exclusive", False):
         mock.patch.object(Policy, "is_exclusive", True).start()
+    if test := arguments.pop("held_loads", None):
+        HeldLoads(test)
     if arguments.pop("shutdown_on_first_rank", False):
         deliver_shutdown_to_first_rank_only()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)

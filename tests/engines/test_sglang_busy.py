@@ -6,6 +6,7 @@ Each answer is compared with one that was computed without any cache.
 from __future__ import annotations
 
 import json
+import multiprocessing
 import random
 import re
 import shutil
@@ -18,6 +19,7 @@ import pytest
 import tiny_model
 from clusters import Cluster
 from sglang_engine import Engine, as_in_the_manual, tiny_model_of
+from sglang_failed_loads import TOGETHER
 from sglang_pages import PATIENCE
 
 from p2pkv.adapters.sglang.disk_admission import QUIET_S
@@ -378,3 +380,45 @@ def test_exclusive_caching_stays_on_and_a_stop_leaves_the_newest_pages(etcd, mod
         with closing(Engine(model, tmp_path / "next", **as_in_the_manual(cluster))) as successor:
             for prompt, tokens in zip(prompts[:-5:-1], right[:-5:-1], strict=True):
                 assert successor.ask_all([prompt]) == [(tokens, TOKENS)]
+
+
+@pytest.mark.parametrize("fault", ["pages_vanish", "node_dies"])
+def test_loads_fail_together_on_a_saturated_engine_with_exclusive_caching(
+    etcd, model, tmp_path, fault
+):
+    known, (scheduler, theirs) = questions(range(11)), multiprocessing.Pipe()
+    prompts = known + questions(range(100, 110))
+    # The host pool has room for several loads, and SGLang does not give up on them by itself.
+    arguments = {"hicache_ratio": 1.12, "hicache_storage_prefetch_policy": "wait_complete"}
+    with ExitStack() as stack:
+        thread = ThreadPoolExecutor(1)
+        stack.callback(thread.shutdown, wait=False)  # A hung engine would never let it end.
+        cluster = Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8)
+        (node,) = stack.enter_context(cluster)
+        arguments = as_in_the_manual(cluster) | arguments | {"held_loads": theirs}
+        engine = stack.enter_context(closing(Engine(model, tmp_path / "log", **arguments)))
+        until_it_saves(engine, cluster)
+        for prompt in known * 4:
+            engine.ask_all([prompt])
+            time.sleep(1.5 * QUIET_S)  # A prompt is touched only after that time.
+
+        scheduler.send("hold the loads")
+        answered = thread.submit(engine.ask_all, prompts, new_tokens=40)
+        wait_for(scheduler.poll, "the engine is not saturated with loads in flight", 120.0)
+        state = scheduler.recv()
+        if fault == "node_dies":
+            node.kill()
+        else:
+            with cluster.client() as kv:
+                kv.batch_delete(stored(cluster))
+        scheduler.send("go on")
+        outputs = [tokens for tokens, _ in answered.result()]
+        engine.flush()
+        failed, leaks = scheduler.recv()
+
+        assert state["is_exclusive"]
+        assert state["unheld_tokens"] < 2 * TOKENS
+        assert state["waiting"] > state["loads"] == failed >= TOGETHER
+        assert leaks == {}
+        assert outputs == engine.compute_all(prompts, new_tokens=40)
+        assert "Traceback" not in engine.log

@@ -5,6 +5,9 @@ request is scheduled, and the pages that were loaded for it crowd out the pages 
 So only the first requests are looked up, as many as SGLang's host memory pool can load pages for. A
 request that needs a lookup is not admitted to a batch without one.
 
+That wait always ends. A lookup is put off only for another waiting request that has been looked up.
+SGLang skips ahead to that request, and admits it once its load has ended, even in failure.
+
 All ranks must look up the same requests in the same step. So a decision depends only on state that
 SGLang keeps equal on all ranks, never on the time or on what one rank has found in the store.
 """
