@@ -1,6 +1,7 @@
 """The commands of docs/disaggregated-prefill.md, with the real NIXL and vLLM's real router.
 
-"Right" is the answer of transformers, which computes everything itself.
+"Right" is the answer of transformers, which computes everything itself. The last test steps its
+engines by hand, and compares with an engine that has no connector.
 """
 
 import json
@@ -14,9 +15,12 @@ from typing import NamedTuple
 from unittest import mock
 
 import pytest
+import vllm_failed_handovers
+from clusters import Cluster
 from test_vllm import free_ports
-from vllm_forks import prompt, stored_blocks
+from vllm_forks import Engine, connector, members, prompt, stored_blocks
 from vllm_servers import BLOCK, CPU_FLAGS, Server, cached_tokens, environment_for_vllm, serving
+from vllm_traffic import differences, held_blocks, serve
 
 from p2pkv import Client
 from p2pkv.adapters.vllm.scheduler.other_connectors import PROOF_PARAM, HandoverProof
@@ -30,6 +34,7 @@ PROMPT_BLOCKS, OUTPUT_BLOCKS = 3, 4
 PROMPT_TOKENS, ANSWER_TOKENS = PROMPT_BLOCKS * BLOCK + 10, OUTPUT_BLOCKS * BLOCK
 TURN_BLOCKS = PROMPT_BLOCKS + OUTPUT_BLOCKS
 LOADED = "vllm:p2pkv_loaded_blocks_total"
+OVER_LOOPBACK = {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
 
 
 class Commands(NamedTuple):
@@ -82,8 +87,7 @@ class Reader:
             "XDG_STATE_HOME": str(folder),
             "no_proxy": "127.0.0.1",
             "TORCH_COMPILE_DISABLE": "1",
-            "UCX_TLS": "tcp",
-            "UCX_NET_DEVICES": "lo",
+            **OVER_LOOPBACK,
             # The engines wait for a slow machine, and load even where computing would be faster.
             "P2PKV_LOOKUP_TIMEOUT_S": "30",
             "P2PKV_TRANSFER_TIMEOUT_S": "30",
@@ -237,3 +241,35 @@ def test_without_nixl_the_store_hands_over_both_prompt_and_answer(reader, right)
     with reader.serving(commands.prefill_without_nixl, commands.decode_without_nixl) as fleet:
         converse(fleet, right, seed=1)
         wait_for(lambda: fleet.decode.metric(LOADED) == PROMPT_BLOCKS, "nothing is loaded", 120)
+
+
+def test_transfers_fail_together_on_a_saturated_engine_with_exclusive_caching(etcd, model):
+    """The prefill engine exits before the decode engine has fetched its prompts."""
+    cache_blocks, tokens = 112, 28 * BLOCK + 10
+    prompts = [prompt(100 + seed, tokens)["prompt_token_ids"] for seed in range(6)]
+
+    def engine(role, **arguments):
+        nixl, (port,) = {"kv_connector": "NixlConnector", "kv_role": role}, free_ports(1)
+        variables = OVER_LOOPBACK | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(port)}
+        return Engine(model, members(nixl, connector(cluster)), variables=variables, **arguments)
+
+    with Engine(model) as plain:
+        right = plain.do(serve, prompts, None, 12).answers
+    with Cluster(1, etcd=etcd, memory_limit_bytes=cache_blocks * BLOCK * 1024 * 9 // 8) as cluster:
+        with engine("kv_producer") as prefill:
+            handovers = prefill.do(vllm_failed_handovers.prefill, prompts)
+        with engine("kv_consumer", num_gpu_blocks_override=cache_blocks, max_num_seqs=8) as decode:
+            # These fit into the engine's cache and the node together, and into neither alone.
+            for seed in [*range(11)] * 4:
+                decode.ask(prompt(seed, 14 * BLOCK + 10), forget=False)
+            outcome = decode.do(vllm_failed_handovers.decode, prompts, handovers, 12)
+            assert outcome.was_exclusive
+            assert (outcome.failed_together, outcome.queued) == (3, 3)
+            assert [len(answer.tokens) for answer in outcome.answers] == [12] * len(prompts)
+            assert differences(outcome.answers, right, 0.01) == []
+            assert decode.do(held_blocks) == 0
+            wait_for(
+                lambda: not decode.do(vllm_failed_handovers.records),
+                "the connector forgets the requests",
+            )
+            assert not re.search(r"ERROR .* p2pkv: ", decode.log())
