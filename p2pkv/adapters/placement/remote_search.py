@@ -18,7 +18,7 @@ SHORT_TOKENS = 512
 EMPTY_SEARCHES = 16
 """Skipping begins after this many consecutive searches for short tails have found nothing. From
 then on, one in this many is still searched."""
-_EMPTY_SEARCHES_AFTER_MOVE = EMPTY_SEARCHES**2
+EMPTY_SEARCHES_AFTER_MOVE = EMPTY_SEARCHES * EMPTY_SEARCHES
 """It takes this many once a search has found another engine's tail, since the router may not be
 sticky. A few empty searches then prove little, as most chats may have only one turn, and sampling
 would miss about ``EMPTY_SEARCHES`` moved turns before it noticed the mistake."""
@@ -47,7 +47,7 @@ class RemoteSearchPolicy:
         ``is_foreign`` is True if another engine has saved that part.
         """
         if 0 < tail_tokens <= self._short:
-            after_find = _EMPTY_SEARCHES_AFTER_MOVE if is_foreign else EMPTY_SEARCHES
+            after_find = EMPTY_SEARCHES_AFTER_MOVE if is_foreign else EMPTY_SEARCHES
             self._searches_left = max(self._searches_left - 1, after_find if has_found else 0)
 
     def note_saved(self, names: Iterable[bytes]) -> None:
