@@ -146,7 +146,17 @@ _SCHEDULER: list[FitRule] = [
     ),
     Uses(
         f"{_CORE}.sched.scheduler:Scheduler",
-        "connector kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees",
+        """connector kv_cache_manager failed_recving_kv_req_ids defer_block_free deferred_frees
+        waiting kv_holding_waiting _inflight_prefills _holds_kv_blocks(request)""",
+    ),
+    Uses(
+        f"{_CORE}.sched.scheduler:Scheduler",
+        "_parked_reservations _unreserve_parked(request)",
+        since=(0, 34),
+    ),
+    Uses(
+        f"{_CORE}.sched.request_queue:RequestQueue",
+        "remove_request(request) prepend_request(request)",
     ),
     Uses("vllm.config:CacheConfig", "prefix_cache_retention_interval"),
     Uses("vllm.v1.request:RequestStatus", "RUNNING WAITING_FOR_REMOTE_KVS"),

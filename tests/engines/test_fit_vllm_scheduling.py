@@ -79,6 +79,37 @@ def test_samples_of_one_prompt_share_its_loaded_blocks(engine):
     assert most <= WHOLE // BLOCK + 8
 
 
+@pytest.mark.parametrize("policy", ["fcfs", "priority"])
+def test_loads_that_fill_the_cache_and_fail_are_recomputed(tmp_path, cluster, policy):
+    """Computing sliding windows takes twice the blocks of loading them."""
+
+    def serve(llm, documents, urgent):
+        scheduler, tokens, empty_steps = core_of(llm).scheduler, {}, 0
+        for name, document in enumerate(documents):
+            llm.llm_engine.add_request(str(name), document, greedy(8), priority=1)
+        while held_blocks(llm) < 0.8 * BLOCKS:
+            llm.llm_engine.step()
+        # With priorities, its load is queued before the failed requests, and needs their blocks.
+        llm.llm_engine.add_request("urgent", urgent, greedy(8), priority=0)
+        while llm.llm_engine.has_unfinished_requests():
+            for out in llm.llm_engine.step():
+                tokens[out.request_id] = list(out.outputs[0].token_ids), out.num_cached_tokens
+            empty_steps = 0 if scheduler.running else empty_steps + 1
+            assert empty_steps < 20_000, "the engine hangs"
+        end_saves(llm)
+        return [tokens[name] for name in sorted(tokens)], held_blocks(llm)
+
+    model = vllm_models.tiny(tmp_path, "Ministral", head_dim=32, **vllm_models.SLIDING)
+    documents, urgent = [prompt(n, 820) for n in range(2)], prompt(9, 820)
+    transfer = connector(cluster, lookup_wait_s=60)
+    with start(model, transfer, max_model_len=896, scheduling_policy=policy) as engine:
+        right = [(engine.ask(document).tokens, 0) for document in documents]
+        vllm_forks.replace_values(cluster, lambda value: value[:-8], vllm_forks.stored(cluster))
+        right.append((engine.ask(urgent).tokens, 800))
+        assert engine.do(clear_own_caches)
+        assert engine.do(serve, documents, urgent) == (right, 0)
+
+
 INTERRUPTIONS = {
     "a sleep that keeps": lambda llm: (llm.sleep(level=1, mode="keep"), llm.wake_up()),
     "a sleep that aborts": lambda llm: (llm.sleep(level=1, mode="abort"), llm.wake_up()),

@@ -342,8 +342,9 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         return self._core.connector is self or not self._loaders_of(request.request_id)
 
     def build_connector_meta(self, scheduler_output: Any) -> PlanMetadata:
-        if self._scheduler is None or self._identity is None:
+        if self._core is None or self._scheduler is None or self._identity is None:
             return PlanMetadata(StepPlan(None, [], []))
+        self._core.requeue_failed_loads()
         scheduled = scheduler_output.num_scheduled_tokens
         if scheduled:
             self._follow_weights()

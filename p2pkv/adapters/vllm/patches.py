@@ -16,7 +16,7 @@ from functools import wraps
 from itertools import chain
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.vllm.internals import EngineCoreAccess
+from p2pkv.adapters.vllm.internals import EngineCoreAccess, is_running
 
 Call = Callable[[], Any]
 """Runs a wrapped method with the arguments of its caller, and returns its result."""
@@ -209,6 +209,28 @@ class PatchableCore(EngineCoreAccess):
         request.num_computed_tokens = 0
         if request.status.name == "WAITING_FOR_REMOTE_KVS":
             scheduler.failed_recving_kv_req_ids.add(request.request_id)
+
+    def requeue_failed_loads(self) -> None:
+        """Turns the requests whose whole load has failed into ordinary waiting requests.
+
+        vLLM frees the blocks of such a request, but still treats it as if it held them, which can
+        hang the engine in two ways. The request stays ahead of the requests that do hold blocks,
+        although it may need theirs: computing sliding windows takes more blocks than loading them.
+        And it reserves its whole prompt against the loads of requests that are queued before it.
+
+        This covers the loads of every connector. Call it after a step's admissions.
+        """
+        scheduler = self._core.scheduler
+        parked = getattr(scheduler, "_parked_reservations", ())
+        for request in [*scheduler._inflight_prefills, *parked]:
+            if scheduler._holds_kv_blocks(request) or is_running(request):
+                continue
+            scheduler._inflight_prefills.discard(request)
+            if request in parked:
+                scheduler._unreserve_parked(request)
+            if request in scheduler.kv_holding_waiting:
+                scheduler.kv_holding_waiting.remove_request(request)
+                scheduler.waiting.prepend_request(request)
 
     @contextmanager
     def freeing_at_once(self) -> Iterator[None]:
