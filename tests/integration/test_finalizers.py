@@ -14,6 +14,8 @@ from clusters import Cluster
 from timeouts import PATIENT_ENVIRON
 
 from p2pkv import Client, NodeThread
+from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.mooncake import MooncakeDistributedStore
 from p2pkv.errors import ClosedClient
 from p2pkv.etcd_server import EtcdCluster
@@ -76,6 +78,17 @@ def test_a_client_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
     wait_for(lambda: kv._driver._shared.context.closed, "the client closes")
     with pytest.raises(ClosedClient):
         kv.get("k")
+
+
+def test_a_cache_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
+    def close() -> threading.Thread:
+        cache.close()
+        return threading.current_thread()
+
+    with cluster.client() as kv:
+        cache = Cache(kv)
+        thread = run_by(lambda run: cache.store_pool.submit(Job(run, pytest.fail)), close)
+        wait_for(lambda: not thread.is_alive(), "the cache closes")
 
 
 @pytest.mark.parametrize("unmounts", [False, True])

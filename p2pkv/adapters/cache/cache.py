@@ -48,7 +48,7 @@ from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
-from p2pkv.host.finalizers import run_in_background, watch
+from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
 from p2pkv.operations.arguments import OFFSET_MAX, Key
 from p2pkv.operations.neighbourhood import NEIGHBOURS, RANK_DESCRIPTORS_MAX
 from p2pkv.protocol.requests import Source
@@ -733,6 +733,8 @@ class Cache:
 
         Raises ``DeadlineExceeded`` if a thread is still running after ``timeout_s``.
         """
+        if defer_if_on_own_thread(partial(self.close, timeout_s)):
+            return
         self._watch.detach()
         _close(self._parts, self.survey, self.client if self._owned else None, timeout_s)
 
