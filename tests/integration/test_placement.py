@@ -137,6 +137,26 @@ def test_the_entry_of_the_second_run_makes_up_for_both_of_the_first(cluster, eng
     assert loads(engine(cluster, "b"), prompt(18)) == "a" * 18
 
 
+def test_a_newer_entry_with_outdated_homes_does_not_hide_a_prefix(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    chain = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(2 * RUN), RUN)
+    long_request = BlockLocations()
+
+    def save(writer, known, blocks):
+        homes = placer.Placer(writer.cache, by_host=True)
+        homes.place(chain, known, blocks)
+        writer.cache.client.batch_put(dict.fromkeys(homes.keys(chain, known, blocks), b""))
+        assert writer.cache.flush(FOREVER_S)
+
+    save(a, long_request, range(RUN))
+    a.cache.client.delete_range("")
+    save(b, BlockLocations(), range(RUN))
+    save(a, long_request, range(RUN, 2 * RUN))
+    search = search_plan.Search(chain, range(2 * RUN), BlockLocations())
+    placer.Placer(engine(cluster, "c").cache, by_host=True).find([search])
+    assert sorted(search.into.found) == [*range(2 * RUN)]
+
+
 @pytest.mark.parametrize("host", ["a", "b"])
 @pytest.mark.parametrize("window", [range(48, 50), range(5, 40), [0, 1, 39]])
 def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host, window):

@@ -9,13 +9,13 @@ writer records the home in a small value, a *directory entry*.
     chains         the blocks of a sequence (a chain), and their known homes
     directory      the directory entries through which other hosts find blocks
     entry_writer   writes directory entries in the background
-    finding        runs the round trips of one lookup
+    lookup         runs the round trips of one lookup
     search_plan    plans the queries of a lookup
     local_index    looks blocks up in the local nodes' shared indexes
     remote_search  decides whether a lookup needs more than those indexes
     recent         caches recent lookup results
     homes          computes the home that maps a run to a chosen node
-    offers         asks nodes whose disks cannot keep up to write a saved prompt to disk
+    disk_admission asks nodes whose disks cannot keep up to write a saved prompt to disk
     touches        sends recency updates to the nodes, and tracks the local nodes' memory state
     relay          fetches a remote hit once per host instead of once per rank
     relay_buffers  the relay's buffer pool
@@ -34,7 +34,7 @@ Because a lookup's work is bounded, it can overlook:
 * A prompt's last 512 tokens on another host or on a disk, while recent searches for such tails have
   found nothing (see ``remote_search.py``).
 * Remote blocks that follow an evicted part of a prompt. The engine saves them again.
-* A block's copy on a remote host, if the entry points to another host that has lost the block.
+* A remote block to which no entry points: its entries are gone, or point to another host's copy.
 * The last blocks of a prompt that another host saved while some node was unavailable.
 * For up to 30 s, the store's loss of a long or shared prefix that is still in the engine's own
   cache (see ``recent.py``).

@@ -138,6 +138,13 @@ def leads(entries: Mapping[int, DirectoryEntry], blocks: range, run: int) -> Ite
             yield Lead(start, stop, homes, home != NOWHERE)
 
 
+def all_leads(entries: Mapping[int, DirectoryEntry], run: int) -> Iterator[tuple[range, int]]:
+    """Yields the blocks and the home of every hint, even if a newer entry contradicts it."""
+    for at, entry in entries.items():
+        for start, stop, home in _positions(entry.spans, at, max(0, at - RUNS_BACK * run)):
+            yield range(start, stop if stop <= at else at - at % run + run), home
+
+
 def _positions(
     spans: Iterable[tuple[int, int]], at: int, lowest: int
 ) -> Iterator[tuple[int, int, int]]:

@@ -154,9 +154,12 @@ class BlockFinder:
             else:
                 check = self._to_check if is_first_read else lambda _: None
                 runs = {plan: plan.runs_to_read(check(plan)) for plan in plans}
-                if not any(runs.values()):
+                if any(runs.values()):
+                    self._read(runs)
+                elif queries := [query for plan in plans for query in plan.superseded()]:
+                    self._ask(queries)
+                else:
                     return plans
-                self._read(runs)
                 is_first_read = False
             self._ask_this_host(plans)
         for plan in plans:

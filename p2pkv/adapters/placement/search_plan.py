@@ -17,6 +17,8 @@ changes nodes or ends. A lookup repeats these steps:
    the entries.
 3. Query the homes that the entries point to, and guess the following runs from there.
 
+As a last resort, it queries the homes in older entries that newer ones contradict.
+
 A guess is normally tested with one block, and the run's other blocks are queried only if that one
 is found. On this host, the first ``NEAR_RUNS`` runs from a gap are queried in full, and so are all
 runs if the query needs no message.
@@ -33,7 +35,14 @@ from typing import NamedTuple
 
 from p2pkv.adapters.keys import HASHED, home_of
 from p2pkv.adapters.placement.chains import BlockLocations, Chain
-from p2pkv.adapters.placement.directory import RUNS_BACK, DirectoryEntry, Lead, cut_at_runs, leads
+from p2pkv.adapters.placement.directory import (
+    RUNS_BACK,
+    DirectoryEntry,
+    Lead,
+    all_leads,
+    cut_at_runs,
+    leads,
+)
 from p2pkv.adapters.placement.homes import HOMES, OwnHomes, bucket_of_home, homes_behind
 from p2pkv.adapters.placement.local_index import Span
 from p2pkv.clock import SECOND_NS
@@ -291,6 +300,21 @@ class SearchPlan:
             if known:
                 is_own = known[-1] in HOMES and self._is_here(run, known[-1])
                 before = None if is_own else self._place(run, known[-1])
+
+    def superseded(self) -> Iterator[BlockQuery]:
+        """Yields the queries for the homes in older entries, where the newest one was wrong.
+
+        An entry repeats what its writer found when its request began. Those blocks may since have
+        been evicted, and saved elsewhere by a request whose entries are older.
+        """
+        runs = self._near(1) if len(self._entries) > 1 else ()
+        for blocks, home in all_leads(self._entries, self.search.chain.run) if runs else ():
+            for run in runs:
+                overlaps = blocks.start < run.stop and run.start < blocks.stop
+                if overlaps and home not in self._hits.get(run, ()):
+                    named = filter(blocks.__contains__, self._missing[run])
+                    some = [at for at in named if home not in self.named_homes(at)]
+                    yield from self._new(run, some, home)
 
     def _place_before(self) -> _Place | None:
         key, table = self.search.key_before, self._own.table
