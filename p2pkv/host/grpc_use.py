@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from traceback import walk_tb
 from typing import Final
 from weakref import WeakSet
 
@@ -81,9 +82,11 @@ def _matters(record: logging.LogRecord) -> bool:
     but the first. It also fails when it delivers the end of a cancelled call to a loop that is
     closed.
     """
-    error = record.exc_info[1] if record.exc_info else None
+    _, error, traceback = record.exc_info or (None, None, None)
     harmless = isinstance(error, OSError) or str(error) == "Event loop is closed"
-    return not (harmless and "PollerCompletionQueue" in str(record.msg))
+    # The message does not name the callback if another thread has just cancelled it.
+    places = [str(record.msg), *(frame.f_code.co_name for frame, _ in walk_tb(traceback))]
+    return not (harmless and any("PollerCompletionQueue" in place for place in places))
 
 
 def _in_child() -> None:
