@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import hashlib
-import os
 import threading
 from collections import Counter
 from functools import cache
@@ -66,6 +65,24 @@ def hash_of(block: int) -> bytes:
     return hashlib.sha256(b"%d" % block).digest()
 
 
+def start_llm(model: Path, blocks: int, heads: int = 1, **arguments: Any) -> Any:
+    """Starts vLLM in this process, with a cache of ``blocks`` for a model of ``models.py``."""
+    gc.disable()  # The start makes many objects and no garbage.
+    llm = vllm.LLM(
+        model=str(model),
+        distributed_executor_backend="uni",
+        enforce_eager=True,
+        skip_tokenizer_init=True,
+        dtype="float32",
+        block_size=BLOCK_TOKENS,
+        num_gpu_blocks_override=blocks + 1,  # vLLM keeps one block empty.
+        kv_cache_memory_bytes=(blocks + 1) * heads * BLOCK_BYTES,
+        **arguments,
+    )
+    gc.enable()
+    return llm
+
+
 class Engine:
     """An engine with a cache of ``blocks``, whose requests have up to ``longest`` blocks.
 
@@ -83,25 +100,17 @@ class Engine:
     ) -> None:
         step_tokens = conditions.step_blocks * BLOCK_TOKENS
         tuning = {"max_num_scheduled_tokens": step_tokens} if batch_steps > 1 else {}
-        gc.disable()  # The start makes many objects and no garbage.
-        self._llm = vllm.LLM(
-            model=str(model),
+        self._llm = start_llm(
+            model,
+            blocks,
             worker_cls="lib.playback.worker.PlaybackWorker",
-            distributed_executor_backend="uni",
             async_scheduling=False,
-            enforce_eager=True,
-            skip_tokenizer_init=True,
-            dtype="float32",
-            block_size=BLOCK_TOKENS,
             max_model_len=(longest + 1) * BLOCK_TOKENS,
             max_num_seqs=min(REQUESTS_MAX, step_tokens),
             max_num_batched_tokens=batch_steps * step_tokens,
-            num_gpu_blocks_override=blocks + 1,  # vLLM keeps one block empty.
-            kv_cache_memory_bytes=(blocks + 1) * BLOCK_BYTES,
             kv_transfer_config=transfer,
             **tuning,
         )
-        gc.enable()
         self._core = core = self._llm.llm_engine.engine_core.engine_core
         self._scheduler, self._blocks, self._time = core.scheduler, blocks, VirtualTime()
         assert core.scheduler.block_size == BLOCK_TOKENS
@@ -224,14 +233,3 @@ class Engine:
         for name, count in self._worker.transfers.take_counts().items():
             counts[f"connector_{name}"] = count
         return counts
-
-
-def serve(pipe: Any, log: Path, *arguments: Any) -> None:
-    """Starts an engine, and calls its methods for the other end of the pipe."""
-    with log.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    engine = Engine(*arguments)
-    while True:
-        method, given = pipe.recv()
-        pipe.send(getattr(engine, method)(*given))

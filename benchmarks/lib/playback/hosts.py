@@ -51,6 +51,7 @@ CACHE = PATIENT | dict.fromkeys(("transfer_timeout_s", "job_age_max_s"), TIMEOUT
 THREADS = {"threads": 1}
 """With one thread in each pool, its jobs end in the order in which they came."""
 LOG_TAIL_CHARACTERS = 4000
+ENGINE_MODULE = "lib.playback.engine"
 
 
 class EngineFailed(Exception):
@@ -58,38 +59,55 @@ class EngineFailed(Exception):
 
 
 @cache
-def _forks() -> Any:
-    os.environ.update(VARIABLES | variables_with(CURRENT))
+def _forks(module: str) -> Any:
+    os.environ.update(VARIABLES | variables_with(CURRENT) | {"PYTHONPATH": _python_path()})
     os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["lib.playback.engine"])
+    context.set_forkserver_preload([module])
     return context
 
 
-def _call(module: str, function: str, *arguments: Any) -> None:
-    """Runs in a fork, so that the benchmark's own process need not import vLLM."""
-    getattr(import_module(f"lib.playback.{module}"), function)(*arguments)
+def _python_path() -> str:
+    paths = variables_with(CURRENT)["PYTHONPATH"], os.environ.get("PYTHONPATH")
+    return os.pathsep.join(filter(None, paths))
 
 
-def write_model(folder: Path, kind: str) -> None:
-    process = _forks().Process(target=_call, args=("models", "write_model", folder, kind))
+def _write_model(*arguments: Any) -> None:
+    """Runs in a fork, so that the benchmark's own process need not import transformers."""
+    import_module("lib.playback.models").write_model(*arguments)
+
+
+def write_model(folder: Path, kind: str, heads: int = 1, module: str = ENGINE_MODULE) -> None:
+    """``module`` is that of the engines which will be started, since they share a fork server."""
+    process = _forks(module).Process(target=_write_model, args=(folder, kind, heads))
     process.start()
     process.join()
     if process.exitcode:
         raise EngineFailed("the tiny model could not be written")
 
 
-class EngineProcess:
-    """``arguments`` are those of ``engine.Engine``."""
+def _serve(module: str, pipe: Any, log: Path, *arguments: Any) -> None:
+    """Starts an engine, and calls its methods for the other end of the pipe."""
+    with log.open("ab") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    engine = import_module(module).Engine(*arguments)
+    while True:
+        method, given = pipe.recv()
+        pipe.send(getattr(engine, method)(*given))
 
-    def __init__(self, log: Path, *arguments: Any) -> None:
-        self._log, self._arguments = log, arguments
+
+class EngineProcess:
+    """``arguments`` are those of the class ``Engine`` in ``module``."""
+
+    def __init__(self, log: Path, *arguments: Any, module: str = ENGINE_MODULE) -> None:
+        self._log, self._arguments, self._module = log, arguments, module
         self._start()
 
     def _start(self) -> None:
         self._pipe, theirs = multiprocessing.Pipe()
-        arguments = "engine", "serve", theirs, self._log, *self._arguments
-        self._process = _forks().Process(target=_call, args=arguments)
+        arguments = self._module, theirs, self._log, *self._arguments
+        self._process = _forks(self._module).Process(target=_serve, args=arguments)
         self._process.start()
         theirs.close()
 

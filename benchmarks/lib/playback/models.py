@@ -1,6 +1,6 @@
 """Tiny models whose only purpose is to give vLLM's cache a layout. Needs transformers.
 
-Each layer forms a KV cache group of its own, whose blocks have ``BLOCK_BYTES``.
+Each layer forms a KV cache group of its own, whose blocks have ``BLOCK_BYTES`` per KV head.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ SIZES = {
     "hidden_size": WIDTH,
     "intermediate_size": WIDTH,
     "head_dim": WIDTH,
-    "num_attention_heads": 1,
-    "num_key_value_heads": 1,
     "max_position_embeddings": 1 << 17,
 }
 WINDOW = {
@@ -45,7 +43,8 @@ ARCHITECTURES = {
 }
 
 
-def write_model(folder: Path, kind: str) -> None:
+def write_model(folder: Path, kind: str, heads: int) -> None:
     architecture, fields = ARCHITECTURES[kind]
     model = getattr(transformers, f"{architecture}ForCausalLM")
-    model(model.config_class(**SIZES | fields)).save_pretrained(folder)
+    sizes = SIZES | {"num_attention_heads": heads, "num_key_value_heads": heads}
+    model(model.config_class(**sizes | fields)).save_pretrained(folder)

@@ -20,7 +20,7 @@ from vllm.v1.worker.cpu_worker import CPUWorker
 
 from lib.playback.connectors import LazyOffloadTransfers, P2PKVTransfers
 from lib.playback.decoding import Decoding
-from lib.playback.scale import ANSWER_TOKENS, BLOCK_BYTES, BLOCK_TOKENS, TOKEN_S, Conditions
+from lib.playback.scale import ANSWER_TOKENS, BLOCK_TOKENS, TOKEN_S, Conditions
 from lib.playback.timing import Link, VirtualTime
 from lib.traces import TRACE_BLOCK_TOKENS
 
@@ -38,22 +38,27 @@ TOKEN = 2
 
 
 class Memory:
-    """The engine's blocks. Each one repeats a word that is derived from its hash and group."""
+    """The engine's blocks. Each word is derived from its offset, and the block's hash and group."""
 
     def __init__(self, cache: Any) -> None:
         """``cache`` is the tensor of any attention layer, since all groups share their memory."""
         in_order = torch.as_strided(cache, (cache.numel(),), (1,))
-        self._rows = in_order.numpy().view(np.uint64).reshape(len(cache), BLOCK_BYTES // 8)
+        self._rows = in_order.numpy().view(np.uint64).reshape(len(cache), -1)
         self._is_known = np.zeros(len(cache), bool)
         """True for the blocks that were computed or verified since their allocation."""
+        self._offsets = np.arange(self._rows.shape[1], dtype=np.uint64) << np.uint64(8)
 
     def spoil(self, blocks: Sequence[int]) -> None:
         """Changes newly allocated blocks, so that a save from them stores a wrong one."""
         self._rows[blocks, 0] = 0
+        self.check_again(blocks)
+
+    def check_again(self, blocks: Sequence[int]) -> None:
+        """Makes the next use of these blocks compare them."""
         self._is_known[blocks] = False
 
     def compute(self, blocks: Sequence[int], hashes: Sequence[bytes], group: int) -> None:
-        self._rows[blocks] = _words(hashes, group)
+        self._rows[blocks] = _words(hashes, group) ^ self._offsets
         self._is_known[blocks] = True
 
     def count_wrong(self, blocks: Sequence[int], hashes: Sequence[bytes], group: int) -> int:
@@ -63,7 +68,8 @@ class Memory:
         if not len(places):
             return 0
         self._is_known[table] = True
-        return int((self._rows[table[places]] != _words(hashes, group)[places]).any(axis=1).sum())
+        right = _words(hashes, group)[places] ^ self._offsets
+        return int((self._rows[table[places]] != right).any(axis=1).sum())
 
 
 def _words(hashes: Sequence[bytes], group: int) -> Any:
@@ -85,11 +91,10 @@ class PlaybackWorker(CPUWorker):
         layers = self.vllm_config.compilation_config.static_forward_context.values()
         self._memory = Memory(next(x.kv_cache for x in layers if torch.is_tensor(x.kv_cache)))
         self._saves, self._loads = (Link(time, conditions.link_gb_per_s) for _ in range(2))
-        is_ours = type(self.connector).__name__ == "P2PKVConnector"
-        kind = P2PKVTransfers if is_ours else LazyOffloadTransfers
+        kind = self._kind_of_transfers()
         self.transfers = kind(scheduler.connector, self.connector, self._saves, self._loads)
         self._short_outputs = conditions.short_outputs
-        if is_ours and not conditions.short_outputs:
+        if kind is P2PKVTransfers and not conditions.short_outputs:
             # The connector times a prefill up to the first token, which comes a whole block late.
             pace = scheduler.connector._cache.pace
             computed, block_s = pace.computed, TRACE_BLOCK_TOKENS / PREFILL_TOKENS_PER_S
@@ -103,15 +108,24 @@ class PlaybackWorker(CPUWorker):
         """The prompt blocks that were computed for each request, also again after a preemption."""
         self.answered: list[str] = []
         """The requests that have reached their answer's last token."""
+        self._allocated: list[int] = []
         pool = scheduler.kv_cache_manager.block_pool
         allocate = pool.get_new_blocks
 
-        def allocate_and_spoil(*arguments: Any, **keywords: Any) -> Any:
+        def allocate_and_note(*arguments: Any, **keywords: Any) -> Any:
             blocks = allocate(*arguments, **keywords)
-            self._memory.spoil([block.block_id for block in blocks])
+            self._allocated += [block.block_id for block in blocks]
             return blocks
 
-        pool.get_new_blocks = allocate_and_spoil
+        pool.get_new_blocks = allocate_and_note
+
+    def _kind_of_transfers(self) -> Any:
+        is_ours = type(self.connector).__name__ == "P2PKVConnector"
+        return P2PKVTransfers if is_ours else LazyOffloadTransfers
+
+    def _hashes_of(self, request: Any) -> Sequence[bytes]:
+        """Returns the hashes from which the bytes of a request's blocks are derived."""
+        return request.block_hashes
 
     def execute_model(self, step: Any) -> ModelRunnerOutput:
         connector, metadata = self.connector, step.kv_connector_metadata
@@ -120,6 +134,9 @@ class PlaybackWorker(CPUWorker):
         for name in step.preempted_req_ids or ():
             self.decoding.preempt(name, self._time.now_s)
         connector.handle_preemptions(metadata)
+        # Until that call, vLLM's offloading may still read the blocks that this step reuses.
+        self._memory.spoil(self._allocated)
+        self._allocated = []
         connector.bind_connector_metadata(metadata)
         connector.start_load_kv(None)
         self._loads.start(loaded)
@@ -180,7 +197,7 @@ class PlaybackWorker(CPUWorker):
 
         Returns how many of the latter belong to the prompt.
         """
-        end, hashes = request.num_computed_tokens, request.block_hashes  # It counts this step.
+        end, hashes = request.num_computed_tokens, self._hashes_of(request)  # It counts this step.
         start, stop = (end - new_tokens) // BLOCK_TOKENS, end // BLOCK_TOKENS
         manager = self._scheduler.kv_cache_manager
         for group, table in enumerate(manager.get_block_ids(request.request_id)):
@@ -202,7 +219,7 @@ class PlaybackWorker(CPUWorker):
             for name, (offset, block) in wanted.items():
                 request = self._scheduler.requests[name]
                 end = request.num_computed_tokens - step.num_scheduled_tokens[name] + offset
-                last = request.block_hashes[end // BLOCK_TOKENS - 1]
+                last = self._hashes_of(request)[end // BLOCK_TOKENS - 1]
                 self._memory.compute([block], [last], group)
 
     def _next_tokens(self, request: Any) -> list[int]:
