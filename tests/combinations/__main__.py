@@ -1,0 +1,76 @@
+"""Plays seeds, and reports their failures and the pairs of choices that they have covered."""
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+
+from combinations.scenario import Scenario
+from combinations.settings import draw, valid_pairs
+
+LISTED_MAX = 40
+
+
+def seeds(text):
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)
+
+
+def report(scenario, command):
+    counts, seed = scenario.counts, scenario.settings.seed
+    print(
+        f"seed {seed} {'FAILED' if scenario.failures else 'passed'} in {scenario.seconds:.0f} s: "
+        f"{counts['requests']} requests, "
+        f"{counts['exclusive_caching_requests:exclusive']} with exclusive caching, "
+        f"{counts['hit_tokens'] / max(1, counts['prompt_tokens']):.0%} hits, "
+        f"{counts['failed_loads']} failed loads, {counts['checked_hits']} hits checked, "
+        f"{counts['misses_without_entries']} of which lacked directory entries"
+    )
+    if scenario.failures:
+        lines = [*scenario.failures, f"settings: {' '.join(scenario.settings.choices)}"]
+        for line in *lines, f"logs: {scenario.folder}", f"rerun: {command} {seed}":
+            print(f"    {line}")
+    sys.stdout.flush()
+
+
+def report_pairs(scenarios, file):
+    covering = {
+        " + ".join(sorted(pair)): sorted(s.settings.seed for s in scenarios if pair in s.pairs)
+        for pair in valid_pairs()
+    }
+    missing = sorted(pair for pair in covering if not covering[pair])
+    print(f"{len(covering) - len(missing)} of {len(covering)} valid pairs of choices were covered")
+    for pair in missing if len(missing) <= LISTED_MAX else ():
+        print(f"    not covered: {pair}")
+    if file:
+        file.write_text(json.dumps(covering, sort_keys=True))
+
+
+def main():
+    command = os.environ.pop("COMBINATIONS_COMMAND", "python -m combinations")
+    parser = argparse.ArgumentParser(command, description=__doc__)
+    parser.add_argument("seeds", nargs="+", type=seeds, help="numbers, or ranges such as 1-150")
+    parser.add_argument("--jobs", type=int, default=2, help="how many seeds run at a time")
+    parser.add_argument("--pairs", type=Path, help="writes the seeds of each pair to this file")
+    args, folder = parser.parse_args(), Path(tempfile.mkdtemp(prefix="p2pkv-combinations-"))
+    scenarios = [Scenario(draw(n), folder / str(n)) for n in sorted(set().union(*args.seeds))]
+    pool = ThreadPoolExecutor(args.jobs)
+    try:
+        for played in as_completed([pool.submit(scenario.play) for scenario in scenarios]):
+            report(scenario := played.result(), command)
+            if not scenario.failures:
+                shutil.rmtree(scenario.folder)
+    finally:
+        pool.shutdown(cancel_futures=True)
+    report_pairs(scenarios, args.pairs)
+    if failed := [str(scenario.settings.seed) for scenario in scenarios if scenario.failures]:
+        sys.exit(f"{len(failed)} of {len(scenarios)} seeds failed: {command} {' '.join(failed)}")
+    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()

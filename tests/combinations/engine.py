@@ -1,0 +1,228 @@
+"""An engine's process, which checks every step of vLLM's core. Needs vLLM."""
+
+import faulthandler
+import math
+import time
+import weakref
+from collections import Counter
+from gc import collect as collect_garbage  # ``vllm_stand_ins`` disables ``gc.collect``.
+
+import msgspec
+import vllm
+from lib.playback.engine import start_llm
+from lib.playback.scale import BLOCK_TOKENS, Conditions
+from lib.playback.timing import VirtualTime
+from lib.playback.worker import TOKEN
+from vllm.renderers.base import BaseRenderer
+from vllm.v1.core.kv_cache_manager import KVCacheManager
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.request import Request
+from vllm_async import require_async_scheduling
+
+from combinations.deployment import PATIENCE_S, Progress
+from combinations.settings import CACHE_BLOCKS
+from combinations.traffic import CACHE_TOKENS, Response, hashes_of
+from combinations.worker import STOP_TOKEN, plan_of
+
+HANG_STEPS, HANG_S = 300, 3.0
+"""An engine hangs if it has computed nothing for this many steps and seconds, although it has
+requests and no job is in flight. That outlasts ``handover_timeout_s``, the longest timer."""
+
+EngineCore.preprocess_add_request = lambda core, request: (request, 0)
+BaseRenderer.warmup = lambda *arguments, **keywords: None  # It would log a traceback.
+vllm.entrypoints.llm.log_non_default_args = lambda *arguments: None  # It imports the API server.
+for _name in "NemotronHForCausalLM", "TransformersForCausalLM":  # Each fork would import these.
+    vllm.ModelRegistry._try_load_model_cls(_name)
+
+
+class AdmissionDelays:
+    """Notices when p2pkv refuses an allocation before vLLM has tried it."""
+
+    def __init__(self):
+        self.count, allocate = 0, KVCacheManager.allocate_slots
+
+        def inner(*arguments, **keywords):
+            self.count -= 1
+            return allocate(*arguments, **keywords)
+
+        KVCacheManager.allocate_slots = inner
+
+    def watch(self, manager):
+        """Call this after the connector has wrapped the manager's method."""
+        allocate = manager.allocate_slots
+
+        def outer(*arguments, **keywords):
+            self.count += 1
+            return allocate(*arguments, **keywords)
+
+        manager.allocate_slots = outer
+
+
+class Engine:
+    """A tenant's blocks have other bytes than another's for the same tokens."""
+
+    def __init__(self, model, transfer, settings, tenant):
+        chance, self._salt = settings.random("engine"), tenant.encode()
+        if is_async := settings.scheduling == "async":
+            require_async_scheduling()
+        self._delays = AdmissionDelays()
+        self._llm = start_llm(
+            model,
+            CACHE_BLOCKS,
+            settings.shards,
+            worker_cls="combinations.worker.Worker",
+            kv_transfer_config=transfer,
+            async_scheduling=is_async,
+            scheduling_policy=settings.policy,
+            enable_prefix_caching=True,
+            max_model_len=CACHE_TOKENS // 3,
+            max_num_seqs=chance.choice([256, 256, 256, 6]),
+            max_num_batched_tokens=chance.choice([1024, 2048, 2048]),
+        )
+        self._core = core = self._llm.llm_engine.engine_core.engine_core
+        self._scheduler, self._worker = core.scheduler, core.model_executor.driver_worker.worker
+        link = Conditions(link_gb_per_s=chance.choice([30, 100, 400]), short_outputs=True)
+        self._worker.attach(core.scheduler, VirtualTime(), link)
+        self._worker.until_s = math.inf
+        self._transfers, self._counts = self._worker.transfers, self._worker.counts
+        self._ours = self._transfers.scheduler._scheduler
+        self._pool = core.scheduler.kv_cache_manager.block_pool
+        self._delays.watch(core.scheduler.kv_cache_manager)
+        schedule = core.scheduler.schedule
+        core.scheduler.schedule = lambda *arguments: self._checked(schedule(*arguments))
+        self._open, self._alive, self._sent_saves = {}, weakref.WeakSet(), set()
+        self._active_at = 0, time.monotonic()
+        assert core.scheduler.block_size == BLOCK_TOKENS
+        assert (core.batch_queue is not None) == is_async
+        assert self._ours._keys.shards(self._ours._layers.groups[0]) == settings.shards
+
+    def run(self, arrivals, aborts, steps):
+        faulthandler.dump_traceback_later(PATIENCE_S, exit=True)  # A step may never return.
+        for turn in arrivals:
+            self._add(turn)
+        for name in aborts:
+            self._core.abort_requests([self._open.pop(name).request_id])
+        responses = []
+        while steps and self._has_work:
+            steps -= 1
+            for outputs in (self._core.step_fn()[0] or {}).values():
+                responses += [self._response(each) for each in outputs.outputs if each.finished]
+        faulthandler.cancel_dump_traceback_later()
+        return Progress(
+            responses,
+            open=list(self._open),
+            loading=list(self._transfers.loads),
+            is_saving=bool(self._transfers.saves),
+            is_busy=self._has_work or not self._transfers.are_idle(),
+            is_exclusive=self._ours.ageing.policy.is_exclusive,
+        )
+
+    @property
+    def _has_work(self):
+        return bool(self._scheduler.has_requests() or self._core.batch_queue)
+
+    def _add(self, turn):
+        text = turn.prompt + turn.answer
+        hashes = hashes_of(text)
+        # Some requests end at their limit, which an asynchronous scheduler foresees.
+        spare_tokens = 0 if len(turn.answer) == 1 or len(text) % 2 else 500
+        request = self._open[turn.name] = Request(
+            request_id=turn.name,
+            prompt_token_ids=[TOKEN] * len(turn.prompt),
+            sampling_params=vllm.SamplingParams(
+                max_tokens=len(turn.answer) + spare_tokens,
+                stop_token_ids=[STOP_TOKEN],
+                detokenize=False,
+                extra_args=turn.params and {"kv_transfer_params": turn.params},
+            ),
+            pooling_params=None,
+            priority=turn.priority,
+            block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // BLOCK_TOKENS],
+        )
+        request.contents, request.end = hashes_of(text, self._salt), len(text)
+        request.hit_tokens = None
+        self._alive.add(request)
+        self._core.add_request(*self._core.preprocess_add_request(request))
+
+    def _response(self, output):
+        request = self._open.pop(output.request_id)
+        assert request.num_tokens == request.end, f"a request has ended as {request.status.name}"
+        self._counts.update(
+            requests=1, prompt_tokens=request.num_prompt_tokens, hit_tokens=request.hit_tokens
+        )
+        return Response(request.request_id, request.hit_tokens, output.kv_transfer_params)
+
+    def _checked(self, step):
+        counts, now = self._counts, time.monotonic()
+        counts.update(steps=1, preemptions=len(step.preempted_req_ids or ()))
+        self._sent_saves.update(save.job for save in plan_of(step.kv_connector_metadata).saves)
+        self._sent_saves.intersection_update(self._ours._held_blocks.jobs)
+        is_delayed, self._delays.count = self._delays.count > 0, 0
+        # A write-back may be queued behind its request's last save.
+        writes_back = self._ours._saving.write_back_blocks and self._sent_saves
+        counts["delays"] += is_delayed
+        counts["endless_delays"] += is_delayed and not (writes_back or self._scheduler.running)
+        if step.total_num_scheduled_tokens or not self._transfers.are_idle():
+            self._active_at = counts["steps"], now
+        elif counts["steps"] > self._active_at[0] + HANG_STEPS:
+            cause = "p2pkv delays an admission" if is_delayed else "vLLM admits nothing"
+            assert now < self._active_at[1] + HANG_S, f"hang: {cause}; {self.describe()}"
+            time.sleep(0.01)
+        return step
+
+    def describe(self):
+        states = Counter(request.status.name for request in self._open.values())
+        return f"{self._pool.get_num_free_blocks()} blocks are free; requests: {dict(states)}"
+
+    # -- events
+
+    def hold_loads(self):
+        self._transfers.holds_loads = True
+
+    def release_transfers(self):
+        self._transfers.release_all()
+
+    def reset(self, clears_store):
+        self._transfers.release_all()  # The connector waits only for what its threads have.
+        self._counts["preemptions"] -= len(self._scheduler.running)
+        return self._core.reset_prefix_cache(True, clears_store)
+
+    # -- the final checks
+
+    def wait_patiently(self):
+        """From now on, a busy machine causes no timeout."""
+        for cache in self._transfers.caches:
+            for name in "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s":
+                msgspec.structs.force_setattr(cache.config, name, PATIENCE_S)
+
+    def has_open_breakers(self):
+        return any(cache.calls.health.failing for cache in self._transfers.caches)
+
+    def uses_shared_memory(self):
+        return bool(self._transfers.worker._cache.client.router.published)
+
+    def clear_own_caches(self):
+        for member in getattr(self._scheduler.connector, "sub_connectors", ()):
+            if member is not self._transfers.scheduler:
+                member.reset_cache()
+        assert self._core.reset_prefix_cache()
+
+    def leaks(self):
+        """Returns what an idle engine still holds."""
+        ours, transfers = self._ours, self._transfers
+        collect_garbage()
+        held = {
+            "GPU blocks": CACHE_BLOCKS - self._pool.get_num_free_blocks(),
+            "references to blocks": sum(abs(b.ref_cnt) for b in self._pool.blocks if not b.is_null),
+            "reserved blocks": self._scheduler._inflight_prefill_reserved_blocks(),
+            "requests": len(self._alive),
+            "loads": len(transfers.loader._queued) + len(transfers.loader._finished),
+            "saves": len(transfers.saver._in_flight) + len(ours._held_blocks.jobs),
+            "write-backs": len(ours.ageing.write_backs._in_flight) + len(ours.ageing._ended),
+            "lookups": len(ours._lookups._running),
+        }
+        return {name: count for name, count in held.items() if count}
+
+    def counts(self):
+        self._counts.update(self._transfers.take_counts())
+        return self._counts

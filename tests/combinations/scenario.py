@@ -1,0 +1,88 @@
+"""Plays one seed, and checks it."""
+
+import time
+import traceback
+from collections import Counter
+from contextlib import ExitStack, closing
+
+from lib.playback.hosts import EngineFailed
+
+from combinations.deployment import PATIENCE_S, Deployment
+from combinations.events import Events
+from combinations.hits import needless_misses
+from combinations.settings import CACHE_EVENTS, EXCLUSIVE, NODE_EVENTS, pairs_of
+from combinations.traffic import Traffic
+from p2pkv.testing.waiting import wait_for
+
+
+class Scenario:
+    def __init__(self, settings, folder):
+        self.settings, self.folder = settings, folder
+        self.failures, self.counts, self.seconds = [], Counter(), 0.0
+        self.pairs = set()
+        """The pairs of choices that have really occurred together."""
+
+    def play(self):
+        began = time.monotonic()
+        self.folder.mkdir()
+        try:
+            with ExitStack() as stack:
+                self._play(stack, Deployment(stack, self.settings, self.folder))
+        except EngineFailed as error:
+            self.failures.append(str(error).strip().splitlines()[-1])
+        except Exception:
+            self.failures.append(traceback.format_exc(limit=-2))
+        for log in self.folder.glob("*.log"):
+            if not self.failures and "Traceback" in log.read_text(errors="replace"):
+                self.failures.append(f"{log.name} has a traceback")
+        self.seconds = time.monotonic() - began
+        return self
+
+    def _play(self, stack, deployment):
+        traffic = Traffic(self.settings)
+        lanes = [Events(deployment, traffic, names) for names in (NODE_EVENTS, CACHE_EVENTS)]
+        _serve(deployment, traffic, [stack.enter_context(closing(lane.run())) for lane in lanes])
+        self.counts = sum(deployment.call_all("counts"), Counter())
+        deployment.cluster.wait_settled()
+        deployment.cluster.wait_copied()
+        wait_for(lambda: not deployment.metric("fenced"), "no node is fenced")
+        deployment.call_all("wait_patiently")
+        for engine in range(len(deployment.engines)):
+            deployment.finish(engine)
+        self.failures += [f"leaked: {leaks}" for leaks in deployment.call_all("leaks") if leaks]
+        wait_for(lambda: not any(deployment.call_all("has_open_breakers")), "the breakers close")
+        prompts = [conversation.turn.prompt for conversation in traffic.idle]
+        self.failures += needless_misses(deployment, prompts, self.counts)
+        counts = sum(deployment.call_all("counts"), Counter())
+        if counts["wrong"]:
+            self.failures.append(f"{counts['wrong']} blocks were wrong")
+        if steps := counts["endless_delays"]:
+            self.failures.append(f"in {steps} steps, nothing would have ended an admission's delay")
+        self._note_pairs(deployment, traffic, [event for lane in lanes for event in lane.occurred])
+
+    def _note_pairs(self, deployment, traffic, events):
+        was_on = {
+            "preemptions": self.counts["preemptions"],
+            "disk=exhausted": deployment.metric("disk_written_bytes_total") < deployment.node_bytes,
+            "path=shm": any(deployment.call_all("uses_shared_memory")),
+        }
+        drawn = [*self.settings.features, *traffic.occurred, "preemptions"]
+        lasting = [choice for choice in drawn if was_on.get(choice, True)]
+        self.pairs = pairs_of(lasting + [event[0] for event in events])
+        self.pairs.update(*map(pairs_of, events))
+        if self.counts["exclusive_caching_requests:exclusive"]:
+            self.pairs |= pairs_of([*lasting, EXCLUSIVE])
+
+
+def _serve(deployment, traffic, lanes):
+    """Sends requests until the events are over, and waits for all responses."""
+    deadline = time.monotonic() + PATIENCE_S
+    while lanes or traffic.open:
+        for engine, progress in enumerate(deployment.progress):
+            aborts = traffic.aborts(progress.open) if progress.responses or progress.loading else []
+            arrivals = traffic.arrivals(engine, is_ending=not lanes)
+            for response in deployment.run(engine, arrivals, aborts):
+                traffic.answered(engine, response)
+                deadline = time.monotonic() + PATIENCE_S
+        assert time.monotonic() < deadline, f"hang: {deployment.call_all('describe')}"
+        lanes = [lane for lane in lanes if next(lane, "ended") != "ended"]

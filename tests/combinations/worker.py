@@ -1,0 +1,124 @@
+"""The playback's worker, with the connector's own threads and the real clock. Needs vLLM."""
+
+import time
+from collections import Counter
+from functools import partial
+
+from lib.playback.connectors import P2PKVTransfers
+from lib.playback.scale import BLOCK_TOKENS
+from lib.playback.timing import pools_in
+from lib.playback.worker import TOKEN, PlaybackWorker
+from vllm_neighbours import WorkerThatOffloads
+
+from p2pkv.adapters.cache.job_pool import Job
+from p2pkv.adapters.vllm.connector import PlanMetadata, _our_connectors
+
+STOP_TOKEN = TOKEN + 1
+STEP_S = 0.01
+"""A step waits this long for the connector's threads, as it would for its GPU."""
+
+
+def plan_of(metadata):
+    members = getattr(metadata, "metadata", [metadata])
+    return next(each.step for each in members if isinstance(each, PlanMetadata))
+
+
+class DelayedTransfers:
+    """Gives a transfer to its thread only at the end of its time on a virtual link.
+
+    It is thus in flight for several steps, during which an event can make it fail.
+    """
+
+    def __init__(self, scheduler, worker, saves, loads):
+        self.scheduler, self.worker = (next(_our_connectors(each)) for each in (scheduler, worker))
+        self.caches = self.scheduler._cache, self.worker._cache
+        self._pools = [pool for cache in self.caches for pool in pools_in(cache)]
+        self.loader, self.saver = self.worker._worker._loader, self.worker._worker._saver
+        self.loads, self.saves = {}, {}
+        """Maps each transfer on a link to the function that starts it."""
+        self.holds_loads = False
+        start, submit = self.loader.start, self.saver._submit
+
+        def delay(link, waiting, name, begin):
+            waiting[name] = begin
+            link.submit(Job(partial(self._release, waiting, name), None))
+
+        def delay_loads(keys, plan, marker):
+            for load in plan.loads:
+                begin = partial(start, keys, plan._replace(loads=[load]), marker)
+                delay(loads, self.loads, load.request, begin)
+
+        def count_failures():
+            finished = take_finished()
+            self._counts["failed_loads"] += sum(map(bool, finished.values()))
+            return finished
+
+        self._counts, take_finished = Counter(), self.loader.take_finished
+        self.loader.start, self.loader.take_finished = delay_loads, count_failures
+        self.saver._submit = lambda save: delay(saves, self.saves, save, partial(submit, save))
+        # vLLM would take the counters in every step, and discard them.
+        self._stats = self.scheduler.get_kv_connector_stats, self.worker.get_kv_connector_stats
+        self.scheduler.get_kv_connector_stats = lambda: None
+
+    def _release(self, waiting, name):
+        if name in waiting and not (self.holds_loads and waiting is self.loads):
+            waiting.pop(name)()
+
+    def release_all(self):
+        self.holds_loads = False
+        for waiting in self.loads, self.saves:
+            for name in list(waiting):
+                self._release(waiting, name)
+
+    @staticmethod
+    def planned_blocks(metadata):
+        return P2PKVTransfers.planned_blocks(PlanMetadata(plan_of(metadata)))
+
+    def settle(self):
+        """Does nothing, since the jobs overlap the steps."""
+
+    def are_idle(self, timeout_s=0.0):
+        """Waits for the threads, and returns True if no job is left."""
+        end = time.monotonic() + timeout_s
+        is_idle = all(pool.idle(max(0.0, end - time.monotonic())) for pool in self._pools)
+        return is_idle and not (self.loads or self.saves)
+
+    def take_counts(self):
+        reports = filter(None, (take() for take in self._stats))
+        own, self._counts = self._counts, Counter()
+        return sum((Counter(report.data) for report in reports), own)
+
+
+class Worker(PlaybackWorker, WorkerThatOffloads):
+    """``Engine`` gives each request the attributes ``contents``, ``end`` and ``hit_tokens``."""
+
+    def _kind_of_transfers(self):
+        return DelayedTransfers
+
+    def _hashes_of(self, request):
+        return request.contents
+
+    def execute_model(self, step):
+        self._output = super().execute_model(step)
+        self.transfers.are_idle(STEP_S)
+        return None if step.total_num_scheduled_tokens else self._output
+
+    def sample_tokens(self, grammar_output):
+        return self._output
+
+    def _write(self, request, new_tokens):
+        end = request.num_computed_tokens
+        if request.hit_tokens is None:
+            request.hit_tokens = end - new_tokens
+        # A late load could overwrite any block, so all are compared again before the last token.
+        if end + 1 == request.end:
+            for table in self._scheduler.kv_cache_manager.get_block_ids(request.request_id):
+                self._memory.check_again(table)
+        elif new_tokens == 1 and end % BLOCK_TOKENS > 1:
+            return 0  # The step neither begins nor fills a block.
+        return super()._write(request, new_tokens)
+
+    def _next_tokens(self, request):
+        if request.num_computed_tokens < request.num_tokens:
+            return []
+        return [STOP_TOKEN if request.num_computed_tokens + 1 >= request.end else TOKEN]
