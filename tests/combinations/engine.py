@@ -162,7 +162,7 @@ class Engine:
         writes_back = self._ours._saving.write_back_blocks and self._sent_saves
         counts["delays"] += is_delayed
         counts["endless_delays"] += is_delayed and not (writes_back or self._scheduler.running)
-        if step.total_num_scheduled_tokens or not self._transfers.are_idle():
+        if step.total_num_scheduled_tokens or self._transfers.are_awaited:
             self._active_at = counts["steps"], now
         elif counts["steps"] > self._active_at[0] + HANG_STEPS:
             cause = "p2pkv delays an admission" if is_delayed else "vLLM admits nothing"

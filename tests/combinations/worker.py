@@ -83,6 +83,12 @@ class DelayedTransfers:
         is_idle = all(pool.idle(max(0.0, end - time.monotonic())) for pool in self._pools)
         return is_idle and not (self.loads or self.saves)
 
+    @property
+    def are_awaited(self):
+        """Returns True if a job is left. Renewed lookups do not count, since they never end."""
+        pools = set(self._pools) - {self.scheduler._cache._prefetches}
+        return bool(self.loads or self.saves) or not all(pool.idle(0) for pool in pools)
+
     def take_counts(self):
         reports = filter(None, (take() for take in self._stats))
         own, self._counts = self._counts, Counter()
