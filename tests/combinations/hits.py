@@ -67,7 +67,12 @@ def needless_misses(deployment, prompts, counts):
         before = counts["checked_hits"]
         for engine in engines:
             yield from (f"new: {each}" for each in _misses(deployment, engine, [prompt], counts))
-        if counts["checked_hits"] == before and deployment.settings.ttl == "none":
+        settings, is_saved = (
+            deployment.settings,
+            why.get("saved_blocks", 0) >= len(hashes_of(prompt)),
+        )
+        may_be_gone = settings.ttl == "short" or (settings.burst and settings.memory == "tight")
+        if counts["checked_hits"] == before and not (is_saved and may_be_gone):
             yield f"engine {writer} has not saved a new prompt of {len(prompt)} tokens: {why}"
 
 
