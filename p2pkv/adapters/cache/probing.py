@@ -58,11 +58,15 @@ class Prober:
             if table := self._client.router.table:
                 self.health.keep_only(table.endpoints)
 
-    def failed(self, peer: Peer, state: NodeState, bucket: int, error: P2PKVError) -> None:
+    def failed(
+        self, peer: Peer, state: NodeState, bucket: int, error: P2PKVError, *, is_sure: bool = True
+    ) -> None:
         with self._changed:
-            if not self.health.failed(peer, state, bucket, _reason(error), clock.monotonic()):
+            now = clock.monotonic()
+            if self.health.failed(peer, state, bucket, _reason(error), now, is_sure=is_sure):
+                log.warning("%s %s: %s", _name(peer), EFFECTS[state], _reason(error))
+            elif peer not in self.health.suspects:
                 return
-            log.warning("%s %s: %s", _name(peer), EFFECTS[state], _reason(error))
             if self._thread is None and not self._closed:
                 self._thread = threading.Thread(target=self._run, name="p2pkv-probes", daemon=True)
                 self._thread.start()
@@ -118,7 +122,8 @@ class Prober:
         """
         access, timeout = ClientAccess(self._client), self._config.probe_timeout_s
         # A fenced node does not know that it has lost its buckets, so get the ring from others.
-        if fenced := [peer for peer in buckets if peer and peer not in self.health.unavailable]:
+        read_only = self.health.failing - self.health.unavailable
+        if fenced := [peer for peer in buckets if peer and peer in read_only]:
             with suppress(P2PKVError):
                 access.run(lambda context: context.refresh(dict.fromkeys(fenced, False)), timeout)
         table, exists = self._client.router.table, access.reading(self._reads).batch_exists
@@ -129,8 +134,11 @@ class Prober:
         )
 
     def _note(self, peer: Peer, outcome: Any) -> None:
+        was_healthy = peer not in self.health.failing
         if not isinstance(outcome, P2PKVError):
             self.health.probed(peer, NodeState.HEALTHY, "", clock.monotonic())
+            if was_healthy:
+                return
             table = self._client.router.table
             has_left = peer and table and peer not in table.endpoints
             name = f"the replacement for node {peer}" if has_left else _name(peer)
@@ -141,6 +149,9 @@ class Prober:
         elif not self._closed:
             state = NodeState.READ_ONLY if type(outcome) is Unconfirmed else NodeState.UNAVAILABLE
             self.health.probed(peer, state, _reason(outcome), clock.monotonic())
+            if was_healthy:
+                log.warning("%s %s: %s", _name(peer), EFFECTS[state], _reason(outcome))
+                return
             effect = "misses" if state is NodeState.UNAVAILABLE else "not saved"
             text = f"keys of {_name(peer)} are still {effect}: {_reason(outcome)}"
             self._reminders.report("probe", type(outcome).__name__, text)

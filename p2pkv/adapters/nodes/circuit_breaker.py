@@ -4,6 +4,9 @@ After repeated failures, a node is marked as read-only or unavailable, so that c
 it instead of waiting for a timeout. Saves skip a node in either state, and reads skip only an
 unavailable node. docs/design.md has the table of states. Only a background probe can close a
 breaker, so an engine's call is never used to test whether a node has recovered.
+
+A call may also time out because it waits for a healthy node's disk. Such failures only make the
+node a *suspect*, which stays in use unless it fails a probe too.
 """
 
 from __future__ import annotations
@@ -60,10 +63,23 @@ class CircuitBreakers:
         """These nodes are read-only or unavailable, and get no saves."""
         self.unavailable: frozenset[Peer] = frozenset()
         """The unavailable nodes, which are skipped by both reads and saves."""
+        self.suspects: set[Peer] = set()
         self.left_healthy_total = 0
 
-    def failed(self, peer: Peer, state: NodeState, bucket: int, reason: str, now: int) -> bool:
-        """Counts a failure towards ``state``. Returns True if this trips the node's breaker."""
+    def failed(
+        self,
+        peer: Peer,
+        state: NodeState,
+        bucket: int,
+        reason: str,
+        now: int,
+        *,
+        is_sure: bool = True,
+    ) -> bool:
+        """Counts a failure towards ``state``. Returns True if this trips the node's breaker.
+
+        Unless the node ``is_sure`` to be at fault, a healthy one becomes a suspect instead.
+        """
         record = self.records.setdefault(peer, HealthRecord())
         if record.state >= state:  # The call was already in flight, or the stall is known.
             return False
@@ -71,8 +87,9 @@ class CircuitBreakers:
         record.bucket, record.reason = bucket, reason
         if record.failures[state] < self._config.failures_max:
             return False
-        if record.state is NodeState.HEALTHY:
-            record.since, self.left_healthy_total = now, self.left_healthy_total + 1
+        if record.state is NodeState.HEALTHY and not is_sure:
+            self.suspects.add(peer)
+            return False
         self._enter(record, state, self._config.open_first_s, now)
         return True
 
@@ -81,7 +98,7 @@ class CircuitBreakers:
         for peer in self.records.keys() & peers:
             record = self.records[peer]
             del record.failures[state]
-            if record.state is NodeState.HEALTHY and not record.failures:
+            if record.state is NodeState.HEALTHY and not (record.failures or peer in self.suspects):
                 del self.records[peer]
 
     def keep_only(self, members: Container[Peer]) -> None:
@@ -89,7 +106,7 @@ class CircuitBreakers:
 
         An unhealthy node's record is dropped when a probe reaches its bucket's new primary.
         """
-        for peer in self.records.keys() - self.failing:
+        for peer in self.records.keys() - self.failing - self.suspects:
             if peer and peer not in members:
                 del self.records[peer]
 
@@ -99,18 +116,21 @@ class CircuitBreakers:
 
     def due(self, now: int) -> list[Peer]:
         """Returns the nodes that are to be probed now."""
-        return [peer for peer in self.failing if self.records[peer].probe_at <= now]
+        return [peer for peer in self.failing | self.suspects if self.records[peer].probe_at <= now]
 
     def probed(self, peer: Peer, state: NodeState, reason: str, now: int) -> None:
-        """Notes the state in which a probe has found an unhealthy node."""
+        """Notes the state in which a probe has found a node."""
+        self.suspects.discard(peer)
         record = self.records[peer]
         record.probes, record.reason = record.probes + 1, reason
         record.failures.clear()
         if state is NodeState.HEALTHY:
             del self.records[peer]
-        self._enter(record, state, 2 * record.pause_s, now)
+        self._enter(record, state, 2 * record.pause_s or self._config.open_first_s, now)
 
     def _enter(self, record: HealthRecord, state: NodeState, pause_s: float, now: int) -> None:
+        if record.state is NodeState.HEALTHY is not state:
+            record.since, self.left_healthy_total = now, self.left_healthy_total + 1
         record.state, record.pause_s = state, min(pause_s, self._config.open_last_s)
         record.probe_at = now + seconds(record.pause_s * self._random.uniform(0.5, 1))
         states = {peer: each.state for peer, each in self.records.items()}
