@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import SystemRandom
+from typing import cast
 
 from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
 from p2pkv.client import Client
@@ -70,6 +71,8 @@ class Reporter:
         first = self._of_first_rank
         if not self._block_tokens:
             return 0
+        if set(map(type, keys)) == {bytes}:  # The usual save needs no loop in Python.
+            return len(keys) - list(map(first, cast("Sequence[bytes]", keys))).count(None)
         return sum([type(key) is bytes and first(key) is not None for key in keys])
 
     def add(self, outcome: str, keys: int, blocks: int) -> None:

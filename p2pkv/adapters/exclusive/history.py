@@ -73,10 +73,12 @@ class History:
 
     def use(self, samples: Samples, stored_tokens: int, stored: CacheMode) -> None:
         """Records the use of a prompt, whose first ``stored_tokens`` are cached."""
-        stack = self._stack
+        stack, at = self._stack, 0
         for end, name in reversed(samples):  # The caches also evict a prompt from its end.
             if last := self._last_use.get(name):
-                del stack[bisect_left(stack, (last[0], name))]
+                # The blocks of a prefix are adjacent, so most need no search.
+                at = at if stack[at][0] == last[0] else bisect_left(stack, (last[0], name))
+                del stack[at]
             stack.append((tick := next(self._ticks), name))
             self._last_use[name] = tick, stored if end <= stored_tokens else CacheMode.UNCACHED
         for _, name in stack[: -self._size_max]:

@@ -32,7 +32,9 @@ such hits count for long enough to amortize the cost of the trial.
 from __future__ import annotations
 
 import enum
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse
@@ -95,7 +97,8 @@ class Hit(NamedTuple):
     own: int
     """The length of the prefix in the engine's own cache."""
     found: int
-    """The length of the prefix available from the engine's cache and the store together."""
+    """The length of the prefix available from the engine's cache and the nodes' memory. A hit on
+    disk does not count, so that memory holds what it would hold without a disk."""
     foreign: int = 0
     """The position of the last directory entry that the lookup read, if another engine wrote that
     entry, and 0 otherwise. It reveals a conversation that has moved to this engine.
@@ -163,7 +166,7 @@ class Policy:
         self._demand = self._balance = 0.0
         self._has_demand = self._has_gain = False
         self._farthest_hit = 0
-        """Inclusive caching has hit within this distance. With a disk, it exceeds ``capacity``."""
+        """Inclusive caching has hit within this distance. Other hosts may extend ``capacity``."""
         self._horizon_age = 0.0
         """The prompt tokens since the last miss that exclusive caching would have avoided. The
         misses of a trial make it negative."""
@@ -182,7 +185,8 @@ class Policy:
         self._trial_left -= tokens - (hit.own if hit else 0)
         was_exclusive = self.is_exclusive
         if hit is not None and self.store is StoreState.FULL:
-            self._weigh(list(self._history.reuses(samples)), hit, tokens)
+            beyond_own = samples[bisect_right(samples, hit.own, key=itemgetter(0)) :]
+            self._weigh(list(self._history.reuses(beyond_own)), hit, tokens)
         threshold = THRESHOLD * self._cache
         self._demand = min(max(0, self._demand), threshold)
         self._balance = min(max(-self._cache, self._balance), self._cache)
@@ -229,8 +233,6 @@ class Policy:
             return
         is_exclusive, gains = self.is_exclusive, []
         for end, distance, stored in reuses:
-            if end <= hit.own:
-                continue
             is_hit, was_exclusive = end <= hit.found, stored is CacheMode.EXCLUSIVE
             if is_hit and not (was_exclusive or is_exclusive):
                 self._horizon = max(self._horizon, distance + 1)

@@ -13,9 +13,12 @@ from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import compress
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.keys import BlockKeys, heads_of
+from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.touches import Toucher, spans_of
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.worker.batches import Batcher, GroupMemory, WorkerKeys
+from p2pkv.operations.routing import ASK, THERE
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 LONG_PARTS = 16
@@ -47,14 +50,20 @@ class SaveToucher:
         assert save.ageing is not None
         spans = [*_anchor(keys, save.ageing, save.ageing.before), *save.ageing.companions]
         others = sum(span.block_count for span in spans)
-        for run in save.runs:
-            shards = []
-            for at in self._batcher.saved_parts[run.group]:
-                shards += keys.held(run, self._groups[at])
+        own = [(run, self._saved_shards(keys, run)) for run in save.runs]
+        in_index = [(heads_of(shards, run.first, run.home), run.hashes) for run, shards in own]
+        states = b"".join(states_of(self._cache.client.router, in_index, marks=False))
+        if not (others or THERE in states or ASK in states):
+            return list(save.runs)  # Usually all were evicted, which needs no message.
+        for run, shards in own:
             spans += spans_of(shards, run.first, run.hashes, run.home, Touching.USED)
         found = iter(self._toucher.send([spans], save.ageing.engine, timeout)[others:])
         runs = (_some(run, [not next(found) for _ in run.blocks]) for run in save.runs)
         return [run for run in runs if run.blocks]
+
+    def _saved_shards(self, keys: WorkerKeys, run: Run) -> list[BlockKeys]:
+        parts = self._batcher.saved_parts[run.group]
+        return [shard for at in parts for shard in keys.held(run, self._groups[at])]
 
     def has_newer(self, keys: WorkerKeys, save: Transfer, timeout: float) -> bool:
         """Returns True if the store still has the earlier batches of a flush."""
