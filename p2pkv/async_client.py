@@ -328,8 +328,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options = put_options(
             self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        if self.offers_prompts:
-            options = replace(options, offered=True)
+        if self.offers_prompts or self._saves_blocks:
+            options = replace(options, offered=self.offers_prompts, recomputed=self._saves_blocks)
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
             steps = put_parts(self, keys, gpu, options, timeout)

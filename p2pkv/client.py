@@ -146,7 +146,7 @@ class BaseClient(PerProcess):
     _direct: FastPath
     _lanes: Lanes | None
     _dropped: finalize[..., Any]
-    _owned_by_node = _is_closed = False
+    _owned_by_node = _is_closed = _saves_blocks = False
     offers_prompts = False
     """An adapter sets this if its engine calls ``offer_prompt`` for the blocks that it stores with
     ``batch_put_from``."""
@@ -667,8 +667,8 @@ class Client(BaseClient, TensorCalls):
         options = put_options(
             self._config, if_absent, write_once, soft_pin, hard_pin, ttl, min_replicas, batch, cost
         )
-        if self.offers_prompts:
-            options = replace(options, offered=True)
+        if self.offers_prompts or self._saves_blocks:
+            options = replace(options, offered=self.offers_prompts, recomputed=self._saves_blocks)
         keys, values = key_list(keys), listed("values", values)
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, stream)):
             steps = put_parts(self, keys, gpu, options, timeout)
@@ -916,7 +916,8 @@ class Client(BaseClient, TensorCalls):
 
         ``away`` contains the unavailable nodes, which are skipped.
         """
-        return self._driver.run(touch(self._ops.context(timeout), prompts, engine, away, caches))
+        context, in_memory = self._ops.context(timeout), self._saves_blocks
+        return self._driver.run(touch(context, prompts, engine, away, caches, in_memory))
 
     def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
         """Return the keys that may have been removed since the last call with this cursor.

@@ -33,6 +33,18 @@ class ClientAccess:
     def __init__(self, client: Client) -> None:
         self._client = client
 
+    @property
+    def saves_blocks(self) -> bool:
+        """True if the client stores an engine's KV blocks, which belong in memory.
+
+        A block that is only on disk then counts as missing for touches and ``batch_put_from``.
+        """
+        return self._client._saves_blocks
+
+    @saves_blocks.setter
+    def saves_blocks(self, value: bool) -> None:
+        self._client._saves_blocks = value
+
     def reading(self, reads: CacheReads) -> Client:
         """Returns a client that reads by these rules, and shares all else with this one."""
         # These come first, because using them reopens a client that was forked or unpickled.
@@ -84,7 +96,9 @@ class ClientAccess:
         """Runs ``Operations.put_slice`` in the calling thread."""
         client, ops = self._client, self._client._ops
         options = put_options(ops.config, False, False, False, False, ttl, 0, False, cost)
-        options = replace(options, write_once=True, offered=client.offers_prompts)
+        options = replace(
+            options, write_once=True, offered=client.offers_prompts, recomputed=self.saves_blocks
+        )
         put = ops.put_slice(ops.stored_keys(keys), size, source, options, timeout)
         return client._driver.run(put)
 

@@ -480,7 +480,6 @@ class Node:
             self._store,
             self._sessions,
             config.limits,
-            config.disk_limit if self._store.tier else 0,
             lambda: self._cluster_view.view.replication_factor,
         )
 

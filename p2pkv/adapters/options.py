@@ -11,6 +11,7 @@ import msgspec
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.client import Client
+from p2pkv.client_access import ClientAccess
 from p2pkv.config import ClientConfig, Duration, build, config_sources, load
 from p2pkv.errors import ConfigError, P2PKVError
 
@@ -101,6 +102,7 @@ class ClusterOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             host=self.host,
             write_once=True,
         )
+        ClientAccess(cache.client).saves_blocks = True
         try:
             cache.connect(max(self.connect_timeout_s, CONNECT_MIN_S))
         except P2PKVError as e:

@@ -430,6 +430,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("disk_read_bytes_total", "Bytes that were read from the drives."),
         _M("disk_loaded_total", "Values that were loaded from disk into memory."),
         _M("disk_loaded_bytes_total", "Bytes that were loaded from disk into memory."),
+        _M("disk_recomputed_total", "Values on disk that an engine has saved to memory again."),
+        _M("disk_recomputed_bytes_total", "Bytes of those values."),
         _M("disk_joined_total",
            "Loads that needed no read, because another request was already loading the same "
            "value."),

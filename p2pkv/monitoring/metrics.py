@@ -363,6 +363,8 @@ class Metrics:
             "disk_read_bytes_total": disk.read_bytes,
             "disk_loaded_total": counts.loaded,
             "disk_loaded_bytes_total": counts.loaded_bytes,
+            "disk_recomputed_total": counts.recomputed,
+            "disk_recomputed_bytes_total": counts.recomputed_bytes,
             "disk_joined_total": tier.loads.joined,
             "disk_late_total": requests.late,
             "disk_evicted_total": disk.evicted,

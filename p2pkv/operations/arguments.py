@@ -341,6 +341,15 @@ def lookup_options(prefetch: bool, within: float | None, reads: CacheReads) -> E
     Raises InvalidArgument.
     """
     within_ms = 0 if within is None else milliseconds("within", within)
-    if prefetch:
-        return Exists([], True, True, within_ms, defers_loads=reads.left_on_disk is not None)
-    return Exists([], within_ms=within_ms) if within_ms else None
+    defers_loads = reads.left_on_disk is not None
+    if not (prefetch or within_ms or defers_loads):
+        return None
+    return Exists(
+        [],
+        touch=bool(prefetch),
+        prefetch=bool(prefetch),
+        within_ms=within_ms,
+        defers_loads=defers_loads,
+        hit_percent=reads.hit_percent,
+        spare_ms=reads.spare_ms,
+    )

@@ -22,9 +22,12 @@ class CacheReads(NamedTuple):
     bypassed: Collection[Member] = ()
     """Backups are queried in place of these nodes. This needs ``hits_only``."""
     left_on_disk: set[bytes] | None = None
-    """If set, ``batch_exists(prefetch=True)`` adds disk-only keys to this set instead of loading
+    """If set, ``batch_exists`` adds disk-only keys to this set, and does not prefetch
     them. A prefix hit ends at the first missing block, which may belong to another node, so only
     the caller knows which blocks are worth loading. Nodes of version 0.5 load them anyway."""
+    hit_percent: int = 0
+    """This field and the next are those of ``wire.Exists``."""
+    spare_ms: int = 0
 
 
 class Unconfirmed(Stalled):

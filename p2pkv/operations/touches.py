@@ -25,6 +25,7 @@ from p2pkv.types import Member
 
 TOUCHED_KEYS_MAX = 4096
 """A message has at most this many keys, so that it blocks a node's event loop only briefly."""
+_ON_DISK = b"\2"
 
 Prompts = Sequence[Sequence[TouchSpan]]
 """The blocks of each prompt, from its start on. The keys have no tenant's prefix.
@@ -57,12 +58,13 @@ def touch(
     engine: int,
     away: Container[Member],
     caches: Mapping[Member, int],
+    in_memory: bool = False,
 ) -> Operation[TouchResult]:
     """Updates the eviction order of the prompts' blocks on their primaries. Skips nodes that are
     unavailable (``away``) or do not support TOUCH, as in release 0.6.
 
     ``caches`` maps each local node to its ``Touch.cache_bytes``. Those nodes get a TOUCH even if
-    they hold none of the blocks.
+    they hold none of the blocks. With ``in_memory``, blocks on disk do not count as found.
     """
     keys_max, router = min(TOUCHED_KEYS_MAX, ctx.limits.batch_keys_max), ctx.router
     parts: dict[Member, list[_Part]] = {node: [] for node in caches}
@@ -84,7 +86,8 @@ def touch(
         for node, reply in zip(due, replies, strict=True):
             if isinstance(reply, Reply) and isinstance(reply.body, wire.Touched):
                 responses[node] = reply.body
-                _subtract_found(due[node], reply.body.found, lacking)
+                found = reply.body.found.replace(_ON_DISK, b"\0") if in_memory else reply.body.found
+                _subtract_found(due[node], found, lacking)
             else:
                 del messages[node]
                 responses.pop(node, None)

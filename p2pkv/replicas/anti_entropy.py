@@ -34,6 +34,7 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import ObjectState
+from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.requests import Exchange, Reply, Request
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.tenants import slot_of
@@ -411,7 +412,8 @@ class AntiEntropy:
         if len(entries) != 1 or entries[0].stamp != stamp:
             return True
         entry, checksum = entries[0], self._corrupt_sum(bucket, hash_, stamp)
-        expected = checksum or entry.checksum
+        # The copies of a write-once KV block may be different computations of it.
+        expected = (entry.flags & WRITE_ONCE and entry.checksum) or checksum or entry.checksum
         room = self._tenant_rooms().get(slot_of(entry.key), ALL)
         if checksum is None and extent_bytes(entry.size) > min(*self._free_space(), room):
             return False

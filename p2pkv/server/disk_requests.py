@@ -132,24 +132,38 @@ class DiskRequests:
     # -- keys
 
     def _on_disk(
-        self, keys: Sequence[bytes], within_ms: int, now: int, *, use: bool
+        self,
+        keys: Sequence[bytes],
+        within_ms: int,
+        now: int,
+        *,
+        use: bool,
+        hit: wire.Exists | None = None,
     ) -> tuple[dict[Place, int], set[bytes]]:
         """Splits the disk-only keys by whether they are expected to load within ``within_ms``.
 
         Returns the sizes of the blocks to load, and the keys that would miss that deadline. ``use``
-        is True for a read or a prefetch, and False for a plain lookup.
+        is True for a read or a prefetch, and False for a plain lookup. ``hit`` is a lookup that
+        wants all of its blocks or none.
         """
         buckets = ring.buckets_of(keys, self._store.bucket_count)
         led = set(filter(self._admission.leads, set(buckets)))
         found = self._store.presence(buckets, keys, now, use=use)
         rows = zip(buckets, keys, found, strict=True)
         sizes = {(b, key): p.size for b, key, p in rows if p and p.on_disk and b in led}
-        late = self._tier.loads.late(sizes, within_ms * MILLISECOND_NS) if within_ms else []
+        loads, within_ns = self._tier.loads, within_ms * MILLISECOND_NS
+        if not within_ns:
+            return sizes, set()
+        if hit:
+            scale, spare_ns = hit.hit_percent / 100, hit.spare_ms * MILLISECOND_NS
+            late = [] if loads.is_in_time(sizes, scale, within_ns, spare_ns) else list(sizes)
+        else:
+            late = loads.late(sizes, within_ns)
         self.late += len(late)
-        if use and 0 < len(late) == len(sizes) and self._tier.loads.idle:
+        if use and 0 < len(late) == len(sizes) and loads.idle:
             # Load the blocks in the background anyway. Otherwise every later request would miss
             # too, and the speed of a disk that was slow once would never be measured again.
-            self._tier.loads.ask(sizes, None, now)
+            loads.ask(loads.sample(sizes) if hit else sizes, None, now)
         for place in late:
             del sizes[place]
         return sizes, {key for _, key in late}
@@ -216,7 +230,8 @@ class DiskRequests:
         if not (body.prefetch or body.within_ms) or response_kind == Kind.ERROR:
             return response
         keys = body.keys[: content.count] if kind == Kind.MATCH else body.keys
-        sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch)
+        hit = body if body.hit_percent else None
+        sizes, late = self._on_disk(keys, body.within_ms, now, use=body.prefetch, hit=hit)
         if body.prefetch and sizes and not (body.defers_loads and kind == Kind.EXISTS):
             self._tier.loads.prefetch(sizes, now)
             self._has_prefetched.set()

@@ -1,8 +1,8 @@
 """Handles TOUCH, by which engines set their blocks' eviction order (``_native/store/touch.c``).
 
 With exclusive caching, a touch can mark a block as *redundant*: its engine still has it, so it is
-evicted first. The mark is cleared if the block is read, touched by another engine, or pinned. A
-block that the node's disk has admitted becomes redundant only after it is written there.
+evicted first. The mark is cleared if the block is read, touched by another engine, or pinned. If a
+backlogged disk has admitted a prompt, its blocks become redundant only after they are written.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ FULL = 0.9
 class Touches:
     """Handles TOUCH, and reports whether the store is small and full enough for exclusive caching.
 
-    ``copies`` returns the replication factor, by which the memory or disk capacity is divided.
+    ``copies`` returns the replication factor, by which the memory is divided.
     """
 
     def __init__(
@@ -38,11 +38,10 @@ class Touches:
         store: Store,
         sessions: Sessions,
         limits: Limits,
-        disk_bytes: int,
         copies: Callable[[], int],
     ) -> None:
         self._store, self._sessions, self._limits = store, sessions, limits
-        self._disk_bytes, self._copies = disk_bytes, copies
+        self._copies = copies
         self._caches: dict[Session, tuple[int, int]] = {}
         """Maps each session to (engine id, engine cache bytes). An engine has several sessions."""
 
@@ -66,15 +65,9 @@ class Touches:
         if not body.cache_bytes:
             return Kind.TOUCHED, wire.Touched(found), ()
         self._caches[session] = body.engine, body.cache_bytes
-        slot, tier = _slot_of(session), self._store.tier
-        used, memory = self._store.memory_for(slot)
-        disk = tier.bytes_for(slot, self._disk_bytes) if tier else 0
-        size = max(memory, disk) / max(1, self._copies())
-        # Exclusive caching is off while the disk has a write backlog, because such a disk admits
-        # only prompts that are entirely in memory.
-        is_small = size < AMPLE * self.cache_bytes(slot) and not (
-            tier and slot in tier.prompts.behind()
-        )
+        used, memory = self._store.memory_for(slot := _slot_of(session))
+        # A disk does not count, since it may be slow, failed or beyond its write budget.
+        is_small = memory / max(1, self._copies()) < AMPLE * self.cache_bytes(slot)
         return Kind.TOUCHED, wire.Touched(found, is_small, used > FULL * memory), ()
 
     def _check(self, body: wire.Touch) -> None:

@@ -7,11 +7,12 @@ import sys
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Any, Final
 
 import msgspec
 
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.disk.blocks import Disk
 from p2pkv.protocol.wire import Status
 from p2pkv.store.objects import extent_bytes
@@ -36,6 +37,8 @@ SEGMENTS_AHEAD: Final = 2
 
 Consecutive blocks are striped across drives by segment, so a smaller depth would leave drives idle.
 """
+SAMPLE_NS: Final = 20 * MILLISECOND_NS
+"""An idle disk that declines a hit reads for this long, to notice if it has become faster."""
 
 Then = Callable[[list[bytes]], object]
 
@@ -102,6 +105,33 @@ class Loads:
         new = [place for place in sizes if place not in begun]
         ends = list(accumulate(map(sizes.__getitem__, new), initial=self._waiting_bytes))[1:]
         return new[bisect_right(ends, within_ns, key=estimate_ns) :]
+
+    def is_in_time(
+        self, sizes: Mapping[Place, int], scale: float, within_ns: int, spare_ns: int
+    ) -> bool:
+        """Decides whether a hit is worth loading. It is ``scale`` times as large as these blocks.
+
+        It is if the disk reads it ``within_ns``, the time to compute it. Earlier prefetches do not
+        count then, since computing their prompts would take even longer. A slower disk still helps
+        if it finishes those too, given the ``spare_ns`` for which the request is queued anyway.
+        """
+        if all(map(self.prefetches.__contains__, sizes)):
+            return True  # An earlier lookup has decided this.
+        size, estimate_ns = (
+            self._waiting_bytes + int(scale * sum(sizes.values())),
+            self._disk.estimate_ns,
+        )
+        return (
+            estimate_ns(size) <= within_ns
+            or estimate_ns(size + self.prefetches.queued_bytes) <= within_ns + spare_ns
+        )
+
+    def sample(self, sizes: Mapping[Place, int]) -> dict[Place, int]:
+        """Returns the first blocks, which suffice to measure the disk's speed."""
+        ends = list(accumulate(sizes.values()))
+        return dict(
+            islice(sizes.items(), 1 + bisect_right(ends, SAMPLE_NS, key=self._disk.estimate_ns))
+        )
 
     def prefetch(self, sizes: Mapping[Place, int], now: int) -> None:
         """Queues these blocks for prefetching, at a lower priority than all other loads."""

@@ -251,6 +251,9 @@ class TierCounts(msgspec.Struct, frozen=True):
     moves_queued: int
     """The number of values queued by bucket transfers, which have a separate write queue."""
     moves_taken: int
+    recomputed: int
+    """The number of blocks on disk that engines have put back into memory."""
+    recomputed_bytes: int
 
 
 class ReaderCounts(msgspec.Struct, frozen=True):

@@ -64,6 +64,12 @@ class Prefetches:
         self._awaited: deque[tuple[bytes, int, int]] = deque()
         """The packed refs, the size and the deadline of each loaded piece that may be unread."""
         self._awaited_bytes = 0
+        self.queued_bytes = 0
+        """The size of the pieces that have not begun to load."""
+
+    def __contains__(self, place: Place) -> bool:
+        """Returns True if the block's prefetch is queued or in flight."""
+        return place in self._piece_of
 
     @property
     def pending(self) -> bool:
@@ -86,6 +92,7 @@ class Prefetches:
             if previous:
                 previous.following = piece
             self._queued[piece] = None
+            self.queued_bytes += piece.size
             self._piece_of.update(dict.fromkeys(own, piece))
             start, previous = end, piece
 
@@ -112,6 +119,7 @@ class Prefetches:
             piece, _ = self._queued.popitem(last=False)
         else:
             return None
+        self.queued_bytes -= piece.size
         if self._fits(piece):
             piece.is_awaited = True
             self._awaited_bytes += piece.size
@@ -136,6 +144,7 @@ class Prefetches:
         dropped = 0
         while self._queued and next(iter(self._queued)).deadline <= now:
             piece, _ = self._queued.popitem(last=False)
+            self.queued_bytes -= piece.size
             self._forget(piece)
             if (dropped := dropped + len(piece.sizes)) >= 8 * PIECE_KEYS_MAX:
                 return  # Free no budget yet, or the other expired pieces would be loaded.

@@ -134,19 +134,6 @@ class Tier:
                     disk.invalidate_range(bucket, prefix)
         self._erased = set(tenants.removed)
 
-    def bytes_for(self, slot: int, disk_bytes: int) -> float:
-        """Returns how much of a disk of this size a tenant can fill.
-
-        The bounds are its maximum share, and the blocks that other tenants' guarantees protect.
-        """
-        _, most = self._shares.get(slot, (0.0, 1.0))
-        protected = sum(
-            min(least * disk_bytes, self.disk.tenant_bytes(other))
-            for other, (least, _) in self._shares.items()
-            if least and other != slot
-        )
-        return min(most * disk_bytes, disk_bytes - protected)
-
     @property
     def erasing(self) -> bool:
         """True while the disk has valid blocks of removed tenants."""

@@ -364,6 +364,28 @@ def test_a_tight_store_adds_its_size_to_the_gpus(etcd, model, tmp_path, argument
     assert share >= 0.8 if late_saves else share <= 0.3, found
 
 
+@pytest.mark.parametrize("writes_per_day", [0, 1e-6], ids=["fast", "exhausted"])
+def test_a_disk_leaves_exclusive_caching_on(etcd, model, tmp_path, writes_per_day):
+    disk = {"disk_path": str(tmp_path / "disk"), "disk_limit": 256 << 20}
+    disk["disk_writes_per_day"] = writes_per_day
+    prompts, hits, loaded = questions(range(11)), [], []
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8, **disk) as cluster,
+        closing(Engine(model, tmp_path / "log", **as_in_the_manual(cluster))) as engine,
+        cluster.client() as kv,
+    ):
+        until_it_saves(engine, cluster)
+        for prompt in prompts * 5:
+            hits.append(engine.ask_all([prompt])[0][1])
+            time.sleep(1.5 * QUIET_S)
+            (node,) = kv.stats().values()
+            loaded.append(node.figures["disk_loaded_bytes_total"])
+        assert "exclusive caching is on" in engine.log
+    assert node.figures["disk_behind"] == bool(writes_per_day)
+    from_disk = (loaded[-1] - loaded[-23]) / 1024
+    assert sum(hits[-22:]) - from_disk >= 0.8 * 22 * TOKENS
+
+
 def test_exclusive_caching_stays_on_and_a_stop_leaves_the_newest_pages(etcd, model, tmp_path):
     prompts = questions(range(11))
     with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:

@@ -205,9 +205,15 @@ def test_a_disk_gets_each_prompt_whole_and_once(etcd, old, right, tmp_path):
         Engine(old, connector(cluster), **ENGINE) as engine,
     ):
         settle(engine, right)
+        assert state(engine) == "exclusive"
         assert engine.do(clear_own_caches)
         assert ask_all([engine], right) == 1
-        assert engine.do(counters)["saved_blocks"] == PROMPTS * PROMPT_BLOCKS
+        with cluster.client() as kv:
+            (node,) = kv.stats().values()
+        assert node.figures["disk_recomputed_total"] > 0
+        assert (
+            node.figures["disk_written_bytes_total"] < 1.2 * PROMPTS * PROMPT_BLOCKS * BLOCK_BYTES
+        )
 
 
 def serve_with_events(llm, prompts):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import compress
@@ -12,14 +13,17 @@ from clusters import Cluster
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import PREFIX
+from p2pkv.client_access import ClientAccess
 from p2pkv.etcd_server import EtcdCluster
 
 MIB = 1 << 20
 
 
 @contextmanager
-def nodes_with_disks(etcd: EtcdCluster, folder: Path, nodes: int) -> Iterator[Cluster]:
-    with Cluster(0, etcd=etcd, memory_limit_bytes=8 * MIB) as cluster:
+def nodes_with_disks(
+    etcd: EtcdCluster, folder: Path, nodes: int, **more: object
+) -> Iterator[Cluster]:
+    with Cluster(0, etcd=etcd, memory_limit_bytes=8 * MIB, **more) as cluster:
         for n in range(nodes):
             cluster.add_node(disk_path=[f"{folder}/{n}"], disk_limit=1024 * MIB)
         cluster.wait_settled()
@@ -63,3 +67,20 @@ def leave_on_disk(cluster: Cluster) -> None:
             for n in range(64):
                 kv.put(f"filler {turn} {n}", bytes(MIB // 4))
     raise AssertionError("blocks stay in memory")
+
+
+def save_block(kv: Client, key: bytes | str, value: bytes) -> None:
+    """Puts a value as an engine's adapter does."""
+    ClientAccess(kv).saves_blocks = True
+    kv.batch_put_from([key], [value], write_once=True)
+
+
+def assert_no_corruption(cluster: Cluster, kv: Client) -> None:
+    """Scrubs all nodes, and checks that neither this nor anything else has found a difference."""
+    kv.scrub(bytes_per_s=1 << 30)
+    cluster.wait(lambda: not any(node.running for node in kv.scrub().values()), "a scrub runs")
+    assert any(node.checked for node in kv.scrub().values())
+    for node in kv.stats().values():
+        assert not [
+            name for name, n in node.figures.items() if n and re.search("corrupt|stale", name)
+        ]

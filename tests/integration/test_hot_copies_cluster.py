@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from clusters import Cluster
+from cold_values import assert_no_corruption, leave_on_disk, save_block
 from keyside import NEW, key_file
 from typer.testing import CliRunner
 
@@ -222,3 +223,30 @@ def test_copies_stay_off_the_disk_and_a_delete_from_disk_waits_for_them(etcd, tm
         cluster.wait(lambda: kv.put("all", bytes(4 * MiB - 8 * KiB)), "it leaves the memory")
         assert kv.delete(key)
         assert (copies(), kv.get(key), figure(kv, "h", "disk_blocks")) == ([], None, 0)
+
+
+def test_a_recomputed_block_gets_hot_copies_which_its_delete_removes(etcd, tmp_path):
+    disk = {"disk_path": [str(tmp_path)], "disk_limit": 256 * MiB, "memory_limit_bytes": 8 * MiB}
+    with Cluster(0, etcd=etcd, checksums="always") as cluster:
+        cluster.add_node("a", host="a", hot_copies=True, **SLOW | disk)
+        keys, anew = [f"kv:{n}" for n in range(8)], b"\1" * 16 * KiB
+        with cluster.client(path="tcp", checksums="always") as kv:
+            kv.batch_put(dict.fromkeys(keys, bytes(len(anew))), write_once=True)
+            leave_on_disk(cluster)
+            for key in keys:
+                save_block(kv, key, anew)
+            cluster.add_node("h", wait=False, host="h", weight=0)
+            cluster.wait(lambda: "h" in kv.stats(), "the holder has joined")
+            holder = cluster.endpoint("h")
+            with crowd(cluster, keys):
+                cluster.wait(lambda: served(kv, holder, keys), "there are copies")
+                before = figure(kv, "h", "hits_total")
+
+                def read():
+                    assert kv.batch_get(keys) == [anew] * len(keys)
+                    return figure(kv, "h", "hits_total") > before
+
+                cluster.wait(read, "the holder is read")
+                assert_no_corruption(cluster, kv)
+                kv.batch_delete(keys)
+                assert (served(kv, holder, keys), set(kv.batch_get(keys))) == ([], {None})

@@ -245,7 +245,7 @@ def test_a_hit_on_this_hosts_disk_is_local_only_once_it_is_in_memory(
                 return not any(cache.host.has_in_memory(rank.keys[cold.request]))
 
             wait_for(is_pushed_out, "the prompt is only on the disk")
-            for local in (0, BLOCKS):
+            for local in (None, BLOCKS):
                 rank.start(cold)
                 assert rank.timings() == [(0, local)]
                 assert rank.worker.take_finished() == {cold.request: []}

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 from dataside import DataNode
+from msgspec.structs import replace
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 from rawclient import Greeted
 from storeside import mapped
@@ -419,3 +420,98 @@ async def test_a_stalled_node_does_not_report_a_block_whose_delete_is_prepared(h
     host.begin(Kind.DELETE, wire.Delete([key]))
     assert not on_disk([key], host.now)
     host.acknowledge(host.now)
+
+
+# -- blocks that an engine saves again, with other bytes
+
+RECOMPUTED = PutOptions(write_once=True, offered=True, recomputed=True)
+
+
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_a_recomputed_block_returns_to_memory_without_any_io(host, has_backup):
+    host.stow({b"k": b"disk"}, RECOMPUTED)
+    if has_backup:
+        host.share(*range(host.BUCKETS), now=host.now)
+    host.work()
+    before = host.disk.metrics()
+    host.put({b"k": b"anew"}, RECOMPUTED)
+    host.store.tier.write(host.now)
+    assert (host.get(b"k"), host.in_flight, host.disk.metrics()) == ([b"anew"], 0, before)
+    assert host.disk.settled
+    host.evict()
+    assert host.read(b"k") == b"disk"
+
+
+@pytest.mark.parametrize(
+    ("value", "changes"),
+    [(b"anew", {"recomputed": False}), (b"anew", {"if_absent": True}), (b"longer", {})],
+    ids=["0.9 client", "if_absent", "other size"],
+)
+async def test_any_other_put_leaves_a_block_on_disk(host, value, changes):
+    host.stow({b"k": b"disk"}, RECOMPUTED)
+    host.statuses(Kind.PUT, wire.Put([b"k"], [len(value)], replace(RECOMPUTED, **changes)), [value])
+    assert (host.find(b"k"), host.read(b"k")) == (None, b"disk")
+
+
+async def test_a_recomputed_block_expires_with_its_copy_on_disk(host):
+    host.stow({b"k": b"disk"}, options := replace(RECOMPUTED, ttl_ms=10_000))
+    host.now += 6 * S
+    host.put({b"k": b"anew"}, options)
+    assert host.get(b"k") == [b"anew"]
+    host.now += 6 * S
+    assert host.read(b"k") == MISS
+
+
+@pytest.mark.parametrize("winner", [b"anew", b"disk"])
+async def test_the_first_of_a_racing_put_and_load_wins(host, winner):
+    host.stow({b"k": b"disk"}, RECOMPUTED)
+    get = host.begin(Kind.GET, wire.Get([b"k"]))
+    host.disk.work(host.now)
+    made = answered(host.ask(Kind.ALLOC, wire.Alloc([b"k"], [4], RECOMPUTED)), Kind.ALLOCATED)
+    assert host.store.stats().allocated == 2
+    host.ask(Kind.WRITE, wire.Write(made.ids[0], 0), [b"anew"])
+    if winner == b"disk":
+        host.work()
+    assert host.statuses(Kind.COMMIT, wire.Commit(made.ids)) == []
+    host.work()
+    assert value_of(get.response) == host.read(b"k") == winner
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_delete_removes_both_computations_for_good(host, is_deleted):
+    host.stow({b"k": b"disk"}, RECOMPUTED)
+    host.work()
+    host.put({b"k": b"anew"}, RECOMPUTED)
+    if is_deleted:
+        assert host.statuses(Kind.DELETE, wire.Delete([b"k"])) == []
+    assert host.has(b"k") != is_deleted
+    host.device.power_cut(kept=0)
+    with closing(host.device.open(host.BUCKETS, host.now, 10**18)) as disk:
+        assert bool(disk.find(ring.bucket_of(b"k", host.BUCKETS), b"k", host.now)) != is_deleted
+
+
+# -- whether a hit is worth loading
+
+
+@pytest.mark.parametrize(
+    ("options", "queued", "is_loaded"),
+    [
+        ({"within_ms": 100}, 0, True),
+        ({"within_ms": 99}, 0, False),
+        ({"within_ms": 199, "hit_percent": 200}, 0, False),
+        ({"within_ms": 100}, 5000, True),
+        ({"within_ms": 60, "spare_ms": 40}, 0, True),
+        ({"within_ms": 60, "spare_ms": 40}, 1, False),
+    ],
+)
+async def test_a_hit_is_prefetched_whole_or_only_sampled(
+    host, monkeypatch, options, queued, is_loaded
+):
+    """The disk reads a byte in a millisecond."""
+    host.stow(values := {b"k%d" % n: bytes(10) for n in range(10)})
+    monkeypatch.setattr(type(host.disk), "estimate_ns", lambda _, size: size * S // 1000)
+    host.store.tier.loads.prefetches.queued_bytes = queued
+    lookup = wire.Exists([*values], prefetch=True, **{"hit_percent": 100} | options)
+    assert host.done(Kind.EXISTS, lookup)[1].statuses == (b"" if is_loaded else bytes([MISS] * 10))
+    assert host.disk.metrics().read_blocks == (10 if is_loaded else 3)
+    assert host.store.tier.loads.prefetches.queued_bytes == queued

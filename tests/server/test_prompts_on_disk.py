@@ -10,7 +10,6 @@ from p2pkv import ring
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
-from p2pkv.protocol.tenants import SERIAL_BYTES, Tenants, added
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.server.touches import Touches
 from p2pkv.store.arena import Arena
@@ -165,8 +164,8 @@ def test_slow_drives_take_whole_prompts_until_they_keep_up_again():
         assert node.on_disk(later) == 30
 
 
-def touch(node, name, blocks, how, cache_bytes=0, disk_bytes=0):
-    touches = Touches(node.store, node.sessions, node.limits, disk_bytes, lambda: 1)
+def touch(node, name, blocks, how, cache_bytes=0):
+    touches = Touches(node.store, node.sessions, node.limits, lambda: 1)
     node.handlers.answer_also(touches.handlers)
     tails = b"".join(b"%d" % block for block in range(blocks))
     body = wire.Touch(
@@ -175,28 +174,36 @@ def touch(node, name, blocks, how, cache_bytes=0, disk_bytes=0):
     return answered(node.ask(Kind.TOUCH, body), Kind.TOUCHED)
 
 
-def test_a_block_becomes_redundant_only_when_the_disk_has_it_and_is_not_saved_late():
+def test_a_redundant_block_reaches_the_disk_and_a_touch_tells_that_from_memory():
     with node_with(budget=False) as node:
         keys = node.save(b"prompt", 8)
-        touch(node, b"prompt", 8, wire.Touching.REDUNDANT)
-        assert node.store.stats().redundant_bytes == 0
-        node.run()
+        assert touch(node, b"prompt", 8, wire.Touching.REDUNDANT).found == b"\1" * 8
         assert node.store.stats().redundant_bytes == node.store.stats().used_bytes
         for number in range(5):
             node.save(b"other%d" % number, 64)
             node.run()
         assert not any(map(node.find, keys))
-        assert touch(node, b"prompt", 8, wire.Touching.USED).found == b"\1" * 8
+        assert touch(node, b"prompt", 9, wire.Touching.USED).found == b"\2" * 8 + b"\0"
         node.run()
         assert node.disk.metrics().written_blocks == 8 + 5 * 64
 
 
-def test_a_large_disk_or_one_that_is_behind_wants_no_redundant_blocks(spent):
-    asked = b"prompt", 1, wire.Touching.USED, 1024 * KIB
-    assert not touch(spent, *asked).is_small
-    with node_with(budget=False) as node:
-        assert touch(node, *asked, disk_bytes=2048 * KIB).is_small
-        assert not touch(node, *asked, disk_bytes=4096 * KIB).is_small
+@pytest.mark.parametrize("is_marked_first", [False, True])
+def test_an_admitted_prompt_becomes_redundant_only_when_it_is_written(spent, is_marked_first):
+    keys = spent.save(b"prompt", 8)
+    steps = [lambda: spent.offer(keys), lambda: touch(spent, b"prompt", 8, wire.Touching.REDUNDANT)]
+    assert all(step() for step in (reversed(steps) if is_marked_first else steps))
+    assert spent.store.stats().redundant_bytes == 0
+    spent.run()
+    assert spent.on_disk(keys) == 8
+    assert spent.store.stats().redundant_bytes == 8 * spent.find(keys[0]).extent_bytes
+
+
+def test_only_the_memory_decides_whether_a_node_is_small(spent):
+    with node_with(budget=False) as fast:
+        for node in fast, spent:
+            assert touch(node, b"prompt", 1, wire.Touching.USED, 512 * KIB).is_small
+            assert not touch(node, b"prompt", 1, wire.Touching.USED, 256 * KIB).is_small
 
 
 @pytest.mark.parametrize(("tails", "tail_bytes"), [(b"123", 2), (bytes(65), 1)])
@@ -210,15 +217,3 @@ def test_the_heads_of_empty_spans_count_against_the_limit(spent):
     touch(spent, b"prompt", 1, wire.Touching.USED)
     body = wire.Touch([wire.TouchSpan([b"k"] * 13, b"", 1, wire.Touching.USED)] * 5, 1)
     assert answered(spent.ask(Kind.TOUCH, body), Kind.ERROR).fault == wire.Fault.BAD_REQUEST
-
-
-@pytest.mark.parametrize(("disk_max", "is_small"), [(0.1, True), (0.5, False)])
-def test_a_touch_counts_only_the_tenants_share_of_the_disk(disk_max, is_small):
-    with node_with(budget=False) as node:
-        tenants = added(Tenants(), "team", bytes(SERIAL_BYTES), disk_max=disk_max)
-        node.store.set_tenants(tenants)
-        touches = Touches(node.store, node.sessions, node.limits, 16384 * KIB, lambda: 1)
-        node.session.tenant = tenants.named("team")
-        body = wire.Touch([], 1, 1024 * KIB)
-        _, touched, _ = touches.handlers[Kind.TOUCH](node.session, body, (), node.now)
-        assert touched.is_small == is_small

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from clusters import Cluster
+from cold_values import assert_no_corruption, leave_on_disk, save_block
 from keyside import NEW, key_file
 from seeds import new_seed
 
@@ -145,3 +146,31 @@ print([*leads({99: DirectoryEntry.decode(bytes.fromhex(sys.argv[1]))}, range(128
         said.append(subprocess.check_output([*IN_PREVIOUS, sys.executable, "-c", program, entry]))
     assert said[0] == said[1]
     assert b"homes=(5,)" in said[0]
+
+
+def test_a_backup_of_the_previous_release_keeps_its_computation_of_a_block(tmp_path):
+    config = {"replication_factor": 2, "bucket_count": 4, "memory_limit_bytes": 8 * MIB}
+    with Cluster(0, checksums="always", compare_every_s=0.05, **config) as cluster:
+        for name, prefix in ("new", ()), ("old", IN_PREVIOUS):
+            disk = {"disk_path": [str(tmp_path / name)], "disk_limit": 256 * MIB}
+            cluster.add_node(name, wait=False, prefix=prefix, **disk)
+        cluster.wait_settled()
+        cluster.wait_copied()
+        keys = [f"kv:{{{cluster.key_of(name)}}}{n}" for n, name in enumerate(["new", "new", "old"])]
+        first, anew = bytes(8192), b"\1" * 8192
+        with cluster.client(checksums="always", read="primary") as kv:
+            kv.batch_put(dict.fromkeys(keys, first), write_once=True)
+            leave_on_disk(cluster)
+            for key in keys:
+                save_block(kv, key, anew)
+
+            def compared():
+                return min(stats.figures["copies_compared_total"] for stats in kv.stats().values())
+
+            enough = compared() + 8
+            cluster.wait(lambda: compared() > enough, "the buckets are compared")
+            assert kv.batch_get(keys) == [anew, anew, first]
+            assert_no_corruption(cluster, kv)
+            assert kv.delete(keys[1])
+            cluster["new"].kill()
+            assert kv.batch_get(keys) == [first, None, first]

@@ -17,7 +17,7 @@ enum {
 static void keep_house(Disk *disk, uint64_t now) {
     disk->now = max(disk->now, now);
     disk->busy_ns /= 2;
-    disk->busy_bytes /= 2;
+    disk->busy_bytes /= 2, disk->busy_net_bytes /= 2;
     if (disk->has_ends || disk->unsynced)
         disk_save_header(disk);
     disk_sync_blocks(disk);

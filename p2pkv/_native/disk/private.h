@@ -314,6 +314,8 @@ struct p2pkv_disk {
     uint64_t queued_reads;
     uint32_t last_read_drive;
     uint64_t runs_in_flight, busy_since, busy_ns, busy_bytes;
+    uint64_t busy_net_bytes; /* Like `busy_bytes`, without the allowance for seeks. */
+    double best_speed;       /* In bytes per nanosecond, or 0 before the first measurement. */
     struct p2pkv_disk_metrics metrics;
 };
 

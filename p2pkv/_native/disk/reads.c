@@ -19,9 +19,14 @@ enum {
     DEPTH = 8, /* One thread has up to this many transfers from the drive in flight. */
     /* Starting a transfer from the drive is assumed to take as long as reading this many bytes. */
     SEEK_BYTES = 64 << 10,
-    /* The drive's measured speed includes this many fictitious bytes at 1 GB/s, so that there is an
-     * estimate before the first read. */
-    GUESSED = 1 << 20
+    /* The disk's speed counts as measured after this many bytes, or this long. */
+    MEASURED_BYTES = 1 << 20,
+    MEASURED_NS = 100 * MILLISECOND,
+    /* The recent speed includes this much fictitious time at the disk's best speed. The estimate
+     * thus returns to that while the disk is idle, or reads only a few directory entries. */
+    FICTITIOUS_NS = 5 * MILLISECOND,
+    /* Before its first reads, a disk is assumed to be this fast, so that it gets to be measured. */
+    FIRST_BYTES_PER_NS = 32
 };
 
 struct run {
@@ -109,6 +114,11 @@ static void count_end(Disk *disk, struct drive *drive, uint64_t bytes) {
     disk->busy_since += ns;
     disk->busy_ns += ns;
     disk->busy_bytes += disk->options.threads ? bytes + SEEK_BYTES : 0;
+    disk->busy_net_bytes += bytes;
+    if (disk->busy_ns && (disk->busy_net_bytes >= MEASURED_BYTES || disk->busy_ns >= MEASURED_NS)) {
+        double speed = (double)disk->busy_net_bytes / disk->busy_ns;
+        disk->best_speed = speed > disk->best_speed ? speed : disk->best_speed;
+    }
     disk->runs_in_flight--;
     drive->runs_in_flight--;
     drive->runs_done++;
@@ -121,8 +131,10 @@ static void count_end(Disk *disk, struct drive *drive, uint64_t bytes) {
  * long again. */
 uint64_t p2pkv_disk_estimate(Disk *disk, uint64_t bytes) {
     lock(disk);
-    double per_byte = (double)(disk->busy_ns + GUESSED) / (disk->busy_bytes + GUESSED);
-    uint64_t ns = per_byte * (disk->metrics.queued_bytes + bytes + SEEK_BYTES) + busy_for(disk);
+    double best = disk->best_speed ? disk->best_speed : FIRST_BYTES_PER_NS;
+    double speed = (disk->busy_bytes + best * FICTITIOUS_NS) / (disk->busy_ns + FICTITIOUS_NS);
+    bytes += disk->metrics.queued_bytes + SEEK_BYTES;
+    uint64_t ns = bytes / (speed < best ? speed : best) + busy_for(disk);
     unlock(disk);
     return ns;
 }

@@ -193,11 +193,17 @@ static void submit_put(Logs *logs, const struct p2pkv_op *op, struct p2pkv_resul
     enum p2pkv_status status;
     if (!p2pkv_is_allocated(logs->store, op->value)) {
         result_set(result, P2PKV_CONFLICT, 0);
+        return;
+    }
+    p2pkv_seal(logs->store, op->value, op->checksum);
+    p2pkv_ref *parent = &result->outcome->parent;
+    if (old.on_disk && p2pkv_commit_recomputed(logs->store, op->value, &op->key, *parent, now)) {
+        *parent = op->value;
+        p2pkv_decided(logs, op->key.bucket, P2PKV_OK, result);
     } else if (old.there &&
                p2pkv_keeps_old(old.flags, p2pkv_object_of(logs->store, op->value).flags, &status)) {
         decline(logs, op, old.by, status, result);
     } else {
-        p2pkv_seal(logs->store, op->value, op->checksum);
         uint32_t soft_pin_s;
         struct p2pkv_op put = put_of(logs, &op->key, op->value, &soft_pin_s, now);
         append(logs, &put, P2PKV_OK, result, now);

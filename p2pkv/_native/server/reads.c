@@ -48,6 +48,7 @@ static bool needs_loads(const struct p2pkv_store *store, const struct p2pkv_requ
                         uint64_t bytes) {
     if ((request->kind == P2PKV_KIND_GET || request->prefetch) && !request->defers_loads)
         return true;
+    bytes = request->hit_percent ? bytes / 100 * request->hit_percent : bytes;
     return request->within_ms && p2pkv_load_ns(store, bytes) / 1000000 >= request->within_ms;
 }
 

@@ -122,6 +122,7 @@ static void put_options(struct parser *p, struct p2pkv_put_options *options) {
     options->flags |= flag(p) * P2PKV_OFFERED;
     options->soft_pin_s = (uint32_t)number(p, UINT32_MAX);
     options->kept_pins = (uint32_t)number(p, UINT8_MAX);
+    options->flags |= flag(p) * P2PKV_RECOMPUTED;
     skip_unknown_options(p);
     p->fields = behind;
 }
@@ -180,6 +181,8 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         request->within_ms = number(p, TTL_MS_MAX);
         flag(p); /* Python handles the lookups for which `any_copy` matters. */
         request->defers_loads = flag(p) && kind == P2PKV_KIND_EXISTS;
+        request->hit_percent = (uint32_t)number(p, UINT32_MAX);
+        number(p, TTL_MS_MAX); /* `spare_ms` matters only to Python. */
         skip_unknown_options(p);
         break;
     case P2PKV_KIND_DELETE:

@@ -110,10 +110,12 @@ static bool goes_round(Store *store, uint32_t id, uint64_t now) {
  * the reader may be another engine, which needs the store's copy. */
 static uint32_t walk_redundant(Store *store, struct account *account, uint64_t steps) {
     for (uint32_t id; steps > 0 && (id = account->rings[REDUNDANT_RING].first); steps--) {
-        if (!store->records[id].refcount && !is_awaited(store, id) &&
-            !clear_reference_bit(store, id))
+        bool is_requested = is_awaited(store, id) || clear_reference_bit(store, id);
+        if (!is_requested && !store->records[id].refcount)
             return id;
         object_set_redundant(store, id, false, 0);
+        /* The reference may only be that of a disk write. */
+        store->records[id].redundant_when_written = !is_requested;
         store->records[id].quarter = account->quarter % 32;
     }
     return 0;

@@ -83,6 +83,16 @@ static bool is_current(const Store *store, const struct p2pkv_block *read, uint6
                                 found.position == read->position);
 }
 
+void commit_as_block(Store *store, p2pkv_ref ref, const struct p2pkv_block *block, p2pkv_ref parent,
+                     uint64_t now) {
+    store->entries[(uint32_t)ref].expires_at = block->expires_at ? block->expires_at - now : 0;
+    p2pkv_commit(store, ref, block->stamp, parent, now);
+    if (p2pkv_disk_is_old(store->tier.disk, block->position))
+        tier_admit(store, (uint32_t)ref);
+    else
+        store->records[(uint32_t)ref].flags |= ADMITTED;
+}
+
 void p2pkv_load_commit(Store *store, struct p2pkv_load *load, uint64_t now) {
     for (size_t i = 0; i < load->count; i++) {
         if (i % STEPS_PER_YIELD == STEPS_PER_YIELD - 1)
@@ -92,9 +102,9 @@ void p2pkv_load_commit(Store *store, struct p2pkv_load *load, uint64_t now) {
         if (load->reads[i].status != P2PKV_READ_OK || !p2pkv_is_allocated(store, ref) ||
             !is_current(store, block, now))
             continue;
-        store->entries[(uint32_t)ref].expires_at = block->expires_at ? block->expires_at - now : 0;
         p2pkv_seal(store, ref, block->checksum);
-        p2pkv_commit(store, ref, block->stamp, i ? load->refs[i - 1] : 0, now);
+        store->curve.demand.loaded += (double)block->size;
+        commit_as_block(store, ref, block, i ? load->refs[i - 1] : 0, now);
         store->tier.counts.loaded++, store->tier.counts.loaded_bytes += block->size;
     }
 }

@@ -361,6 +361,7 @@ void object_begin(Store *store, uint32_t id, const struct p2pkv_put *put) {
      * that flag, so it is treated as if it did, unless it is P2PKV_COLD. */
     if (!(put->options.flags & (P2PKV_OFFERED | P2PKV_DECIDED)) || put->options.flags & P2PKV_COLD)
         store->records[id].of_prompt = false;
+    store->records[id].recomputed = (put->options.flags & P2PKV_RECOMPUTED) != 0;
     store->records[id].stamp = 0;
     store->records[id].written = p2pkv_second(store->now);
     list_insert(store, &bucket_of(store, id)->allocated, ORDER, id, 0);
@@ -440,10 +441,8 @@ void object_show(Store *store, uint32_t id, const struct p2pkv_key *key, uint32_
     }
     if (p2pkv_is_overflow(key->bytes, key->length))
         account_of(store, id)->counters.overflow_bytes += entry->size;
-    if (store->records[id].flags & LOADED) {
-        tier_admit(store, id);
+    if (store->records[id].flags & LOADED)
         return;
-    }
     note_write(store, id, key);
     /* All write-once puts of a key have the same bytes, so an older copy stays valid and no
      * tombstone is needed. */

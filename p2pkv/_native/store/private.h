@@ -32,7 +32,7 @@ enum { BEFORE, AFTER };
 enum { MILLISECOND = 1000000, SECOND = 1000000000, MILLION = 1000000 };
 /* These flags of objects are private to the store. They extend those of store.h. */
 enum {
-    LOADED = 512,    /* The value came from the disk. */
+    LOADED = 512,    /* The value is a copy of a block on disk. */
     ADMITTED = 1024, /* The value is to be written to the disk. */
     /* The value is dormant: no lookup finds it until it is known to be current (dormant.c). */
     DORMANT = 2048,
@@ -52,7 +52,7 @@ enum { STUCK_S = 2 };
 
 /* Reference counts saturate at this value, and are then never decremented. That leaks one value,
  * whereas an overflow would free the value while it is being read. */
-enum { REFCOUNT_MAX = (1 << 21) - 1 };
+enum { REFCOUNT_MAX = (1 << 20) - 1 };
 
 struct __attribute__((packed, aligned(4))) record {
     /* The stamp identifies the write that made the value. A reservation keeps its tenant's number
@@ -70,9 +70,10 @@ struct __attribute__((packed, aligned(4))) record {
      *   and `taken` while such a block is admitted and waits to be written.
      * - `awaited` is set from the value's prefetch from disk until it is first read (loads.c).
      * - `redundant` is set for a block that its engine still caches (touch.c).
-     *   `redundant_when_written` is set instead while the block has yet to be written to disk. */
-    uint32_t refcount : 21, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
-    uint32_t redundant : 1, redundant_when_written : 1;
+     *   `redundant_when_written` is set instead while the block has yet to be written to disk.
+     * - `recomputed` keeps the put's flag P2PKV_RECOMPUTED until the commit. */
+    uint32_t refcount : 20, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
+    uint32_t redundant : 1, redundant_when_written : 1, recomputed : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
      * allocated. */
     uint16_t written;
@@ -249,7 +250,7 @@ struct tier {
      * each. */
     struct tier_counts {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
-        uint64_t moves_queued, moves_taken;
+        uint64_t moves_queued, moves_taken, recomputed, recomputed_bytes;
     } counts;
     /* Each tenant has its own disk write queues, so that a burst from one tenant does not block the
      * others. The queues are served round robin. */
@@ -861,6 +862,14 @@ enum p2pkv_status tier_need(Store *store, const struct p2pkv_key *key, uint64_t 
 /* Queues a block of a prompt that the disk has admitted. Returns P2PKV_QUOTA if too much is
  * waiting. */
 enum p2pkv_status tier_take(Store *store, const struct p2pkv_key *key, uint64_t now);
+
+/* -- loads.c and recomputed.c */
+
+/* Commits an allocation that is LOADED as the copy in memory of this block. */
+void commit_as_block(Store *store, p2pkv_ref ref, const struct p2pkv_block *block, p2pkv_ref parent,
+                     uint64_t now);
+/* Returns true if a put with these flags and this size may stand in for a load of the block. */
+bool is_recomputation_of(const struct p2pkv_block *block, uint32_t flags, uint64_t size);
 
 /* -- writer.c */
 

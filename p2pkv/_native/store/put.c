@@ -33,11 +33,12 @@ bool p2pkv_keeps_old(uint32_t old, uint32_t put, enum p2pkv_status *status) {
 /* Checks a put's write-once and if-absent conditions. Returns true, and sets `*status` to the put's
  * result, if the key's existing value in memory or on disk must be kept. */
 static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, uint32_t flags,
-                      enum p2pkv_status *status, uint64_t now) {
-    uint32_t stored;
+                      uint64_t size, enum p2pkv_status *status, uint64_t now) {
+    struct p2pkv_block block;
     if (!old)
-        return store->tier.disk && p2pkv_is_on_disk(store, key, &stored, now) &&
-               p2pkv_keeps_old(stored, flags, status);
+        return store->tier.disk && tier_find(store, key, &block, now) &&
+               !is_recomputation_of(&block, flags, size) &&
+               p2pkv_keeps_old(block.flags, flags, status);
     /* The old value's header is prefetched, since it is cleared if the put replaces that value. */
     __builtin_prefetch(header_of(store, old), 1);
     if (has_expired(store, old, now) || !p2pkv_keeps_old(store->records[old].flags, flags, status))
@@ -83,7 +84,8 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, const struct c
     else if (is_erased(store, claim->account, put->key.bytes))
         *status = P2PKV_OUT_OF_MEMORY;
     else if (!store->buckets[put->key.bucket].deleting &&
-             old_stays(store, &put->key, table_find(store, &put->key), flags, status, now))
+             old_stays(store, &put->key, table_find(store, &put->key), flags, put->size, status,
+                       now))
         return true;
     else if (flags & HARD && !may_pin(store, put, *claim))
         *status = P2PKV_QUOTA;
@@ -353,9 +355,12 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     struct p2pkv_key key = key_read(store, id, bytes);
     uint32_t old = table_find(store, &key);
     enum p2pkv_status status;
+    if (!stamp && !old && p2pkv_commit_recomputed(store, ref, &key, parent, now))
+        return P2PKV_OK;
     /* Another put may have committed the key since this one was allocated, so the put's conditions
      * are checked again. */
-    if (!stamp && old_stays(store, &key, old, record->flags, &status, now)) {
+    uint64_t size = store->entries[id].size;
+    if (!stamp && old_stays(store, &key, old, record->flags, size, &status, now)) {
         p2pkv_abort(store, ref);
         return status;
     }
@@ -364,8 +369,6 @@ enum p2pkv_status p2pkv_commit(Store *store, p2pkv_ref ref, uint64_t stamp, p2pk
     record->stamp = stamp ? stamp : stamp_without_log(store, id);
     bool missed = !(record->flags & P2PKV_DECIDED) && (!old || has_expired(store, old, now));
     object_show(store, id, &key, old, id_of(store, parent, COMMITTED, COMMITTED), now);
-    bool loaded = record->flags & LOADED;
-    store->curve.demand.loaded += (double)(loaded * store->entries[id].size);
-    curve_note(store, id, missed || loaded ? USE_PUT : USE_MEMORY);
+    curve_note(store, id, missed || record->flags & LOADED ? USE_PUT : USE_MEMORY);
     return P2PKV_OK;
 }

@@ -448,21 +448,23 @@ METHOD(repin) {
 /* -- touches */
 
 /* Touches all keys of one block. Each key is one of the prefixes in `heads`, followed by `tail`.
- * Returns true if all of them have a value. */
-static bool touch_block(Store *store, struct p2pkv_touches *touches, struct p2pkv_unpacker heads,
-                        const uint8_t *tail, size_t tail_bytes, uint64_t now) {
-    bool is_whole = true;
+ * Returns the worst of their results. */
+static enum p2pkv_touched touch_block(Store *store, struct p2pkv_touches *touches,
+                                      struct p2pkv_unpacker heads, const uint8_t *tail,
+                                      size_t tail_bytes, uint64_t now) {
+    enum p2pkv_touched worst = P2PKV_FOUND;
     for (size_t left = p2pkv_unpack_array(&heads); left > 0; left--) {
         uint8_t bytes[P2PKV_KEY_MAX];
         size_t length;
         const uint8_t *head = p2pkv_unpack_bytes(&heads, &length);
         if (!length || length + tail_bytes > sizeof bytes)
-            return false;
+            return P2PKV_NOT_FOUND;
         memcpy(bytes, head, length), memcpy(bytes + length, tail, tail_bytes);
         struct p2pkv_key key = p2pkv_key_of(bytes, length + tail_bytes, store->options.buckets);
-        is_whole &= p2pkv_touch_key(store, touches, &key, now);
+        enum p2pkv_touched found = p2pkv_touch_key(store, touches, &key, now);
+        worst = worst == P2PKV_FOUND || found == P2PKV_NOT_FOUND ? found : worst;
     }
-    return is_whole;
+    return worst;
 }
 
 /* Takes a list of wire.TouchSpan, and returns for each of their blocks whether it is there. */

@@ -61,7 +61,10 @@ enum {
     P2PKV_COLD = 256,
     /* If the disk has a write backlog, the writer will request disk admission for the value's
      * prompt. Only a put has this flag. */
-    P2PKV_OFFERED = 1 << 16
+    P2PKV_OFFERED = 1 << 16,
+    /* The value is a KV block that belongs in memory even if the disk has it (recomputed.c). Only a
+     * put has this flag. */
+    P2PKV_RECOMPUTED = 1 << 17
 };
 
 /* In snapshots and in the warm restart inventory, the bits of `flags` from this one up hold the
@@ -301,6 +304,10 @@ void p2pkv_seal(struct p2pkv_store *store, p2pkv_ref ref, uint64_t checksum);
 enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                p2pkv_ref parent, uint64_t now);
 
+/* Commits the object if it is a recomputation of its key's block on disk, and returns true if so. */
+bool p2pkv_commit_recomputed(struct p2pkv_store *store, p2pkv_ref ref, const struct p2pkv_key *key,
+                             p2pkv_ref parent, uint64_t now);
+
 /* Commits a value that was copied from another node as part of a bucket transfer. This is not a new
  * write, so it does not advance the clock by which other values age. Unless the value is
  * P2PKV_COSTLY, it is inserted as old, and is evicted before recently used values. */
@@ -417,9 +424,12 @@ struct p2pkv_touches {
     p2pkv_ref last[2];
 };
 
-/* Touches the prompt's next key. Returns true if that has a value in memory or on disk. */
-bool p2pkv_touch_key(struct p2pkv_store *store, struct p2pkv_touches *touches,
-                     const struct p2pkv_key *key, uint64_t now);
+/* The values of `Touched.found`. */
+enum p2pkv_touched { P2PKV_NOT_FOUND, P2PKV_FOUND, P2PKV_FOUND_ON_DISK };
+
+/* Touches the prompt's next key. */
+enum p2pkv_touched p2pkv_touch_key(struct p2pkv_store *store, struct p2pkv_touches *touches,
+                                   const struct p2pkv_key *key, uint64_t now);
 
 /* -- why a put gets no memory */
 

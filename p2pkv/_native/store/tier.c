@@ -2,7 +2,8 @@
  *
  * The invariant is that a block found on disk in an open bucket is its key's committed value. Each
  * change to a key therefore invalidates its block in the same step, and a disk write starts only
- * for a committed object. Both happen under the store's lock.
+ * for a committed object. Both happen under the store's lock. A KV block's copy in memory may be
+ * another computation of that value (recomputed.c).
  *
  * Values are written soon after their commit, so a crash loses little and eviction never waits. A
  * disk with a write backlog (write_queues.c) admits the blocks of prompts only through
@@ -229,6 +230,10 @@ enum p2pkv_status tier_take(Store *store, const struct p2pkv_key *key, uint64_t 
     /* P2PKV_COSTLY makes eviction skip the block once, so that it stays in memory until written. */
     store->records[id].flags |= ADMITTED | P2PKV_COSTLY;
     store->records[id].taken = true;
+    if (store->records[id].redundant) {
+        object_set_redundant(store, id, false, 0);
+        store->records[id].redundant_when_written = true;
+    }
     return P2PKV_OK;
 }
 
@@ -302,6 +307,13 @@ struct write {
     struct p2pkv_block block;
 };
 
+/* Lets a block become redundant, since the disk has copied or rejected it. */
+static void end_wait(Store *store, p2pkv_ref ref) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    if (id && store->records[id].redundant_when_written)
+        object_set_redundant(store, id, true, 0);
+}
+
 /* Begins the writes of one chunk of queued values, and returns how many were begun. A value that
  * the disk cannot take yet stays first in its queue. */
 static size_t begin_chunk(Store *store, struct write_queue *queue,
@@ -321,8 +333,10 @@ static size_t begin_chunk(Store *store, struct write_queue *queue,
         queue_advance(store, queue);
         if (id && borrows)
             store->records[id].taken = false, store->records[id].flags &= ~P2PKV_COSTLY;
-        if (answer != P2PKV_DISK_BEGUN)
+        if (answer != P2PKV_DISK_BEGUN) {
+            end_wait(store, write->ref);
             continue;
+        }
         if (borrows)
             queue_borrow(store, queue, &write->block);
         p2pkv_acquire(store, write->ref);
@@ -381,9 +395,7 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     p2pkv_lock(store);
     for (size_t i = 0; i < count; i++) {
         p2pkv_release(store, writes[i].ref);
-        uint32_t id = id_of(store, writes[i].ref, COMMITTED, COMMITTED);
-        if (id && store->records[id].redundant_when_written)
-            object_set_redundant(store, id, true, 0);
+        end_wait(store, writes[i].ref);
     }
     tier->refcount -= count;
     return tier->counts.taken + tier->counts.moves_taken > before || tier->debt < debt;

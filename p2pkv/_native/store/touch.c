@@ -40,7 +40,8 @@ static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
      * still qualifies the value for the disk. */
     if (!is_awaited(store, id) && clear_reference_bit(store, id) && !tier_is_fresh(store, id))
         tier_admit(store, id);
-    bool waits = may_go && record->flags & ADMITTED && !tier_is_fresh(store, id);
+    /* Any other unwritten block reaches the disk with its write-back. */
+    bool waits = may_go && record->taken;
     bool redundant = may_go && !waits;
     uint32_t before = id_of(store, touches->last[redundant], COMMITTED, COMMITTED);
     if (before == id)
@@ -56,19 +57,19 @@ static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
     curve_note(store, id, may_go ? USE_END : USE_MEMORY);
 }
 
-bool p2pkv_touch_key(Store *store, struct p2pkv_touches *touches, const struct p2pkv_key *key,
-                     uint64_t now) {
+enum p2pkv_touched p2pkv_touch_key(Store *store, struct p2pkv_touches *touches,
+                                   const struct p2pkv_key *key, uint64_t now) {
     uint32_t id = (uint32_t)p2pkv_find(store, key, now);
     if (!id)
-        return p2pkv_is_on_disk(store, key, NULL, now);
+        return p2pkv_is_on_disk(store, key, NULL, now) ? P2PKV_FOUND_ON_DISK : P2PKV_NOT_FOUND;
     enum ring ring = ring_of(store, id);
     if (ring != MAIN_RING && ring != REDUNDANT_RING)
-        return true;
+        return P2PKV_FOUND;
     if (touches->how != P2PKV_TOUCH_BEFORE)
         move(store, touches, id);
     else if (!p2pkv_was_read(store, ref_of(store, id)))
         /* Position the following blocks relative to this value only if it is unread. Otherwise the
          * eviction scan would move it to the ring's tail, away from those blocks. */
         touches->last[ring == REDUNDANT_RING] = ref_of(store, id);
-    return true;
+    return P2PKV_FOUND;
 }

@@ -331,7 +331,8 @@ class Cache:
 
         if not times:
             return self._load(keys, call, origins, began)
-        local = sum(self.host.has_in_memory(origins or keys))  # The load brings them into memory.
+        local = sum(self.host.has(origins or keys))
+        reads_disk = sum(self.host.has_in_memory(origins or keys)) < local
         if may_decline and not self._pays(len(keys), local):
             return [NotAsked("recent loads were slower than recomputing")] * len(keys)
         outcomes = self._load(keys, call, origins, began)
@@ -339,7 +340,9 @@ class Cache:
             return outcomes  # Timing an incomplete load would overstate the load speed.
         now = clock.monotonic()
         with self._lock:
-            self.pace.loaded(len(keys), size, (now - began) / clock.SECOND_NS, now, local)
+            self.pace.loaded(
+                len(keys), size, (now - began) / clock.SECOND_NS, now, None if reads_disk else local
+            )
         return outcomes
 
     def _pays(self, keys: int, local: int) -> bool:
@@ -425,7 +428,8 @@ class Cache:
     def _store_missing(
         self, keys: Sequence[Key], values: Sequence[Any], ttl: float | None, options: dict[str, Any]
     ) -> list[Any]:
-        missing = [i for i, there in enumerate(self.present(keys)) if there is not True]
+        found = self.present(keys, skips_disks=self._access.saves_blocks)
+        missing = [i for i, there in enumerate(found) if there is not True]
         outcomes: list[Any] = [0] * len(keys)
         if missing:
             stored = self.store(_of(keys, missing), _of(values, missing), ttl=ttl, **options)
@@ -634,9 +638,7 @@ class Cache:
         with self._lock:
             if self._measures:
                 self.pace.missed(missed, now)
-            worth = self.pace.worth_loading(
-                len(found), partial(self.host.has_in_memory, found), now
-            )
+            worth = self.pace.worth_loading(len(found), partial(self.host.has, found), now)
         hits, declined = found[:worth], found[worth:]
         self._misses.looked_up(hits, declined, missed if within else (), now)
         if not declined:
@@ -659,16 +661,25 @@ class Cache:
     def present(self, keys: Sequence[Key], **options: Any) -> list[Any]:
         """Returns the outcomes of ``Client.batch_exists``, without counting hits or misses.
 
-        Accepts that call's options, and also ``left_on_disk`` (see ``CacheReads``).
+        Accepts that call's options, and also ``left_on_disk`` (see ``CacheReads``). With
+        ``skips_disks``, values that are only on disk are misses. With ``within``, the keys are one
+        hit, whose values on a disk are all misses unless it can read all of them in time.
         """
+        if options.pop("skips_disks", False):
+            on_disk = options["left_on_disk"] = set[bytes]()
+            found = self.present(keys, **options)
+            pairs = zip(map(as_bytes, keys), found, strict=True)
+            return [key not in on_disk and there for key, there in pairs] if on_disk else found
         timeout_s, left_on_disk = options.pop("timeout", None), options.pop("left_on_disk", None)
+        hit_keys = options.pop("hit_keys", len(keys) if options.get("within") else 0)
+        spare_ms = options.pop("spare_ms", 0)
 
         def ask(client: Client, some: list[Key], timeout: float) -> Sequence[Any]:
             return client.batch_exists(some, timeout=timeout, **options)
 
         if len(keys) > NEIGHBOURS:  # Blocks that are placed by hash need the same nodes each time.
             self._access.keep_connections(keys, nodes_min=NEIGHBOURS + 1)
-        return self._in_parts(keys, ask, timeout_s, left_on_disk)
+        return self._in_parts(keys, ask, timeout_s, left_on_disk, hit_keys, spare_ms)
 
     def peek(self, keys: Sequence[Key], timeout: float | None = None) -> list[Any]:
         """Gets small values and returns the outcomes. A value on a busy disk misses immediately."""
@@ -686,6 +697,8 @@ class Cache:
         ask: Callable[[Client, list[Key], float], Sequence[Any]],
         timeout_s: float | None,
         left_on_disk: set[bytes] | None = None,
+        hit_keys: int = 0,
+        spare_ms: int = 0,
     ) -> list[Any]:
         """Queries LOOKUP_KEYS_MAX keys at a time, and gives each part the same timeout."""
         usual_s, outcomes = self.config.lookup_timeout_s, []
@@ -696,7 +709,14 @@ class Cache:
             def call(client: Client, items: Sequence[int], part: Sequence[Key] = part) -> Any:
                 return ask(client, _of(part, items), timeout)
 
-            outcomes += self.calls.read(part, call, left_on_disk, is_hasty=timeout < usual_s / 2)
+            outcomes += self.calls.read(
+                part,
+                call,
+                left_on_disk,
+                is_hasty=timeout < usual_s / 2,
+                hit_percent=100 * hit_keys // len(part),
+                spare_ms=spare_ms,
+            )
         return outcomes
 
     def submit_lookup(self, job: Job, *, ahead: bool = False) -> None:

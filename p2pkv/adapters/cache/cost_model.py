@@ -4,9 +4,10 @@ Over a slow link, loading stored blocks can take longer than their prefill. This
 compares the durations of recent loads and prefills. The option ``compute_bytes_per_s``, if set,
 replaces the measured prefill speed. Without enough measurements, this module chooses to load, which
 also saves GPU time. Local and remote loads are timed separately, since a slow link says nothing
-about shared memory.
+about shared memory. Loads from a local disk are not timed, since its node decides whether they are
+worthwhile (``Loads.is_in_time``).
 
-Does no I/O, and is not thread-safe.
+Does no I/O, and only its queries are thread-safe.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class _LoadTimes:
         Samples from much shorter loads are ignored, since round-trip latency dominates them.
         """
         enough = min(blocks / 2, LONG_LOAD_BLOCKS)
-        each = [s for n, s, at in self._loads if n >= enough and now - at < LOAD_KEPT_NS]
+        each = [s for n, s, at in self._loads.copy() if n >= enough and now - at < LOAD_KEPT_NS]
         return blocks * median(each) if len(each) >= SAMPLES_MIN else 0.0
 
 
@@ -67,6 +68,11 @@ def _overrules(long: tuple[float, float], short: tuple[float, float]) -> bool:
     block)."""
     (long_blocks, long_s), (blocks, short_s) = long, short
     return long_blocks >= MUCH_LONGER * blocks and 0 < blocks * (short_s - long_s) < STEP_MAX_S
+
+
+def budget_of_part(budget_s: float | None, share: float) -> float | None:
+    """Scales a result of ``CostModel.budget_s`` to this share of its blocks."""
+    return budget_s and share * (budget_s - MARGIN_S) + MARGIN_S
 
 
 class CostModel:
@@ -101,8 +107,11 @@ class CostModel:
         self._computed = [*kept, (blocks, each)][-SAMPLES_MAX:]
         self.block_s = median(s for _, s in self._computed) or None
 
-    def loaded(self, blocks: int, size: int, seconds: float, now: int, local: int = 0) -> None:
-        """Records a load's duration. ``local`` is the number of blocks read from this host.
+    def loaded(
+        self, blocks: int, size: int, seconds: float, now: int, local: int | None = 0
+    ) -> None:
+        """Records a load's duration. ``local`` is the number of blocks read from this host, or
+        None if any came from its disk.
 
         A fully local load is a sample of local speed, and an at least half remote load is a sample
         of remote speed. Other mixes represent neither, and are ignored.
@@ -112,7 +121,7 @@ class CostModel:
         self._block_bytes = size / blocks
         if local == blocks:
             self._local.note(blocks, seconds, now)
-        elif 2 * local <= blocks:
+        elif local is not None and 2 * local <= blocks:
             self._remote.note(blocks - local, seconds, now)
 
     def cost_s(self, size: float) -> float | None:

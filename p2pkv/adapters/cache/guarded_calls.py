@@ -18,7 +18,7 @@ from p2pkv.adapters.nodes.circuit_breaker import NodeState, Peer
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
-from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError
+from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError, Stalled
 from p2pkv.operations.arguments import Key
 from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.types import Member
@@ -74,12 +74,14 @@ class GuardedCalls:
         left_on_disk: set[bytes] | None = None,
         *,
         is_hasty: bool = False,
+        hit_percent: int = 0,
+        spare_ms: int = 0,
     ) -> list[Any]:
         """Runs a lookup or get, and returns each key's outcome.
 
         Write-once keys of an unavailable node are read from its backups, if it has any. Set
         ``is_hasty`` if the call's timeout is so short that a timeout should not count against the
-        node's circuit breaker.
+        node's circuit breaker. ``CacheReads`` explains the other options.
         """
         if self._write_once:
             self.follow_ring()
@@ -87,7 +89,9 @@ class GuardedCalls:
         refused, bypassed = self.refused(keys, unavailable), set(filter(None, unavailable))
         of_backups = self._with_backups(keys, refused, bypassed) if refused else set()
         skipped = {i: error for i, error in refused.items() if i not in of_backups}
-        reads = CacheReads(self._write_once, bypassed if of_backups else (), left_on_disk)
+        reads = CacheReads(
+            self._write_once, bypassed if of_backups else (), left_on_disk, hit_percent, spare_ms
+        )
         outcomes = _outcomes(len(keys), partial(call, self._access.reading(reads)), skipped)
         for i in of_backups:
             if outcomes[i] is None or isinstance(outcomes[i], TROUBLE):
@@ -160,7 +164,14 @@ class GuardedCalls:
         for (peer, leads_to), i in failed.items():
             if type(outcomes[i]) is not NotAsked:
                 place = places[i]
-                self.prober.failed(peer, leads_to, place.bucket if place else 0, outcomes[i])
+                is_sure = not self._may_wait_for_disk(peer, outcomes[i])
+                bucket = place.bucket if place else 0
+                self.prober.failed(peer, leads_to, bucket, outcomes[i], is_sure=is_sure)
+
+    def _may_wait_for_disk(self, peer: Peer, error: P2PKVError) -> bool:
+        welcome = self._client.router.welcomes.of.get(peer) if peer else None
+        is_timeout = type(error) in (DeadlineExceeded, Indeterminate, Stalled)
+        return bool(is_timeout and welcome and welcome.abilities.disk)
 
 
 def _outcomes(keys: int, call: Call, refused: Mapping[int, NotAsked]) -> list[Any]:

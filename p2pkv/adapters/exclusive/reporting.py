@@ -24,9 +24,7 @@ REASONS = {
     State.NO_MISSES: "there are too few capacity misses that it could avoid",
     State.NO_GAIN: "moved conversations and dropped blocks would cost more hits than it gains",
     State.BACKOFF: "write-backs are slow or fail",
-    State.LARGE_STORE: (
-        "the node holds three times its engines' caches, or its disk has a write backlog"
-    ),
+    State.LARGE_STORE: "the node's memory holds three times its engines' caches",
     State.NO_NODE: "no node on this host has reported its size",
 }
 

@@ -99,6 +99,7 @@ class BlockLocations:
         "found",
         "last_entry",
         "newest_ns",
+        "on_disk",
         "saved",
         "unanswered",
         "was_saved_before",
@@ -107,6 +108,8 @@ class BlockLocations:
 
     def __init__(self) -> None:
         self.found: dict[int, int] = {}
+        self.on_disk: set[int] = set()
+        """Those of the found blocks of which some shard is only on disk."""
         self.errors: dict[int, P2PKVError] = {}
         """These blocks were not found, and a node that might have them has not responded."""
         self.unanswered: dict[int, int] = {}

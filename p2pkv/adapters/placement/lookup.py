@@ -222,7 +222,8 @@ class BlockFinder:
         while queries := [query for plan in plans for query in plan.on_this_host()]:
             if self._cache.client.router.published:
                 pairs = zip(queries, self._read_indexes(queries), strict=True)
-                queries = [query for query, of in pairs if ASK in of or NOT_IN_MEMORY in of]
+                unknown = {ASK} if self._options.get("skips_disks") else {ASK, NOT_IN_MEMORY}
+                queries = [query for query, states in pairs if not unknown.isdisjoint(states)]
             if queries:
                 self._ask(queries)
 
@@ -246,9 +247,12 @@ class BlockFinder:
             begin = len(keys)
             keys += query.keys()
             parts.append(slice(begin, len(keys)))
+        on_disk = self._options.get("left_on_disk")
         outcomes = self._round_trip(partial(self._cache.present, **self._options), keys)
         for query, part in zip(queries, parts, strict=True):
             self._note(query, outcomes[part])
+            if on_disk:
+                _note_on_disk(query, list(map(on_disk.__contains__, keys[part])))
 
     def _note(self, query: BlockQuery, outcomes: list[Any]) -> None:
         """Records a query's hits and errors. A block is found only if all its shards are."""
@@ -296,6 +300,14 @@ def _note_found(query: BlockQuery, blocks: Sequence[int]) -> None:
     into.found.update(dict.fromkeys(filterfalse(into.found.__contains__, blocks), query.home))
     for at in blocks if into.errors else ():
         into.errors.pop(at, None)
+
+
+def _note_on_disk(query: BlockQuery, of_keys: list[bool]) -> None:
+    into, blocks = query.plan.search.into, range(query.start, query.stop)
+    of_blocks = map(any, zip(*[iter(of_keys)] * (len(of_keys) // len(blocks)), strict=True))
+    into.on_disk.update(
+        at for at in compress(blocks, of_blocks) if into.found.get(at) == query.home
+    )
 
 
 def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:

@@ -361,9 +361,6 @@ class Placer:
     def are_local(self, keys: Sequence[bytes]) -> list[bool]:
         return self._cache.host.has(keys)
 
-    def are_in_local_memory(self, keys: Sequence[bytes]) -> list[bool]:
-        return self._cache.host.has_in_memory(keys)
-
     # -- saving
 
     def place(

@@ -146,6 +146,8 @@ class PageLocator:
         self.touches = RankTouches(self.toucher)
         self.foreign_pages = RecentPages()
         """Pages at which a lookup's last directory entry was written by another engine."""
+        self.disk_pages = RecentPages()
+        """Pages at which a hit would have ended without a disk."""
         self.page_tokens = 1
         """The number of tokens that one page hash covers, in all pools."""
         self._last_hit = ""
@@ -165,10 +167,15 @@ class PageLocator:
         return found, [search for each in found for search in each.searches]
 
     def _find(
-        self, spans: Sequence[PageSpan], runs_back: int = 0, *, own: int | None = None
+        self,
+        spans: Sequence[PageSpan],
+        runs_back: int = 0,
+        *,
+        own: int | None = None,
+        **options: Any,
     ) -> list[_SpanSearch]:
         found, searches = self._prepare(spans, runs_back, own=own)
-        self._placer.find(searches)
+        self._placer.find(searches, **options)
         return found
 
     def look_up(
@@ -176,17 +183,17 @@ class PageLocator:
         spans: Sequence[PageSpan],
         compute_s: float | None = None,
         hit_of: Callable[[list[list[Any]]], int] | None = None,
+        **options: Any,
     ) -> list[tuple[list[bytes], list[Any]]]:
         """Looks the spans up without marking them as used, and returns their keys and outcomes.
 
-        A missing value gets its last known key. ``compute_s`` is passed to ``Placer.find``.
+        A missing value gets its last known key. ``Placer.find`` gets the other arguments.
         ``hit_of`` returns the hit's pages for the spans' outcomes. With it, a lookup may end at the
         local nodes' shared indexes.
         """
         continues = bool(spans and spans[0].ahead and spans[0].ahead[-1] == self._last_hit)
-        within = None if compute_s == math.inf else compute_s
         found, searches = self._prepare(spans, continues=continues)
-        search = partial(self._placer.find, searches, within=within, compute_s=compute_s)
+        search = partial(self._placer.find, searches, compute_s=compute_s, **options)
         if hit_of and self._placer.reads_indexes(compute_s):
             self._find_local_first(
                 spans[0].pages, searches, lambda: hit_of([f.outcomes() for f in found]), search
@@ -263,7 +270,7 @@ class PageLocator:
         return keys
 
     def keys_to_save(self, span: PageSpan) -> tuple[list[bytes], list[bool]]:
-        """Returns the keys, and for each whether its value is stored already."""
+        """Returns the keys, and for each whether its value is in memory already."""
         pieces = span.piece_names()
         seen = [last for last in self._recall(pieces) if last]
         self._cache.note_computed([last.key for last in seen])
@@ -272,7 +279,8 @@ class PageLocator:
         elif span.is_anchored:
             is_retained = any(last.is_retained for last in seen)
             placer = self._placer_of_retained if is_retained else self._placer
-            (found,) = self._find([span], runs_back=1)  # New entries also cover the previous run.
+            # New entries also cover the previous run.
+            (found,) = self._find([span], runs_back=1, left_on_disk=(on_disk := set[bytes]()))
             if any(placer.waits_for_own_node(s.chain, s.into) for s in found.searches):
                 self._counters.skip(NotSaved.OWN_NODE_AWAY, len(span.pages))
                 return found.keys(placer), [True] * len(pieces)
@@ -288,10 +296,13 @@ class PageLocator:
                         del search.into.found[at]
                 missing = [at for at in found.positions if at not in search.into.found]
                 placer.place(search.chain, search.into, missing)
-            keys, outcomes = found.keys(placer), found.outcomes()
+            keys = found.keys(placer)
+            outcomes = [
+                key not in on_disk and o for key, o in zip(keys, found.outcomes(), strict=True)
+            ]
         else:
             keys = span.hashed_keys()
-            outcomes = self._cache.present(keys)
+            outcomes = self._cache.present(keys, skips_disks=True)
         there = [outcome is True for outcome in outcomes]
         pairs = zip(keys, there, strict=True)
         self._remember(pieces, [_LastSeen(key, True, was_saved_before=was) for key, was in pairs])

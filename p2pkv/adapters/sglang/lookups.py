@@ -9,10 +9,13 @@ states of earlier turns would never be evicted.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache._disk_prefetcher import DiskPrefetcher
+from p2pkv.adapters.cache.cost_model import budget_of_part
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded
@@ -38,7 +41,7 @@ class PageLookups:
         counters: SGLangCounters,
         by_host: Callable[[], bool],
     ) -> None:
-        self._counters = counters
+        self._counters, self._disks = counters, DiskPrefetcher(cache)
         self._cache, self._locator, self._notices, self._by_host = cache, locator, notices, by_host
 
     def find(
@@ -80,11 +83,34 @@ class PageLookups:
         main = view.main if view.main in spans else next(iter(spans))
         each = len(spans[main].pieces)
 
+        def prefetch_hit(on_disk: set[bytes], within: float | None) -> bool:
+            """Returns False if the disk is too slow for the pages that it adds to the hit."""
+            end = fold(self._cut(fold(len(pages)).usable, tokens_max)).usable
+            start = hit_of(
+                [key not in on_disk and o for key, o in zip(*row, strict=True)]
+                for row in rows.values()
+            )
+            if start >= end:
+                return True
+            keys = [key for key in _keys_read(rows, wanted, len(pages), end) if key in on_disk]
+            # The other ranks read their pieces from the same disk meanwhile.
+            share = (end - start) / len(pages) * each / max(each, view.pools[main].pages.pieces)
+            if not self._disks.prefetch(keys, budget_of_part(within, share)):
+                self._counters.skip(NotLoaded.SLOWER, end - start)
+                return False
+            self._locator.disk_pages.add([pages[start]])
+            return True
+
         def look_up(within: float | None) -> Row:
             """Looks up all pools, but reports only the main pool, with pages beyond the hit as
             misses."""
-            of_pools = self._look_up(list(spans.values()), within, hit_of)
-            rows.update(zip(spans, of_pools, strict=True))
+            search, on_disk = (
+                partial(self._look_up, list(spans.values()), within, hit_of),
+                set[bytes](),
+            )
+            rows.update(zip(spans, search(left_on_disk=on_disk), strict=True))
+            if on_disk and not prefetch_hit(on_disk, within):
+                rows.update(zip(spans, search(skips_disks=True), strict=True))
             (keys, outcomes), end = rows[main], fold(len(pages)).usable * each
             rest = [False if outcome is True else outcome for outcome in outcomes[end:]]
             return keys, [True] * end + rest
@@ -109,11 +135,12 @@ class PageLookups:
         spans: Sequence[PageSpan],
         within: float | None,
         hit_of: Callable[[list[list[Any]]], int],
+        **options: Any,
     ) -> list[Row]:
         if self._by_host():
-            return self._locator.look_up(spans, within, hit_of)
+            return self._locator.look_up(spans, within, hit_of, **options)
         keys = [span.hashed_keys() for span in spans]
-        outcomes = iter(self._cache.present(list(chain(*keys)), within=within))
+        outcomes = iter(self._cache.present(list(chain(*keys)), **options))
         return [(some, list(islice(outcomes, len(some)))) for some in keys]
 
     def _cut(self, pages: int, tokens_max: int | None) -> int:

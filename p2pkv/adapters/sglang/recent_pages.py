@@ -28,6 +28,10 @@ class RecentPages:
             while len(self._pages) > PAGES_MAX:
                 self._pages.popitem(last=False)
 
-    def discard(self, page: str) -> None:
+    def discard(self, page: str) -> bool:
+        """Returns True if the page was in the set."""
+        if page not in self._pages:
+            return False
         with self._lock:
             self._pages.pop(page, None)
+        return True

@@ -122,7 +122,12 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         late = self._engine.late_saves if self._engine else None
         if late is not None:
             reporter = StateReporter(log, self._cache.usage, self._counters.count_state)
-            late.backend = Backend(self._locator.toucher, self._locator.foreign_pages, reporter)
+            late.backend = Backend(
+                self._locator.toucher,
+                self._locator.foreign_pages,
+                reporter,
+                self._locator.disk_pages,
+            )
         self._ageing = PageEvictionOrder(self._locator, late, self._saved_pools, self._by_host)
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
@@ -464,7 +469,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             else:
                 some = span.hashed_keys()
                 self._cache.note_computed(some)
-                there = [outcome is True for outcome in self._cache.present(some)]
+                there = [outcome is True for outcome in self._cache.present(some, skips_disks=True)]
             end = self._finite_pages(hits.whole(there, len(span.pieces)), check) * len(span.pieces)
             keys += some
             wanted += [not is_there and at < end for at, is_there in enumerate(there)]

@@ -45,6 +45,7 @@ class Backend(NamedTuple):
     toucher: Toucher
     foreign_pages: RecentPages
     reporter: StateReporter
+    disk_pages: RecentPages
 
 
 class PageWriteBacks:
@@ -177,7 +178,12 @@ class PageWriteBacks:
         pages, size = self._pages_of(path), self._scheduler.tree_cache.page_size
         ends = range(len(pages), request.cached_tokens_device // size, -1)
         last = next((end for end in ends if pages[end - 1] in foreign), 0)
-        hit = Hit(request.cached_tokens_device, request.cached_tokens, last * size)
+        from_disk = [
+            (end - 1) * size for end in ends if self.backend.disk_pages.discard(pages[end - 1])
+        ]
+        hit = Hit(
+            request.cached_tokens_device, min([request.cached_tokens, *from_disk]), last * size
+        )
         usable = (len(request.origin_input_ids) - 1) // size  # The last token is always computed.
         self._policy.admitted(self._names_of(pages[:usable]), hit)
 

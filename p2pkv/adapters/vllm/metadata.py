@@ -114,7 +114,7 @@ class SavesDone:
         self,
         counts: Mapping[int, int],
         failed: Iterable[int] = (),
-        loads: Iterable[tuple[int, int, float, int]] = (),
+        loads: Iterable[tuple[int, int, float, int | None]] = (),
         is_behind: bool = False,
     ) -> None:
         self.counts = Counter(counts)

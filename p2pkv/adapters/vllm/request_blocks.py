@@ -10,7 +10,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any
 
 from p2pkv.adapters.keys import HASHED
@@ -88,12 +88,40 @@ class RequestBlocks:
         return self._layers.longest_hit(_presence(searches), tokens_max, request_tokens) > 0
 
     def mark_hit(self, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
-        """Marks the blocks that a hit needs as used. Returns the keys outside of local memory."""
+        """Marks the blocks that a hit needs as used. Returns their keys on other hosts."""
         keys: list[bytes] = []
         for group in self._layers.groups:
             chain, known = self._keys.chain(group, hashes), self._known[group.number]
-            keys += self._placer.mark(chain, known, self._layers.needed(group, 0, tokens).names)
+            names = self._layers.needed(group, 0, tokens).names
+            keys += self._placer.mark(
+                chain, known, [*filterfalse(known.on_disk.__contains__, names)]
+            )
         return keys
+
+    def keys_on_disk(self, hashes: Sequence[bytes], start: int, end: int) -> list[bytes]:
+        """Returns the keys of those blocks for a load of tokens ``start:end`` that need a disk."""
+        keys: list[bytes] = []
+        for group in self._layers.groups:
+            names = self._layers.needed(group, start, end).names
+            keys += self.keys(
+                group, hashes, sorted(self._known[group.number].on_disk.intersection(names))
+            )
+        return keys
+
+    def in_memory(self, there: Presence, start: int = 0, end: int = 0) -> Presence:
+        """Returns ``there`` without the blocks on disk, except those for tokens ``start:end``."""
+        rows = [list(names) for names in there]
+        for group, row in zip(self._layers.groups, rows, strict=True):
+            loaded = self._layers.needed(group, start, end).names
+            for name in self._known[group.number].on_disk.difference(loaded):
+                row[name] = False
+        return rows
+
+    def forget_disks(self) -> None:
+        """Forgets the blocks that were found on disk, so that ``find`` looks for them elsewhere."""
+        for known in self._known.values():
+            while known.on_disk:
+                known.found.pop(known.on_disk.pop(), None)
 
     def needing_no_save(self, there: Presence) -> Presence:
         """Returns ``there`` with the blocks that must be saved again on this host marked as
@@ -270,11 +298,11 @@ class RequestBlocks:
         return self._placer.are_local(keys)
 
     def local_blocks(self, hashes: Sequence[bytes], start: int, end: int) -> list[bool]:
-        """Returns whether each of the first group's blocks for a load of tokens ``start:end`` is in
-        a local node's memory."""
+        """Returns whether each of the first group's blocks for a load of tokens ``start:end`` is on
+        this host."""
         group = self._layers.groups[0]
         keys = self.keys(group, hashes, self._layers.needed(group, start, end).names)
-        return self._placer.are_in_local_memory(keys[:: self._keys.shards(group)])
+        return self.are_local(keys[:: self._keys.shards(group)])
 
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks at the locations where they were found or saved."""

@@ -108,8 +108,12 @@ class Exists(Body, frozen=True, forbid_unknown_fields=False):
     any_copy: bool = False
     """If True, a node that may not serve a bucket still reports its write-once values."""
     defers_loads: bool = False
-    """If True, an EXISTS with ``prefetch`` reports disk-only values as ON_DISK instead of loading
-    them."""
+    """If True, an EXISTS reports disk-only values as ON_DISK, and does not load them."""
+    hit_percent: Annotated[int, Limit(ge=0, lt=1 << 32)] = 0
+    """If this is set, the keys are part of a hit, whose size is this percentage of theirs.
+    ``within_ms`` is for the whole hit, so either all values on disk are late or none is."""
+    spare_ms: Ttl = 0
+    """The hit's reader will not need it for this long. Nodes of 0.9 ignore both fields."""
 
 
 class Matched(Body, frozen=True):
@@ -200,6 +204,9 @@ class PutOptions(msgspec.Struct, frozen=True, array_like=True):
     kept_pins: Annotated[int, Limit(ge=0, le=255)] = 0
     """A mask of SOFT_PIN and HARD_PIN: the pins that a new value inherits from the value that it
     overwrites."""
+    recomputed: bool = False
+    """True for an engine's write-once blocks, which return to memory if they are only on disk.
+    Nodes of 0.9 ignore it."""
 
 
 PLAIN = PutOptions()
@@ -393,7 +400,8 @@ class Touched(Body, frozen=True):
     """The response to TOUCH. The flags are set only for a sender that has set ``cache_bytes``."""
 
     found: bytes
-    """Holds 1 for each block whose keys all have a value in memory or on disk, and 0 otherwise."""
+    """Holds 1 for each block whose keys all have a value, and 0 otherwise. Since 0.10, it holds 2
+    if some of these values are only on disk."""
     is_small: bool = False
     """True if the node is so small, relative to its engines' own caches, that exclusive caching
     would give more hits."""

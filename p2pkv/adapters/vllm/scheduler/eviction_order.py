@@ -119,7 +119,7 @@ class EvictionOrder:
             tracked.foreign_prefix = found.blocks.end_of_run(foreign)
         names, hit = self._block_names(tracked), None
         if found and found.complete:
-            hit = Hit(own, max(own, found.full_prefix), foreign)
+            hit = Hit(own, max(own, min(found.full_prefix, found.disk.memory_prefix)), foreign)
         elif own >= len(names) * self._block:
             hit = Hit(own, own)
         self.policy.store = self._toucher.store
@@ -270,8 +270,11 @@ class EvictionOrder:
         layers, names, runs = self._layers, self._names.of(tracked.request), []
         for group in reversed(layers.groups):  # The windows come first, so they are evicted last.
             if group.kind is LayerKind.FULL:
-                needed = layers.needed(group, 0, tokens)
-                blocks = held(needed, tables[group.number], self._held_blocks.null_block)
+                # A dirty prefix that is still in use is registered again by its last request.
+                table = tables[group.number]
+                start = self._held_blocks.used_by_others(table[: self._late.dirty_prefix(table)])
+                needed = layers.needed(group, start * group.block_tokens, tokens)
+                blocks = held(needed, table, self._held_blocks.null_block)
             elif group.kind is not LayerKind.LOCAL:
                 continue
             else:

@@ -6,6 +6,7 @@ is stale and the lookup must be repeated.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -39,7 +40,7 @@ class LookupQuery(NamedTuple):
     own_tokens: int
     """The number of tokens in the engine's own cache."""
     within_s: float | None
-    """Blocks that would take longer to come up from disk are misses."""
+    """The time to compute the tokens after ``own_tokens``, or None if every hit is loaded."""
     compute_s: float | None
     """See ``Placer.find``."""
     promised: int
@@ -49,6 +50,10 @@ class LookupQuery(NamedTuple):
     asks_all: bool
     """True if the engine's own blocks must be queried, even if they were found recently."""
     request_tokens: int = 0
+    cached_tokens: int = 0
+    """The engine's cache probably has this many tokens, so they are not read from disk."""
+    due_at: int = 0
+    """The time at which the request will probably leave vLLM's queue."""
 
     @property
     def layers(self) -> LayerGroups:
@@ -58,6 +63,16 @@ class LookupQuery(NamedTuple):
         return self.layers.longest_hit(there, self.tokens_max, self.request_tokens)
 
 
+@dataclass(slots=True)
+class DiskDecision:
+    """What a request's lookups have decided about its blocks on disk."""
+
+    memory_prefix: int = sys.maxsize
+    """Without the prefetches from disk, ``Found.full_prefix`` would be at most this long."""
+    declined_tokens: int = 0
+    """A disk was too slow for this many tokens. Later lookups then ignore the disks."""
+
+
 @dataclass(eq=False)
 class Found:
     """The result of a lookup. The defaults are those of one that has failed."""
@@ -65,6 +80,9 @@ class Found:
     question: LookupQuery
     blocks: RequestBlocks
     asked_at: int
+    disk: DiskDecision = field(default_factory=DiskDecision)
+    own_tokens_min: int = 0
+    """If the engine's cache has fewer tokens, a new lookup may find more on disk."""
     tokens: int = 0
     """The hit's length. It may rely on vLLM's prefix cache for blocks that the store lacks."""
     full_prefix: int = 0
@@ -143,7 +161,7 @@ class Found:
         """
         asked, own = self.question, question.own_tokens
         is_same = asked.keys is question.keys and asked.hashes[-1] == question.hashes[-1]
-        if not is_same or asked.tokens_max != question.tokens_max:
+        if not is_same or asked.tokens_max != question.tokens_max or own < self.own_tokens_min:
             return False
         if own < asked.own_tokens:
             return asked.asks_all and self.tokens == self.stored_tokens
@@ -162,8 +180,12 @@ class RequestLookups:
     otherwise other requests would overtake it again and again."""
     blocks: RequestBlocks | None = None
     """The locations of the request's blocks, according to its last lookup and its saves."""
+    cached_tokens: int = 0
+    """An estimate of the request's hit in vLLM's prefix cache, from the time of its arrival."""
+    disk: DiskDecision = field(default_factory=DiskDecision)
 
     def forget_results(self) -> None:
+        self.disk = DiskDecision()
         self.in_flight, self.last, self.has_waited = None, None, False
 
 

@@ -15,8 +15,10 @@ import threading
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache._disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.placement.lookup import NotAwaited
 from p2pkv.adapters.placement.placer import Placer
@@ -24,6 +26,7 @@ from p2pkv.adapters.vllm import hinted
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.disk_hits import prefetch_hit
 from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery, RequestLookups
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -56,7 +59,7 @@ class Lookups:
         placer: Placer | None = None,
         launch_s: float = 0.0,
     ) -> None:
-        self._cache = cache
+        self._cache, self._disks = cache, DiskPrefetcher(cache)
         self._wait_s = self._wait_left_s = wait_s
         self._launch_s = launch_s
         self._tally = tally
@@ -129,7 +132,7 @@ class Lookups:
         """Starts a request's lookup. Without ``is_due``, nothing waits for it yet, so it has a low
         priority and takes none of the caller's time."""
         blocks = RequestBlocks(self._placer, question.keys)
-        found = Found(question._replace(hashes=list(question.hashes)), blocks, now)
+        found = Found(question._replace(hashes=list(question.hashes)), blocks, now, record.disk)
         record.in_flight, record.blocks = found, record.blocks or blocks
         self._of_step.add(found)
         began = time.perf_counter()
@@ -245,9 +248,10 @@ class Lookups:
     def _search(self, found: Found) -> None:
         question, blocks, layers = found.question, found.blocks, found.question.layers
         on_disk: set[bytes] = set()
-        # A hybrid model's hit needs few of the queried blocks, so its lookup neither marks blocks
-        # as used nor prefetches them. ``_to_prefetch`` selects the needed ones afterwards.
-        there = blocks.find(
+        # A hybrid model's hit needs few of the queried blocks, so its lookup does not mark blocks
+        # as used. ``_to_prefetch`` selects the needed ones afterwards.
+        find = partial(
+            blocks.find,
             question.hashes,
             question.own_tokens,
             question.tokens_max,
@@ -255,9 +259,16 @@ class Lookups:
             recalls=not question.asks_all,
             compute_s=question.compute_s,
             prefetch=layers.plain,
-            within=question.within_s if layers.plain else None,
-            left_on_disk=on_disk,
         )
+        there: Presence | None = None
+        if not found.disk.declined_tokens:
+            there = find(left_on_disk=on_disk)
+            # A fetch hint asks for the blocks on disk, however long they take.
+            if on_disk and not question.hinted_tokens:
+                there = prefetch_hit(self._disks, found, there)
+        if there is None:
+            blocks.forget_disks()
+            there = find(skips_disks=True)
         self._conclude(found, there, on_disk)
         if (local := found.local_tokens) is not None:
             has_found = found.tokens > max(local, question.own_tokens) or found.is_announced
@@ -306,16 +317,10 @@ def _are_few(lookups: set[Found]) -> bool:
 
 
 def _to_prefetch(found: Found, on_disk: set[bytes]) -> list[bytes]:
-    """Returns the hit's keys that must still be marked as used or prefetched from disk."""
+    """Returns the hit's keys that must still be marked as used, or that a hint prefetches."""
     question, layers = found.question, found.question.layers
-    if layers.plain and not on_disk:
-        return []
-    if not (layers.plain or question.hinted_tokens):
-        return found.blocks.mark_hit(question.hashes, found.tokens)
     if not question.hinted_tokens:
-        own = question.own_tokens - question.own_tokens % layers.block_tokens
-        keys = found.blocks.keys_of_hit(question.hashes, found.tokens, own)
-    else:
-        ends = found.tokens, question.hinted_tokens
-        keys = hinted.keys_of_hits(found.blocks, layers, question.hashes, ends)
+        return [] if layers.plain else found.blocks.mark_hit(question.hashes, found.tokens)
+    ends = found.tokens, question.hinted_tokens
+    keys = hinted.keys_of_hits(found.blocks, layers, question.hashes, ends)
     return [key for key in keys if key in on_disk] if layers.plain else keys

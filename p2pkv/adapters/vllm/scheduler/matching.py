@@ -53,18 +53,27 @@ class Matcher:
         self._writes, self._refused = writes, refused
 
     def look_ahead(
-        self, tracked: RequestState, now: int, own: int = 0, *, is_due: bool = False
+        self,
+        tracked: RequestState,
+        now: int,
+        own: int = 0,
+        *,
+        is_due: bool = False,
+        due_at: int = 0,
     ) -> None:
         """Starts a request's first lookup without waiting for the result.
 
         ``is_due`` means that the request has just arrived, and that ``own`` is an estimate.
+        ``LookupQuery`` explains ``due_at``.
         """
         if tracked.lookups.blocks is None and (chain := self._names.of(tracked.request)):
             if is_due and not self._layers.plain:
                 # vLLM may have evicted the window or state that its cached blocks need. That is
                 # unlikely at the end of a shared prefix, whose node should be spared the query.
                 own = self._lookups.shared_tokens(self.keys, chain, own)
-            question = self._question(tracked, chain, own)
+            question = self._question(tracked, chain, own)._replace(
+                cached_tokens=tracked.lookups.cached_tokens, due_at=due_at
+            )
             self._lookups.begin(tracked.lookups, question, now, is_due=is_due)
 
     def _question(self, tracked: RequestState, chain: Sequence[bytes], own: int) -> LookupQuery:

@@ -259,8 +259,11 @@ class ConnectorScheduler:
         The preprocessing thread may call this during a step. Pass the result to ``queued``.
         """
         tracked = RequestState(request, is_for_others=is_for_others or self._hands_over)
+        tracked.lookups.cached_tokens = own_tokens
         if self._waiting.is_short:
-            self._matcher.look_ahead(tracked, now, own_tokens, is_due=True)
+            self._matcher.look_ahead(
+                tracked, now, own_tokens, is_due=True, due_at=now + self._waiting.wait_ns
+            )
         return tracked.lookups
 
     def queued(
@@ -284,7 +287,7 @@ class ConnectorScheduler:
         if fetches:
             named = hinted.named_hashes(request.block_hashes, fetches)
             tracked.hinted_tokens = named * self._layers.hash_tokens
-        self._waiting.add(tracked)
+        self._waiting.add(tracked, now)
 
     def matched(self, request: VllmRequest, computed_tokens: int, now: int) -> int | None:
         """Returns the loadable tokens beyond the engine's own, or None to retry in a later step."""
@@ -321,7 +324,7 @@ class ConnectorScheduler:
     def allocated(self, request: VllmRequest, tables: Tables, external_tokens: int) -> None:
         """Notes the blocks that a request was given, and plans the load of ``external_tokens``."""
         tracked = self._track(request)
-        self._waiting.remove(tracked)
+        self._waiting.remove(tracked, self._now)
         is_new = not tracked.is_allocated
         if is_new:
             returns = self._answers.will_return(request.block_hashes)
@@ -339,6 +342,8 @@ class ConnectorScheduler:
         tracked.lookups.forget_results()
         if found is not None:
             self._lookups.accept(found)
+            if slower := found.disk.declined_tokens:
+                self._declined[NotLoaded.SLOWER] += self._layers.blocks(slower)
             self._note_stored(InStore(request, found.blocks, 0, found.stored_prefix // self._block))
         if own is None:
             return
@@ -623,7 +628,7 @@ class ConnectorScheduler:
         tracked = self._tracked.pop(name, None)
         self._tried.discard(name)
         if tracked is not None:
-            self._waiting.remove(tracked)
+            self._waiting.remove(tracked, self._now)
             if self._writes:
                 self._offers.add(tracked, has_ended=True)
         self._loads.finished(name)

@@ -26,7 +26,9 @@ class WaitingRequests:
 
     def __init__(self, lookups: Lookups, matcher: Matcher) -> None:
         self._lookups, self._matcher = lookups, matcher
-        self._queue: OrderedDict[RequestState, None] = OrderedDict()
+        self._queue: OrderedDict[RequestState, int] = OrderedDict()
+        """Each request's time of arrival."""
+        self._last_wait_ns = 0
         self._new: OrderedDict[RequestState, None] = OrderedDict()
 
     @property
@@ -34,14 +36,20 @@ class WaitingRequests:
         """Returns True if a new request is looked up immediately. Thread-safe."""
         return len(self._queue) < LOOKUPS_MAX and self._lookups.keeps_up
 
-    def add(self, tracked: RequestState) -> None:
-        self._queue[tracked] = None
+    @property
+    def wait_ns(self) -> int:
+        """Returns how long a new request will probably be queued. Thread-safe."""
+        return self._last_wait_ns if self._queue else 0
+
+    def add(self, tracked: RequestState, now: int) -> None:
+        self._last_wait_ns, self._queue[tracked] = self.wait_ns, now
         if tracked.lookups.blocks is None:
             self._new[tracked] = None
 
-    def remove(self, tracked: RequestState) -> None:
+    def remove(self, tracked: RequestState, now: int) -> None:
         """Forgets a request that has got its blocks, or has finished."""
-        self._queue.pop(tracked, None)
+        if tracked in self._queue:
+            self._last_wait_ns = now - self._queue.pop(tracked)
         self._new.pop(tracked, None)
 
     def end_step(self, now: int, blocked: RequestState | None) -> None:
@@ -52,5 +60,6 @@ class WaitingRequests:
         for tracked in filter(None, (blocked, *islice(self._queue, NEXT_IN_LINE))):
             self._lookups.renew(tracked.lookups, now)
         while self._new and self._lookups.has_room:
-            self._matcher.look_ahead(self._new.popitem(last=False)[0], now)
+            tracked, _ = self._new.popitem(last=False)
+            self._matcher.look_ahead(tracked, now, due_at=self._queue[tracked] + self.wait_ns)
         self._lookups.end_step()

@@ -50,7 +50,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import filterfalse, groupby, islice
+from itertools import filterfalse, groupby, islice, takewhile
 from typing import Any
 
 from p2pkv.adapters.exclusive.policy import AHEAD
@@ -165,6 +165,11 @@ class WriteBackSelector:
         self._dropped += block in self._dirty
         self._unwritten.discard(block)
         self._dirty.discard(block)
+
+    def dirty_prefix(self, blocks: Sequence[int]) -> int:
+        """Returns how many leading blocks are dirty candidates."""
+        count = len(list(takewhile(self._dirty.__contains__, blocks)))
+        return count if count and self._valid(blocks[count - 1]) else 0
 
     def home_of(self, block: int) -> int | None:
         """Returns the home under which a block is written back, or None if it is not a

@@ -85,6 +85,7 @@ class QueuedLoad:
     """Closing this waits for the copies that the load has started."""
     failure: NotLoaded | None = None
     """The reason for the load's first failure."""
+    reads_local_disk: bool = False
 
     @property
     def is_slow(self) -> bool:
@@ -131,7 +132,7 @@ class Loader:
         self._queued: set[QueuedLoad] = set()
         """The loads waiting for a thread. The thread that removes a load must report its result."""
         self._finished: dict[str, Sequence[int]] = {}
-        self._timings: list[tuple[int, int, float, int]] = []
+        self._timings: list[tuple[int, int, float, int | None]] = []
 
     def start(self, keys: WorkerKeys, plan: StepPlan, marker: Any) -> None:
         """Queues a step's loads. They begin once the CUDA event ``marker``, if any, has
@@ -160,7 +161,7 @@ class Loader:
         with self._lock:
             self._finished = dict.fromkeys(self._finished, ())
 
-    def take_timings(self) -> list[tuple[int, int, float, int]]:
+    def take_timings(self) -> list[tuple[int, int, float, int | None]]:
         """Returns the entries for ``SavesDone.loads`` since the last call."""
         if not self._timings:
             return []
@@ -229,6 +230,9 @@ class Loader:
         for part in load.parts:
             keys += part.keys
         load.local_share = self._local_share(keys)
+        load.reads_local_disk = load.is_slow and load.local_share < sum(
+            self._cache.host.has(keys)
+        ) / len(keys)
 
     def _report(self, transfer: Transfer, loaded: int, reason: NotLoaded) -> None:
         if failed := self._batcher.blocks(transfer.runs)[loaded:]:
@@ -273,8 +277,9 @@ class Loader:
                 return  # A value was missing, so the time says nothing of the whole load.
             # A load that timed out after a long queue wait must not count as fast.
             seconds = min(seconds * asked / max(1, size), with_queue_s)
+        local = None if load.reads_local_disk else int(length * load.local_share)
         with self._lock:
-            self._timings.append((length, asked, seconds, int(length * load.local_share)))
+            self._timings.append((length, asked, seconds, local))
 
     def _relay(self, part: LoadPart, load: Transfer) -> RankRelay | None:
         """Returns a ``RankRelay`` if several ranks of this host need the same remote blocks, and
