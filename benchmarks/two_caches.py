@@ -52,6 +52,7 @@ from p2pkv.etcd_server import find_etcd
 
 STORE_GIB_MIN = 20
 """A smaller store would shrink to less than the least memory of a node."""
+DISK_TB_MIN = 0.1
 QUICK_REQUESTS = 2000
 """On the agentic trace, their distinct blocks fill 450 GB and 512 GiB together three times."""
 NO_VLLM = (
@@ -72,6 +73,7 @@ def measure(
         hosts = Hosts(stack, case, arm, conditions, longest_request(trace, conditions), model, logs)
         counts = Player(turns, hosts.engines, conditions, case.engine_blocks).play()
         row = report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
+        row["disk"] = hosts.disk_figures()
     return {"arm": arm, "model": conditions.model} | row
 
 
@@ -106,12 +108,13 @@ def case_of(text: str) -> Case:
         numbers = [float(field) for field in text.split(",")]
         case = Case(*(int(number) if number.is_integer() else number for number in numbers))
     except (TypeError, ValueError):
-        raise argparse.ArgumentTypeError(f"{text!r}: must be four numbers") from None
+        raise argparse.ArgumentTypeError(f"{text!r}: must be four or five numbers") from None
     is_sized = 0 < case.engine_gb < math.inf and STORE_GIB_MIN <= case.store_gib < math.inf
+    is_sized &= case.disk_tb == 0 or DISK_TB_MIN <= case.disk_tb < math.inf
     if not (isinstance(case.hosts, int) and case.hosts >= 1 and is_sized and 0 <= case.moves <= 1):
         raise argparse.ArgumentTypeError(
             f"{text!r}: needs whole hosts, an engine's cache, a store of at least {STORE_GIB_MIN} "
-            "GiB, and moves from 0 to 1"
+            f"GiB, moves from 0 to 1, and no disk or at least {DISK_TB_MIN} TB"
         )
     return case
 
@@ -142,13 +145,14 @@ def make_parser() -> argparse.ArgumentParser:
         "--row",
         type=case_of,
         action="append",
-        metavar="HOSTS,ENGINE_GB,STORE_GIB,MOVES",
+        metavar="HOSTS,ENGINE_GB,STORE_GIB,MOVES[,DISK_TB]",
         help="may be repeated; MOVES is the chance that a turn goes to any host",
     )
     add("--arms", type=arms_of, default=[P2PKV], help=f"some of {','.join(ARMS)}")
     add("--model", choices=MODELS, default=usual.model, help="the kinds of layers")
     add("--short-outputs", action="store_true", help="outputs of 4 tokens, 4 requests at a time")
     add("--quick", action="store_true", help=f"one row, and {QUICK_REQUESTS} requests")
+    add("--disks", action="store_true", help="one host without a disk, and with 4 and 30 TB")
     add("--requests", type=positive, help="replay only this many requests")
     add("--crowded", action="store_true", help="running requests hold 0.9 of an engine's cache")
     add(
@@ -186,6 +190,8 @@ def run_with(commit: str, arguments: Sequence[str]) -> int:
 def main(arguments: Sequence[str] = sys.argv[1:]) -> None:
     parser = make_parser()
     args = parser.parse_args(arguments)
+    if args.disks:
+        args.row = [*(args.row or ()), report.CASES[1], *report.DISK_CASES]
     if args.quick:
         args.row, args.requests = args.row or [report.CASES[1]], args.requests or QUICK_REQUESTS
     args.row = args.row or report.CASES + (() if args.short_outputs else report.MOVING_CASES)

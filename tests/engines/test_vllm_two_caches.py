@@ -102,6 +102,15 @@ def test_a_saturated_engine_uses_exclusive_caching_unless_its_link_is_slow(
         assert ours["found_share"] > inclusive["found_share"] + 0.3
 
 
+def test_a_disk_uses_its_small_budget_for_whole_prompts_under_exclusive_caching(trace):
+    code, (row,) = play(trace, "--row=1,20,24,0,1")
+    disk, budget_blocks = row["disk"], row["virtual_s"] * 3e12 / 86400 / (160 << 20)
+    assert (code, disk["disk_behind"]) == (0, 1)
+    assert row["connector"]["exclusive_caching_requests:exclusive"] > SESSIONS
+    assert 0.5 < disk["disk_value_bytes"] / 8192 / budget_blocks < 1.5
+    assert disk["disk_loaded_total"] >= FIRST_BLOCKS
+
+
 def test_a_crowded_engine_dies_and_its_successor_loads_from_the_store(trace):
     code, (row,) = play(
         trace, f"--row=1,40,{AMPLE},0", "--short-outputs", "--crowded", "--deaths=1"

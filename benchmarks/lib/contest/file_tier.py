@@ -6,8 +6,12 @@ The tiers are vLLM's own. Only the copies to and from the GPU are replaced, as i
 from __future__ import annotations
 
 import importlib.util
+import os
 import sys
+import threading
+import time
 from importlib import metadata
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -30,6 +34,24 @@ def _load_native_file_io() -> None:
 _load_native_file_io()
 
 
+def _slow_down(bytes_per_s: int, proof: Path) -> None:
+    """Lets the engine's reads share one drive, as slow_drive.c does. Each touches ``proof``."""
+    io, lock = importlib.import_module("vllm.v1.kv_offload.tiering.fs.io"), threading.Lock()
+    load, busy_until = io.batch_load_block_C, 0.0
+
+    def slow_load(paths: Any, views: Any, *more: Any) -> Any:
+        nonlocal busy_until
+        seconds = sum(memoryview(view).nbytes for view in views) / bytes_per_s
+        with lock:
+            end = busy_until = max(busy_until, time.monotonic()) + seconds
+        result = load(paths, views, *more)
+        proof.touch()
+        time.sleep(max(0, end - time.monotonic()))
+        return result
+
+    io.batch_load_block_C = slow_load
+
+
 class TieringSpec(tiering.TieringOffloadingSpec):
     def get_worker(self, kv_caches: Any) -> OffloadingWorker:
         def copies(mmap_region: Any, **_: Any) -> PlainCopies:
@@ -40,6 +62,8 @@ class TieringSpec(tiering.TieringOffloadingSpec):
             return self.create_worker(kv_caches)
 
     def get_manager(self) -> OffloadingManager:
+        if rate := os.environ.get("DRIVE_READS"):
+            _slow_down(int(rate), Path(os.environ["DRIVE_PROOF"]))
         manager = super().get_manager()
         # The worker has mapped the memory by now. A killed engine would leave it in /dev/shm.
         self._scheduler_mmap._unlink()

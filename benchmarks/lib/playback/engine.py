@@ -13,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import tqdm
 import vllm.entrypoints.llm
@@ -126,6 +127,11 @@ class Engine:
         """In a crowded engine, this tells how many of those requests have each block."""
         self._lingering: dict[int, str] = {}
         """The requests of a crowded engine that only hold their blocks, by session and age."""
+        self._published_ns = np.zeros(1, np.uint64)
+
+    def publish_time(self, file: Path) -> None:
+        """Keeps the virtual time in the first bytes of this file, for the node's disk."""
+        self._published_ns = np.memmap(file, np.uint64, "r+")
 
     def run(
         self, now_s: float, arrivals: list[tuple[int, Turn]], until_s: float
@@ -148,6 +154,7 @@ class Engine:
 
     def _step(self) -> None:
         began_s = self._time.now_s
+        self._published_ns[0] = int(began_s * 1e9)
         self._core.step()
         for name, has_ended in self._worker.decoding.take_due(self._time.now_s):
             if has_ended:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import tempfile
+from collections import Counter
 from contextlib import ExitStack, closing
 from functools import cache
 from importlib import import_module
@@ -14,6 +16,7 @@ from fleet import NODES
 from modelless import PATIENT
 
 from lib.earlier import CURRENT, variables_with
+from lib.playback import disks
 from lib.playback.scale import (
     BLOCK_BYTES,
     INCLUSIVE,
@@ -131,7 +134,7 @@ class EngineProcess:
         self._pipe.close()
 
 
-def start_nodes(stack: ExitStack, case: Case) -> Cluster:
+def start_nodes(stack: ExitStack, case: Case, folder: Path) -> Cluster:
     """Starts a node for each host. Its engine finds it by the label ``host``."""
     etcd = stack.enter_context(EtcdCluster(1))
     memory = case.store_blocks * extent_bytes(BLOCK_BYTES)
@@ -139,8 +142,11 @@ def start_nodes(stack: ExitStack, case: Case) -> Cluster:
         Cluster(0, etcd=etcd, **NODES | {"memory_limit_bytes": memory, "balance_every_s": 0})
     )
     session = {"endpoints": etcd.endpoints, "session_ttl_s": 60}
-    for number in range(case.hosts):
-        cluster.add_node(f"n{number}", wait=False, host=f"n{number}", etcd=session)
+    if case.disk_tb:
+        disks.build_package(folder)
+    for name in (f"n{number}" for number in range(case.hosts)):
+        disk = disks.settings_of(case.disk_tb, folder, folder / name) if case.disk_tb else {}
+        cluster.add_node(name, wait=False, host=name, etcd=session, **disk)
     cluster.wait_settled()
     return cluster
 
@@ -158,7 +164,9 @@ class Hosts:
         model: Path,
         logs: Path,
     ) -> None:
-        self._cluster = None if arm in (LAZY_OFFLOAD, LAZY_TUNED) else start_nodes(stack, case)
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        is_lazy = arm in (LAZY_OFFLOAD, LAZY_TUNED)
+        self._cluster = None if is_lazy else start_nodes(stack, case, folder)
         options = (conditions.options or {}) | ({"late_saves": False} if arm == INCLUSIVE else {})
         sizes = case.engine_blocks, longest, TUNED_BATCH_STEPS if arm == LAZY_TUNED else 1
         self.engines = []
@@ -168,6 +176,8 @@ class Hosts:
             transfer |= self._connector(case, options | {"host": name})
             engine = EngineProcess(log, model, *sizes, transfer, conditions)
             self.engines.append(stack.enter_context(closing(engine)))
+            if case.disk_tb and not is_lazy:
+                engine.call("publish_time", folder / name)
 
     def _connector(self, case: Case, given: dict[str, Any]) -> dict[str, Any]:
         if (cluster := self._cluster) is None:
@@ -187,3 +197,12 @@ class Hosts:
             return 0
         with self._cluster.client(timeout=TIMEOUT_S) as kv:
             return sum(1 for _ in kv.scan_keys("kv:"))
+
+    def disk_figures(self) -> Counter[str]:
+        """Returns the sums of the nodes' disk metrics."""
+        sums: Counter[str] = Counter()
+        if self._cluster is not None:
+            with self._cluster.client(timeout=TIMEOUT_S) as kv:
+                for stats in kv.stats().values():
+                    sums.update({name: n for name, n in stats.figures.items() if "disk_" in name})
+        return +sums

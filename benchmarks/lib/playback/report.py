@@ -25,6 +25,7 @@ CASES = (
     Case(1, 450, 2048, 0),
     Case(2, 950, 1024, 1),
 )
+DISK_CASES = Case(1, 450, 512, 0, 4), Case(1, 450, 512, 0, 30)
 MOVING_CASES = Case(2, 450, 1024, 0.07), Case(2, 450, 1024, 0.15)
 SHORT_OUTPUTS = Conditions(in_flight=SHORT_IN_FLIGHT, short_outputs=True)
 FOUND_MIN = {

@@ -36,6 +36,7 @@ class Case(NamedTuple):
     store_gib: float
     moves: float
     """The chance that a turn is sent to any host, and not to that of the turn before it."""
+    disk_tb: float = 0
 
     @property
     def engine_blocks(self) -> int:

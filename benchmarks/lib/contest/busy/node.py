@@ -17,9 +17,11 @@ from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 
 from ..arms import Connection
+from .disks import Disks
 from .hosts import Host
 from .workloads import (
     BLOCK_TOKENS,
+    DISK_ARMS,
     KV_HEADS,
     LINK_BYTES_PER_S,
     PAUSE_EVERY_S,
@@ -58,6 +60,7 @@ class Nodes:
         logs: Path,
         hosts: Sequence[Host] = (),
         package: Path = CURRENT,
+        arm: str = "p2pkv",
     ) -> None:
         self._path = "tcp" if setup.has_slow_link or hosts else "auto"
         self._options: dict[str, Any] = {}
@@ -75,6 +78,9 @@ class Nodes:
             own["prefix"] = [*own.get("prefix", ()), "env", *variables]
         self._node_bytes = setup.memory_bytes // len(places)
         cluster = Cluster(0, host=etcd_host, memory_limit_bytes=self._node_bytes, **SHIPPED)
+        self.disks = Disks(arm, cluster, self._node_bytes) if arm in DISK_ARMS else None
+        for own in places if self.disks else ():
+            own |= self.disks.settings(stack, own["prefix"])
         self._cluster = stack.enter_context(cluster)
         # A Cluster would give the node a shorter session in etcd than it ships with.
         etcd = {"endpoints": cluster.etcd.endpoints}
@@ -82,6 +88,8 @@ class Nodes:
         for process in self.processes:
             stack.callback(_end, process, logs / f"node-{process.name}.log")
         cluster.wait_settled()
+        if self.disks:
+            self.disks.prepare()
 
     @property
     def address(self) -> dict[str, str]:

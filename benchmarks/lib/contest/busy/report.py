@@ -17,12 +17,17 @@ from ..report import BASELINE, EARLIER, Row, percentile
 from . import NAME
 from .steps import FORMULA, StepCounters
 from .workloads import (
+    FAST_DISK,
+    FILE_TIER,
     LAZY_OFFLOAD,
     OFFLOADING,
     OUR_ARMS,
     SHARING_RIVALS,
+    SLOW_DISK,
+    SLOW_FILE_TIER,
     TURNS_VARIANTS,
     WORKLOADS,
+    WORN_DISK,
     Request,
     Run,
 )
@@ -54,6 +59,7 @@ FIELDS = (
     "link_bytes_per_s",
     "file_bytes",
     "metrics",
+    "disk",
     "reason",
 )
 """Every row has these fields, which are None where there is nothing to tell."""
@@ -124,6 +130,7 @@ COMPARISONS = {
     ],
     "turns_queued": [
         Comparison("tokens_per_s", "over", "at least", 1.2),
+        Comparison("engine_cpu_s", "over", "at most", 1.6),
         Comparison("waiting_median", "itself", "at least", 160, in_every_pair=True),
     ],
     **{
@@ -145,6 +152,18 @@ for _name, _workload in WORKLOADS.items():
         COMPARISONS[_name] += [
             Comparison("tokens_per_s", "over", other_arm=arm) for arm in SHARING_RIVALS
         ]
+DISK_COMPARISONS = {
+    WORN_DISK: [Comparison("tokens_per_s", "over", "at least", 0.97, other_arm="p2pkv")],
+    SLOW_DISK: [
+        Comparison("tokens_per_s", "over", "at least", 1.1, other_arm="p2pkv"),
+        Comparison("tokens_per_s", "over", "above", 1.0, other_arm=SLOW_FILE_TIER),
+    ],
+    FAST_DISK: [
+        Comparison("tokens_per_s", "over", other_arm="p2pkv"),
+        Comparison("tokens_per_s", "over", "at least", 1.0, other_arm=FILE_TIER),
+    ],
+}
+"""For the arms with a disk, these replace a workload's comparisons."""
 BUSY = Layout(
     NAME,
     {name: workload.rival for name, workload in WORKLOADS.items()},
@@ -155,10 +174,16 @@ BUSY = Layout(
 
 
 def counters_in(exposition: str) -> Counter[str]:
-    """Returns vLLM's counters on a page of metrics, each summed over its labels."""
+    """Returns vLLM's counters on a page of metrics, each summed over its labels.
+
+    The connector's are also listed by reason or state.
+    """
     counts: Counter[str] = Counter()
     for name, value in re.findall(r"^vllm:(\w+)_total\{.*\} (\S+)$", exposition, re.MULTILINE):
         counts[name] += float(value)
+    labelled = r'^vllm:(p2pkv\w+)_total\{.*(?:reason|state)="(\w+)".*\} (\S+)$'
+    for name, label, value in re.findall(labelled, exposition, re.MULTILINE):
+        counts[f"{name}:{label}"] += float(value)
     return counts
 
 
@@ -242,7 +267,7 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
     for (workload, arm), ours in groups.items():
         if arm not in OUR_ARMS:
             continue
-        for wanted in layout.comparisons[workload]:
+        for wanted in DISK_COMPARISONS.get(arm, layout.comparisons[workload]):
             figure, relation, bound, limit, own_workload, in_every_pair, other_arm = wanted
             rival = other_arm or layout.rivals[workload]
             if rival == arm:

@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from lib.compare.processes import StoreFailed
+
 from ..arms import (
     Connection,
     Mooncake,
@@ -16,7 +18,16 @@ from ..arms import (
     lazy_offload_connection,
     offloading_connection,
 )
-from .workloads import FILE_TIER, LAZY_OFFLOAD, MOONCAKE, OFFLOADING, TOKEN_BYTES, Setup
+from .workloads import (
+    DRIVE_BYTES_PER_S,
+    FILE_TIER,
+    LAZY_OFFLOAD,
+    MOONCAKE,
+    OFFLOADING,
+    SLOW_FILE_TIER,
+    TOKEN_BYTES,
+    Setup,
+)
 
 
 class Rival(NamedTuple):
@@ -30,6 +41,8 @@ class Rival(NamedTuple):
     """These are the store's own processes."""
     folder: Path | None = None
     """The store keeps its files here."""
+    check: Callable[[], None] = lambda: None
+    """This raises StoreFailed after a run in which the store was not as its arm says."""
 
     def file_bytes(self) -> int:
         files = self.folder.rglob("*.bin") if self.folder else ()
@@ -46,13 +59,26 @@ def start(stack: ExitStack, arm: str, setup: Setup, logs: Path) -> Rival:
     if arm == LAZY_OFFLOAD:  # It saves nothing until the engine's own cache is full.
         filler_bytes = own_bytes + setup.cache_tokens * TOKEN_BYTES
         return Rival(partial(lazy_offload_connection, own_bytes), filler_bytes)
-    if arm == FILE_TIER:
+    if arm in (FILE_TIER, SLOW_FILE_TIER):
         files = tempfile.TemporaryDirectory(prefix="file-tier-", ignore_cleanup_errors=True)
         folder = Path(stack.enter_context(files))
         connection = partial(file_tier_connection, own_bytes, folder, **answers)
-        return Rival(connection, own_bytes, folder=folder)
+        rival = Rival(connection, own_bytes, folder=folder)
+        return rival if arm == FILE_TIER else _with_slow_drives(rival, folder / "was-slowed")
     if arm == MOONCAKE:
         store = Mooncake(stack, logs, own_bytes)
         connection = partial(store.connection, save_decode_cache=setup.has_turns)
         return Rival(connection, own_bytes, [store.master_pid])
     return Rival()
+
+
+def _with_slow_drives(file_tier: Rival, proof: Path) -> Rival:
+    def check() -> None:
+        if not proof.exists():
+            raise StoreFailed("the file tier's reads have not passed through the slow drive")
+
+    # vLLM rejects options that it does not know.
+    variables = {"DRIVE_READS": str(DRIVE_BYTES_PER_S), "DRIVE_PROOF": str(proof)}
+    usual = file_tier.connection()
+    slow = usual._replace(environment=(usual.environment or {}) | variables)
+    return file_tier._replace(connection=lambda: slow, check=check)

@@ -91,7 +91,11 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         if setup.has_turns:
             router.check_needs()
             hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
-        nodes = Nodes(stack, setup, logs, hosts, forks.package) if run.arm in OUR_ARMS else None
+        nodes = (
+            Nodes(stack, setup, logs, hosts, forks.package, run.arm)
+            if run.arm in OUR_ARMS
+            else None
+        )
         rival, engines = rivals.start(stack, run.arm, setup, logs), []
         for number in range(setup.engines):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
@@ -117,7 +121,11 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         else:
             load = partial(_send_at_once, engines, forks, setup, seed, logs)
         pids = [node.pid for node in nodes.processes] if nodes else rival.pids
+        disks = nodes and nodes.disks
+        before = disks and disks.figures()
         figures |= _measure(engines, pids, load)
+        figures["disk"] = disks.checked_counts(before) if disks else None
+        rival.check()
         return figures | {"file_bytes": rival.file_bytes() - other_file_bytes or None}
 
 

@@ -22,14 +22,20 @@ REQUESTS = 200
 PREFIXES, PREFIX_TOKENS = 25, 8000
 LONG_ANSWER_TOKENS = 512
 LINK_BYTES_PER_S = TOKEN_BYTES / PREFILL_TOKEN_S / 3
+_SCALE = TOKEN_BYTES / PREFILL_TOKEN_S / (327_680 * 30_000)
+"""This engine's prefill produces that fraction of the KV bytes a second of Llama 3 70B."""
+DRIVE_BYTES_PER_S, DRIVE_BYTES_PER_DAY = round(_SCALE * 7e9), round(_SCALE * 3 * 4e12)
+"""The read rate and the default write budget of one 4 TB drive, at this engine's scale."""
 PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
 
 OFFLOADING, LAZY_OFFLOAD = "offloading", "lazy_offload"
-MOONCAKE, FILE_TIER = "mooncake", "file_tier"
-SHARING_RIVALS = (MOONCAKE, FILE_TIER)
+MOONCAKE, FILE_TIER, SLOW_FILE_TIER = "mooncake", "file_tier", "file_tier_slow"
+SHARING_RIVALS = (MOONCAKE, FILE_TIER, SLOW_FILE_TIER)
 """Engines share blocks through these stores. They run only if they are named."""
-OUR_ARMS = ("p2pkv", EARLIER)
-ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv")
+DISK_ARMS = FAST_DISK, WORN_DISK, SLOW_DISK = "p2pkv_disk", "p2pkv_worn", "p2pkv_slow"
+"""These nodes have a disk: a new one, one whose write budget is spent, or a single drive."""
+OUR_ARMS = ("p2pkv", EARLIER, *DISK_ARMS)
+ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv", *DISK_ARMS)
 PAIRS = 5
 
 
