@@ -9,6 +9,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
+from combinations import disks
 from combinations.scenario import Scenario
 from combinations.settings import draw, valid_pairs
 
@@ -50,25 +51,36 @@ def report_pairs(scenarios, file):
         file.write_text(json.dumps(covering, sort_keys=True))
 
 
+def play(scenarios, pool, command):
+    """Returns the seeds that have failed."""
+    for played in as_completed([pool.submit(scenario.play) for scenario in scenarios]):
+        report(scenario := played.result(), command)
+        if not scenario.failures:
+            shutil.rmtree(scenario.folder)
+    return [str(scenario.settings.seed) for scenario in scenarios if scenario.failures]
+
+
 def main():
     command = os.environ.pop("COMBINATIONS_COMMAND", "python -m combinations")
     parser = argparse.ArgumentParser(command, description=__doc__)
     parser.add_argument("seeds", nargs="+", type=seeds, help="numbers, or ranges such as 1-150")
     parser.add_argument("--jobs", type=int, default=2, help="how many seeds run at a time")
     parser.add_argument("--pairs", type=Path, help="writes the seeds of each pair to this file")
+    parser.add_argument("--disks", action="store_true", help="compares the hit rates with disks")
     args, folder = parser.parse_args(), Path(tempfile.mkdtemp(prefix="p2pkv-combinations-"))
-    scenarios = [Scenario(draw(n), folder / str(n)) for n in sorted(set().union(*args.seeds))]
-    pool = ThreadPoolExecutor(args.jobs)
+    chosen, pool = sorted(set().union(*args.seeds)), ThreadPoolExecutor(args.jobs)
     try:
-        for played in as_completed([pool.submit(scenario.play) for scenario in scenarios]):
-            report(scenario := played.result(), command)
-            if not scenario.failures:
-                shutil.rmtree(scenario.folder)
+        if args.disks:
+            command += " --disks"
+            failed = [str(seed) for seed in chosen if not disks.compare(seed, folder, pool)]
+        else:
+            scenarios = [Scenario(draw(seed), folder / str(seed)) for seed in chosen]
+            failed = play(scenarios, pool, command)
+            report_pairs(scenarios, args.pairs)
     finally:
         pool.shutdown(cancel_futures=True)
-    report_pairs(scenarios, args.pairs)
-    if failed := [str(scenario.settings.seed) for scenario in scenarios if scenario.failures]:
-        sys.exit(f"{len(failed)} of {len(scenarios)} seeds failed: {command} {' '.join(failed)}")
+    if failed:
+        sys.exit(f"{len(failed)} of {len(chosen)} seeds failed: {command} {' '.join(failed)}")
     shutil.rmtree(folder)
 
 

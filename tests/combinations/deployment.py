@@ -44,7 +44,8 @@ class Progress(NamedTuple):
 class Deployment:
     """``folder`` is the seed's own, and its parent keeps the models for all seeds."""
 
-    def __init__(self, stack, settings, folder):
+    def __init__(self, stack, settings, folder, slow_reads=None):
+        self._slow_reads = slow_reads
         self.settings, self._folder, self._chance = settings, folder, settings.random("cluster")
         cache_bytes = CACHE_BLOCKS * BLOCK_BYTES * settings.shards
         self._unit = cache_bytes * settings.hosts.count("n0") * settings.copies
@@ -92,7 +93,9 @@ class Deployment:
         if settings.disk == "exhausted":
             fields["disk_writes_per_day"] = 0.05
         if settings.disk == "slow":
-            variables = slow_drives(directory, reads=10 << 20, writes=5 << 20, sync_us=30_000)
+            variables = slow_drives(
+                directory, reads=self._slow_reads or 10 << 20, writes=5 << 20, sync_us=30_000
+            )
             fields["prefix"] = ["env", *map("=".join, variables.items())]
         return self.cluster.add_node(name, wait=False, host=name, **fields)
 
@@ -136,6 +139,8 @@ class Deployment:
             "handover_timeout_s": 0.5,
             "cache": CACHE,
         }
+        if self._slow_reads:
+            options["cache"] = CACHE | {"compute_bytes_per_s": 4 * self._slow_reads}
         role = "kv_producer" if (settings.roles, number) == ("prefill_decode", 0) else "kv_both"
         ours = _connector("P2PKVConnector", role, options)
         if settings.connector == "alone":

@@ -1,0 +1,99 @@
+"""Checks that a disk, in any state, does not lower the hit rate of the same conversations."""
+
+import resource
+import time
+from contextlib import ExitStack
+
+from combinations.deployment import Deployment
+from combinations.settings import CHANCES, FEATURES, Settings, draw
+from combinations.traffic import CACHE_TOKENS, Turn
+from p2pkv.testing.waiting import wait_for
+
+STATES = "fast", "slow", "exhausted", "failed"
+LOSS_MAX = 0.01
+SLOW_READS = 100_000
+"""The slow disk reads at a quarter of the prefill rate."""
+AT_ONCE, WARM_UP_TURNS, TURNS = 3, 120, 330
+
+
+def settings_of(seed, state):
+    """Consecutive seeds take turns with the kinds of layers, two copies and a tenant's share."""
+    copies = 1 + seed % 2
+    fixed = {
+        "engines": "one",
+        "connector": "alone",
+        "roles": "both",
+        "memory": "tight",
+        "ttl": "none",
+    }
+    fixed |= {
+        "layers": FEATURES["layers"][seed % 3],
+        "nodes": copies,
+        "copies": copies,
+        "shards": 1,
+    }
+    fixed |= {"tenants": ("one", "none")[seed // 2 % 2], "disk": state}
+    return Settings(**vars(draw(seed)) | dict.fromkeys(CHANCES, False) | fixed)
+
+
+def turns_of(settings):
+    """Yields batches of turns. They need more than the engine's cache, and than its node."""
+    chance = settings.random("turns")
+    system, texts = chance.randbytes(100), []
+    for number in range(0, TURNS, AT_ONCE):
+        while sum(map(len, texts)) < 1.9 * CACHE_TOKENS:
+            texts.append(system + chance.randbytes(chance.randint(1000, 2000)))
+        chance.shuffle(texts)
+        prompts = [texts.pop() + chance.randbytes(chance.randint(10, 100)) for _ in range(AT_ONCE)]
+        yield [Turn(str(number + at), prompt) for at, prompt in enumerate(prompts)]
+        texts += [prompt for prompt in prompts if chance.random() > 0.05]
+
+
+def fail_drives(deployment):
+    """The limit on file sizes must end, since it would also keep the node's memory from growing."""
+    kv, nodes = deployment.admin, list(deployment.cluster)
+    kv.put("doomed", b"", write_once=True)
+    wait_for(lambda: deployment.metric("disk_blocks") >= len(nodes), "the value is on disk")
+    for node in nodes:
+        limits = resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+    kv.delete("doomed")
+    wait_for(lambda: all(s.figures["disk_errno"] for s in kv.stats().values()), "the drives fail")
+    for node in nodes:
+        resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
+
+
+def hit_rate(settings, folder):
+    folder.mkdir()
+    with ExitStack() as stack:
+        deployment = Deployment(stack, settings, folder, SLOW_READS)
+        deployment.call_all("wait_patiently")
+        if settings.disk == "failed":
+            fail_drives(deployment)
+        for number, turns in enumerate(turns_of(settings)):
+            if number == WARM_UP_TURNS // AT_ONCE:
+                (before,) = deployment.call_all("counts")
+            deployment.finish(0, turns)
+        (total,) = deployment.call_all("counts")
+        counts, metric = total - before, deployment.metric
+        assert not total["wrong"]
+        assert counts["exclusive_caching_requests:exclusive"], f"{settings.disk}: {counts}"
+        proofs = {
+            "fast": "loaded_total",
+            "slow": "late_total",
+            "exhausted": "behind",
+            "failed": "errno",
+        }
+        assert settings.disk == "none" or metric(f"disk_{proofs[settings.disk]}"), settings.disk
+        return counts["hit_tokens"] / counts["prompt_tokens"]
+
+
+def compare(seed, folder, pool):
+    """Prints a seed's hit rates, and returns True if no disk has lowered them."""
+    began, states = time.monotonic(), ("none", *STATES)
+    rates = [*pool.map(lambda s: hit_rate(settings_of(seed, s), folder / f"{seed}-{s}"), states)]
+    has_passed = min(rates) >= rates[0] - LOSS_MAX
+    shown = ", ".join(f"{state} {rate:.1%}" for state, rate in zip(states, rates, strict=True))
+    verdict = "passed" if has_passed else "FAILED"
+    print(f"seed {seed} {verdict} in {time.monotonic() - began:.0f} s: {shown}")
+    print(f"    settings: {' '.join(settings_of(seed, 'any').choices)}", flush=True)
+    return has_passed
