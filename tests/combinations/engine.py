@@ -190,7 +190,8 @@ class Engine:
     # -- the final checks
 
     def wait_patiently(self):
-        """From now on, a busy machine causes no timeout."""
+        """From now on, a busy machine causes no timeout, and no save backlog."""
+        self._transfers.saver._behind_s = PATIENCE_S
         for cache in self._transfers.caches:
             for name in "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s":
                 msgspec.structs.force_setattr(cache.config, name, PATIENCE_S)
