@@ -322,12 +322,12 @@ class EvictionOrder:
         """Runs the deferred actions of finished requests whose saves have completed."""
         self.write_backs.collect_ended()
         saving = self._saving.requests if self._ended else ()
-        for name in [name for name in self._ended if name not in saving]:
-            ended = self._ended.pop(name)
+        due = [self._ended.pop(name) for name in list(self._ended) if name not in saving]
+        for ended in due:
             for action in ended.actions:
                 action()
-            if ended.kept:
-                self.write_backs.start_kept(ended.kept)
+        if kept := [ended.kept for ended in due if ended.kept]:
+            self.write_backs.start_kept(kept)
 
     # -- the engine
 
