@@ -309,8 +309,11 @@ class Disk:
 
     def held(self, buckets: Iterable[int]) -> tuple[int, int]:
         """Returns the number of blocks in these buckets, and the bytes of their values."""
-        native = [lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)) for bucket in buckets]
-        return sum(one.blocks for one in native), sum(one.bytes for one in native if one.blocks)
+        numbers = sorted(buckets)
+        for extreme in numbers[:1] + numbers[-1:]:
+            self._checked(extreme)
+        sums = lib.p2pkv_disk_held(self._disk, numbers, len(numbers))
+        return sums.blocks, sums.bytes
 
     def chains(self, bucket: int) -> int:
         """Returns the bucket's number of hash chains, the unit of incremental scans."""

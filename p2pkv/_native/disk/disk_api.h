@@ -300,6 +300,9 @@ struct p2pkv_disk_bucket {
     uint8_t note[P2PKV_DISK_NOTE];
 };
 P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_bucket(struct p2pkv_disk *disk, uint32_t bucket);
+/* Returns the total blocks and bytes of these buckets, and no note. */
+P2PKV_EXPORT struct p2pkv_disk_bucket p2pkv_disk_held(struct p2pkv_disk *disk,
+                                                      const uint32_t *buckets, size_t count);
 P2PKV_EXPORT void p2pkv_disk_set_note(struct p2pkv_disk *disk, uint32_t bucket,
                                       const uint8_t note[P2PKV_DISK_NOTE]);
 

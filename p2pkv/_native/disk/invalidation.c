@@ -105,6 +105,16 @@ struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
     return result;
 }
 
+struct p2pkv_disk_bucket p2pkv_disk_held(Disk *disk, const uint32_t *numbers, size_t count) {
+    struct p2pkv_disk_bucket sums = {0};
+    for (size_t i = 0; i < count; i++) {
+        struct p2pkv_disk_bucket one = p2pkv_disk_bucket(disk, numbers[i]);
+        sums.blocks += one.blocks;
+        sums.bytes += one.blocks ? one.bytes : 0;
+    }
+    return sums;
+}
+
 /* -- unverified blocks */
 
 static bool hide(Disk *disk, struct entry *entry, uint64_t position, void *context) {

@@ -12,8 +12,9 @@ enum {
     /* A transfer of up to this size uses ordinary pages, to avoid the latency of the kernel zeroing
      * a huge page. */
     SMALL_RUN_BYTES = 256 << 10,
-    /* A thread frees its buffers once it has had nothing to read for this long. */
-    IDLE_NS = SECOND / 4,
+    /* A thread frees its buffers once it has had nothing to read for this long. A busy engine
+     * pauses for less between two hits, each of which would make the kernel zero the buffers. */
+    IDLE_NS = 3 * SECOND,
     /* Two reads from disk are joined if at most this many bytes are between them. */
     GAP_MAX = 32 << 10,
     DEPTH = 8, /* One thread has up to this many transfers from the drive in flight. */
