@@ -73,9 +73,7 @@ def sizing(seen: Observation) -> Sizing:
     sentences = list(_verdict(points, unit))
     in_all = points[PRESENT].hit_rate + curve.loaded / curve.asked
     if any(node.metric("disk_limit_bytes") for node in nodes):
-        sentences.append(
-            f"That counts only memory; including the disks, the hit rate was {in_all:.0%}."
-        )
+        sentences += _added_by_disks(seen, points[PRESENT].hit_rate, in_all)
     if not any(node.metric("objects_evicted_total") for node in nodes):
         sentences.append("Nothing has been evicted yet, so a longer run may need more memory.")
     sentences += beside_engines
@@ -109,6 +107,24 @@ def _beside_engines(engines: Collection[EngineUsage], memory: float, caches: int
         )
 
 
+def _added_by_disks(seen: Observation, in_memory: float, in_all: float) -> Iterator[str]:
+    yield (
+        f"That counts only memory; including the disks, the hit rate was {in_all:.0%}, "
+        f"or {100 * (in_all - in_memory):.1f} points more."
+    )
+    if behind := [who for who, node in seen.nodes.items() if node.metric("disk_behind")]:
+        yield f"The disk's write budget or speed limits that gain on {listed(behind)}."
+    else:
+        yield "The disks keep up now, but a disk adds much less once its write budget is spent."
+
+
+def _new_bytes_per_s(node: NodeResponse) -> float:
+    """Under exclusive caching, each evicted redundant block is put again, but is not new."""
+    saved = node.metric("put_bytes_total") + node.metric("disk_recomputed_bytes_total")
+    new = saved - node.metric("redundant_evicted_bytes_total")
+    return max(0, new) / max(1, node.metric("uptime_s"))
+
+
 def _drives(nodes: Collection[NodeResponse], points: list[Point], found: float) -> list[DriveGain]:
     """Estimates the hit rate that a disk tier would add, for each write budget in DISK_GAINS.
 
@@ -117,7 +133,7 @@ def _drives(nodes: Collection[NodeResponse], points: list[Point], found: float) 
     """
     reusable = max(found, points[STEPS].hit_rate)
     missed = reusable - points[PRESENT].hit_rate
-    saved_per_s = sum(n.metric("put_bytes_total") / max(1, n.metric("uptime_s")) for n in nodes)
+    saved_per_s = sum(map(_new_bytes_per_s, nodes))
     if missed <= LITTLE or reusable >= 1 or not saved_per_s:
         return []
     # Count only first-time saves: a reusable block that missed is saved again, but is not new data.

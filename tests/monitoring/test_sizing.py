@@ -45,6 +45,8 @@ def rising(factor):
         (node(lambda f: 0.5, objects_evicted_total=0), "Nothing has been evicted yet"),
         (node(rising, memory_missing_bytes=8 << 30), "twice the memory (16.0 GiB)"),
         (node(rising, loaded=2500, disk_limit_bytes=1), "the disks, the hit rate was 90%"),
+        (node(rising, loaded=50, disk_limit_bytes=1), "1.0 points more. The disks keep up now"),
+        (node(rising, disk_limit_bytes=1, disk_behind=1), "limits that gain on a"),
         (node(rising, asked=0), "too little traffic"),
         (node(rising, asked=999), "999 of 1000"),
         (node(rising, metadata_bytes=9), "raise `metadata_limit_bytes`"),
@@ -93,3 +95,11 @@ def test_drives_are_judged_by_the_new_bytes_and_by_what_the_memory_misses(loaded
     assert [drive.bytes_per_day for drive in drives] == [40, 200, 600]
     assert (drives[1].gain_min, drives[1].gain_max) == pytest.approx((0.044, 0.116))
     assert not told(node(lambda f: 0.5, **day)).drives
+
+
+def test_write_backs_do_not_count_as_new_bytes_for_a_drive():
+    inclusive = node(rising, put_bytes_total=6000, uptime_s=86400)
+    exclusive = node(
+        rising, put_bytes_total=25_000, redundant_evicted_bytes_total=19_000, uptime_s=86400
+    )
+    assert told(exclusive).drives == told(inclusive).drives != []
