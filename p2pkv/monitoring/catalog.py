@@ -465,6 +465,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("tenant_overflow_bytes_total",
            "Bytes of the tenant's blocks that engines on other hosts have saved here.",
            labels=("tenant",)),
+        _M("tenant_redundant_overflow_bytes_total",
+           "The part of those bytes that was evicted because their engine still had them.",
+           labels=("tenant",)),
         _M("tenant_refusals_total",
            "Values and requests of the tenant that the node rejected. A value is rejected for "
            "lack of `memory` in the tenant's share, or for its `quota` of hard pins. The reasons "

@@ -58,11 +58,15 @@ class _Sample(NamedTuple):
 
 
 class _Inflow:
-    """Samples the cumulative bytes written (stored plus evicted), for one tenant or all tenants."""
+    """Samples the cumulative bytes written (stored plus evicted), for one tenant or all tenants.
+
+    Evicted redundant blocks count neither in the total nor in the overflow. Exclusive caching
+    writes a block many times, so counting them only as overflow would make a busy host look idle.
+    """
 
     def __init__(self, accounts: Sequence[Account], now: int) -> None:
         self._samples: deque[_Sample] = deque()
-        self._evicted = 0
+        self._evicted = self._overflow = 0
         self._last = _Sample(now, 0, 0)
         self.note(accounts, 1, now)
 
@@ -70,11 +74,13 @@ class _Inflow:
         evicted = sum(account.evicted_bytes_total for account in accounts)
         filled = evicted + sum(account.memory_bytes for account in accounts)
         overflow = sum(account.overflow_bytes_total for account in accounts)
-        if evicted < self._evicted or overflow < self._last.overflow:
+        if evicted < self._evicted or overflow < self._overflow:
             self._samples.clear()  # A new tenant has taken the account of a removed one.
         if self._samples:
             filled = max(filled, self._last.filled)  # Refilling freed memory evicts nothing.
-        self._evicted, self._last = evicted, _Sample(now, filled, overflow)
+        redundant = sum(account.redundant_overflow_bytes_total for account in accounts)
+        self._evicted, self._overflow = evicted, overflow
+        self._last = _Sample(now, filled, overflow - redundant)
         samples = self._samples
         if not samples or filled - samples[-1].filled > memory / SAMPLES_PER_FILLING:
             samples.append(self._last)
@@ -87,7 +93,7 @@ class _Inflow:
             earlier = [s for s in self._samples if last.filled - s.filled >= fillings * memory]
             first = earlier[-1] if earlier else self._samples[0]
             seconds = max(1, last.at_ns - first.at_ns) / SECOND_NS
-            came, overflow = last.filled - first.filled, last.overflow - first.overflow
+            came, overflow = last.filled - first.filled, max(0, last.overflow - first.overflow)
             rate = _Turnover(came / seconds, max(0, came - overflow) / seconds)
             if rates and rate.by_all * PAUSE_SLOWDOWN < rates[0].by_all:
                 break

@@ -234,6 +234,8 @@ class Account(msgspec.Struct, array_like=True, frozen=True, gc=False):
     refused_quota_total: int
     overflow_bytes_total: int
     """The bytes of blocks that other hosts' engines have placed on this node."""
+    redundant_overflow_bytes_total: int = 0
+    """The part of those bytes that was evicted because their engine still had them."""
 
 
 class TierCounts(msgspec.Struct, frozen=True):

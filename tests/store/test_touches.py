@@ -3,6 +3,9 @@
 import pytest
 from storeside import KIB, Keyed
 
+from p2pkv.adapters.keys import OVERFLOW_HOME_MIN, placed_tag
+from p2pkv.clock import SECOND_NS
+from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.wire import Touching, TouchSpan
 
@@ -80,6 +83,22 @@ def test_redundant_blocks_go_first_and_count_as_no_eviction(kv):
     assert kv.missing(old + redundant) == redundant[1:]
     assert not any(kv.stats.counters.lost)
     assert kv.stats.counters.redundant_evicted_bytes > 3 * 3 * KIB
+
+
+def test_write_backs_of_another_hosts_blocks_count_once_in_the_overflow_ratio(kv):
+    """A quarter of the blocks that stay come from another host, which saves each four times."""
+    lifetimes = Lifetimes(kv.store.accounts([0]), 0)
+    for second in range(1, 10 * PAGES):
+        head = b"kv:{%s}0." % placed_tag(b"%d" % second, OVERFLOW_HOME_MIN)
+        for own in blocks(b"own%d." % second, 3):
+            kv.fill([head + b"00"])
+            touch(kv, span(head, 1, Touching.REDUNDANT))
+            kv.fill([own])
+        kv.fill([head + b"00"])
+        touch(kv, span(head, 1))
+        lifetime = lifetimes.of(0, kv.store.accounts([0]), second * SECOND_NS)
+    assert kv.stats.counters.redundant_evicted_bytes > kv.store.accounts([0])[0].memory_bytes
+    assert lifetime.memory_overflow_ratio == pytest.approx(0.25, abs=0.02)
 
 
 NEEDED = {

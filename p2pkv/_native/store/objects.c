@@ -169,6 +169,8 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
      * shortage. */
     if (reason == P2PKV_EVICTED && store->records[id].redundant) {
         store->counters.redundant_evicted_bytes += store->entries[id].size;
+        if (p2pkv_is_overflow(key->bytes, key->length))
+            account_of(store, id)->counters.redundant_overflow_bytes += store->entries[id].size;
         return;
     }
     if (reason == P2PKV_EVICTED) {

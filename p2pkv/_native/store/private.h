@@ -313,7 +313,7 @@ struct account {
     double usual_cost;
     struct account_counters {
         uint64_t hits, misses, evictions, evicted_bytes, refused_memory, refused_quota;
-        uint64_t overflow_bytes;
+        uint64_t overflow_bytes, redundant_overflow_bytes;
     } counters;
     struct p2pkv_tenant_shares shares;
 };
