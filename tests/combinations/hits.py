@@ -101,6 +101,10 @@ def _misses(deployment, engine, prompts, counts):
         # The request has saved nothing, so a block that is still there has been there all along.
         if not whole_prompts([prompt], kept := blocks & stored_blocks(client), settings):
             continue
+        # A block may be stored twice, and the copy that was found may expire before its load.
+        gone = {block.name for block in blocks - kept}
+        if "unloaded_blocks:gone" in why and not gone.isdisjoint(hashes_of(prompt)):
+            continue
         if settings.may_lose_entries or counts["entries_failed"]:
             listed = _listed(kept, prompt, response.hit_tokens, entries, settings)
             if not whole_prompts([prompt], listed, settings):
