@@ -186,7 +186,16 @@ class Engine:
     def reset(self, clears_store):
         self._transfers.release_all()  # The connector waits only for what its threads have.
         self._counts["preemptions"] -= len(self._scheduler.running)
-        return self._core.reset_prefix_cache(True, clears_store)
+        is_reset = self._core.reset_prefix_cache(True, clears_store)
+        # vLLM's own offloading failed an assertion if it reloaded a request that a reset preempted.
+        if is_reset and not clears_store and vllm.__version_tuple__[:2] < (0, 36):
+            self._reset_other_connectors()
+        return is_reset
+
+    def _reset_other_connectors(self):
+        for member in getattr(self._scheduler.connector, "sub_connectors", ()):
+            if member is not self._transfers.scheduler:
+                member.reset_cache()
 
     # -- the final checks
 
@@ -205,9 +214,7 @@ class Engine:
         return bool(self._transfers.worker._cache.client.router.published)
 
     def clear_own_caches(self):
-        for member in getattr(self._scheduler.connector, "sub_connectors", ()):
-            if member is not self._transfers.scheduler:
-                member.reset_cache()
+        self._reset_other_connectors()
         assert self._core.reset_prefix_cache()
 
     def leaks(self):
