@@ -23,7 +23,6 @@ from combinations.deployment import PATIENCE_S, Progress
 from combinations.settings import CACHE_BLOCKS
 from combinations.traffic import CACHE_TOKENS, Response, hashes_of
 from combinations.worker import STOP_TOKEN, plan_of
-from p2pkv.adapters.placement import lookup
 
 HANG_STEPS, HANG_S = 300, 3.0
 """An engine hangs if it has computed nothing for this many steps and seconds, although it has
@@ -202,7 +201,6 @@ class Engine:
     def wait_patiently(self):
         """From now on, a busy machine causes no timeout, and no save backlog."""
         self._transfers.saver._behind_s = PATIENCE_S
-        lookup.MARGIN_S = PATIENCE_S  # A hybrid model's hit waits only this long for a longer one.
         for cache in self._transfers.caches:
             for name in "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s":
                 msgspec.structs.force_setattr(cache.config, name, PATIENCE_S)

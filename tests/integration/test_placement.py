@@ -176,6 +176,24 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
     assert [sorted(search.into.found) for search in searches] == [[*range(50)], [*window]]
 
 
+def test_a_local_window_leaves_time_to_find_a_later_one_on_another_host(cluster, engine):
+    full, sliding = (Chain([BlockKeys(FINGERPRINT, n, RUN)], prompt(50), RUN) for n in (0, 1024))
+    caches = {host: engine(cluster, host).cache for host in "ab"}
+    for host, chain, blocks in ("a", full, range(50)), ("a", sliding, [49]), ("b", sliding, [47]):
+        writer = placer.Placer(cache := caches[host], by_host=True)
+        writer.place(chain, known := BlockLocations(), blocks)
+        cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
+        assert cache.flush(FOREVER_S)
+    searches = [
+        search_plan.Search(chain, range(50), BlockLocations(), has_gaps=chain is sliding)
+        for chain in (full, sliding)
+    ]
+    found = searches[1].into.found
+    with mock.patch("p2pkv.adapters.placement.lookup.MARGIN_S", 0):
+        writer.find(searches, has_hit=lambda: bool(found), compute_s=50 * FOREVER_S)
+    assert sorted(found) == [47, 49]
+
+
 def test_a_short_hit_does_not_need_the_node_of_its_entries(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(RUN))

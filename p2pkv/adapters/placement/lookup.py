@@ -146,7 +146,8 @@ class BlockFinder:
         self._elsewhere_s, is_first_read = math.inf, True
         self._ask_this_host(plans)
         if plans and compute_s < math.inf:
-            rest = 0 if has_hit and has_hit() else max(plan.rest for plan in plans)
+            extends_hit = has_hit and has_hit()
+            rest = max(plan.rest_after_found if extends_hit else plan.rest for plan in plans)
             self._elsewhere_s = rest * compute_s + MARGIN_S
         while self._elsewhere_s > 0 and self._left_s > 0:
             if queries := [query for plan in plans for query in plan.elsewhere()]:

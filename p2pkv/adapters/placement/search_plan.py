@@ -217,6 +217,13 @@ class SearchPlan:
         end = (search.own or search.hit_start) if search.has_gaps else self.end_of_hit
         return max(0, length - end) / max(1, length - search.hit_start)
 
+    @property
+    def rest_after_found(self) -> float:
+        """Like ``rest``, but only for the blocks after the last window or state that was found."""
+        search = self.search
+        after = search.blocks.stop - 1 - max(search.into.found, default=-1)
+        return min(self.rest, max(0, after) / max(1, len(search.chain.names) - search.hit_start))
+
     def give_up(self, error: P2PKVError) -> None:
         """Records ``error`` for the first missing blocks, so that they are not definite misses."""
         for missing in islice(self._missing.values(), 1):
