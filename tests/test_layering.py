@@ -30,6 +30,7 @@ ORDER_WITHIN = {
     "adapters.cache": """
         backlog | bounds | history | hits | outcomes | cost_model | sizes | usage
         < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
+        < _disk_prefetcher
     """,
     "adapters.events": "ledger < watching",
     "adapters.exclusive": "history < policy < reporting",
