@@ -466,7 +466,7 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Bytes of the tenant's blocks that engines on other hosts have saved here.",
            labels=("tenant",)),
         _M("tenant_redundant_overflow_bytes_total",
-           "The part of those bytes that was evicted because their engine still had them.",
+           "Bytes of blocks from other hosts that were evicted because their engine had them.",
            labels=("tenant",)),
         _M("tenant_refusals_total",
            "Values and requests of the tenant that the node rejected. A value is rejected for "
