@@ -236,7 +236,7 @@ def test_a_recomputed_block_gets_hot_copies_which_its_delete_removes(etcd, tmp_p
             for key in keys:
                 save_block(kv, key, anew)
             cluster.add_node("h", wait=False, host="h", weight=0)
-            cluster.wait(lambda: "h" in kv.stats(), "the holder has joined")
+            cluster.wait(lambda: kv.stats(nodes=["h"]), "the holder has joined")
             holder = cluster.endpoint("h")
             with crowd(cluster, keys):
                 cluster.wait(lambda: served(kv, holder, keys), "there are copies")
