@@ -119,20 +119,6 @@ def test_new_requests_leave_room_for_a_write_back_while_many_short_ones_run():
     assert len(running) > 40
 
 
-def test_small_write_backs_of_finished_requests_are_coalesced_and_keep_their_order():
-    cache, jobs, prompts = Cache(1000), [], []
-    write_backs, saving = write_backs_of(cache)
-    for size in (20, 30, 70, 10):
-        prompts.append([block.block_id for block in cache.compute(size)])
-        jobs.append(write_backs.keep(prompts[-1], is_urgent=True))
-        cache.finish([cache.pool.blocks[block] for block in prompts[-1]])
-    write_backs.start_kept(jobs)
-    assert [save.blocks for save in saving.planned] == [prompts[1] + prompts[0], *prompts[2:]]
-    assert saving.write_back_blocks == cache.held.count == 130
-    saving.ended({save.job: 1 for save in saving.planned}, is_behind=False)
-    assert cache.queue()[-130:] == [block for prompt in prompts for block in reversed(prompt)]
-
-
 def test_a_flush_leaves_out_the_older_copy_of_a_block():
     """Its write-back would make the newest conversation the first to be evicted."""
     cache, prompts = Cache(20), []

@@ -12,8 +12,6 @@ from p2pkv.protocol.wire import Touching, TouchSpan
 
 LOG = "vllm.p2pkv"
 """The logger's name. As a child of vLLM's logger, it uses the same handlers."""
-JOINED_BLOCKS_MAX = 64
-"""Small saves or write-backs are coalesced into one copy and one put, up to this many blocks."""
 
 
 class Run(NamedTuple):

@@ -322,12 +322,12 @@ class EvictionOrder:
         """Runs the deferred actions of finished requests whose saves have completed."""
         self.write_backs.collect_ended()
         saving = self._saving.requests if self._ended else ()
-        due = [self._ended.pop(name) for name in list(self._ended) if name not in saving]
-        for ended in due:
+        for name in [name for name in self._ended if name not in saving]:
+            ended = self._ended.pop(name)
             for action in ended.actions:
                 action()
-        if kept := [ended.kept for ended in due if ended.kept]:
-            self.write_backs.start_kept(kept)
+            if ended.kept:
+                self.write_backs.start_kept(ended.kept)
 
     # -- the engine
 

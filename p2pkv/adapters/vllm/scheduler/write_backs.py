@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, NamedTuple
 
 from p2pkv._renamed import keep_old_names
@@ -19,7 +19,7 @@ from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, is_slow
 from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.metadata import JOINED_BLOCKS_MAX, Ageing, Run, Transfer
+from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 from p2pkv.adapters.vllm.scheduler.write_back_selection import (
@@ -154,36 +154,16 @@ class WriteBacks:
         self._kept += len(kept)
         return self._saving.hold_for_write_back(kept)
 
-    def start_kept(self, jobs: Sequence[int]) -> None:
-        """Starts the write-backs of the blocks that ``keep`` has pinned, oldest first. Small ones
-        are coalesced, since each takes a put and a recency update.
+    def start_kept(self, job: int) -> None:
+        """Starts the write-back of the blocks that ``keep`` has pinned.
 
-        The requests' ordinary saves must have finished, since they would mark the blocks as
+        The request's ordinary saves must have finished, since they would mark the blocks as
         redundant again.
         """
-        coalesced, total = list[list[int]](), 0
-        for job in jobs:
-            size = len(self._held_blocks.blocks_of(job))
-            if not coalesced or total + size > JOINED_BLOCKS_MAX:
-                coalesced.append([])
-                total = 0
-            coalesced[-1].append(job)
-            total += size
-        for job in map(self._merge, coalesced):
-            if selection := self._late.select(self._held_blocks.blocks_of(job)):
-                self._start(job, selection)
-            else:
-                self._held_blocks.release(job)
-
-    def _merge(self, jobs: Sequence[int]) -> int:
-        """Moves the pins of these jobs to one job, whose oldest request is evicted first."""
-        if len(jobs) == 1:
-            return jobs[0]
-        blocks = chain.from_iterable(map(self._held_blocks.blocks_of, reversed(jobs)))
-        merged = self._saving.hold_for_write_back(list(dict.fromkeys(blocks)))
-        for job in jobs:
+        if selection := self._late.select(self._held_blocks.blocks_of(job)):
+            self._start(job, selection)
+        else:
             self._held_blocks.release(job)
-        return merged
 
     # -- in each step
 

@@ -18,7 +18,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.reasons import NotSaved
-from p2pkv.adapters.vllm.metadata import JOINED_BLOCKS_MAX, LOG, Run, SavesDone, Transfer
+from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.batches import (
@@ -40,6 +40,8 @@ BEHIND_PART = 0.25
 ENGINE_WAIT_MIN_S = 0.01
 """Only a longer wait for a CUDA event counts as waiting for the engine. The GIL can cause shorter
 ones."""
+JOINED_BLOCKS_MAX = 64
+"""Small saves of one step are coalesced into one copy and one put, up to this many blocks."""
 CANCELLED = "saves cannot keep up with the engine, or an earlier save of the request failed"
 
 
