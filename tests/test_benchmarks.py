@@ -388,7 +388,9 @@ def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
     assert drawn == readme_picture.draw(page), "run benchmarks/pictures/readme_picture.py"
     quoted = re.findall(r"\*\*(\d\.\d+)\*\*", (BENCHMARKS.parent / "README.md").read_text())
     compared = [readme_picture.rows_of(page, name)[1:] for name in readme_picture.LABELS]
-    assert quoted == [row.ratio for rows in compared for row in rows]
+    disks = page.partition("## A disk under busy engines")[2].partition("\n## ")[0]
+    with_disks = re.findall(r"\*\*(\d\.\d+)\*\*", disks)
+    assert sorted(quoted) == sorted([row.ratio for rows in compared for row in rows] + with_disks)
 
 
 def test_the_readme_quotes_the_rates_of_python_calls() -> None:
