@@ -7,7 +7,7 @@ hits less than the ideal one are needless misses. Each *model* stores values of 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from random import Random
@@ -25,6 +25,8 @@ TURNS_PER_MEMORY = 128
 """An average turn adds this fraction of the memory to its conversation."""
 TURNS_PER_CONVERSATION = 5
 TAIL_BYTES = 4
+PIECE_BYTES = 8192
+"""The size of the puts of interleaved saves, unless a value is larger."""
 DIRECTORY_ENTRY_BYTES = 40
 ENGINE = 1
 
@@ -47,6 +49,10 @@ class Workload(NamedTuple):
     saves_in_flight: int = 2
     in_engine: int = 0
     """The engine caches this many conversations exclusively, so their blocks are redundant."""
+    interleaved: int = 1
+    """This many conversations are saved side by side. If above 1, each put has ``PIECE_BYTES``."""
+    former_models: Sequence[Model] = ()
+    """These models replace ``models`` until hits are counted."""
 
 
 @dataclass(eq=False)
@@ -153,9 +159,12 @@ class _Saver:
         self._cache = cache
         self._workload = workload
         self._in_flight: deque[tuple[Conversation, Finish, Touching | None]] = deque()
+        self._unsent: deque[tuple[Conversation, Iterator[bool]]] = deque()
 
     def wait_for(self, conversation: Conversation | None) -> None:
         """Completes the saves of this conversation, or all saves."""
+        while any(conversation in (saving, None) for saving, _ in self._unsent):
+            self._send_one()
         while any(conversation in (saving, None) for saving, _, _ in self._in_flight):
             self._finish_one()
 
@@ -166,14 +175,25 @@ class _Saver:
             self._cache.touch(conversation, how)
 
     def save(self, conversation: Conversation, start: int, how: Touching) -> None:
-        keys, (size, tenant) = conversation.keys, conversation.model
-        self._cache.touch(conversation, Touching.USED if start < len(keys) else how)
-        count = max(1, self._workload.memory_bytes // TURNS_PER_MEMORY // size)
+        self._cache.touch(conversation, Touching.USED if start < len(conversation.keys) else how)
+        self._unsent.append((conversation, self._slices(conversation, start, how)))
+        while len(self._unsent) >= self._workload.interleaved:
+            self._send_one()
+
+    def _send_one(self) -> None:
+        if next((first := self._unsent.popleft())[1], False):
+            self._unsent.append(first)
+
+    def _slices(self, conversation: Conversation, start: int, how: Touching) -> Iterator[bool]:
+        keys, (size, tenant), workload = conversation.keys, conversation.model, self._workload
+        whole = workload.memory_bytes // TURNS_PER_MEMORY
+        count = max(1, (whole if workload.interleaved == 1 else PIECE_BYTES) // size)
         for at in range(start, len(keys), count):
             while len(self._in_flight) >= self._workload.saves_in_flight:
                 self._finish_one()
             finish = self._cache.save(tenant, keys[at : at + count], size)
             self._in_flight.append((conversation, finish, how if at + count >= len(keys) else None))
+            yield True
 
 
 def hit_rate(cache: Cache, workload: Workload) -> float:
@@ -187,8 +207,10 @@ def hit_rate(cache: Cache, workload: Workload) -> float:
     turns, asked, found = workload.turnovers * TURNS_PER_MEMORY, 0, 0
     for turn in range(turns):
         user = chance.randrange(TURNS_PER_MEMORY // TURNS_PER_CONVERSATION + workload.in_engine)
-        if chance.random() < 1 / TURNS_PER_CONVERSATION or user not in active:
-            model = workload.models[int(chance.random() * len(workload.models))]
+        models = (turn < turns // 2 and workload.former_models) or workload.models
+        is_new = user not in active or active[user].model not in models
+        if chance.random() < 1 / TURNS_PER_CONVERSATION or is_new:
+            model = models[int(chance.random() * len(models))]
             active[user] = Conversation(model.tenant + b"{%d}" % turn, model)
         conversation = active[user]
         size, tenant = conversation.model

@@ -23,6 +23,7 @@ SIZES = [(4096, 10240), (3072, 4096), (5120, 8800), (2048, 47104), (2048, 5120, 
 CONDITIONS = {
     "one_save": {"saves_in_flight": 1},
     "eight_saves": {"saves_in_flight": 8},
+    "interleaved": {"interleaved": 16},
     "exclusive": {"in_engine": 8},
     "guarantees": {"shares": {A: (0.8, 1), B: (0.2, 1)}},
     "maximums": {"shares": {A: (0.5, 0.5), B: (0.5, 0.5)}, "in_engine": 8},
@@ -48,7 +49,7 @@ def loss_of_store(kv, sizes, turnovers, shares=None, **how):
     capacities = {prefix: MEMORY * (shares[prefix][0] if shares else 1) for prefix in prefixes}
     ideal = hit_rate(IdealCache(capacities), workload)
     real, stats = hit_rate(StoreCache(kv.store), workload), kv.stats
-    assert 30 < ideal < 99
+    assert 30 < ideal < 99 or workload.former_models  # The new model's prompts may all fit.
     assert stats.objects > 2000
     assert bool(stats.counters.redundant_evicted_bytes) == bool(workload.in_engine)
     return ideal - real, stats.counters.moved_bytes / stats.counters.put_bytes
@@ -65,6 +66,7 @@ def test_one_size_loses_and_moves_next_to_nothing(kv):
     ("sizes", "condition", "turnovers"),
     [
         (SIZES[0], "eight_saves", 8),
+        (SIZES[0], "interleaved", 8),
         (SIZES[1], "guarantees", 8),
         (SIZES[4], "exclusive", 8),
         *(pytest.param(s, c, 16, marks=pytest.mark.long) for s in SIZES for c in CONDITIONS),
@@ -74,7 +76,15 @@ def test_one_size_loses_and_moves_next_to_nothing(kv):
 def test_mixed_sizes_cost_few_hits_and_moves(kv, sizes, condition, turnovers):
     lost, moved = loss_of_store(kv, sizes, turnovers, **CONDITIONS[condition])
     assert lost <= LOSS_MAX
-    assert moved <= 0.1
+    # Interleaved saves mix the sizes so finely that evicting in order hardly merges any holes.
+    assert moved <= (0.35 if condition == "interleaved" else 0.1)
+
+
+@pytest.mark.long_unless("4096-10240")
+@pytest.mark.parametrize(("former", "new"), [(4096, 10240), (2048, 40960), (10240, 4096)])
+def test_a_new_model_keeps_its_prompts_after_interleaved_saves(kv, former, new):
+    lost, _ = loss_of_store(kv, [new], 3, interleaved=16, former_models=[Model(former)])
+    assert lost <= LOSS_MAX
 
 
 @pytest.mark.long_unless("*-6-auto")

@@ -160,7 +160,11 @@ static uint32_t window_from(const Store *store, uint32_t id, uint64_t length, en
                             Slots spared, uint64_t budget) {
     uint64_t pinned = 0, found = 0;
     for (uint32_t first = id; id; id = beside(store, id, AFTER)) {
-        if (obstacle_of(store, id) > worst || (id == first && pinned_length(store, id, spared))) {
+        /* The first search avoids values as long as the put. They fit into no hole either, so they
+         * would be evicted out of order. */
+        bool stays = worst == PLAIN && !free_length(store, id) && length_of(store, id) >= length;
+        if (stays || obstacle_of(store, id) > worst ||
+            (id == first && pinned_length(store, id, spared))) {
             first = beside(store, id, AFTER), pinned = found = 0;
             continue;
         }

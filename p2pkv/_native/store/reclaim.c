@@ -24,7 +24,7 @@ enum {
     /* Up to 1/SLACK of the memory may be free but fragmented before values are moved. */
     SLACK = 32,
     /* The same limit while compaction has used up its allowance (`compaction_is_frequent`). */
-    WIDE_SLACK = 8,
+    WIDE_SLACK = 16,
     /* Values are evicted out of order once 1/SLACK_MAX of the memory is free but unusable. */
     SLACK_MAX = 4,
     /* A put evicts up to this many times its size before it moves values. */
