@@ -68,6 +68,18 @@ def test_any_entries_give_a_few_homes_for_exactly_the_blocks(values, run):
     assert all(len(x.homes) <= HOMES_MAX and x.start // run == (x.stop - 1) // run for x in found)
 
 
+@pytest.fixture(params=[0, 30, 365], ids="{} days".format)
+def aged(request):
+    """Returns hosts that have been running for so many days."""
+
+    def hosts_of(sizes=(200,) * 8):
+        hosts = Hosts(sizes)
+        hosts.started = dict.fromkeys(hosts.nodes, -request.param * 86400)
+        return hosts
+
+    return hosts_of
+
+
 class Hosts:
     """Nodes that keep only their accounts, and engines that remember nothing between two rounds."""
 
@@ -116,53 +128,54 @@ def stay_at_home(moves):
     return all(host == node for host, node in moves)
 
 
-def test_hosts_that_are_about_equally_busy_keep_all_their_blocks():
-    assert stay_at_home(Hosts().write([10, 12, 8, 10, 13, 7, 10, 10], counted=1))
+def test_hosts_that_are_about_equally_busy_keep_all_their_blocks(aged):
+    assert stay_at_home(aged().write([10, 12, 8, 10, 13, 7, 10, 10], counted=1))
 
 
-@pytest.mark.long_unless("equal-one engine", "unequal-half", "equal-no node*")
+@pytest.mark.long_unless("0 days-equal-one engine", "30 days-unequal-half", "365 days-equal-no*")
 @pytest.mark.parametrize(
     "demands",
     [[20], [10] * 4, [10] * 7, [0] * 8 + [20]],
     ids=["one engine", "half", "one idle host", "no node on the host"],
 )
 @pytest.mark.parametrize("sizes", [(200,) * 8, (100, 300) * 4], ids=["equal", "unequal"])
-def test_all_memory_is_used_while_a_host_is_idle(demands, sizes):
-    moves = Hosts(sizes).write(demands)
+def test_all_memory_is_used_while_a_host_is_idle(aged, demands, sizes):
+    moves = aged(sizes).write(demands)
     mean = moves.total() / sum(sizes)
     for node, size in enumerate(sizes):
         assert 0.55 < sum(n for (_, to), n in moves.items() if to == node) / size / mean < 1.5
 
 
-def test_a_busy_host_overflows_until_it_is_less_busy():
-    hosts = Hosts()
+def test_a_busy_host_overflows_until_it_is_less_busy(aged):
+    hosts = aged()
     moves = hosts.write([40] + [5] * 7)
     assert 0.9 < moves[0, 0] / (moves.total() / 8) < 1.3
     assert stay_at_home(hosts.write([12] + [10] * 7))
 
 
-@pytest.mark.long_unless("2-1", "3-1")
+@pytest.mark.long_unless("*-2-1", "*-3-1")
 @pytest.mark.parametrize(("count", "busy"), [(2, 1), (3, 1), (100, 1), (100, 30)])
-def test_a_host_with_twice_the_load_uses_the_memory_of_quiet_ones(count, busy):
-    moves = Hosts((100,) * count).write([10] * busy + [5] * (count - busy), fillings=6)
+def test_a_host_with_twice_the_load_uses_the_memory_of_quiet_ones(aged, count, busy):
+    moves = aged((100,) * count).write([10] * busy + [5] * (count - busy), fillings=6)
     for host in range(busy):
         saved = sum(n for (source, _), n in moves.items() if source == host)
         assert 0.65 < moves[host, host] / saved < 0.87
     assert all(host < busy <= node for host, node in moves if host != node)
 
 
+@pytest.mark.long_unless("*-2", "*-3", "0 days-100")
 @pytest.mark.parametrize("count", [2, 3, 100])
-def test_equal_hosts_whose_load_fluctuates_keep_their_blocks(count):
+def test_equal_hosts_whose_load_fluctuates_keep_their_blocks(aged, count):
     """Each load changes up to threefold, four times in a filling of the memory."""
-    hosts, chance, moves = Hosts((100,) * count), random.Random(0), Counter()
+    hosts, chance, moves = aged((100,) * count), random.Random(0), Counter()
     for _ in range(40):
         moves += hosts.write([chance.randint(4, 12) for _ in range(count)], 0.25, counted=1)
     assert sum(moves[host, host] for host in range(count)) > 0.98 * moves.total()
 
 
 @pytest.mark.parametrize("kept", [0, 200])
-def test_the_restart_of_a_node_makes_no_host_overflow(kept):
-    hosts = Hosts()
+def test_the_restart_of_a_node_makes_no_host_overflow(aged, kept):
+    hosts = aged()
     hosts.write([10] * 8)
     hosts.start(NODES[0], kept)
     hosts.second += 1
@@ -171,16 +184,27 @@ def test_the_restart_of_a_node_makes_no_host_overflow(kept):
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("kept", [0, 200])
-def test_a_restart_makes_no_host_of_a_small_fleet_busy(count, kept):
-    hosts, demands = Hosts((200,) * count), [8, 11, 10][:count]
+def test_a_restart_makes_no_host_of_a_small_fleet_busy(aged, count, kept):
+    hosts, demands = aged((200,) * count), [8, 11, 10][:count]
     hosts.write(demands)
     hosts.start(NODES[0], kept)
     hosts.second += 1
     assert stay_at_home(hosts.write(demands, counted=1))
 
 
-def test_a_night_without_traffic_is_soon_forgotten():
-    hosts, demands = Hosts(), [10, 12, 8, 10, 13, 7, 10, 10]
+@pytest.mark.parametrize(("old", "new"), [(1, 1), (4, 1), (4, 4)])
+def test_a_new_or_restarted_node_takes_overflow_however_old_the_others_are(aged, old, new):
+    hosts = aged((200,) * (old + new))
+    hosts.write([10] * old, fillings=4)
+    for node in hosts.nodes[old:]:
+        hosts.start(node, kept=0)
+    moves = hosts.write([10] * old)
+    taken = sum(count for (_, node), count in moves.items() if node >= old)
+    assert taken / new > 0.55 * moves.total() / (old + new)
+
+
+def test_a_night_without_traffic_is_soon_forgotten(aged):
+    hosts, demands = aged(), [10, 12, 8, 10, 13, 7, 10, 10]
     hosts.write(demands)
     hosts.second += 100_000
     assert stay_at_home(hosts.write(demands, fillings=4))

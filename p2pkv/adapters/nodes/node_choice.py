@@ -54,6 +54,8 @@ EMPTY = 1.2 * IDLE
 """The turnover assumed for a newly joined, empty node. It is just above ``IDLE``, so that the
 node's own host has time to fill it before all other hosts overflow to it.
 """
+NEW_LIFETIMES = 3
+"""A node counts as new for at most this many value lifetimes, however old the other nodes are."""
 FULL = 0.9
 """A node that uses this fraction of its memory is about to evict."""
 
@@ -185,10 +187,16 @@ def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, _Turnover
     if not rates:
         return {}
     usual_uptime_s = max(1e-3, median_high(reports[node].uptime_s for node in rates))
-    # Give new nodes less weight, so that their initial bucket transfers do not skew the mean.
-    grown = {node: min(1.0, reports[node].uptime_s / usual_uptime_s) for node in rates}
-    weights = {node: reports[node].size * max(1e-3, grown[node]) for node in rates}
-    mean = sum(rates[node] * weights[node] for node in rates) / sum(weights.values())
+
+    def mean_rate(new_s: float) -> tuple[float, dict[Member, float]]:
+        """Gives nodes younger than ``new_s`` less weight, so that their initial bucket transfers do
+        not skew the mean."""
+        grown = {node: min(1.0, reports[node].uptime_s / new_s) for node in rates}
+        weights = {node: reports[node].size * max(1e-3, grown[node]) for node in rates}
+        return sum(rates[node] * weights[node] for node in rates) / sum(weights.values()), grown
+
+    usual_lifetime_s = 1 / mean_rate(usual_uptime_s)[0]
+    mean, grown = mean_rate(min(usual_uptime_s, NEW_LIFETIMES * usual_lifetime_s))
     turnovers = {}
     for node, rate in rates.items():
         report = reports[node]
