@@ -74,12 +74,14 @@ def test_marks_do_not_pile_up(blocks, cached):
 
 def test_marks_stay_in_an_engine_whose_caches_cannot_be_seen(monkeypatch):
     monkeypatch.setattr(taint, "LASTING_MARKS_MAX", 1)
-    blocks = TaintedBlocks()
+    warnings = []
+    blocks = TaintedBlocks(on_full=lambda: warnings.append(len(blocks)))
     hand_over(blocks, "abc")
     assert sources(blocks, "abcx")
     assert not sources(blocks, "zx")
     for text in "def":
         hand_over(blocks, text)
     assert (sources(blocks, "fx"), len(blocks)) == ({""}, 2)
+    assert warnings == [2]
     blocks.clear()
     assert not sources(blocks, "abcx")

@@ -86,6 +86,13 @@ def unnamed_input(request: Any) -> str:
     return ""
 
 
+_TOO_MANY_TAINTED = (
+    "this engine has loaded too many unverified blocks through other connectors, so it saves no "
+    "request with a prefix cache hit until its prefix cache is reset; add p2pkv's connector to the "
+    "prefill engines"
+)
+
+
 class BlockNames:
     """Computes the names (hashes) of requests' blocks, and decides which blocks may be shared.
 
@@ -122,7 +129,7 @@ class BlockNames:
         """The origin of the blocks in the engine's cache, by LoRA name and path. None means mixed
         origins."""
         self._identifiers = KnownIdentifiers()
-        self._tainted = TaintedBlocks(is_cached)
+        self._tainted = TaintedBlocks(is_cached, lambda: self.warn_once(_TOO_MANY_TAINTED))
 
     def of(self, request: Any) -> Sequence[bytes]:
         """Returns the names of the request's full blocks, stopping at the first unshareable

@@ -29,8 +29,12 @@ size of vLLM's cache."""
 
 
 class TaintedBlocks:
-    def __init__(self, is_cached: IsCached | None = None) -> None:
-        self._is_cached = is_cached
+    """``on_full`` is called when there are so many marks that no cached block is trusted."""
+
+    def __init__(
+        self, is_cached: IsCached | None = None, on_full: Callable[[], None] = lambda: None
+    ) -> None:
+        self._is_cached, self._on_full = is_cached, on_full
         self._live: dict[str, tuple[Any, dict[str, int]]] = {}
         """Each unfinished request with distrusted blocks, and its first such index per source."""
         self._marks: OrderedDict[bytes, frozenset[str]] = OrderedDict()
@@ -78,6 +82,8 @@ class TaintedBlocks:
                 if source not in self._marks.setdefault(block, alone):
                     self._marks[block] |= alone
         self._checks_due += CHECKS_PER_MARK * (len(self._marks) - before)
+        if self._is_full:
+            self._on_full()
 
     def forget_evicted(self, request: Any) -> None:
         """Removes the marks of blocks that vLLM has evicted.
