@@ -667,8 +667,13 @@ class Node:
     async def _keep_house(self) -> None:
         # Even an idle node must renew its serving deadlines well before they pass.
         stretch = min(BACKGROUND_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S)
+        dead_keep_ns, pruned_ns = clock.seconds(self.config.swim.resolved().dead_keep_s), 0
         while True:
             now = clock.monotonic()
+            # Gossip and the bucket records drop a member long after its registration has ended.
+            if now - pruned_ns >= dead_keep_ns:
+                pruned_ns = now
+                self._follow_members()
             self._journal.reap(now)
             self._sessions.note_transfers(self._listeners.transfers())
             self._sessions.reap(now)
@@ -752,17 +757,25 @@ class Node:
         view = self._cluster_view.view
         members = [Member(n, r.boot) for n, r in view.nodes.items()]
         self._fencing.register(members, view.revision, gap)
+        addresses = self._follow_members()
+        self.liveness.register({m: addresses[m] for m in members if m in addresses})
+        self._suspect_gone(
+            e.member for e in self.liveness.entries() if e.status == MemberStatus.LEFT
+        )
+
+    def _follow_members(self) -> dict[Member, str]:
+        """Keep connections and state only for the members that etcd or gossip still knows.
+
+        Returns the gossip addresses from etcd.
+        """
         self._replicator.forget_superseded()
         known = {m: self._cluster_view.address_of(m) for m in self._fencing.peers()}
         addresses = {m: r.gossip[0] for m, r in known.items() if r and r.gossip}
         met = {e.member: e.address for e in self.liveness.entries()}
         self._listeners.gossip.connect(met | addresses)
-        self.liveness.register({m: addresses[m] for m in members if m in addresses})
         control_messages = {m: r.replication[0] for m, r in known.items() if r and r.replication}
         self._listeners.control_messages.connect(control_messages)
-        self._suspect_gone(
-            e.member for e in self.liveness.entries() if e.status == MemberStatus.LEFT
-        )
+        return addresses
 
     def _on_member(self, event: Event) -> None:
         """Handle a gossip event: a member is suspected, dead, has left, or is alive again.

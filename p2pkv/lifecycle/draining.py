@@ -26,7 +26,7 @@ from p2pkv.membership.failure_detector import FailureDetector
 from p2pkv.membership.members import PRESENT, Event, Left, MemberEntry
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
-from p2pkv.placement.planner import holders
+from p2pkv.placement.planner import holders, registered
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
@@ -266,6 +266,9 @@ class Draining:
 
     def _on_member(self, event: Event) -> None:
         if isinstance(event, Left):
+            view, heard = self._cluster_view.view, (e.member for e in self._detector.entries())
+            known = {*heard, *holders(view), *registered(view), *view.restarting.values()}
+            self._left = {node: member for node, member in self._left.items() if member in known}
             self._left[event.member.node] = event.member
 
     async def run(self) -> None:

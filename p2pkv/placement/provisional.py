@@ -133,6 +133,8 @@ class Provisional:
         """The nodes that were registered in the last view, with their boots."""
         self.absent_since: dict[NodeId, int] = {}
         """Since when this node has seen each peer without a session, regardless of elections."""
+        self._names: object = None
+        """What ``absent_since`` was last computed from."""
         self._voters: dict[NodeId, BootId] = {}
         """The voters when the history began, with their boots."""
         self._quorum_ns: int | None = None
@@ -156,8 +158,10 @@ class Provisional:
         present = {node: record.boot for node, record in view.nodes.items()}
         registered, self._registered = self._registered or present, present
         self._forgotten.update(view.forgotten)
-        since = self.absent_since if history == before else {}
-        self.absent_since = {node: since.get(node, now) for node in view.boots.keys() - present}
+        # Most calls are about a bucket's record, and ``boots`` has every name that was ever used.
+        if (names := (history, present, len(view.boots))) != self._names:
+            since, self._names = self.absent_since if history == before else {}, names
+            self.absent_since = {node: since.get(node, now) for node in view.boots.keys() - present}
         if history != before:
             self._history, self._quorum_ns, self.began_ns = history, None, now
             self.base = provisional_base(history)

@@ -649,7 +649,7 @@ class Replicas:
         return {*self._heard, *self._commit_sent, *self.dead, *self.leases.members}
 
     def forget(self, members: Collection[Member]) -> None:
-        """Drops all state about these members, which will not return with the same boot."""
+        """Drops all state about these members, except the leases that they may still be using."""
         for member in members:
             self._heard.pop(member, None)
             self._commit_sent.pop(member, None)

@@ -270,10 +270,15 @@ class Replicator:
     # -- failure detection
 
     def forget_superseded(self) -> None:
-        """Forgets the members whose nodes have booted again since."""
-        boots = self._cluster_view.view.boots
-        over = [m for m in self._replicas.remembered if boots.get(m.node, m.boot) > m.boot]
-        self._replicas.forget(over)
+        """Forgets the members whose nodes have booted again since, and those that have left."""
+        boots, address_of = self._cluster_view.view.boots, self._cluster_view.address_of
+
+        def is_over(member: Member) -> bool:
+            # A member has an address while it is registered, or a bucket record names it.
+            last = boots.get(member.node, 0)
+            return last > member.boot or (last == member.boot and address_of(member) is None)
+
+        self._replicas.forget([m for m in self._replicas.remembered if is_over(m)])
 
     def _tcp_probe(self, now: int, limit_s: float) -> None:
         """Starts a TCP probe of each unresponsive peer.
