@@ -115,6 +115,8 @@ class NodeSpec(msgspec.Struct, frozen=True):
     """The nodes of one host, and the hosts of one zone, may fail together. Without a label, a node
     counts as a host of its own, and a host as a zone of its own.
     """
+    rounds_down: bool = False
+    """True if the node's target number of copies must not be rounded up, except to one."""
 
 
 def plan(
@@ -143,6 +145,15 @@ def plan(
         placement.put(bucket, held)
     deque(placement.replan(nodes, replication_factor, {}), maxlen=0)
     return tuple(placement.table)
+
+
+def target_copies(
+    nodes: Mapping[NodeId, NodeSpec], bucket_count: int, replication_factor: int
+) -> dict[NodeId, float]:
+    """Returns the number of copies at which ``plan`` aims, for each node with a positive weight."""
+    takers = {name: spec for name, spec in nodes.items() if spec.weight > 0}
+    spread = _Spread(takers, min(replication_factor, len(takers)))
+    return spread.parts({name: spec.weight for name, spec in takers.items()}, bucket_count)
 
 
 def home_buckets(node: NodeId, led: Iterable[int]) -> list[int]:
@@ -224,7 +235,7 @@ class Placement:
         if takers:
             parts = self._spread.parts(self._weights, len(self.table))
             yield from self._fill(parts)
-            yield from self._level_copies(parts)
+            yield from self._level_copies(parts, {n for n in takers if takers[n].rounds_down})
             yield from self._choose_primaries(to_lead)
         touched, self._touched = self._touched, set()
         return touched
@@ -284,7 +295,9 @@ class Placement:
             allowed, key=lambda n: (len(self.held[n]) / parts[n], self._preference(bucket, n))
         )
 
-    def _level_copies(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
+    def _level_copies(
+        self, parts: Mapping[NodeId, float], rounded_down: Set[NodeId]
+    ) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
             return self._in_order_of_moving(self.held[source], source, target)
 
@@ -296,7 +309,7 @@ class Placement:
             led = source != held[0] and bucket not in self._leaderless
             self.put(bucket, tuple(target if n == source else n for n in held), led=led)
 
-        return _Level(self.held, parts, candidates, legal, move).run()
+        return _Level(self.held, parts, candidates, legal, move, rounded_down).run()
 
     def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
@@ -430,6 +443,7 @@ class _Level:
         candidates: Callable[[NodeId, NodeId], list[int]],
         legal: Callable[[int, NodeId, NodeId], bool],
         move: Callable[[int, NodeId, NodeId], None],
+        rounded_down: Set[NodeId] = frozenset(),
     ) -> None:
         self.units = units
         self.parts = parts
@@ -439,6 +453,7 @@ class _Level:
         if sum(at_least_one.values()) <= sum(map(len, units.values())):
             self.low = at_least_one
         self.high = {node: math.ceil(part * (1 + OVER)) for node, part in parts.items()}
+        self.high |= {node: max(1, math.floor(parts[node] * (1 + OVER))) for node in rounded_down}
         self.candidates = candidates
         self.legal = legal
         self.move = move

@@ -149,7 +149,9 @@ def test_a_copy_knows_where_its_values_are_from() -> None:
     config = replace(load(NodeConfig, {}, None, {"P2PKV_WEIGHT": "3"}), zone="z")
     assert config_sources.origins(config)["weight"] == "P2PKV_WEIGHT"
     assert "bucket_count" not in config_sources.origins(config)
-    assert "bucket_count" in config_sources.origins(pickle.loads(pickle.dumps(config)))
+    assert config_sources.origins(pickle.loads(pickle.dumps(config))) == config_sources.origins(
+        config
+    )
 
 
 def test_a_file_that_the_environment_names_must_be_there() -> None:
@@ -600,3 +602,11 @@ def test_a_huge_file_is_rejected_without_reading_all_of_it(tmp_path: Path) -> No
         load(NodeConfig, {}, huge, {})
     with pytest.raises(ConfigError, match=r"etcd\.ca_file.*larger than 16 MiB"):
         _read_files(EtcdConfig(endpoints=("https://127.0.0.1:1",), ca_file=str(huge)))
+
+
+@pytest.mark.parametrize("given", [{}, {"weight": 1.0}, {"weight": 2.0}])
+def test_an_unset_weight_stays_automatic_in_a_copy_and_in_a_pickle(given):
+    made = NodeConfig(node_id="n", **given)
+    for each in made, pickle.loads(pickle.dumps(made)), replace(made, zone="z"):
+        assert (each.weight, each.has_automatic_weight) == (given.get("weight", 1.0), not given)
+    assert pickle.loads(pickle.dumps(made)) == made

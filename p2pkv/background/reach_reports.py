@@ -16,6 +16,7 @@ from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.client_reach import hidden_weight, is_hidden
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.records import NodeSizing
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.responses import Response
@@ -101,11 +102,12 @@ class ReachReports:
         await self._driver.exchange(requests, clock.monotonic() + PASS_ON_NS)
 
     async def _publish(self) -> None:
-        weight = self._record.weight
+        weight, gossip = self._record.weight, self._record.gossip
         if self.hidden:
             weight = hidden_weight(self._cluster_view.view, self._cluster_view.me.node, weight)
+            gossip = NodeSizing(is_automatic=False).appended_to(gossip)
         try:
-            await self._authority.update_node(weight=weight)
+            await self._authority.update_node(weight=weight, gossip=gossip)
             self._published = True
         except (AuthorityUnavailable, Conflict) as e:
             log.debug("updating this node's weight is waiting for etcd: %s", e)

@@ -283,8 +283,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- Placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
-    """The node's share of the buckets, relative to the other nodes. Give a node with twice the
-    memory twice the weight. A node with weight 0 gets no buckets."""
+    """The node's share of the buckets. If it is not set, the share follows the node's memory. A
+    weight of 1 equals the average of such nodes, and a node with weight 0 gets no buckets."""
     host: str = msgspec.field(default_factory=socket.gethostname)
     """The name of the machine that the node runs on. The copies of a bucket are assigned to
     different hosts. Set it if the host name is that of a container."""
@@ -551,12 +551,29 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
         return self.advertise or self.bind
 
     @property
+    def has_automatic_weight(self) -> bool:
+        """True if ``weight`` was not set."""
+        return config_sources.origins(self).get("weight", BY_DEFAULT) == BY_DEFAULT
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A setting that is not set may differ from its default, so a worker that receives this
+        # configuration must know which ones were.
+        return _rebuilt, (
+            config_sources.from_tree(NodeConfig, self),
+            dict(config_sources.origins(self)),
+        )
+
+    @property
     def metadata_bytes(self) -> int:
         return self.metadata_limit_bytes or max(16 * MiB, self.memory_limit_bytes // 8)
 
     @property
     def index_bytes(self) -> int:
         return self.index_limit_bytes or min(max(1 * MiB, self.memory_limit_bytes // 128), 1 * GiB)
+
+
+def _rebuilt(values: Source, origins: dict[str, str]) -> NodeConfig:
+    return config_sources.with_origins(config_sources.convert(NodeConfig, values), origins)
 
 
 class ClientConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -289,9 +289,14 @@ def convert(kind: type[S], source: Source) -> S:
         raise ConfigError(f"not a configuration: {e}") from None
     except msgspec.ValidationError as e:
         raise _explained(kind, e, source) from None
-    if hasattr(made, "__dict__"):
-        made.__dict__[_ORIGINS] = {name: origin for name, (_, origin) in source.items()}
-    return made
+    return with_origins(made, {name: origin for name, (_, origin) in source.items()})
+
+
+def with_origins(config: S, origins: Mapping[str, str]) -> S:
+    """Records in a new configuration which fields were set, and by which source."""
+    if hasattr(config, "__dict__"):
+        config.__dict__[_ORIGINS] = origins
+    return config
 
 
 def _put(tree: dict[str, Any], path: list[str], value: Any) -> None:
@@ -374,7 +379,7 @@ def _secret(name: str) -> bool:
 def origins(config: msgspec.Struct) -> Mapping[str, str]:
     """Returns the source of each field that was set: a variable, a file, or "" for the caller.
 
-    In a configuration that came from another process, all fields count as set by the caller.
+    In a client's configuration from another process, all fields count as set by the caller.
     """
     found: Mapping[str, str] | None = getattr(config, "__dict__", {}).get(_ORIGINS)
     return dict.fromkeys(fields(type(config)), "") if found is None else found

@@ -18,11 +18,14 @@ from p2pkv.etcd.terms import if_host_is_lost
 from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeResponse
+from p2pkv.placement._weights import specs
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
 from p2pkv.protocol import tenant_metrics
+from p2pkv.ring import target_copies
+from p2pkv.types import NodeId
 
 LEVELS = ERROR, WARNING, NOTE = "error", "warning", "note"
 """An error means that requests fail. A warning means that they are at risk, or slower than they
@@ -37,6 +40,8 @@ MISSING_FRACTION = 0.25
 """It is a warning if backups lack more than this fraction of all copies in memory. Some missing
 copies are normal, because each node evicts unread values at its own pace. The alert
 P2pkvCopiesMissing uses the same number."""
+SHARE_TIMES = 2
+"""It is a warning if a node's share of the buckets exceeds this multiple of its share of memory."""
 SLOW_S = 0.02
 """A node is reported as slow only if its gossip probe round trips take at least this long."""
 SLOW_TIMES = 5
@@ -560,6 +565,29 @@ def _shares(seen: Observation) -> Findings:
         yield Finding(NOTE, "memory", message, remedy)
 
 
+def _oversized_shares(seen: Observation) -> Findings:
+    """Reports nodes that will evict long before the others, because they have too many buckets."""
+    if not (view := seen.view) or not view.meta or view.restarting:
+        return
+    targets = target_copies(specs(view), view.meta.bucket_count, view.replication_factor)
+    memory, copies = sum(view.nodes[n].capacity_bytes for n in targets), sum(targets.values())
+    for node, said in _each(seen):
+        if not (NodeId(node) in targets and (own := view.nodes[NodeId(node)].capacity_bytes)):
+            continue
+        capacity, share = max(own, said.metric("disk_limit_bytes")), targets[NodeId(node)] / copies
+        if share > SHARE_TIMES * capacity / (memory - own + capacity):
+            message = (
+                f"{node} is assigned {share:.1%} of the buckets but has {own / memory:.1%} of the "
+                "memory, so it evicts values while other nodes have room"
+            )
+            remedy = "give it more memory, or add a node to its host or zone"
+            if not all(record.sizing for record in view.nodes.values()):
+                remedy = "upgrade all nodes, so that shares follow memory, or lower its `weight`"
+            elif not all(r.sizing and r.sizing.is_automatic for r in view.nodes.values()):
+                remedy = f"unset `weight` on the nodes, or {remedy}"
+            yield Finding(WARNING, "memory", message, remedy)
+
+
 def _kept_memory(seen: Observation) -> Findings:
     for node, said in _each(seen):
         if said.metric("memory_file_removed"):
@@ -667,6 +695,7 @@ _RULES = (
     _slow,
     _load,
     _memory,
+    _oversized_shares,
     _kept_memory,
     _shared_memory,
     _disk,

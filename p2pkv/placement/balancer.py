@@ -16,8 +16,9 @@ Does no I/O.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 from itertools import islice
 from statistics import median
@@ -25,14 +26,21 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from p2pkv.placement._weights import specs
 from p2pkv.placement.loads import ENOUGH, LOAD_MIN, OVER, YOUNG_S, LoadReport, MoveCandidate
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.records import View
-from p2pkv.types import BUCKETS_MAX, BucketId, NodeId
+from p2pkv.types import BUCKETS_MAX, BucketId, Member, NodeId
 
 TRAFFIC, MEMORY = GOALS = 0, 1
 ROUNDS_BEFORE_MOVING = 5
 """Buckets are moved off a node once it has been overloaded for this many consecutive rounds."""
+RESTART_ROUNDS = 12
+"""A restart pauses balancing for this many rounds, since other nodes carry the node's load only
+until it is back. A host that was removed instead is awaited for much longer."""
+SAME_WEIGHT = 0.2
+"""An automatic weight changes slightly whenever a node of another size joins or leaves. The node's
+factors apply while it stays within this fraction."""
 MOVES_MAX, MOVES_PER_NODE = 256, 16
 TARGETS_TRIED = 4
 MOVE_BYTES = 1 << 20
@@ -72,6 +80,7 @@ class _Node:
     capacity: tuple[float, float]
     level: list[float]
     moves_left: int
+    factor_max: float
 
 
 class _Move(NamedTuple):
@@ -92,33 +101,40 @@ class Balancer:
         """The nodes that were given one bucket although they had no load report. A node that was
         merely idle then starts to report. A node whose reports do not arrive gets no more buckets.
         """
+        self._restart_rounds: Counter[Member] = Counter()
 
     def factors_for(self, view: View) -> dict[NodeId, tuple[float, float]]:
         """Returns the factors for ``Planner.step``, whose next plan would otherwise undo moves."""
-        weights = {node: view.restarts[node].weight for node in view.restarting}
-        weights |= {node: record.weight for node, record in view.nodes.items()}
+        nodes = specs(view) if self.factors else {}
+
+        def applies(node: NodeId, factor: Factor) -> bool:
+            sizing = (view.nodes.get(node) or view.restarts[node]).sizing
+            tolerance = SAME_WEIGHT if sizing and sizing.is_automatic else 0
+            return math.isclose(factor.weight, nodes[node].weight, rel_tol=tolerance)
+
         known = self.factors.items()
-        return {n: (f.copies, f.primaries) for n, f in known if f.weight == weights.get(n)}
+        return {n: (f.copies, f.primaries) for n, f in known if n in nodes and applies(n, f)}
 
     def step(self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]) -> int:
         """Runs one round, and returns how many buckets are to move.
 
-        No bucket moves while any other move is in progress. Rounds in which a node is restarting do
-        not count, because the other nodes carry its load only until it is back.
+        No bucket moves while any other move is in progress, or while it waits for a restart.
         """
-        if view.restarting:
+        rounds = Counter({m: self._restart_rounds[m] + 1 for m in view.restarting.values()})
+        self._restart_rounds = rounds
+        if min(rounds.values(), default=math.inf) <= RESTART_ROUNDS:
             self._over = [Counter() for _ in GOALS]
             return 0
-        if at_rest := planner.at_rest:
+        if is_settled := planner.is_settled:
             self.factors = {node: self.factors[node] for node in self.factors_for(view)}
         self._tried &= view.nodes.keys() - reports.keys()
         nodes = self._nodes(planner, view, reports)
         means = [_mean(nodes, TRAFFIC, LOAD_MIN), _mean(nodes, MEMORY, 1 / YOUNG_S)]
-        moves = _Round(planner, nodes, [ENOUGH * mean for mean in means])
+        moves = _Round(planner, nodes, [ENOUGH * mean for mean in means], view.restarting.keys())
         for goal, rule in ((TRAFFIC, _too_busy), (MEMORY, _too_full)):
             over, before = rule(nodes, means[goal]), self._over[goal]
             self._over[goal] = Counter({n.name: before[n.name] + 1 for n in over})
-            if at_rest:
+            if is_settled:
                 moves.relieve(goal, [n for n in over if before[n.name] + 1 >= ROUNDS_BEFORE_MOVING])
         self._tried |= {n.name for n in nodes if not n.report.speed and not n.moves_left}
         self.factors |= {n.name: n.factor for n in nodes if n.factor[1:] != (1, 1)}
@@ -128,24 +144,42 @@ class Balancer:
         self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]
     ) -> list[_Node]:
         usual = median([r.speed for r in reports.values() if r.load > LOAD_MIN / 4] or [1])
-        nodes = []
+        nodes, weights = [], specs(view)
         for name, record in view.nodes.items():
             report = reports.get(name, LoadReport())
-            if name not in planner.placement.held or record.draining or name in self._tried:
+            if (
+                name not in planner.placement.held
+                or not weights[name].weight
+                or name in self._tried
+            ):
                 continue
             # A nearly idle node spends most of its busy time on wake-ups, so its measured speed is
             # too low. Assume at least the median speed.
             speed = report.speed if report.load > LOAD_MIN / 4 else max(report.speed, usual)
             capacity = report.capacity_bytes or record.capacity_bytes or 1
             level = [(report.work + report.hot_work) / speed, report.inflow / capacity]
-            moves = _moves_allowed(report, _counts(planner, name))
-            factor = self.factors.get(name, Factor(record.weight))
-            nodes.append(_Node(name, factor, record.zone, report, (speed, capacity), level, moves))
+            moves = _moves_allowed(
+                report, _present_counts(planner, view, Member(name, record.boot))
+            )
+            factor = self.factors.get(name, Factor(weights[name].weight))
+            # A small node is the least busy, but has no memory for the buckets of others.
+            most = 1 if weights[name].rounds_down else FACTOR_MAX
+            nodes.append(
+                _Node(name, factor, record.zone, report, (speed, capacity), level, moves, most)
+            )
         return nodes
 
 
 def _counts(planner: Planner, node: NodeId) -> tuple[int, int]:
     return len(planner.placement.held[node]), len(planner.placement.led[node])
+
+
+def _present_counts(planner: Planner, view: View, member: Member) -> tuple[int, int]:
+    """Like ``_counts``, but includes the buckets that the node has taken over for a restart."""
+    if not view.restarting:
+        return _counts(planner, member.node)
+    held = planner.bucket_index.held.get(member, ())
+    return len(held), sum(view.buckets[BucketId(b)].record.primary == member for b in held)
 
 
 def _moves_allowed(report: LoadReport, counts: tuple[int, int]) -> int:
@@ -180,8 +214,11 @@ def _too_full(nodes: list[_Node], mean: float) -> list[_Node]:
 class _Round:
     """Greedily chooses one round's moves, by the greatest gain per byte copied."""
 
-    def __init__(self, planner: Planner, nodes: list[_Node], lines: list[float]) -> None:
+    def __init__(
+        self, planner: Planner, nodes: list[_Node], lines: list[float], restarting: Set[NodeId]
+    ) -> None:
         self._planner = planner
+        self._restarting = restarting
         self._nodes = {node.name: node for node in nodes}
         self._lines = lines
         self._moved: set[int] = set()
@@ -207,7 +244,7 @@ class _Round:
         return within and enough and node.moves_left > 0 and node.level[goal] > self._lines[goal]
 
     def _may_take(self, node: _Node, goal: int) -> bool:
-        within = max(node.factor[1:]) < FACTOR_MAX
+        within = max(node.factor[1:]) < node.factor_max
         below = all(node.level[g] < self._lines[g] for g in (TRAFFIC, goal))
         return within and below and node.moves_left > 0
 
@@ -233,6 +270,8 @@ class _Round:
         if bucket in self._moved or bucket not in placement.held[name]:
             return
         nodes = self._planner.target[bucket]
+        if not self._restarting.isdisjoint(nodes):
+            return
         if nodes[0] == name:
             for backup in nodes[1:]:
                 if backup in self._nodes and self._may_take(self._nodes[backup], goal):

@@ -17,6 +17,7 @@ ordinary bucket moves, so no safety rule depends on the reports (invariant I16 i
 from __future__ import annotations
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.placement._weights import specs
 from p2pkv.placement.records import View
 from p2pkv.types import NodeId
 
@@ -39,6 +40,8 @@ def is_hidden(reported_ns: int | None, now: int, *, used: bool) -> bool:
 
 def hidden_weight(view: View, node: NodeId, weight: float) -> float:
     """Returns the weight that a hidden node publishes in place of ``weight``."""
-    others = sum(r.weight for n, r in view.nodes.items() if n != node and not r.draining)
+    records = {n: r for n, r in view.nodes.items() if n != node and not r.draining}
+    derived = sum(spec.weight for spec in specs(view, records).values())
+    others = min(derived, sum(record.weight for record in records.values()))  # Either may apply.
     rest = (view.meta.bucket_count if view.meta else 0) - BUCKETS_KEPT
     return min(weight, others * BUCKETS_KEPT / rest) if others and rest > 0 else weight

@@ -29,6 +29,7 @@ from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
+from p2pkv.placement._weights import specs
 from p2pkv.placement.bucket_index import BucketIndex, in_flight, of_any
 from p2pkv.placement.bucket_index import copies as copies
 from p2pkv.placement.histories import counts, next_epoch
@@ -151,6 +152,8 @@ class Planner:
         """True if the last step left work for the next one, which should follow immediately."""
         self.at_rest = False
         """True if the cluster matched the plan at the last step, and no timeout is pending."""
+        self.is_settled = False
+        """Like ``at_rest``, but ignores the buckets that wait for restarting nodes."""
         self._clock = clock
         self._wished: list[int] = []
         self._planning: Iterator[None] = iter(())
@@ -190,7 +193,7 @@ class Planner:
         if not _same(nodes, self.target[bucket]):
             self.placement.put(bucket, nodes)
             self._wished.append(bucket)
-            self.at_rest = False
+            self.at_rest = self.is_settled = False
         return True
 
     def step(
@@ -210,7 +213,7 @@ class Planner:
         ``view``. ``untried`` nodes are assigned no buckets yet, since their reachability is
         unknown. ``factors`` scale the weights in the next plan, but do not trigger replanning.
         """
-        self.busy = self.at_rest = False
+        self.busy = self.at_rest = self.is_settled = False
         self.provisional.follow(view, now)
         if view.meta is None or self._returning(view, now):
             return []
@@ -221,19 +224,23 @@ class Planner:
         members = {m.node: m for m in registered(view) & present}
         orphans = self._orphans(view, lost, now)
         expected = self._expected_back(view, members, orphans, now) - restarting.keys()
-        if not expected and self._is_plan_due(view, inputs := _inputs(view, members), now):
+        inputs = _Inputs(specs(view, members), view.meta.bucket_count, view.replication_factor)
+        if not expected and self._is_plan_due(view, inputs, now):
             self._planning = self._replan(view, inputs, factors or {})
             if not self._finishes(self._planning):
                 return []
         self.rounds += 1
         self.avoidance.adopt(view, now)
-        round_ = _Round(self, view, members, present, set(lost), orphans, expected, now)
+        takers = {node for node in members if inputs.nodes[node].weight > 0}
+        round_ = _Round(self, view, members, takers, present, set(lost), orphans, expected, now)
         changes = round_.changes()
-        waits = round_.waits or not present.issuperset(self.holders)
-        unplaced = changes or waits or self.astray or self.missing or self.bucket_index.in_flight
-        self.at_rest = not (
-            unplaced or self.pending or expected or restarting or self.avoidance.ends
-        )
+        waits = round_.waits or not present.union(restarting.values()).issuperset(self.holders)
+        awaited = of_any(self.bucket_index.assigned, restarting)
+        awaited |= of_any(self.placement.held, restarting)
+        moving = (self.astray | self.bucket_index.in_flight) - awaited
+        unplaced = changes or waits or moving or self.missing
+        self.is_settled = not (unplaced or self.pending or expected or self.avoidance.ends)
+        self.at_rest = self.is_settled and not restarting
         untried = untried - view.restarts.keys()  # They were reached before their restart.
         return [change for change in changes if untried.isdisjoint(change.record.assigned)]
 
@@ -395,19 +402,6 @@ class Planner:
             assert takers.issuperset(nodes), f"bucket {bucket}: not all of {nodes} take buckets"
 
 
-def _inputs(view: View, members: dict[NodeId, Member]) -> _Inputs:
-    assert view.meta is not None
-    specs = {
-        node: NodeSpec(0.0 if record.draining else record.weight, record.host, record.zone)
-        for node, record in view.nodes.items()
-        if node in members
-    }
-    for node in view.restarting:
-        restart = view.restarts[node]
-        specs[node] = NodeSpec(restart.weight, restart.host, restart.zone)
-    return _Inputs(specs, view.meta.bucket_count, view.replication_factor)
-
-
 class _Round:
     """One step of planning, which counts the moves in progress and starts those that fit."""
 
@@ -416,6 +410,7 @@ class _Round:
         planner: Planner,
         view: View,
         members: dict[NodeId, Member],
+        takers: set[NodeId],
         live: set[Member],
         lost: set[Member],
         orphans: set[int],
@@ -429,9 +424,7 @@ class _Round:
         self.view = view
         self.members = members
         """The members that are registered and heard from. They may be given buckets."""
-        self.takers = {
-            n for n in members if view.nodes[n].weight > 0 and not view.nodes[n].draining
-        }
+        self.takers = takers
         self.newcomers = self.takers - planner.placement.held.keys()
         """The nodes that joined after the plan was computed. Their buckets are not moved away."""
         self.expected = expected

@@ -64,6 +64,21 @@ def is_same_cluster(one: Meta | None, other: Meta | None) -> bool:
     return one == msgspec.structs.replace(other, format_version=one.format_version)
 
 
+class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
+    """What determines a node's share of the buckets, besides its weight and its memory."""
+
+    is_automatic: bool
+    """True if the operator has set no weight, so that the share follows the memory."""
+    disk_bytes: Annotated[int, Limit(ge=0)] = 0
+
+    def appended_to(self, gossip: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the value of ``NodeRecord.gossip`` that carries this sizing."""
+        return gossip[0], msgspec.json.encode(self).decode()
+
+
+_SIZING = msgspec.json.Decoder(NodeSizing)
+
+
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """A running node's endpoints, failure domains and capacity."""
 
@@ -73,6 +88,9 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     ``tcp://[::1]:4711``.
     """
     gossip: tuple[str, ...] = ()
+    """The gossip endpoint, followed by ``sizing`` as JSON. Release 0.9 reads only the first item,
+    and rejects a record with a new field. A separate key would not do: a planner that saw the
+    record without it would take the node for one of 0.9, and move buckets."""
     data: tuple[str, ...] = ()
     replication: tuple[str, ...] = ()
     """The endpoints at which the node takes the control messages of replicas."""
@@ -85,6 +103,14 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     capacity_bytes: int = 0
     draining: bool = False
     """True if the node wants to leave. It then accepts no bucket and hands over its own."""
+
+    @property
+    def sizing(self) -> NodeSizing | None:
+        """None for a node of release 0.9 or earlier."""
+        try:
+            return _SIZING.decode(self.gossip[1])
+        except (IndexError, msgspec.DecodeError):
+            return None
 
 
 class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +141,9 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     zone: str = ""
     until: float = 0.0
     """The Unix time at which the lease ends, by the node's clock. It is only for display."""
+    capacity_bytes: int = 0
+    sizing: NodeSizing | None = None
+    """As in the node's record, so that its share stays the same while it restarts."""
 
 
 class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):

@@ -188,7 +188,13 @@ class Registration:
         lease = await self._client.grant(math.ceil(timeout_s))
         until = self._calendar() + math.ceil(timeout_s)
         restart = Restart(
-            boot=own.boot, weight=own.weight, host=own.host, zone=own.zone, until=until
+            boot=own.boot,
+            weight=own.weight,
+            host=own.host,
+            zone=own.zone,
+            until=until,
+            capacity_bytes=own.capacity_bytes,
+            sizing=own.sizing,
         )
         done = await self._client.txn(
             [if_value(self._keys.boot(self._node), b"%d" % own.boot)],

@@ -13,7 +13,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.host import descriptors
 from p2pkv.host.cores import usable_cores
 from p2pkv.host.forks import leave_ports
-from p2pkv.placement.records import NodeRecord
+from p2pkv.placement.records import NodeRecord, NodeSizing
 from p2pkv.protocol.wire import Encryption
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
@@ -133,10 +133,11 @@ class Listeners:
     def record(self) -> NodeRecord:
         """Returns this node's etcd record. Registration later fills in the boot number."""
         config = self._config
+        sizing = NodeSizing(is_automatic=config.has_automatic_weight, disk_bytes=config.disk_limit)
         return NodeRecord(
             boot=BootId(0),
             control=(self.control_endpoint,),
-            gossip=(self.gossip_endpoint,),
+            gossip=sizing.appended_to((self.gossip_endpoint,)),
             data=(self.data_endpoint,),
             replication=(self.control_messages_endpoint,),
             weight=config.weight,

@@ -24,6 +24,7 @@ import tempfile
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from signal import Signals
 from types import TracebackType
@@ -39,9 +40,11 @@ from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.placement._weights import specs
 from p2pkv.placement.authority import EtcdAuthority, discover
 from p2pkv.placement.records import View
 from p2pkv.protocol import tenants
+from p2pkv.ring import NodeSpec, target_copies
 from p2pkv.store.arena import remove_stale
 from p2pkv.store.kept_memory import path_of
 from p2pkv.testing.observer import lacking
@@ -184,8 +187,15 @@ class NodeProcess:
         self.paused = False
 
     def send(self, number: Signals) -> None:
-        """Sends a signal, and does not wait."""
+        """Sends a signal, and does not wait.
+
+        SIGKILL also removes the node's boot record, so that the other nodes have no proof of its
+        death, as if it had run on another host.
+        """
+        records = _boot_records(self.pid) if number == Signals.SIGKILL else []
         os.kill(self.pid, number)
+        for record in records:
+            record.unlink(missing_ok=True)
 
     def wait(self, timeout_s: float = TIMEOUT_S) -> int:
         """Waits for the process to exit, and returns its exit code. Raises TimeoutError."""
@@ -446,7 +456,7 @@ class Cluster:
         """Waits until rebalancing has finished, and returns the cluster metadata.
 
         Rebalancing has finished when each bucket's primary is its assigned node, and each node in
-        ``names`` is the primary of at least 80 % of an equal share of the buckets.
+        ``names`` is the primary of at least 80 % of its share of the buckets.
 
         ``names`` are the nodes that should own buckets (default: all running nodes). In-process
         nodes count only if named. Raises TimeoutError, or AssertionError if a node has died.
@@ -532,11 +542,27 @@ def unsettled(view: View, names: Iterable[str]) -> str:
     records = [v.record for v in view.buckets.values()]
     moving = sum(r.primary not in there or r.assigned[0] != r.primary.node for r in records)
     counts = Counter(r.primary.node for r in records)
-    part = view.meta.bucket_count / max(1, len(wanted))
-    short = any(counts[NodeId(n)] < int(0.8 * part) for n in wanted)
+    # Explicit weights count as equal, since a caller waits for those shares by itself.
+    nodes = {NodeId(name): NodeSpec() for name in wanted}
+    if all((sizing := view.nodes[node].sizing) and sizing.is_automatic for node in nodes):
+        derived = specs(view, nodes)
+        nodes = {node: derived[node] for node in nodes}
+    parts = target_copies(nodes, view.meta.bucket_count, 1)
+    short = any(counts[node] < int(0.8 * part) for node, part in parts.items())
     if moving or short or counts.keys() - wanted:
         return f"{moving} buckets are to move; owners: {dict(counts)}; wanted: {sorted(wanted)}"
     return ""
+
+
+def _boot_records(pid: int) -> list[Path]:
+    """Returns the boot records of the lock files that a process has open."""
+    files = []
+    with suppress(OSError):
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                files.append(descriptor.readlink())
+    locks = (file for file in files if file.match(".p2pkv.*.lock"))
+    return [record for lock in locks for record in lock.parent.glob(f"{lock.name}.*")]
 
 
 def _stands_still(pid: int) -> bool:
@@ -559,6 +585,8 @@ def _toml(config: NodeConfig) -> str:
     """Returns a TOML configuration. JSON strings, numbers, booleans and lists are valid TOML."""
     fields = msgspec.to_builtins(config)
     del fields["new_bucket_count"]  # It has no effect if bucket_count is set, and 0.5 rejects it.
+    if config.has_automatic_weight:
+        del fields["weight"]
     tables = {name: value for name, value in fields.items() if isinstance(value, dict)}
     lines = _toml_lines({k: v for k, v in fields.items() if k not in tables})
     for name, table in tables.items():

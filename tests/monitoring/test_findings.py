@@ -18,6 +18,7 @@ from p2pkv.placement.records import (
     EtcdHistory,
     Meta,
     NodeRecord,
+    NodeSizing,
     Restart,
     Versioned,
     View,
@@ -177,6 +178,26 @@ def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
         "1 bucket has been reset or reopened since the cluster was created, "
         f"and the running nodes {ending}"
     )
+
+
+@pytest.mark.parametrize(
+    ("sizing", "copies", "disk", "remedy"),
+    [
+        (None, 1, 0, "upgrade all nodes"),
+        (NodeSizing(is_automatic=False), 1, 0, "unset `weight`"),
+        (NodeSizing(is_automatic=True), 3, 0, "give it more memory"),
+        (NodeSizing(is_automatic=True), 2, 0, None),
+        (None, 1, 1000, None),
+    ],
+)
+def test_a_share_far_above_a_nodes_capacity_is_a_warning(sizing, copies, disk, remedy):
+    view = replace(a_view(), copies=copies)
+    for node, memory in zip("abc", (100, 100, 10), strict=True):
+        gossip = sizing.appended_to((node,)) if sizing else ()
+        view.nodes[node] = replace(view.nodes[node], capacity_bytes=memory, gossip=gossip)
+    found = [f for f in findings(seen(view, c={"disk_limit_bytes": disk})) if f.topic == "memory"]
+    assert [f.remedy.startswith(remedy) for f in found] == ([True] if remedy else [])
+    assert all("c is assigned 33.3% of the buckets but has 4.8%" in f.message for f in found)
 
 
 def with_one_copy():

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from p2pkv.commands.checks import bucket_count
 from p2pkv.host.network import link_bytes_per_s
-from p2pkv.placement.balancer import Balancer, buckets_for
+from p2pkv.placement.balancer import RESTART_ROUNDS, Balancer, buckets_for
 from p2pkv.placement.loads import Meter, Sample
 from p2pkv.placement.planner import Planner
-from p2pkv.placement.records import LinkReport
+from p2pkv.placement.records import LinkReport, NodeSizing, Restart
 from p2pkv.store.objects import Carried
 from p2pkv.testing.load_sim import scenarios
 from p2pkv.testing.load_sim.scenarios import Start, busiest_over_mean, least_bytes
@@ -193,3 +193,30 @@ def test_a_node_that_writers_choose_offers_no_bucket_until_other_values_replace_
         meter.take(Sample(seconds=1, carried={0: row}, led={0: 1}, busy_s=0, capacity_bytes=100))
         offers.append(len(meter.report().offers))
     assert offers == [0, 0, 0, 1]
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_removed_host_that_is_awaited_pauses_balancing_only_briefly(copies):
+    world = with_slow_node(copies=copies)
+    gone = Member("n5", 1)
+    world.view.boots["n5"], world.view.restarts["n5"] = 1, Restart(boot=1, host="n5")
+    del world.view.nodes["n5"]
+    for bucket, found in list(world.view.buckets.items()):
+        if copies == 2 and gone in found.record.in_sync:
+            [other] = set(found.record.in_sync) - {gone}
+            world._write(bucket, replace(found.record, primary=other, in_sync=(other,)))
+            world.nodes[other.node].led[bucket] = 1
+    awaited = {b: v for b, v in world.view.buckets.items() if "n5" in v.record.assigned}
+    assert moves_in(world, RESTART_ROUNDS * 5) == 0
+    assert moves_in(world, 300) > 0
+    assert awaited.items() <= world.view.buckets.items()
+
+
+def test_a_small_node_takes_no_buckets_of_busy_ones():
+    world, sizing = even(load=0.8), NodeSizing(is_automatic=True).appended_to(("",))
+    for name, record in world.view.nodes.items():
+        memory = 1 if name == "n0" else 4
+        world.view.nodes[name] = replace(record, capacity_bytes=memory, gossip=sizing)
+    world.run(600)
+    assert world.nodes["n1"].demand > 0.8 * SPEED
+    assert len(world.nodes["n0"].led) <= 256 / 21

@@ -9,7 +9,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from p2pkv.adapters import logs
-from p2pkv.config import ClientConfig, GiB, NodeConfig, config_sources, load
+from p2pkv.config import BY_DEFAULT, ClientConfig, GiB, NodeConfig, config_sources, load
 from p2pkv.errors import ConfigError
 from p2pkv.host.node_lock import NodeIdInUse
 from p2pkv.node_thread import NodeThread
@@ -52,8 +52,7 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
 
     The node id is the host name (or ``P2PKV_NODE_ID``) plus the lowest number that no running
     program on the host uses. A restarted program therefore gets its previous id, and that id's
-    buckets are reset immediately. The node's weight is its size in GiB, so that it gets a
-    proportional share of the buckets. Every field of NodeConfig can be set by the environment
+    buckets are reset immediately. Every field of NodeConfig can be set by the environment
     (``P2PKV_BIND``, ``P2PKV_ADVERTISE``, ...).
     """
     if KeyFile(client.key_file).tenant:
@@ -71,14 +70,13 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
     if client.rdma_devices:
         flags["rdma_devices"] = client.rdma_devices
     defaults = load(NodeConfig, flags)
-    if "weight" not in config_sources.origins(defaults):
-        flags["weight"] = min(1000.0, size / GiB)
     if "drain_timeout_s" not in config_sources.origins(defaults):
         flags["drain_timeout_s"] = DRAIN_TIMEOUT_S
     if "hard_pin_quota" not in config_sources.origins(defaults):
         flags["hard_pin_quota"] = 1.0  # In Mooncake, hard pins may fill a segment.
     for slot in range(SLOTS_MAX):
-        config = load(NodeConfig, {**flags, "node_id": f"{defaults.node_id[:48]}-engine-{slot}"})
+        node_id = f"{defaults.node_id[:48]}-engine-{slot}"
+        config = _with_former_weight(load(NodeConfig, {**flags, "node_id": node_id}))
         node = NodeThread(config)
         try:
             node.start()
@@ -90,6 +88,12 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
         f"global_segment_size: {SLOTS_MAX} processes on this host already contribute memory, "
         "which is the limit"
     )
+
+
+def _with_former_weight(config: NodeConfig) -> NodeConfig:
+    """Publishes the size in GiB as the default weight, like the 0.9 nodes in a mixed cluster."""
+    weight = config_sources.GivenValue(min(1000.0, config.memory_limit_bytes / GiB), BY_DEFAULT)
+    return config_sources.convert(NodeConfig, {"weight": weight} | config_sources.given(config))
 
 
 def _bucket_count(client: ClientConfig) -> int | None:

@@ -54,6 +54,7 @@ from p2pkv.config import (
 )
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
+from p2pkv.placement._weights import specs
 from p2pkv.placement.records import View
 from p2pkv.transport import cluster_key
 from p2pkv.transport.zeromq import endpoint_of
@@ -353,6 +354,9 @@ def _await_first_bucket(config: NodeConfig) -> None:
     while not any(held(view := own_etcd.read_cluster(config), config.node_id)):
         others = view.nodes.keys() - {NodeId(config.node_id)}
         is_due = len(view.buckets) >= len(view.nodes) and any(held(view, n)[0] for n in others)
+        if (own := specs(view).get(NodeId(config.node_id))) and not own.weight:
+            say("This node gets no bucket, because it has too little memory to hold one.")
+            return
         if not is_due or view.restarting:
             return  # No running node has a bucket to spare, or the moves may have to wait.
         # Take the baseline halfway through the wait. Transfers also fail when buckets are
