@@ -94,7 +94,8 @@ def _visit_killed(node: str | None, free: bool) -> Iterator[dict[str, Any]]:
                     path.unlink()
                 yield row | {"values": None, "stopped_at": None, "freed": free}
     if free:
-        remove_stale_locks()  # Stale locks prevent a node from starting as another user.
+        # Stale locks prevent a node from starting as another user.
+        remove_stale_locks(keeps_records=False)
 
 
 def _in_words(row: dict[str, Any]) -> tuple[object, ...]:

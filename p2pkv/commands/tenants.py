@@ -16,6 +16,7 @@ from p2pkv.commands.output import FAILED, USAGE, Failure, print_json, print_tabl
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.commands.tenant_files import TenantFiles, cluster_keys
 from p2pkv.config import ClientConfig
+from p2pkv.monitoring.formatting import LISTED_MAX, listed
 from p2pkv.placement.records import View
 from p2pkv.protocol import tenants
 from p2pkv.protocol.tenants import Tenant, Tenants
@@ -317,7 +318,7 @@ def _finish(
     if pending and not files:
         print(
             f"The change to tenant {tenant.name} is recorded, but not complete on "
-            f"{', '.join(pending)}. Follow it with `p2pkv tenants check`."
+            f"{listed(pending)}. Follow it with `p2pkv tenants check`."
         )
     else:
         print(f"The tenant {tenant.name} {done}.")
@@ -330,8 +331,12 @@ def _pending(config: ClientConfig, record: Tenants, *, erasure: bool) -> list[st
     from p2pkv.commands import tenant_nodes
 
     pending = tenant_nodes.pending(config, record.version, erasure=erasure)
-    for node, why in pending.items():
-        say(f"p2pkv: warning: not confirmed by {node}: {why}")
+    for why in dict.fromkeys(pending.values()):
+        nodes = [node for node in pending if pending[node] == why]
+        if len(nodes) > LISTED_MAX:
+            nodes = [f"{listed(nodes)} (--json lists all)"]
+        for node in nodes:
+            say(f"p2pkv: warning: not confirmed by {node}: {why}")
     return list(pending)
 
 

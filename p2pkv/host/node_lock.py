@@ -6,6 +6,10 @@ process was the only replica. That is safe only if the older process is really g
 paused. The node therefore holds a file lock in /dev/shm while it runs. The kernel releases the lock
 when the process exits, but not when it is paused. An operator who starts a node id on another host,
 or in a container with another /dev/shm, must make sure that the old process is gone.
+
+The lock also proves a node's death to other nodes on the host (``membership/fencing.py``). For
+that, a node creates a *boot record*: a hard link to its lock file, named after the file and the
+boot number. Unlike an inode number, a link cannot come to refer to another file.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import sys
 import threading
 import time
@@ -26,6 +31,8 @@ from p2pkv.host.forks import after_fork, leave_file
 DIRECTORY = Path(SHM_DIRECTORY)
 LOOK_S = 0.02
 """The delay before retrying a lock, which outlasts another process's check for stale files."""
+RECORD_KEPT_S = 7 * 86400
+"""A boot record that no node of its cluster has used is removed this long after its node died."""
 
 
 class NodeIdInUse(ConfigError):
@@ -45,6 +52,8 @@ class HostLock:
     def __init__(self, path: Path, fd: int) -> None:
         self.path = path
         self._pid = os.getpid()
+        self._boot: int | None = None
+        """The boot in this node's boot record, or None if it is to have no record."""
         self._hold(fd)
         leave_file(self)
 
@@ -64,7 +73,7 @@ class HostLock:
         process holds the lock, ConfigError if this user may not open the file, and PermissionError
         if it may not create one.
         """
-        path = directory / f".p2pkv.{cluster}.{node}.lock"
+        path = _path(directory, cluster, node)
         with _guard:
             remove_stale_locks(directory)
             # The holder may only be checking for stale files.
@@ -82,8 +91,56 @@ class HostLock:
         """Recreates the lock file if it was removed, since an unlinked file excludes nobody."""
         with _guard, contextlib.suppress(OSError, ConfigError):
             if not _is_at(self.path, self._fd) and (fd := _open_locked(self.path)) is not None:
+                boot = self._boot
                 self.release()
                 self._hold(fd)
+                self._boot = boot
+            os.utime(self._fd)  # For RECORD_KEPT_S.
+            self.record_boot(self._boot)
+
+    def record_boot(self, boot: int | None) -> None:
+        """Creates this node's boot record if possible, or removes it if ``boot`` is None."""
+        with _guard, contextlib.suppress(OSError):
+            former, self._boot = self._boot, boot
+            if former not in (None, boot):
+                Path(f"{self.path}.{former}").unlink(missing_ok=True)
+            if boot is not None:
+                # Link the descriptor, since another file may have replaced ours at its path.
+                _link(self._fd, Path(f"{self.path}.{boot}"))
+
+    def recorded_boots(self) -> list[tuple[str, int]]:
+        """Returns the node id and the boot in each boot record of this cluster on this host."""
+        names = (_RECORD.fullmatch(name) for name in os.listdir(self.path.parent))
+        return [(n["node"], int(n["boot"])) for n in names if n and n["cluster"] == self._cluster]
+
+    def has_ended(self, node: str, boot: int) -> bool:
+        """Returns True if it is certain that the process of this boot has ended.
+
+        That takes locking the very file that the boot record links to, while that file is still at
+        its path. A node gives up a removed file, and another user could forge both files.
+        """
+        path = _path(self.path.parent, self._cluster, node)
+        with _guard, contextlib.suppress(OSError):
+            if _held_here(path):
+                return False
+            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
+            try:
+                status = os.fstat(fd)
+                is_recorded = os.path.samestat(status, os.lstat(f"{path}.{boot}"))
+                is_trusted = is_recorded and status.st_uid == os.geteuid()
+                return is_trusted and _lock(fd) == _OURS and _is_at(path, fd)
+            finally:
+                os.close(fd)
+        return False
+
+    def remove_record(self, node: str, boot: int) -> None:
+        """Removes the boot record of a process that has ended, and then its lock file."""
+        Path(f"{_path(self.path.parent, self._cluster, node)}.{boot}").unlink(missing_ok=True)
+        remove_stale_locks(self.path.parent)
+
+    @property
+    def _cluster(self) -> str:
+        return self.path.name.split(".")[2]
 
     def release(self) -> None:
         """Unlinks the file, then unlocks it, so no process locks a file about to be deleted."""
@@ -91,6 +148,7 @@ class HostLock:
             return
         with _guard:
             if self._pid == os.getpid():
+                self.record_boot(None)
                 _held.discard(_identity(os.fstat(self._fd)))
                 if _is_at(self.path, self._fd):
                     with contextlib.suppress(OSError):  # its file system may be read-only by now
@@ -106,6 +164,7 @@ class HostLock:
 _BY_PROCESS = " (fcntl)"
 """The suffix after the pid in a lock file whose owner holds both kinds of lock."""
 _OURS, _ORPHANED, _TAKEN = range(3)
+_RECORD = re.compile(r"\.p2pkv\.(?P<cluster>[^.]+)\.(?P<node>.+)\.lock\.(?P<boot>[0-9]{1,18})")
 
 _guard = threading.RLock()
 _held: set[tuple[int, int]] = set()
@@ -120,6 +179,15 @@ def _begin_anew() -> None:
 
 
 after_fork(_begin_anew)
+
+
+def _path(directory: Path, cluster: str, node: str) -> Path:
+    return directory / f".p2pkv.{cluster}.{node}.lock"
+
+
+def _link(fd: int, path: Path) -> None:
+    # Python calls linkat, which can follow the link in /proc, only if it gets a directory.
+    os.link(f"/proc/self/fd/{fd}", path, src_dir_fd=fd, follow_symlinks=True)
 
 
 def _open_locked(path: Path) -> int | None:
@@ -185,11 +253,16 @@ def _holder(path: Path) -> str:
         return "unknown"
 
 
-def remove_stale_locks(directory: Path = DIRECTORY) -> None:
-    """Removes lock files that no process holds, as far as permissions allow."""
+def remove_stale_locks(directory: Path = DIRECTORY, *, keeps_records: bool = True) -> None:
+    """Removes lock files that no process holds, as far as permissions allow.
+
+    With ``keeps_records``, a file with a recent boot record stays, as proof of its node's death.
+    """
     for path in directory.glob(".p2pkv.*.lock"):
-        with contextlib.suppress(OSError):
-            if _held_here(path):
+        with _guard, contextlib.suppress(OSError):
+            status = path.lstat()
+            is_proof = status.st_nlink > 1 and time.time() - status.st_mtime < RECORD_KEPT_S
+            if _held_here(path) or (keeps_records and is_proof):
                 continue
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
             try:
@@ -197,6 +270,10 @@ def remove_stale_locks(directory: Path = DIRECTORY) -> None:
                     path.unlink()
             finally:
                 os.close(fd)
+    for record in directory.glob(".p2pkv.*.lock.*"):
+        with contextlib.suppress(OSError):
+            if _RECORD.fullmatch(record.name) and record.lstat().st_nlink == 1:
+                record.unlink()  # It proves nothing without its lock file.
 
 
 def _held_here(path: Path) -> bool:

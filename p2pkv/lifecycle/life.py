@@ -19,6 +19,7 @@ exit of a program that embeds a node. These modules of the package implement the
     rollback_detection  lets the next process detect that etcd has lost data
     disk_failures       records a disk failure in etcd
     late_rejoin         reclaims the buckets that were reset while the node was down
+    _dead_neighbours    forgets the nodes that have died on this host
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from p2pkv.host._thread_jobs import outlast, start_job, to_the_end
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
+from p2pkv.lifecycle._dead_neighbours import forget_dead_neighbours
 from p2pkv.lifecycle.disk_failures import DiskFailureRecorder
 from p2pkv.lifecycle.draining import Draining
 from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
@@ -395,6 +397,9 @@ class Lifecycle:
         # 5. It binds its ports, and registers in etcd as a new member.
         listeners = at_stop.enter_context(closing(assembler.listen(key_file, found)))
         shutdown.member = member = await starting.register(config, authority, listeners)
+        if not config.disk_path and config.on_stop != "keep":  # Its values die with its process.
+            lock.record_boot(member.boot)
+            at_stop.callback(lock.record_boot, None)
         at_stop.push_async_callback(shutdown.deregister)
 
         # 6. It creates its components from the current cluster metadata.
@@ -464,6 +469,7 @@ class Lifecycle:
 
         jobs = [self._draining.run(), get_buckets_back(), _watch_backlog(store.backlog)]
         jobs.append(_watch_files(resources.warm_restart, lock, pause))
+        jobs.append(forget_dead_neighbours(authority, view.view, lock, pause))
         if self._following:
             parts.handlers.answer_also(self._following.handlers)
             jobs += self._following.jobs(authority, view.view, parts.fencing, self._stopping)

@@ -99,6 +99,25 @@ Proof that a lost member is fenced
     process at a time runs under a node id, and that whatever a process does after calling
     ``may_serve`` counts as done at the time of that call.
 
+Proof of death on the same host
+    A higher boot number lets the planner reset a member's buckets without any voter. So only
+    someone who knows that the member's process has ended may write one. Besides the node's next
+    process and an operator, a node N on the same host may (``lifecycle/_dead_neighbours.py``):
+
+    1. X locks a file before it registers as boot b, and then links that file under a name with b
+       (``host/node_lock.py``). X gives up the lock only by exiting, after it has stopped serving,
+       or after the file has left its path. A pause releases nothing. X closes no other descriptor
+       of the file, nor does N open a file that its own process holds.
+    2. N locks the linked file, and then finds it still at its path. A removed file never returns to
+       its path, so X has stopped serving for good. If a file is missing, differs, belongs to
+       another user or is still locked by a child of X, N concludes nothing.
+    3. N waits out X's hot-copy leases. Read leases need no wait here, since a promoted backup waits
+       for those that it has granted.
+    4. N raises the boot number by a compare-and-swap on b. If the node id has started again
+       anywhere, that fails, so the proof is never applied to another process.
+
+    A node with a disk or kept memory creates no link, because its values outlive its process.
+
 The rules above fix four flaws in the naive rule "keep serving if a majority is reachable, and none
 of its nodes had a contact within 5 s":
 

@@ -44,6 +44,7 @@ from p2pkv.placement.records import (
     FORMAT_WITH_TENANTS,
     BucketChange,
     Delta,
+    EtcdHistory,
     LinkReport,
     Meta,
     NodeRecord,
@@ -177,6 +178,15 @@ class Authority(Protocol):
         node that was never registered. After etcd has lost data, the call works once the nodes have
         declared a new history. It then lets the surviving replicas keep their write-once values
         when their buckets are reset (``provisional``).
+        """
+        ...
+
+    async def forget_boot(self, member: Member) -> bool:
+        """Like ``forget``, for a process that has provably ended. Returns False, and changes
+        nothing, unless ``member`` is its node's last boot.
+
+        No replica keeps values because of it, since only an operator may accept that deleted ones
+        return.
         """
         ...
 
@@ -491,13 +501,19 @@ class EtcdAuthority:
         Retrying after an unknown outcome is safe: any sufficiently high boot number supersedes the
         node, whoever wrote it.
         """
+        return (await self.forget_all([node]))[node]
+
+    async def forget_all(self, nodes: Sequence[NodeId]) -> dict[NodeId, BootId]:
+        """Like ``forget`` for each node, but reads the cluster's records only once."""
+        view = await etcd_view.load(self._client, self._keys, self._decoder, View())
+        return {node: await self._forget(node, view) for node in nodes}
+
+    async def _forget(self, node: NodeId, view: View) -> BootId:
         key = self._keys.boot(node)
         kv = await self._client.get(key)
         if kv is None:
             raise InvalidArgument(f"node {node!r} was never registered in {self._cluster!r}")
-        view = await etcd_view.load(self._client, self._keys, self._decoder, View())
-        least = int(self._calendar()) if view.history.mark else 0
-        boot = BootId(max(etcd_view.boot_of(kv) + 1, least))
+        boot = self._boot_after(etcd_view.boot_of(kv), view.history)
         puts = [put(key, b"%d" % boot)]
         if has_provisional_records(view):
             lease = await self._client.grant(FORGOTTEN_S)
@@ -513,6 +529,14 @@ class EtcdAuthority:
                 raise AuthorityUnavailable(f"etcd lost its data while {node!r} was being forgotten")
             kv = done.reads[0][0]
         return etcd_view.boot_of(kv)
+
+    async def forget_boot(self, member: Member) -> bool:
+        key, boot = self._keys.boot(member.node), self._boot_after(member.boot, self._history)
+        guard = if_value(key, b"%d" % member.boot)
+        return (await self._client.txn([guard], [put(key, b"%d" % boot)])).succeeded
+
+    def _boot_after(self, last: BootId, history: EtcdHistory) -> BootId:
+        return BootId(max(last + 1, int(self._calendar()) if history.mark else 0))
 
     # -- the planner
 

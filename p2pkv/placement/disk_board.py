@@ -50,11 +50,14 @@ class DiskBoard:
         Such a boot has written its ``receipt`` key, and has not set it to ``NOTHING_LEFT``.
         Forgotten nodes are excluded, because their boot record is newer than their receipt.
         """
+        nodes = list(nodes)
+        if not (nodes and await self._client.may_read(self._key(nodes[0], b"receipt"))):
+            return []
+        prefixes = self._prefix + b"/", self._keys.boot(NodeId(""))
+        read = {kv.key: kv for p in prefixes for kv in (await self._client.get_prefix(p)).kvs}
         found = []
         for node in nodes:
-            key = self._key(node, b"receipt")
-            receipt = await self._client.get(key) if await self._client.may_read(key) else None
-            boot = await self._client.get(self._keys.boot(node))
+            receipt, boot = read.get(self._key(node, b"receipt")), read.get(self._keys.boot(node))
             if receipt and boot and receipt.mod_revision > boot.mod_revision and not receipt.value:
                 found.append(node)
         return found

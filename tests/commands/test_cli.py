@@ -1280,6 +1280,8 @@ def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
 def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
     unknown = run(cluster, "forget", "nobody", "--yes")
     assert (unknown.exit_code, "never registered" in unknown.stderr) == (3, True)
+    mistyped = run(cluster, "forget", "n1", "n11", "--yes")
+    assert (mistyped.exit_code, "did you mean 'n1'?" in mistyped.stderr) == (3, True)
     unasked = run(cluster, "forget", "n1")
     assert unasked.exit_code == 2
     assert "seems to be alive" in unasked.stderr
@@ -1294,7 +1296,7 @@ def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> Non
     try:
         survivor.line()
         wait_for(lambda: owned(etcd, name))  # The shares depend on who comes first.
-        victim = node(etcd, name, "b", *options)
+        victim = node(etcd, name, "b", *options, "--on-stop=keep")  # So `a` does not forget it.
         victim.line()
         wait_for(lambda: owned(etcd, name) == {"a": 5, "b": 3})
         victim.end(signal.SIGKILL)
@@ -1302,6 +1304,11 @@ def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> Non
         said = json.loads(invoke("forget", "b", "--yes", "--json", *where).stdout)
         assert said == {"node": "b", "boot": 2, "buckets": 3}
         wait_for(lambda: owned(etcd, name) == {"a": 8})
+        third = node(etcd, name, "c", *options, "--weight=0")
+        third.line()
+        third.end(signal.SIGINT)
+        both = json.loads(invoke("forget", "b", "c", "--yes", "--json", *where).stdout)
+        assert [(row["node"], row["boot"]) for row in both] == [("b", 3), ("c", 2)]
     finally:
         assert survivor.end(signal.SIGINT) == 0
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pkv.errors import ConfigError
-from p2pkv.host.node_lock import HostLock
+from p2pkv.host.node_lock import HostLock, remove_stale_locks
 
 HOLD = """
 import ctypes, os, sys, time
@@ -168,3 +168,135 @@ def test_a_folder_that_cannot_be_written_is_not_blamed_on_another_user(
             HostLock.acquire("c", "n", Path())
     finally:
         os.seteuid(user)
+
+
+# -- proof of a neighbour's death
+
+RECORD = """
+import ctypes, os, sys, time
+from pathlib import Path
+from p2pkv.host.node_lock import HostLock
+lock = HostLock.acquire("c", "n.x", Path(sys.argv[1]))
+lock.record_boot(7)
+print(flush=True)
+for line in sys.stdin:
+    print(eval(line), flush=True)
+"""
+
+
+class Neighbour:
+    """A process that holds the lock of boot 7 of the node ``n.x``."""
+
+    def __init__(self, directory):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        self.process = subprocess.Popen([sys.executable, "-c", RECORD, directory], **pipes)
+        self.process.stdout.readline()
+        self.path = directory / ".p2pkv.c.n.x.lock"
+
+    def run(self, code):
+        print(code, file=self.process.stdin, flush=True)
+        return self.process.stdout.readline()
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+@pytest.fixture
+def own(tmp_path):
+    lock = HostLock.acquire("c", "own", tmp_path)
+    yield lock
+    lock.release()
+
+
+@pytest.fixture
+def neighbour(tmp_path):
+    made = Neighbour(tmp_path)
+    with made.process:
+        yield made
+        made.kill()
+
+
+@pytest.mark.processes
+def test_only_an_exit_proves_death_and_only_of_the_recorded_boot(own, neighbour, tmp_path):
+    assert own.recorded_boots() == [("n.x", 7)]
+    assert not own.has_ended("n.x", 7)
+    neighbour.process.send_signal(signal.SIGSTOP)
+    assert not own.has_ended("n.x", 7)
+    assert neighbour.path.read_text() == f"{neighbour.process.pid} (fcntl)"  # As 0.9 reads it.
+    neighbour.kill()
+    other_cluster = HostLock.acquire("d", "own", tmp_path)  # It removes stale lock files.
+    assert other_cluster.recorded_boots() == []
+    other_cluster.release()
+    assert (own.has_ended("n.x", 7), own.has_ended("n.x", 8)) == (True, False)
+    own.remove_record("n.x", 7)
+    assert list(tmp_path.iterdir()) == [own.path]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("change", ["removed", "replaced", "symlink", "restored"])
+def test_a_lock_file_that_has_left_its_path_proves_nothing(own, neighbour, tmp_path, change):
+    record, spare = Path(f"{neighbour.path}.7"), tmp_path / "spare"
+    spare.hardlink_to(record)
+    neighbour.path.unlink()
+    if change == "replaced":
+        neighbour.path.touch()
+    elif change == "symlink":
+        neighbour.path.symlink_to(spare)
+    elif change == "restored":
+        neighbour.run("lock.restore()")
+        assert not record.samefile(spare)
+    assert not own.has_ended("n.x", 7)
+    neighbour.kill()
+    assert own.has_ended("n.x", 7) == (change == "restored")
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("fork", ["os.fork()", "ctypes.PyDLL(None).fork()"])
+def test_a_forked_child_never_makes_a_live_node_look_dead(own, neighbour, fork):
+    neighbour.run(f"os.waitpid({fork} or (lock.release(), os._exit(0)), 0)")
+    assert own.recorded_boots() == [("n.x", 7)]
+    assert not own.has_ended("n.x", 7)
+    # The child prints only after Python's handlers for a fork have run.
+    child = int(neighbour.run(f"{fork} or print(os.getpid(), flush=True), time.sleep(60)"))
+    try:
+        neighbour.kill()
+        assert own.has_ended("n.x", 7) == (fork == "os.fork()")
+    finally:
+        os.kill(child, signal.SIGKILL)
+
+
+@pytest.mark.processes
+def test_a_node_that_has_lost_its_fcntl_lock_is_not_taken_for_dead(own, neighbour):
+    neighbour.run("lock.path.read_text()")
+    assert not own.has_ended("n.x", 7)
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_another_users_files_prove_nothing(own, neighbour):
+    neighbour.kill()
+    os.chown(neighbour.path, 12345, -1)
+    assert not own.has_ended("n.x", 7)
+
+
+@pytest.mark.processes
+def test_checking_a_node_of_the_same_process_leaves_its_lock_in_place(own, tmp_path):
+    second = HostLock.acquire("c", "second", tmp_path)
+    second.record_boot(1)
+    assert not own.has_ended("second", 1)
+    probe = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'r+'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    tried = subprocess.run([sys.executable, "-c", probe, second.path], capture_output=True)
+    assert b"BlockingIOError" in tried.stderr
+    second.release()
+    assert list(tmp_path.iterdir()) == [own.path]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_old", [False, True])
+def test_an_operator_or_old_age_removes_a_boot_record(neighbour, tmp_path, is_old):
+    neighbour.kill()
+    if is_old:
+        os.utime(neighbour.path, (0, 0))
+    remove_stale_locks(tmp_path, keeps_records=is_old)
+    assert list(tmp_path.iterdir()) == []

@@ -239,7 +239,7 @@ def _write(
 
 def _change_owner(host: Installation, config: NodeConfig, user: str) -> None:
     """Chowns the stopped node's memory, state and disk files to ``user``, preserving its cache."""
-    remove_stale_locks()
+    remove_stale_locks(keeps_records=False)
     account = pwd.getpwnam(user)
     owner = f"+{account.pw_uid}:+{account.pw_gid}"
     paths = requirements.memory_files(config)

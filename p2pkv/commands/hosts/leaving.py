@@ -188,7 +188,7 @@ def _free_memory(config: NodeConfig) -> None:
     for path, node_id in arena.find_stale():
         if node_id == config.node_id:
             path.unlink(missing_ok=True)
-    remove_stale_locks()
+    remove_stale_locks(keeps_records=False)
 
 
 def _end_the_wait_for(config: NodeConfig) -> None:
