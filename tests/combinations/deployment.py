@@ -83,9 +83,7 @@ class Deployment:
 
     def add_node(self):
         settings, name = self.settings, f"n{len(list(self.cluster))}"
-        # Engines overflow to the other hosts' nodes, which must not make tight memory ample.
-        is_small = name not in settings.hosts and settings.copies == 1
-        fields = {"memory_limit_bytes": self.node_bytes // (4 if is_small else 1)}
+        fields = {"memory_limit_bytes": self._memory_of(name)}
         if settings.disk != "none":
             (directory := self._folder / name).mkdir()
             fields |= {"disk_path": [str(directory)], "disk_writes_per_day": 0}
@@ -98,6 +96,14 @@ class Deployment:
             )
             fields["prefix"] = ["env", *map("=".join, variables.items())]
         return self.cluster.add_node(name, wait=False, host=name, **fields)
+
+    def _memory_of(self, node):
+        settings = self.settings
+        is_unequal = settings.sizes == "unequal"
+        # Engines overflow to the other hosts' nodes, which must not make tight memory ample.
+        if node not in settings.hosts and settings.copies == 1:
+            return max(1 << 20, self.node_bytes // (16 if is_unequal else 4))
+        return self.node_bytes * (8 if is_unequal and node == "n1" else 1)
 
     def _key_of(self, tenant):
         if not tenant:

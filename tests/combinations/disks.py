@@ -25,6 +25,7 @@ def settings_of(seed, state):
         "roles": "both",
         "memory": "tight",
         "ttl": "none",
+        "sizes": "equal",
     }
     fixed |= {
         "layers": FEATURES["layers"][seed % 3],

@@ -111,6 +111,18 @@ def _misses(deployment, engine, prompts, counts):
                 counts["misses_without_entries"] += 1
                 continue
         yield f"engine {engine} has missed {missed} of {len(prompt)} stored tokens: {why}"
+        yield _described(kept, prompt, entries)
+
+
+def _described(blocks, prompt, entries):
+    """Says where a prompt's blocks are, and which directory entries it had."""
+    positions = {name: at for at, name in enumerate(hashes_of(prompt))}
+    places = defaultdict(list)
+    for block in blocks:
+        if block.name in positions:
+            places[block.group, home_of(block.key)].append(positions[block.name])
+    stored = {place: sorted(set(found)) for place, found in sorted(places.items())}
+    return f"blocks by group and home: {stored}; entries: {dict(entries)}"
 
 
 def _entries_of(client, prompt):

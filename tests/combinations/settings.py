@@ -23,6 +23,7 @@ FEATURES = {
     "tenants": ("none", "none", "one", "per_engine"),
     "ttl": ("none", "none", "short"),
     "prompts": ("short", "long", "long", "mixed"),
+    "sizes": ("equal", "unequal"),
 }
 """A seed draws one value of each. A repeated value is more likely."""
 TRAFFIC = "system_prompt", "repeats", "moves", "aborts", "preemptions"
@@ -41,7 +42,7 @@ CONFLICTS = {
     "engines=one": ("roles=prefill_decode", "tenants=per_engine", "moves"),
     "roles=prefill_decode": ("tenants=per_engine", "moves"),
     "layers=recurrent": ("shards=2",),  # Such a model has one shard per rank.
-    "nodes=1": ("copies=2", "drain"),
+    "nodes=1": ("copies=2", "drain", "sizes=unequal"),
     "disk=none": ("drive_failure",),
     EXCLUSIVE: ("memory=ample",),
 }
@@ -89,7 +90,9 @@ def draw(seed):
         return INVALID_PAIRS.isdisjoint(pairs_of([*chosen, choice]))
 
     for name, values in FEATURES.items():
-        value = chance.choice([value for value in values if is_valid(f"{name}={value}")])
+        # With its own generator, a later feature leaves the other choices of a seed as they were.
+        own = settings.random("node sizes") if name == "sizes" else chance
+        value = own.choice([value for value in values if is_valid(f"{name}={value}")])
         setattr(settings, name, value)
         chosen.append(f"{name}={value}")
     for name, probability in CHANCES.items():

@@ -7,6 +7,7 @@ So one fork server imports it, and all these processes are forked.
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import itertools
 import json
@@ -24,6 +25,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from clusters import Cluster
+from containers import item_counts
 from sglang_failed_loads import HeldLoads
 from sglang_pages import PAGE, backend, with_stand_ins
 from vllm_models import tiny
@@ -254,6 +256,11 @@ class Served:
         self._manager("continue_generation", ContinueGenerationReqInput(torch_empty_cache=False))
         return [self.engine.loop.run_until_complete(stream) for stream in self._streams]
 
+    def abort(self) -> int:
+        """Aborts the prompts of ``begin``, and returns how many tokens they have generated."""
+        self.engine.tokenizer_manager.abort_request(abort_all=True)
+        return sum(len(self.engine.loop.run_until_complete(each).tokens) for each in self._streams)
+
     def round_trip(self) -> None:
         """Lets the scheduler retire the batch whose output it has just sent."""
         self._manager("get_internal_state")
@@ -415,6 +422,18 @@ def deliver_shutdown_to_first_rank_only() -> None:
     precede(Scheduler, "process_input_requests", drop)
 
 
+def report_item_counts(test: Connection) -> None:
+    """Makes the scheduler respond to each message with the sizes of the adapter's containers."""
+    from sglang.srt.managers.scheduler import Scheduler
+
+    def respond(_: Any) -> None:
+        if test.poll() and test.recv():
+            modules = ((each, str(type(each).__module__)) for each in gc.get_objects())
+            test.send(item_counts([each for each, name in modules if name.startswith("p2pkv.")]))
+
+    precede(Scheduler, "process_input_requests", respond)
+
+
 def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     import sglang_kernels
 
@@ -443,6 +462,8 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         mock.patch.object(Policy, "is_exclusive", True).start()
     if test := arguments.pop("held_loads", None):
         HeldLoads(test)
+    if test := arguments.pop("item_counts", None):
+        report_item_counts(test)
     if arguments.pop("shutdown_on_first_rank", False):
         deliver_shutdown_to_first_rank_only()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)

@@ -18,9 +18,11 @@ from pathlib import Path
 import pytest
 import tiny_model
 from clusters import Cluster
+from containers import grown
 from sglang_engine import Engine, as_in_the_manual, tiny_model_of
 from sglang_failed_loads import TOGETHER
 from sglang_pages import PATIENCE
+from test_sglang_engine import LORAS, write_lora
 
 from p2pkv.adapters.sglang.disk_admission import QUIET_S
 from p2pkv.engine_versions import version_of
@@ -444,3 +446,39 @@ def test_loads_fail_together_on_a_saturated_engine_with_exclusive_caching(
         assert leaks == {}
         assert outputs == engine.compute_all(prompts, new_tokens=40)
         assert "Traceback" not in engine.log
+
+
+ROUNDS = 8
+BOUNDED = set()
+
+
+def test_no_table_grows_with_requests_aborts_loras_or_weight_updates(start, cluster, tmp_path):
+    def play(number):
+        prompts, name = questions(range(10 * number, 10 * number + 6)), f"lora-{number}"
+        until_it_saves(engine, cluster)
+        engine.ask_all(prompts[:3])
+        engine.flush()
+        engine.call("begin", prompts=prompts, new_tokens=200, until_tokens=2)
+        assert engine.call("abort") < 200 * len(prompts)
+        path = str(write_lora(tmp_path / name, seed=number))
+        engine.call("method", name_of_method="load_lora_adapter", lora_name=name, lora_path=path)
+        engine.serve(prompts[0], lora_path=name)
+        engine.call("method", name_of_method="unload_lora_adapter", lora_name=name)
+        weights = tiny_model_of(tmp_path / str(number), seed=number + 1)
+        assert engine.call("update_from_disk", path=str(weights), flush=True)
+
+    def counts():
+        engine.serve(FIRST[0])
+        ours.send(True)
+        assert ours.poll(PATIENCE)
+        return ours.recv()
+
+    ours, theirs = multiprocessing.Pipe()
+    engine = start(item_counts=theirs, max_running_requests=2, **LORAS)
+    play(0), play(1)
+    before = counts()
+    for number in range(2, 2 + ROUNDS):
+        play(number)
+    growing = grown(before, counts(), ROUNDS - 1)
+    assert len(before) > 50
+    assert not (others := {n: growing[n] for n in growing.keys() - BOUNDED}), str(others)

@@ -771,3 +771,13 @@ def test_the_fleet_compares_placements(tmp_path):
     arms = {row["arm"]: row for row in json.loads(out.splitlines()[-1])["rows"]}
     assert arms["host"]["found_share"] == arms["hash"]["found_share"] > arms["alone"]["found_share"]
     assert arms["hash-2"]["after_kill_share"] == 1 > arms["host"]["after_kill_share"]
+
+
+def test_the_engine_of_a_node_32_times_smaller_keeps_its_blocks_local(etcd, engine):
+    with Cluster(0, etcd=etcd, bucket_count=256) as cluster:
+        on_hosts(cluster, lambda host: {"memory_limit_bytes": (8 if host == "a" else 256) << 20})
+        assert cluster.owned("a") <= 4
+        with closing(a := engine(cluster, "a")):
+            for name in "pq":
+                a.serve(prompt(30, name))
+                assert loads(a, prompt(31, name)) == "a" * 30
