@@ -102,12 +102,12 @@ class ReachReports:
         await self._driver.exchange(requests, clock.monotonic() + PASS_ON_NS)
 
     async def _publish(self) -> None:
-        weight, gossip = self._record.weight, self._record.gossip
+        weight, sizing = self._record.weight, self._record.sizing
         if self.hidden:
             weight = hidden_weight(self._cluster_view.view, self._cluster_view.me.node, weight)
-            gossip = NodeSizing(is_automatic=False).appended_to(gossip)
+            sizing = NodeSizing(is_automatic=False)
         try:
-            await self._authority.update_node(weight=weight, gossip=gossip)
+            await self._authority.update_node(weight=weight, sizing=sizing)
             self._published = True
         except (AuthorityUnavailable, Conflict) as e:
             log.debug("updating this node's weight is waiting for etcd: %s", e)

@@ -469,7 +469,7 @@ class EtcdAuthority:
             record = self._decoder.view(kv.mod_revision, [kv], View()).nodes.get(node)
             if record is None:
                 break
-            value = msgspec.json.encode(msgspec.structs.replace(record, draining=draining))
+            value = msgspec.structs.replace(record, draining=draining).encode()
             with suppress(LeaseLost):
                 guard = if_revision(key, kv.mod_revision)
                 if (await self._client.txn([guard], [put(key, value, kv.lease)])).succeeded:

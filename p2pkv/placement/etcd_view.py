@@ -177,6 +177,8 @@ class Decoder:
 
     def _value(self, kind: str, kv: pb.KeyValue, otherwise: Any, history: EtcdHistory) -> Any:
         try:
+            if kind == "nodes":
+                return NodeRecord.decode(kv.value)
             value = msgspec.json.decode(kv.value, type=_TYPES[kind])
         except (msgspec.DecodeError, UnicodeDecodeError) as e:
             self._pass_over(kv.key, str(e))
@@ -194,7 +196,6 @@ class Decoder:
 
 _TYPES: dict[str, Any] = {
     "meta": Meta,
-    "nodes": NodeRecord,
     "boots": BootId,
     "buckets": BucketRecord,
     "links": LinkReport,

@@ -29,6 +29,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec import Meta as Limit
+from msgspec.structs import replace
 
 from p2pkv.protocol.tenants import Tenants
 from p2pkv.types import BootId, BucketCount, BucketId, Epoch, Member, NodeId, Revision
@@ -54,14 +55,14 @@ class Meta(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     def with_format_for(self, tenants: Tenants) -> Meta:
         """Returns the parameters with the format that a cluster with these tenants has."""
         version = FORMAT_WITH_TENANTS if tenants.present else FORMAT_VERSION
-        return msgspec.structs.replace(self, format_version=version)
+        return replace(self, format_version=version)
 
 
 def is_same_cluster(one: Meta | None, other: Meta | None) -> bool:
     """Returns True if the parameters differ at most in their format."""
     if one is None or other is None:
         return one is other
-    return one == msgspec.structs.replace(other, format_version=one.format_version)
+    return one == replace(other, format_version=one.format_version)
 
 
 class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,13 +71,6 @@ class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
     is_automatic: bool
     """True if the operator has set no weight, so that the share follows the memory."""
     disk_bytes: Annotated[int, Limit(ge=0)] = 0
-
-    def appended_to(self, gossip: tuple[str, ...]) -> tuple[str, ...]:
-        """Returns the value of ``NodeRecord.gossip`` that carries this sizing."""
-        return gossip[0], msgspec.json.encode(self).decode()
-
-
-_SIZING = msgspec.json.Decoder(NodeSizing)
 
 
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -88,9 +82,6 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     ``tcp://[::1]:4711``.
     """
     gossip: tuple[str, ...] = ()
-    """The gossip endpoint, followed by ``sizing`` as JSON. Release 0.9 reads only the first item,
-    and rejects a record with a new field. A separate key would not do: a planner that saw the
-    record without it would take the node for one of 0.9, and move buckets."""
     data: tuple[str, ...] = ()
     replication: tuple[str, ...] = ()
     """The endpoints at which the node takes the control messages of replicas."""
@@ -103,14 +94,30 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     capacity_bytes: int = 0
     draining: bool = False
     """True if the node wants to leave. It then accepts no bucket and hands over its own."""
+    sizing: NodeSizing | msgspec.UnsetType = msgspec.UNSET
+    """Unset for a node of release 0.9 or earlier."""
 
-    @property
-    def sizing(self) -> NodeSizing | None:
-        """None for a node of release 0.9 or earlier."""
+    def encode(self) -> bytes:
+        """Returns the value in etcd, which has ``sizing`` as a second item of ``gossip``.
+
+        Release 0.9 rejects a record with a new field, and reads only the first item. A separate key
+        would not do: a planner that saw the record without it would take the node for one of 0.9,
+        and move buckets.
+        """
+        gossip = self.gossip
+        if self.sizing and gossip:
+            gossip = (gossip[0], msgspec.json.encode(self.sizing).decode())
+        return msgspec.json.encode(replace(self, gossip=gossip, sizing=msgspec.UNSET))
+
+    @classmethod
+    def decode(cls, value: bytes) -> NodeRecord:
+        """Reverses ``encode``. Raises msgspec.DecodeError."""
+        record = msgspec.json.decode(value, type=cls)
         try:
-            return _SIZING.decode(self.gossip[1])
+            sizing = msgspec.json.decode(record.gossip[1], type=NodeSizing)
         except (IndexError, msgspec.DecodeError):
-            return None
+            return record
+        return replace(record, gossip=record.gossip[:1], sizing=sizing)
 
 
 class LinkReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -194,7 +194,7 @@ class Registration:
             zone=own.zone,
             until=until,
             capacity_bytes=own.capacity_bytes,
-            sizing=own.sizing,
+            sizing=own.sizing or None,
         )
         done = await self._client.txn(
             [if_value(self._keys.boot(self._node), b"%d" % own.boot)],
@@ -237,7 +237,7 @@ class Registration:
         claimed = msgspec.structs.replace(record, boot=await self._next_boot(found.boot))
         boot_key, node_key = self._keys.boot(self._node), self._keys.node(self._node)
         asked_ns = self._clock()
-        value = msgspec.json.encode(claimed)
+        value = claimed.encode()
         puts = [put(boot_key, b"%d" % claimed.boot), put(node_key, value, lease.id)]
         try:
             done = await self._client.txn(
@@ -278,7 +278,7 @@ class Registration:
         puts: list[pb.RequestOp] = []
         while True:
             done = await self._client.txn(
-                [guard], [*puts, put(node_key, msgspec.json.encode(own), lease)], [get(boot_key)]
+                [guard], [*puts, put(node_key, own.encode(), lease)], [get(boot_key)]
             )
             if done.succeeded:
                 return True

@@ -137,7 +137,7 @@ class Listeners:
         return NodeRecord(
             boot=BootId(0),
             control=(self.control_endpoint,),
-            gossip=sizing.appended_to((self.gossip_endpoint,)),
+            gossip=(self.gossip_endpoint,),
             data=(self.data_endpoint,),
             replication=(self.control_messages_endpoint,),
             weight=config.weight,
@@ -145,6 +145,7 @@ class Listeners:
             kernel=str(host_id() or ""),
             zone=config.zone,
             capacity_bytes=config.memory_limit_bytes,
+            sizing=sizing,
         )
 
     def start(self, frontend: Frontend, handlers: Handlers) -> None:

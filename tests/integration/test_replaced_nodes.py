@@ -21,6 +21,7 @@ BOUNDED = {
     "Fencing._ask_order",
     "Router.failing_nodes",  # These two expire after FORGET_NS.
     "Router.failures",
+    "RoutingTable.backups",  # It includes the copies of moves in progress.
     "TrafficFlow.durations",  # By kind of request.
     "EventLog._of_bucket",  # BUCKET_EVENTS_MAX bounds it.
 }

@@ -1,6 +1,7 @@
 """What is said of a cluster of three, and of what happens to it."""
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from p2pkv.clock import seconds
@@ -193,8 +194,7 @@ def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
 def test_a_share_far_above_a_nodes_capacity_is_a_warning(sizing, copies, disk, remedy):
     view = replace(a_view(), copies=copies)
     for node, memory in zip("abc", (100, 100, 10), strict=True):
-        gossip = sizing.appended_to((node,)) if sizing else ()
-        view.nodes[node] = replace(view.nodes[node], capacity_bytes=memory, gossip=gossip)
+        view.nodes[node] = replace(view.nodes[node], capacity_bytes=memory, sizing=sizing or UNSET)
     found = [f for f in findings(seen(view, c={"disk_limit_bytes": disk})) if f.topic == "memory"]
     assert [f.remedy.startswith(remedy) for f in found] == ([True] if remedy else [])
     assert all("c is assigned 33.3% of the buckets but has 4.8%" in f.message for f in found)

@@ -213,10 +213,10 @@ def test_a_removed_host_that_is_awaited_pauses_balancing_only_briefly(copies):
 
 
 def test_a_small_node_takes_no_buckets_of_busy_ones():
-    world, sizing = even(load=0.8), NodeSizing(is_automatic=True).appended_to(("",))
+    world, sizing = even(load=0.8), NodeSizing(is_automatic=True)
     for name, record in world.view.nodes.items():
         memory = 1 if name == "n0" else 4
-        world.view.nodes[name] = replace(record, capacity_bytes=memory, gossip=sizing)
+        world.view.nodes[name] = replace(record, capacity_bytes=memory, sizing=sizing)
     world.run(600)
     assert world.nodes["n1"].demand > 0.8 * SPEED
     assert len(world.nodes["n0"].led) <= 256 / 21

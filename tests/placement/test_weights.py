@@ -3,13 +3,15 @@
 from collections import Counter
 from itertools import permutations
 
+import msgspec
 import pytest
+from msgspec import UNSET
 from test_planner import Cluster
 
 from p2pkv.placement._weights import specs
 from p2pkv.placement.client_reach import hidden_weight
 from p2pkv.placement.planner import Planner, PlannerLimits
-from p2pkv.placement.records import NodeSizing, Restart
+from p2pkv.placement.records import NodeRecord, NodeSizing, Restart
 from p2pkv.ring import plan, target_copies
 
 FAST = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4096, moves_per_node=4096)
@@ -18,9 +20,13 @@ FAST = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4096, moves_
 def node(memory, *, weight=None, published=1.0, disk=0, is_old=False, **labels):
     """Returns the fields of a node's record."""
     sizing = NodeSizing(is_automatic=weight is None, disk_bytes=disk)
-    gossip = ("endpoint",) if is_old else sizing.appended_to(("endpoint",))
     weight = published if weight is None else weight
-    return {"capacity_bytes": memory, "weight": weight, "gossip": gossip, **labels}
+    return {
+        "capacity_bytes": memory,
+        "weight": weight,
+        "sizing": UNSET if is_old else sizing,
+        **labels,
+    }
 
 
 def cluster_of(buckets=1024, copies=1, **nodes):
@@ -153,3 +159,11 @@ def test_a_node_that_clients_cannot_reach_keeps_about_one_bucket(published):
     world = cluster_of(**{name: node(8, published=published) for name in "abc"})
     world.set("c", **node(8, weight=hidden_weight(world.view, "c", published)))
     assert 0 < target_copies(specs(world.view), 1024, 1)["c"] < 1.6
+
+
+def test_a_stored_record_has_no_field_that_0_9_would_reject():
+    record = NodeRecord(boot=1, control=("c",), gossip=("g",), **node(8, disk=9))
+    stored = msgspec.json.decode(record.encode())
+    assert "sizing" not in stored
+    assert stored["gossip"] == ["g", '{"is_automatic":true,"disk_bytes":9}']
+    assert NodeRecord.decode(record.encode()) == record

@@ -22,7 +22,7 @@ from p2pkv.membership.timer_coalescing import TimerCoalescer
 from p2pkv.operations.routing import Router
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
-from p2pkv.placement.records import View
+from p2pkv.placement.records import NodeRecord, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decode, encode
 from p2pkv.protocol.wire import Kind
@@ -144,13 +144,26 @@ async def test_nothing_is_kept_of_a_life_that_a_newer_one_followed() -> None:
         node = cluster.start(A, B)
         cluster.tick()
         assert B in node.replicas.remembered
-        view = View(boots={B.node: B.boot})
+        view = View(boots={B.node: B.boot}, nodes={B.node: NodeRecord(boot=B.boot, control=())})
         with replicator_of(node, view) as replicator:
             replicator.forget_superseded()
             assert B in node.replicas.remembered
             view.boots[B.node] = BootId(B.boot + 1)
             replicator.forget_superseded()
             assert B not in node.replicas.remembered
+
+
+async def test_a_member_that_has_left_is_forgotten_but_not_its_lease() -> None:
+    with ExitStack() as stack, Cluster(stack) as cluster:
+        cluster.start(A, B)
+        cluster.tick()
+        backup = cluster.nodes[B]
+        granted_ns = backup.replicas.leases.granted_ns(0)
+        assert A in backup.replicas.remembered
+        with replicator_of(backup, View(boots={A.node: A.boot})) as replicator:
+            replicator.forget_superseded()
+        assert A not in backup.replicas.remembered
+        assert backup.replicas.leases.granted_ns(0) == granted_ns > 0
 
 
 class Silent:
