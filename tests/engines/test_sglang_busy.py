@@ -470,7 +470,7 @@ def test_no_table_grows_with_requests_aborts_loras_or_weight_updates(start, clus
     def counts():
         engine.serve(FIRST[0])
         ours.send(True)
-        assert ours.poll(PATIENCE)
+        assert ours.poll(120)
         return ours.recv()
 
     ours, theirs = multiprocessing.Pipe()

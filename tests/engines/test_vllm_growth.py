@@ -26,6 +26,7 @@ def counts_of(llm):
 def test_no_table_keeps_growing(etcd, tmp_path):
     def play(number):
         chance, folder = random.Random(number), tmp_path / str(number)
+        folder.mkdir()
         prompts = [random_tokens(chance, 200) for _ in range(8)]
         engine.do(serve, prompts)
         engine.do(clear_own_caches)
