@@ -449,7 +449,14 @@ def test_loads_fail_together_on_a_saturated_engine_with_exclusive_caching(
 
 
 ROUNDS = 8
-BOUNDED = set()
+BOUNDED = {
+    "KeyHistory._notes",  # These five are LRU caches.
+    "RemoteSearchPolicy._saved",
+    "RankDiskAdmission._returned",
+    "RankTouches._prompts",
+    "PageLocator._seen",
+    "NativeRoutes._fields",  # By thread.
+}
 
 
 def test_no_table_grows_with_requests_aborts_loras_or_weight_updates(start, cluster, tmp_path):

@@ -12,7 +12,11 @@ from vllm_forks import Engine, clear_own_caches, connector, core_of, end_saves, 
 from vllm_traffic import random_tokens, serve
 
 ROUNDS = 8
-BOUNDED = set()
+BOUNDED = {
+    "SavePlanner._homes",  # By the number of a block in vLLM's cache.
+    "RemoteSearchPolicy._saved",  # An LRU cache.
+    "NativeRoutes._fields",  # By thread.
+}
 
 
 def counts_of(llm):
