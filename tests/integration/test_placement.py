@@ -137,6 +137,24 @@ def test_the_entry_of_the_second_run_makes_up_for_both_of_the_first(cluster, eng
     assert loads(engine(cluster, "b"), prompt(18)) == "a" * 18
 
 
+def test_the_next_runs_entry_makes_up_for_lost_ones_after_a_short_local_prefix(cluster, engine):
+    """The lookup also reads the entries of its local blocks, to protect them from eviction."""
+    writer, local = engine(cluster, "a"), 2
+    writer.serve(prompt(RUN))
+    first = entries(writer)
+    writer.serve(prompt(18))
+    writer.cache.client.batch_delete(first)
+    on_b = engine(cluster, "b")
+    chain = Chain([BlockKeys(FINGERPRINT, shard, RUN) for shard in (0, 1)], prompt(18), RUN)
+    homes = placer.Placer(on_b.cache, by_host=True)
+    homes.place(chain, known := BlockLocations(), range(local))
+    on_b.cache.client.batch_put(dict.fromkeys(homes.keys(chain, known, range(local)), b""))
+    assert on_b.cache.flush(FOREVER_S)
+    search = search_plan.Search(chain, range(18), BlockLocations(), own=0)
+    placer.Placer(engine(cluster, "b").cache, by_host=True).find([search])
+    assert sorted(search.into.found) == [*range(18)]
+
+
 def test_a_newer_entry_with_outdated_homes_does_not_hide_a_prefix(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     chain = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(2 * RUN), RUN)

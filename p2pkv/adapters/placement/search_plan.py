@@ -367,7 +367,8 @@ class SearchPlan:
     def runs_to_read(self, check: range | None = None) -> list[range]:
         """Returns the runs whose directory entries could extend the hit, plus the run ``check``."""
         first = [run for run in self._near(1) if run not in self._read]
-        if check:  # Read it instead of the next run, so a local hit contacts only four nodes.
+        # Read ``check`` instead of the next run, so that a local hit contacts only four nodes.
+        if check and check not in first:
             return list(dict.fromkeys([*first, check]))
         if not first and self.end_of_hit <= self._end_at_read:
             return []  # The previous directory read did not extend the hit.
