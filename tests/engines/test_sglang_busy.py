@@ -455,6 +455,7 @@ BOUNDED = {
     "RankDiskAdmission._returned",
     "RankTouches._prompts",
     "PageLocator._seen",
+    "RecentRuns._checked",  # Its items expire, and REMEMBERED_MAX bounds it.
     "NativeRoutes._fields",  # By thread.
 }
 

@@ -15,6 +15,7 @@ ROUNDS = 8
 BOUNDED = {
     "SavePlanner._homes",  # By the number of a block in vLLM's cache.
     "RemoteSearchPolicy._saved",  # An LRU cache.
+    "RecentRuns._checked",  # Its items expire, and REMEMBERED_MAX bounds it.
     "NativeRoutes._fields",  # By thread.
 }
 
