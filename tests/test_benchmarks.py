@@ -390,7 +390,8 @@ def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
     compared = [readme_picture.rows_of(page, name)[1:] for name in readme_picture.LABELS]
     disks = page.partition("## A disk under busy engines")[2].partition("\n## ")[0]
     with_disks = re.findall(r"\*\*(\d\.\d+)\*\*", disks)
-    assert sorted(quoted) == sorted([row.ratio for rows in compared for row in rows] + with_disks)
+    (first, *others), (worn, *working) = [r.ratio for rows in compared for r in rows], with_disks
+    assert quoted == [first, *working, worn, *others]
 
 
 def test_the_readme_quotes_the_rates_of_python_calls() -> None:

@@ -29,7 +29,7 @@ size of vLLM's cache."""
 
 
 class TaintedBlocks:
-    """``on_full`` is called when there are so many marks that no cached block is trusted."""
+    """``on_full`` is called once so many blocks are tainted that all cached ones count as such."""
 
     def __init__(
         self, is_cached: IsCached | None = None, on_full: Callable[[], None] = lambda: None
