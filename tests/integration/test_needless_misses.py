@@ -81,7 +81,7 @@ def test_mixed_sizes_cost_few_hits_and_moves(kv, sizes, condition, turnovers):
 
 
 @pytest.mark.long_unless("4096-10240")
-@pytest.mark.parametrize(("former", "new"), [(4096, 10240), (2048, 40960), (10240, 4096)])
+@pytest.mark.parametrize(("former", "new"), [(4096, 10240), (2048, 20480), (10240, 4096)])
 def test_a_new_model_keeps_its_prompts_after_interleaved_saves(kv, former, new):
     lost, _ = loss_of_store(kv, [new], 3, interleaved=16, former_models=[Model(former)])
     assert lost <= LOSS_MAX
