@@ -128,6 +128,8 @@ _REQUEST_FIELDS: list[FitRule] = [
 ]
 
 _SCHEDULER: list[FitRule] = [
+    Uses("vllm.renderers:BaseRenderer", "config"),
+    Uses("vllm.renderers.online_renderer", "_OFFLOAD_ONLY_CONNECTORS", since=(0, 36)),
     Uses(
         "vllm.v1.request:Request",
         """num_tokens num_prompt_tokens num_computed_tokens num_preemptions all_token_ids

@@ -17,6 +17,7 @@ from p2pkv.adapters.vllm import configured, patches, register
 ROOT = Path(__file__).parents[2]
 WORKERS = "vllm.v1.worker.worker_base"
 CONFIG = "vllm.config"
+RENDERERS = "vllm.renderers"
 FACTORIES = (
     "vllm.distributed.kv_transfer.kv_connector.factory",
     "vllm.distributed.ec_transfer.ec_connector.factory",
@@ -45,7 +46,7 @@ def start_worker(monkeypatch):
             return "started"
 
     monkeypatch.setitem(sys.modules, WORKERS, SimpleNamespace(WorkerWrapperBase=WorkerWrapperBase))
-    for name in (CONFIG, *FACTORIES):
+    for name in (CONFIG, RENDERERS, *FACTORIES):
         monkeypatch.setitem(sys.modules, name, None)
     register()
     register()
@@ -60,7 +61,7 @@ def start_worker(monkeypatch):
 
 @pytest.mark.parametrize("module", [None, SimpleNamespace()], ids=["gone", "empty"])
 def test_a_vllm_that_has_moved_everything_starts(monkeypatch, module):
-    for name in (WORKERS, CONFIG, *FACTORIES):
+    for name in (WORKERS, CONFIG, RENDERERS, *FACTORIES):
         monkeypatch.setitem(sys.modules, name, module)
     register()
 

@@ -78,6 +78,29 @@ def keep_embeddings_off(applies: Callable[[Any], bool]) -> None:
     _wrap_once(VllmConfig, "_resolve_mm_embedding_inputs", resolve)
 
 
+def wrap_renderer_init(hook: Callable[[Any], None]) -> None:
+    """Calls ``hook`` with the engine's configuration whenever a frontend has created a renderer."""
+    from vllm.renderers import BaseRenderer
+
+    def afterwards(call: Call, renderer: Any) -> None:
+        call()
+        hook(renderer.config)
+
+    _wrap_once(BaseRenderer, "__init__", afterwards)
+
+
+def keep_chat_template(connector: str) -> None:
+    """Stops a connector from enabling ``kv_transfer_params.prompt_token_ids`` in chat requests.
+
+    These ids replace the rendered prompt. vLLM 0.36 accepts them with any connector that it does
+    not list as offload-only. Earlier versions have no list, and accept them without a connector.
+    """
+    from vllm.renderers import online_renderer
+
+    if hasattr(online_renderer, "_OFFLOAD_ONLY_CONNECTORS"):
+        online_renderer._OFFLOAD_ONLY_CONNECTORS |= {connector}
+
+
 def _wrap_once(owner: type, name: str, hook: Callable[[Call, Any], Any]) -> None:
     original = getattr(owner, name)
     if hasattr(original, "p2pkv_wrapped"):

@@ -26,7 +26,7 @@ MODULE = "p2pkv.adapters.vllm"
 
 
 def register() -> None:
-    """Makes the connectors known to vLLM by name, and wraps two methods. It never raises."""
+    """Makes the connectors known to vLLM by name, and wraps three methods. It never raises."""
     with _trying("register the connector"):
         patches.register_connector("P2PKVConnector", MODULE)
     with _trying("register the encoder connector"):
@@ -35,6 +35,8 @@ def register() -> None:
         patches.wrap_init_device(_init_device)
     with _trying("wrap vLLM's configuration"):
         patches.keep_embeddings_off(_needs_no_embeddings)
+    with _trying("wrap vLLM's renderers"):
+        patches.wrap_renderer_init(_keep_chat_template)
 
 
 @contextmanager
@@ -51,6 +53,14 @@ def _needs_no_embeddings(config: Any) -> bool:
     with _trying("read the engine's configuration"):
         return configured.needs_no_embeddings(config)
     return False
+
+
+def _keep_chat_template(config: Any) -> None:
+    """Runs later than ``register``, so that workers and other engines import no frontend code."""
+    with _trying("make chat requests ignore token ids"):
+        transfer = config.kv_transfer_config
+        if transfer is not None and configured.connector_options(vars(transfer)):
+            patches.keep_chat_template("P2PKVConnector")
 
 
 def _init_device(call: patches.Call, wrapper: Any) -> Any:
