@@ -230,6 +230,18 @@ def test_a_state_is_saved_only_if_it_is_sure_to_be_in_its_block(
     assert (50 in bench.step(asking, 0)) == saved
 
 
+@pytest.mark.parametrize(("computed", "end", "saved"), [(6, 8, True), (9, 16, False)])
+def test_a_crossed_state_within_the_prompt_is_saved_if_vllm_tracks_mid_block_states(
+    computed: int, end: int, saved: bool
+) -> None:
+    groups = [recurrent(0)._replace(tracks_mid_block_states=True), full(1)]
+    bench, asking = Bench(LayerGroups(groups, BLOCK)), request(14)
+    bench.admit(asking)
+    asking.num_computed_tokens, asking.block_hashes = computed, chain(4)
+    bench.step(asking, 7, (0, 50, end))
+    assert (50 in bench.step(asking, 0)) == saved
+
+
 def test_a_state_of_the_old_weights_is_not_saved_under_the_keys_of_the_new() -> None:
     bench, asking = Bench(RECURRENT), request(14)
     bench.admit(asking)

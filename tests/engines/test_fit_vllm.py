@@ -557,6 +557,18 @@ def test_hashes_that_are_finer_than_the_blocks_of_states_are_served(tmp_path, cl
         assert engine.ask(asked).tokens != right.tokens
 
 
+@only_since(0, 36)
+def test_a_turn_that_ends_just_past_a_block_saves_the_state_at_its_end(tmp_path, cluster):
+    """The second turn resumes inside a block, and crosses its end in one step. The worker writes
+    no state within a step, so only the hits are compared."""
+    model = vllm_models.tiny(tmp_path, "NemotronH", **vllm_models.NEMOTRON)
+    tokens = prompt(tokens=WHOLE + 16)["prompt_token_ids"]
+    turns = [{"prompt_token_ids": tokens[:end]} for end in (WHOLE - 11, WHOLE + 5, WHOLE + 16)]
+    arguments = {"prefix_match_unit": 16, "num_gpu_blocks_override": 64}
+    with start(model, connector(cluster), **arguments) as engine:
+        assert [engine.ask(turn).cached for turn in turns] == [0, WHOLE - 16, WHOLE]
+
+
 def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
     from types import SimpleNamespace
 

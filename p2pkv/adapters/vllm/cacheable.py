@@ -109,7 +109,8 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int, retention: int | N
     for number, (group, own) in enumerate(zip(caches.kv_cache_groups, managers, strict=True)):
         if not internals.is_scratch(group):
             (kind,) = {KINDS[name] for name in internals.kind_names(group)}
-            groups.append(LayerGroup(number, kind, own.block_size, own.get_num_skipped_tokens))
+            skipped, tracks = own.get_num_skipped_tokens, internals.tracks_mid_block_states(own)
+            groups.append(LayerGroup(number, kind, own.block_size, skipped, tracks))
     hit_tokens = managers[groups[0].number].cache_hit_alignment_tokens
     has_scratch = len(groups) < len(managers)
     return LayerGroups(

@@ -288,8 +288,18 @@ def misnames_states(manager: Any) -> bool:
     return bool(
         getattr(manager, "has_prefill_checkpoint_blocks", False)
         and manager.cache_hit_alignment_tokens < manager.block_size
-        and not hasattr(manager, "_mid_block_states")
+        and not tracks_mid_block_states(manager)
     )
+
+
+def tracks_mid_block_states(manager: Any) -> bool:
+    """Returns True if a group's manager knows which blocks hold a state from before their end.
+
+    A step that starts inside a block and crosses its end leaves its initial state there. Since vLLM
+    0.35, such a block is neither hashed nor offered to connectors. A state that is offered for that
+    block's end is then a checkpoint, which the step has written.
+    """
+    return hasattr(manager, "_mid_block_states")
 
 
 def event_fields(pool: Any, request: Any, ends: range) -> dict[str, Any]:

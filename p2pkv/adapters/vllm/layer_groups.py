@@ -42,6 +42,8 @@ class LayerGroup(NamedTuple):
     skipped: Callable[[int], int] = lambda tokens: 0
     """Maps a number of computed tokens to how many leading tokens the next token does not attend
     to, for example because they are outside its sliding window."""
+    tracks_mid_block_states: bool = False
+    """True if vLLM never offers a recurrent state from inside a block as the state at its end."""
 
 
 class Needed(NamedTuple):

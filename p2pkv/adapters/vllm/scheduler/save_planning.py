@@ -377,8 +377,8 @@ class SavePlanner:
             if end > savable or end % layers.hit_tokens or not tables:
                 continue
             offered = {number: block for number, block, tokens in states if tokens == end}
-            sizes = (group.block_tokens for group in layers.groups if group.number in offered)
-            if not all(_is_certain(tracked.request, step_tokens, end, size) for size in sizes):
+            groups = (group for group in layers.groups if group.number in offered)
+            if not all(_is_certain(tracked.request, step_tokens, end, group) for group in groups):
                 continue
             wanted: list[tuple[LayerGroup, Held]] = []
             for group in layers.groups:
@@ -399,14 +399,16 @@ class SavePlanner:
             tracked.last_state = max(tracked.last_state, end)
 
 
-def _is_certain(request: VllmRequest, step_tokens: int, end: int, block_tokens: int) -> bool:
+def _is_certain(request: VllmRequest, step_tokens: int, end: int, group: LayerGroup) -> bool:
     """Returns True if, after this step, the block is certain to hold the recurrent state for token
     position ``end``, as vLLM reports.
 
     Two cases are uncertain. With draft tokens and pipeline parallelism, a state beyond the prompt
     is written some steps later. And a step that starts inside a block and crosses its end may leave
-    the step's initial state in that block.
+    the step's initial state in that block, which vLLM before 0.35 still offers.
     """
-    start = request.num_computed_tokens
+    if end >= request.num_prompt_tokens:
+        return False
+    start, block_tokens = request.num_computed_tokens, group.block_tokens
     runs_past = start % block_tokens and end == start - start % block_tokens + block_tokens
-    return end < request.num_prompt_tokens and not (runs_past and start + step_tokens > end)
+    return group.tracks_mid_block_states or not (runs_past and start + step_tokens > end)
