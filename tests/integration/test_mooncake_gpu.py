@@ -377,3 +377,17 @@ def test_a_full_node_evicts_a_found_key_last(cluster, store, gpu, in_session):
     assert codes == [BLOCK] * BLOCKS
     assert target.blocks() == source.blocks()
     assert store.batch_probe_key(others).count(0) > capacity // 3
+
+
+@both_paths
+@pytest.mark.parametrize(("policy", "kept"), [("none", []), ("LastHitOnly", KEYS[-3:-1])])
+def test_a_probe_delays_the_eviction_of_only_the_keys_that_it_leases(store, policy, kept):
+    """The probed keys are the oldest. Their first and last candidates lack a key."""
+    value, capacity = bytes(BLOCK), NODE["memory_limit_bytes"] // BLOCK
+    for key in [*KEYS, *map(str, range(capacity // 2))]:
+        assert store.put(key, value) == 0
+    found = store.batch_probe_key(["none", *KEYS, "none"], policy, candidate_size=2)
+    assert found == [0, *[1] * BLOCKS, 0]
+    for n in range(capacity * 3 // 4):
+        assert store.put(f"new{n}", value) == 0
+    assert [key for key in KEYS if store.get(key)] == kept

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
@@ -124,11 +125,8 @@ class ValueCalls(Base):
 
     def _exist(self, keys: Sequence[str], *, touches: bool) -> list[int]:
         def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[bool]:
-            if not touches:
-                return cache.exists(names)
-            found = cache.exists_by(
-                lambda within: (names, self._touch_and_look_up(cache, names, within)), len(names)
-            )
+            ask = partial(self._touch_and_look_up, cache) if touches else cache.present
+            found = cache.exists_by(lambda within: (names, ask(names, within=within)), len(names))
             return [outcome is True for outcome in found]
 
         outcomes = self._batch("is_exist", keys, NOTHING, None, look_up)
@@ -143,14 +141,32 @@ class ValueCalls(Base):
         return cache.present(names, prefetch=True, within=within)
 
     def probe_key(self, key: str) -> int:
-        """Works like ``is_exist``, but protects the key from eviction no more than a get does."""
+        """Works like ``is_exist``, but neither delays the key's eviction nor prefetches it."""
         return self.batch_probe_key([key])[0]
 
     def batch_probe_key(
         self, keys: Sequence[str], policy: str = "none", candidate_size: int = 1
     ) -> list[int]:
-        """Runs ``probe_key`` for many keys, or ``is_exist`` if the policy asks for any leases."""
-        return self._exist(keys, touches=policy != "none")
+        """Runs ``probe_key`` for many keys.
+
+        With the policy "LastHitOnly", each ``candidate_size`` consecutive keys form a candidate,
+        and the last candidate whose keys all exist is protected as by ``is_exist``. An unknown
+        policy, or a size that does not divide the keys, protects all keys.
+        """
+        if policy != "LastHitOnly" or candidate_size < 1 or len(keys) % candidate_size:
+            return self._exist(keys, touches=policy != "none")
+
+        def protect(cache: Cache, names: list[bytes], _: list[Any]) -> list[Any]:
+            return self._touch_and_look_up(cache, names)
+
+        found = self._exist(keys, touches=False)
+        for end in range(len(keys), 0, -candidate_size):
+            candidate = slice(end - candidate_size, end)
+            if min(found[candidate]) == 1:
+                outcomes = self._batch("is_exist", keys[candidate], NOTHING, None, protect)
+                found[candidate] = [int(outcome is True) for outcome in outcomes]
+                break
+        return found
 
     def get_size(self, key: str) -> int:
         """Returns the size of the value, or a negative code."""
