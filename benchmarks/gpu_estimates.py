@@ -10,6 +10,8 @@ behind one of the engine's kernels. The prompt repeats the blocks that a small n
 * ``processor_s`` is measured: this process's minimum CPU time over the rounds, minus what
   the mock's copies and operators have taken. A real driver and torch add their own.
   ``processor_per_dma`` is that divided by the time of the DMA.
+* ``launches`` counts the driver calls that start copies, and ``launch_ms`` is their time in the
+  model. Long lists of copies are split into batches, whose launches overlap the earlier copies.
 * The way ``mooncake`` is one multi-buffer call of the Mooncake shim instead of the connector. It
   copies each page separately, in ``driver_calls`` calls of the driver.
 * With ``--saves``, the stored blocks are also saved, and the results scaled to the prompt.
@@ -52,7 +54,7 @@ from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.costs import BUS_BYTES_PER_S, GpuCosts
+from p2pkv.testing.fakecuda.costs import BUS_BYTES_PER_S, LAUNCH_S, GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 
@@ -178,6 +180,8 @@ def row_of(
         "model": model,
         "way": way,
         "kernels": round(scale * costs.kernels),
+        "launches": round(scale * costs.launches),
+        "launch_ms": round(scale * costs.launches * LAUNCH_S * 1000, 2),
         "gpu_s": round(scale * costs.seconds, 3),
         "of_dma": round(dma_s / costs.seconds, 2),
         "processor_s": round(scale * min(spent), 4),

@@ -42,6 +42,10 @@ _USES_HOST_ADDRESSES = 91
 _RELAXED_CAPTURE = 2
 _BATCH_MIN = 4
 """The minimum number of copies for which ``cuMemcpyBatchAsync`` is used."""
+_BATCH_MAX = 8192
+"""The maximum number of copies in one ``cuMemcpyBatchAsync``. Driver 580.159 is reported to
+crash at 51,828 (vllm-project/vllm#49276), whereas vLLM's benchmarks have run with 10,000.
+"""
 
 
 Run = tuple[int, int, int]
@@ -170,7 +174,7 @@ class CudaDriver:
         """
         with self.on(device):
             if self.batches and len(columns[0]) >= _BATCH_MIN and self._takes_batches(device):
-                error = self._start_batch(device, columns, stream)
+                error = self._start_batches(device, columns, stream)
                 if error != _NOT_SUPPORTED:
                     self._check("cuMemcpyBatchAsync", error)
                     return
@@ -187,21 +191,27 @@ class CudaDriver:
             self._uses_host_addresses[device] = bool(value.value)
         return self._uses_host_addresses[device]
 
-    def _start_batch(self, device: int, columns: tuple[array[int], ...], stream: int) -> int:
-        """Calls ``cuMemcpyBatchAsync`` with CUDA 12.8's signature, which later drivers accept."""
+    def _start_batches(self, device: int, columns: tuple[array[int], ...], stream: int) -> int:
+        """Calls ``cuMemcpyBatchAsync`` with CUDA 12.8's signature, which later drivers accept.
+
+        All batches go to one stream, which runs them in order. Returns the first error, or 0.
+        """
         if stream <= LEGACY_STREAM:
             stream = self._stream_beside_legacy(device)
-        size = ctypes.c_size_t
-        error: int = self._cuda.cuMemcpyBatchAsync(
-            *[ctypes.c_void_p(column.buffer_info()[0]) for column in columns],
-            size(len(columns[0])),
-            (ctypes.c_uint * 6)(*_IN_STREAM_ORDER),
-            ctypes.byref(size(0)),
-            size(1),
-            ctypes.byref(size()),
-            ctypes.c_void_p(stream),
-        )
-        return error
+        size, copies = ctypes.c_size_t, len(columns[0])
+        for first in range(0, copies, _BATCH_MAX):
+            error: int = self._cuda.cuMemcpyBatchAsync(
+                *[ctypes.c_void_p(c.buffer_info()[0] + first * c.itemsize) for c in columns],
+                size(min(copies - first, _BATCH_MAX)),
+                (ctypes.c_uint * 6)(*_IN_STREAM_ORDER),
+                ctypes.byref(size(0)),
+                size(1),
+                ctypes.byref(size()),
+                ctypes.c_void_p(stream),
+            )
+            if error:
+                return error
+        return 0
 
     def _stream_beside_legacy(self, device: int) -> int:
         """Returns a substitute for the legacy default stream, for batched copies.

@@ -16,6 +16,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
+from p2pkv.testing.fakecuda.library import BATCH_COPIES_MAX
 from p2pkv.transport.rdma import registrations, ucx_library
 
 
@@ -40,6 +41,30 @@ def test_many_copies_are_one_call_of_a_driver_that_takes_batches(
         [],
     )
     assert gpu.contexts == {gpu.device_of(device)} == {1}
+
+
+@pytest.mark.parametrize(("stream", "count"), [(7, BATCH_COPIES_MAX + 1), (0, 2 * cuda._BATCH_MAX)])
+def test_an_oversized_batch_is_split_and_keeps_the_stream_order(stream: int, count: int) -> None:
+    """The first batch of the gather reads what the last batch of the scatter writes."""
+    gpu, rows = FakeCuda(), np.arange(count)
+    source, device, back = gpu.pinned(count, 1), gpu.allocate(count, 1), gpu.pinned(count, 1)
+    source[:] = np.random.default_rng(0).integers(1, 256, count, np.uint8).tobytes()
+    for copy, host, order in ((gpu.scatter, source, -1), (gpu.gather, back, 1)):
+        copy(1, np.array((address_of(host) + rows, device + rows[::order], [1] * count)).T, stream)
+    gpu.mark(1, stream)()
+    assert bytes(back) == bytes(source)[::-1]
+    costs = gpu.library.costs
+    assert (costs.copies, costs.launches) == (2 * count, 2 * -(-count // cuda._BATCH_MAX))
+
+
+def test_an_error_in_one_batch_is_raised_and_starts_no_later_batch() -> None:
+    gpu = FakeCuda()
+    host, device = gpu.pinned(1, 0), gpu.allocate(1, 0)
+    batch = [(address_of(host), device, 1)] * cuda._BATCH_MAX
+    with pytest.raises(DeviceError, match="cuMemcpyBatchAsync: neither pinned"):
+        gpu.scatter(0, [*batch, (1, device, 1), *batch], 7)
+    gpu.mark(0, 7)()
+    assert gpu.library.costs.launches == 1
 
 
 def test_what_cuda_refuses_is_raised_in_its_words() -> None:

@@ -31,6 +31,8 @@ _FIRST_HANDLE = 1 << 40
 _DEVICE_ORDINAL, _USES_HOST_ADDRESSES, _DMA_BUF_SUPPORTED = 9, 91, 124
 _RELAXED_CAPTURE = 2
 BYTES_PER_TABLE_BYTE = 512
+BATCH_COPIES_MAX = 10_000
+"""The batch size that the cost model was fitted to. Larger batches may crash a real driver."""
 
 
 class _Refusal(Exception):
@@ -306,6 +308,7 @@ class FakeLibcuda:
         *columns, number, attributes, firsts, attribute_count, _, stream = arguments
         _require(self.takes_batches, NOT_SUPPORTED, "operation not supported")
         _require(stream > LEGACY, INVALID_VALUE, "the legacy stream takes no batch")
+        _require(0 < number <= BATCH_COPIES_MAX, INVALID_VALUE, f"a batch of {number} copies")
         given = attribute_count, _numbers(firsts)[0], _numbers(attributes, 6, c_int)[:]
         _require(given == (1, 0, [1, 0, 0, 0, 0, 0]), INVALID_VALUE, "not in the stream's order")
         targets, sources, sizes = (_numbers(column, number)[:] for column in columns)
