@@ -115,7 +115,8 @@ class ArenaRegistrar:
     """Registers the local nodes' memory with CUDA on a background thread.
 
     After ``start``, this process's gets and puts no longer register memory on demand. ``bytes_max``
-    limits the total registered size; None means no limit. ``timer`` returns seconds.
+    limits the total registered size; None means no limit. ``timer`` returns seconds. ``advice``
+    tells the user how to raise the limit.
     """
 
     def __init__(
@@ -124,8 +125,10 @@ class ArenaRegistrar:
         device: int,
         bytes_max: int | None,
         timer: Callable[[], float] = time.monotonic,
+        *,
+        advice: str = "set gpu_registered_bytes_max, or start the engine after its node",
     ) -> None:
-        self._ops, self._device = client._ops, device
+        self._ops, self._device, self._advice = client._ops, device, advice
         self._bytes_max = (1 << 62) if bytes_max is None else bytes_max
         self.pace = StepThrottle(timer)
         self._stopped = threading.Event()
@@ -210,10 +213,10 @@ class ArenaRegistrar:
             self._has_logged_budget = True
             log.info(
                 "this host's nodes have %d MiB, but only %d MiB may be registered with the GPU, "
-                "so the CPU copies the other values: set gpu_registered_bytes_max, or start the "
-                "engine after its node",
+                "so the CPU copies the other values: %s",
                 size >> 20,
                 self._bytes_max >> 20,
+                self._advice,
             )
 
 

@@ -240,6 +240,30 @@ def test_a_host_program_never_initializes_cuda(cluster, monkeypatch, is_loaded):
     assert cuda.is_initialized() == is_loaded
 
 
+@pytest.mark.parametrize(("given", "limit"), [("", 1 << 20), ("4MiB", 4 << 20), ("0", 0)])
+def test_node_memory_beyond_the_registration_limit_is_staged(
+    cluster, gpu, monkeypatch, given, limit
+):
+    monkeypatch.setattr("p2pkv.tensors._page_tables.REGISTERED_BYTES_MIN", 1 << 20)
+    with store_of(cluster, mooncake_gpu_registered_bytes_max=given) as store:
+        store.remove_all()
+        source, target = KvCache(store, gpu), KvCache(store, gpu)
+        registering = store._memory._gpu._registrar
+        wait_for(lambda: store.get_batch(KEYS) and registering.mappings(), "the node is mapped")
+        registering.stop()
+        wait_for(lambda: registering.step() is None, "nothing more is registered")
+        move_whole(store, source, target)
+        assert target.blocks() == source.blocks()
+        assert gpu.registered_bytes == limit
+
+
+def test_an_invalid_registration_limit_fails_the_setup(monkeypatch, caplog):
+    monkeypatch.setenv(variable := "P2PKV_MOONCAKE_GPU_REGISTERED_BYTES_MAX", "much")
+    with closing(MooncakeDistributedStore()) as store:
+        assert store.setup_dummy(0, 0, "") == INVALID
+    assert variable in caplog.text
+
+
 def test_an_embedded_node_serves_gpu_memory(etcd, gpu):
     """LMDeploy always contributes memory, and registers each layer separately."""
     with Cluster(0, etcd=etcd) as empty, store_of(empty, 16 << 20) as store:

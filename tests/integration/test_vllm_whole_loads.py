@@ -237,7 +237,7 @@ def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> No
 def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reserve, "REGISTERED_BYTES_MIN", 1)
+    monkeypatch.setattr("p2pkv.tensors._page_tables.REGISTERED_BYTES_MIN", 1)
     monkeypatch.setattr(reserve, "_registered_bytes_max", 0)
     where = {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
     extra = where | {"connect_timeout_s": 60}

@@ -15,12 +15,14 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
+from p2pkv.adapters.mooncake.options import REGISTERED_VARIABLE
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import DevicePool
 from p2pkv.tensors import arrays, cuda
+from p2pkv.tensors._page_tables import registration_limit
 from p2pkv.tensors.device_buffers import COPY_STREAM, of_parts
 from p2pkv.tensors.header import TensorHeader
 from p2pkv.tensors.registrar import ArenaRegistrar
@@ -28,6 +30,7 @@ from p2pkv.tensors.staging import Uploads, keep_stages
 
 CONCURRENT_CALLS = 8
 """Staging buffers are kept for this many calls. SGLang's linker makes five at a time."""
+_ADVICE = f"raise {REGISTERED_VARIABLE}, and leave 1/512 of it free on each GPU"
 
 
 class GpuMemory:
@@ -37,8 +40,10 @@ class GpuMemory:
     addresses are checked here first.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, registered_bytes_max: int | None = None) -> None:
         self._client, self._memory = client, ClientAccess(client).memory
+        # The engine has sized its cache already, so no GPU memory can be reserved for page tables.
+        self._limit = registration_limit(registered_bytes_max)
         self._lock = threading.Lock()
         self._registrar: ArenaRegistrar | None = None
         self._bounds: tuple[tuple[DevicePool, ...], Any, Any] = (), None, None
@@ -54,7 +59,8 @@ class GpuMemory:
             self._client.register_buffer(address, size, device="cuda")
             if self._registrar is None:
                 try:
-                    registrar = ArenaRegistrar(self._client, cuda.driver().device_of(address), None)
+                    device = cuda.driver().device_of(address)
+                    registrar = ArenaRegistrar(self._client, device, self._limit, advice=_ADVICE)
                     registrar.start()
                 except P2PKVError:
                     self.unregister(address)

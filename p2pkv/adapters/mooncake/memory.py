@@ -33,6 +33,7 @@ class CallerMemory(RegisteredMemory):
         super().__init__()
         self._own: tuple[range, ...] = ()
         self._gpu: GpuMemory | None = None
+        self.gpu_registered_bytes_max: int | None = None
 
     def register_address(self, address: int, size: int, client: Client) -> None:
         """Registers host or GPU memory, whichever is at this address. Raises P2PKVError."""
@@ -40,7 +41,7 @@ class CallerMemory(RegisteredMemory):
             self.register(address, size)
         elif cuda.is_initialized():
             with self._lock:
-                self._gpu = self._gpu or GpuMemory(client)
+                self._gpu = self._gpu or GpuMemory(client, self.gpu_registered_bytes_max)
             self._gpu.register(int(address), int(size))
         else:
             raise InvalidArgument(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -68,6 +69,8 @@ WITHOUT_EFFECT = (
 )
 NO_ADDRESS = "none"
 TENANT = re.compile(NAME)
+REGISTERED_VARIABLE = "P2PKV_MOONCAKE_GPU_REGISTERED_BYTES_MAX"
+"""Sets ``Options.gpu_registered_bytes_max``, since engines pass only Mooncake's own fields."""
 
 
 class Options(NamedTuple):
@@ -81,6 +84,8 @@ class Options(NamedTuple):
     """Candidate cluster addresses, from ``master_server_addr`` and ``metadata_server``."""
     rdma_devices: str = ""
     """The names of the RDMA devices to use, with commas between them. Empty means all."""
+    gpu_registered_bytes_max: int | None = None
+    """The maximum local node memory to register with CUDA, or None for the default."""
 
 
 def given(args: tuple[Any, ...], more: Mapping[str, Any]) -> dict[str, Any]:
@@ -120,7 +125,11 @@ def read(fields: Mapping[str, Any]) -> Options:
     if fields.get(LMCACHE_MASTER):
         addresses += (str(fields[LMCACHE_MASTER]),)
     segment_bytes = _size_of_field(fields, "global_segment_size")
-    return Options(fields["local_hostname"], segment_bytes, tenant, addresses, _devices(fields))
+    limit = os.environ.get(REGISTERED_VARIABLE)
+    registered = read_size(limit, REGISTERED_VARIABLE) if limit else None
+    return Options(
+        fields["local_hostname"], segment_bytes, tenant, addresses, _devices(fields), registered
+    )
 
 
 def _devices(fields: Mapping[str, Any]) -> str:

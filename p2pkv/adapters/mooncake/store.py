@@ -114,6 +114,7 @@ class MooncakeDistributedStore(ReplicaCalls):
         cache_config = CacheConfig()
         log.info("setup: %s, tenant %s", described(config), options.tenant)
         self._node = config
+        self._memory.gpu_registered_bytes_max = options.gpu_registered_bytes_max
         if options.segment_bytes:
             self._add_node(options.segment_bytes)
         cache = Cache(Client.from_config(config), cache_config, owned=True)

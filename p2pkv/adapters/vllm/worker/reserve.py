@@ -16,14 +16,13 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.vllm import configured
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.errors import ConfigError, P2PKVError
+from p2pkv.tensors._page_tables import REGISTERED_BYTES_MIN, registration_limit
 
 if TYPE_CHECKING:
     from p2pkv.adapters.vllm.options import Options
 
 log = logs.logger(LOG)
 
-REGISTERED_BYTES_MIN = 64 << 30
-"""The minimum node memory to reserve page tables for, since a node may start later or grow."""
 INDEXES_BYTES = 16 << 20
 """GPU memory reserved beyond ``staging_bytes``, for buffer indices and torch's rounding."""
 
@@ -78,12 +77,11 @@ def registered_bytes_max() -> int:
 
 def _memory_to_register(options: Options) -> int:
     """Returns ``gpu_registered_bytes_max`` if set, and otherwise the local nodes' total memory, but
-    at least REGISTERED_BYTES_MIN."""
-    if options.gpu_registered_bytes_max is not None:
-        return options.gpu_registered_bytes_max
-    welcomes = []
-    with suppress(P2PKVError), options.open(log) as cache:
-        welcomes = [cache.client.router.welcomes.of.get(node) for node in cache.host.nodes]
+    at least REGISTERED_BYTES_MIN, since a node may start later or grow."""
+    given, welcomes = options.gpu_registered_bytes_max, []
+    if given is None:
+        with suppress(P2PKVError), options.open(log) as cache:
+            welcomes = [cache.client.router.welcomes.of.get(node) for node in cache.host.nodes]
     sizes = [welcome.arena[1] for welcome in welcomes if welcome and welcome.arena]
     # Memory is registered in whole pages.
-    return max(sum(size + mmap.PAGESIZE for size in sizes), REGISTERED_BYTES_MIN)
+    return registration_limit(given, sum(size + mmap.PAGESIZE for size in sizes))
