@@ -267,8 +267,10 @@ _RANKS: list[FitRule] = [
     Uses(f"{_SRT}.layers.radix_attention:RadixAttention", "tp_k_head_num"),
     Uses(
         f"{_SRT}.layers.linear:QKVParallelLinear",
-        "kv_tp_group num_kv_heads num_kv_head_replicas use_presharded_weights",
+        "kv_tp_group num_kv_heads total_num_kv_heads num_kv_head_replicas use_presharded_weights",
     ),
+    Uses(f"{_SRT}.layers.linear", "ReplicatedLinear"),
+    Uses(f"{_SRT}.layers.linear:_ReplicatedGroup", "group replica_size"),
     Contains(
         f"{_SRT}.layers.linear:QKVParallelLinear", ("kv_tp_rank // self.num_kv_head_replicas",)
     ),

@@ -194,6 +194,38 @@ def test_ranks_share_a_key_if_they_have_the_same_heads_in_every_layer(contexts, 
     assert first_keys(eight_ranks(contexts), parallelism, states) == list(range(8))
 
 
+SPARSE = Parallelism(HeadShare(8, 2), attention_ranks=8, indexers_are_replicated=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "contexts", "is_replicated", "firsts"),
+    [
+        ("QSAIndexerPoolHost", 1, True, [0] * 8),
+        ("QSAIndexerPoolHost", 2, True, [0, 0, 0, 0, 4, 4, 4, 4]),
+        ("QSAIndexerPoolHost", 1, False, list(range(8))),
+        ("UnknownIndexerPoolHost", 1, True, list(range(8))),
+    ],
+)
+def test_attention_ranks_share_index_keys_only_if_the_pool_and_indexers_are_known(
+    kind, contexts, is_replicated, firsts
+):
+    facts = FACTS._replace(name="indexer", kind=kind)
+    ranks = SPARSE._replace(attention_ranks=8 // contexts, indexers_are_replicated=is_replicated)
+    keys = [page_keys(config, facts, PLAIN, parallelism=ranks) for config in eight_ranks(contexts)]
+    keys = [names(each, pages(1), ()) for each in keys]
+    assert list(map(keys.index, keys)) == firsts
+
+
+def test_only_an_engine_whose_ranks_share_indexers_has_another_fingerprint_than_in_0_9():
+    def prefix(size, parallelism):
+        return page_keys(Config(tp_size=size), FACTS, PLAIN, parallelism=parallelism)[0].prefix
+
+    of_one, of_eight = "kv:{a4dcab2c19cb8805.", "kv:{135d74028ad82a45."
+    assert prefix(8, SPARSE) != of_eight
+    assert prefix(8, SPARSE._replace(indexers_are_replicated=False)) == of_eight
+    assert prefix(1, SPARSE._replace(attention_ranks=1)) == of_one
+
+
 def test_context_ranks_of_an_mla_model_share_a_key_unless_they_divide_the_layers() -> None:
     ranks = eight_ranks(4, is_mla_model=True)
     assert first_keys(ranks, Parallelism()) == [0] * 8

@@ -22,8 +22,25 @@ KV = "kv"
 """SGLang's name of the pool that all models have."""
 SHARDED_ALWAYS = "mamba"
 """The pool whose pages differ by rank even when the other pools are replicated on all ranks."""
-POOLS_OF_HEADS = ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost")
-"""Pools of these classes hold nothing but the keys and values of a rank's heads."""
+POOLS_OF_HEADS = (
+    "MHATokenToKVPoolHost",
+    "AsymmetricMHATokenToKVPoolHost",
+    "MiniMaxM3Nvfp4MainKVPoolHost",
+)
+"""Pools of these classes hold nothing but the keys and values of a rank's heads.
+
+Ranks quantize a head alike. In float8, a layer's scales come from the checkpoint. In MiniMax's
+NVFP4, the global scale is 1, and the scale of each 16 numbers is in the page.
+"""
+_POOLS_OF_INDEX_KEYS = (
+    "MHATokenToKOnlyPoolHost",
+    "MiniMaxM3Nvfp4IndexKPoolHost",
+    "QSAIndexerPoolHost",
+)
+"""Pools of these classes hold nothing but a sparse indexer's keys, for all tokens of a page.
+
+No scale differs by rank: float8 keys have none, and NVFP4 is as in ``POOLS_OF_HEADS``.
+"""
 UNKNOWN = Parallelism()
 PAGE_TOKENS_MIN = 16
 """Smaller pages cause a warning, since the per-key overhead outweighs the transfer time."""
@@ -85,6 +102,10 @@ def page_keys(
     ranks, _ = tensor_rank(config, facts)
     rank, context_rank = first_equal(config, facts, parallelism)
     context = config.attn_cp_size * config.dcp_size
+    # Releases up to 0.9 store one copy per rank. This marks every pool, since the engine announces
+    # only the fingerprint of its first.
+    shares_indexers = parallelism.indexers_are_replicated and parallelism.attention_ranks > 1
+    sharing = (("indexers", "shared"),) if shares_indexers else ()
     fingerprint = Fingerprint(
         model=model,
         dtype=dtype,
@@ -100,6 +121,7 @@ def page_keys(
             ("namespace", naming.namespace),
             ("pool", facts.name),
             *digests,
+            *sharing,
         ),
     )
     outer = config.pp_rank * context + context_rank * config.dcp_size + config.dcp_rank
@@ -131,6 +153,8 @@ def first_equal(config: Any, facts: PoolFacts, parallelism: Parallelism) -> tupl
         are_equal = True
     elif heads and facts.kind in POOLS_OF_HEADS and config.tp_size % heads.ranks == 0:
         rank, are_equal = heads.first_equal(rank), heads.ranks <= parallelism.attention_ranks
+    elif parallelism.indexers_are_replicated and facts.kind in _POOLS_OF_INDEX_KEYS:
+        rank, are_equal = rank - rank % parallelism.attention_ranks, False
     else:
         are_equal = False
     return rank, 0 if are_equal and not parallelism.contexts_differ else config.attn_cp_rank

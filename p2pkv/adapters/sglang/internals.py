@@ -167,7 +167,9 @@ def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parall
     if not has_peers or contexts_differ or any(map(arguments.get, are_own)):
         return Parallelism(contexts_differ=contexts_differ)
     ranks = import_module("sglang.srt.runtime_context").get_parallel().attn_tp_size
-    return Parallelism(common_share(s for model in models for s in model.head_shares()), ranks)
+    heads = common_share(share for model in models for share in model.head_shares())
+    replicated = {each for model in models for each in _indexers_are_replicated(model.module)}
+    return Parallelism(heads, ranks, indexers_are_replicated=replicated == {True})
 
 
 def version() -> str:
@@ -227,14 +229,43 @@ class Model(NamedTuple):
         return WeightsSource(self.folder(), formats, began_ns)
 
 
-def _head_share(projection: Any, heads: int) -> HeadShare | None:
+def _indexers_are_replicated(model: Any) -> Iterator[bool]:
+    """Yields for each sparse indexer whether all attention ranks are known to cache the same keys.
+
+    In SGLang 0.5.23 and 1.0.1, each rank of these two models projects every token with the whole
+    key weights, and normalizes the key with replicated weights:
+
+    * MiniMax M3 splits only the indexer's query heads. Its ``indexer_cp`` splits the reads of the
+      cache, but not the writes.
+    * Qwen3.8-Flash-Next replicates the whole projection. Its ``tp_shard`` splits only the queries.
+    """
+    linear = import_module("sglang.srt.layers.linear")
+    for layer in model.modules():
+        if (projection := getattr(layer, "index_qkv_proj", None)) is not None:
+            projection = _plain_qkv(projection)
+            has_one_head = projection is not None and projection.total_num_kv_heads == 1
+            yield has_one_head and type(layer).__name__ == "MiniMaxM3Attention"
+        elif (indexer := getattr(layer, "indexer", None)) is not None:
+            is_whole = type(getattr(indexer, "index_qk_proj", None)) is linear.ReplicatedLinear
+            yield is_whole and type(indexer).__name__ == "QSAIndexer"
+
+
+def _plain_qkv(projection: Any) -> Any:
+    """Returns the projection if SGLang's usual rule gives each rank its heads, or else None."""
     projection = getattr(projection, "base_layer", projection)  # A LoRA's layer wraps it.
-    if type(projection) is not import_module("sglang.srt.layers.linear").QKVParallelLinear:
-        return None
-    if projection.use_presharded_weights or projection.num_kv_heads != heads:
+    is_known = type(projection) is import_module("sglang.srt.layers.linear").QKVParallelLinear
+    return projection if is_known and not projection.use_presharded_weights else None
+
+
+def _head_share(projection: Any, heads: int) -> HeadShare | None:
+    projection = _plain_qkv(projection)
+    if projection is None or projection.num_kv_heads != heads:
         return None
     if (group := projection.kv_tp_group) is None:
         return HeadShare(1, 1)
+    # Qwen3.5 and its successors wrap the group, which has an effect only with ``--dcp-size``.
+    if getattr(group, "replica_size", None) == 1:
+        group = group.group
     size, ranks = group.world_size, list(getattr(group, "ranks", [-1]))
     first = ranks[0] // size * size
     is_plain = ranks == list(range(first, first + size)) and first >= 0

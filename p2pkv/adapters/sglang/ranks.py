@@ -3,7 +3,7 @@
 * Pipeline parallelism: the ranks have different layers.
 * Tensor parallelism: with multi-head latent attention (MLA), all ranks normally have the same
   pages. Without MLA, they split the heads. If there are fewer heads than ranks, consecutive ranks
-  have the same head.
+  have the same head. The sparse indexers of some such models have the same keys on all ranks.
 * Context-parallel prefill: the ranks have the same pages, since each gathers the others' pages,
   unless ``enable_dsa_cache_layer_split`` or ``cp_kv_layout`` is set.
 * Context-parallel decode: the ranks have different tokens. SGLang rejects the p2pkv backend in this
@@ -45,6 +45,9 @@ class Parallelism(NamedTuple):
     """This many consecutive ranks have the same rank in context parallelism."""
     contexts_differ: bool = False
     """True if context-parallel ranks hold different parts of a page."""
+    indexers_are_replicated: bool = False
+    """True if the models have sparse indexers, and the ``attention_ranks`` are known to compute the
+    same keys in each of them."""
 
 
 def common_share(layers: Iterable[HeadShare | None]) -> HeadShare | None:
