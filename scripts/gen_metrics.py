@@ -8,6 +8,7 @@ from pathlib import Path
 
 from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS, TIER_COUNTS
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
+from p2pkv.protocol._vllm_usage import COMMON
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
 
@@ -40,33 +41,48 @@ NOTES = {
 }
 
 VLLM_NOTE = """\
-vLLM serves these counters at its own `/metrics` when it runs with p2pkv's
-[connector](vllm.md). They all carry vLLM's labels `model_name` and `engine`."""
+The counters of p2pkv's [adapters for vLLM](vllm.md) are exported in two places. Both count the same
+events, so do not add them up.
+
+- **The nodes** export them with [either of vLLM's frontends](monitoring.md#vllms-rust-frontend).
+    Each engine process reports to one node, preferably a local one, so sum over the nodes.
+    `p2pkv_vllm_*` has the labels `model` and `tenant`, which is `(cluster)` for the cluster's key.
+    A node keeps up to 64 such pairs. `p2pkv_engine_*` includes the other adapters.
+- **vLLM's Python frontend** exports them for each engine at its own `/metrics`, with the labels
+    `model_name` and `engine`."""
 
 
-def section(title: str, note: str, prefix: str, metrics: Sequence[MetricDescription]) -> str:
+def node_section(title: str, metrics: Sequence[MetricDescription]) -> str:
     columns = {
-        "metric": [f"`{prefix}{m.name}`" for m in metrics],
+        "metric": [f"`{PREFIX}{m.name}`" for m in metrics],
         "type": [m.type for m in metrics],
         "labels": [", ".join(f"`{label}`" for label in m.labels) for m in metrics],
         "meaning": [m.help for m in metrics],
     }
     if not any(columns["labels"]):
         del columns["labels"]
+    return section(title, NOTES.get(title, ""), columns)
+
+
+def section(title: str, note: str, columns: dict[str, list[str]]) -> str:
     rows = "".join(f"| {' | '.join(row)} |\n" for row in zip(*columns.values(), strict=True))
     table = f"| {' | '.join(columns)} |\n{'|---' * len(columns)}|\n{rows}"
     return "\n\n".join(filter(None, [f"## {title}", note, table]))
 
 
 def page() -> str:
-    parts = [section(title, NOTES.get(title, ""), PREFIX, rows) for title, rows in TOPICS.items()]
+    parts = [node_section(title, rows) for title, rows in TOPICS.items()]
     reasons = "by [`reason`](engines.md#why-a-block-was-not-loaded-or-saved)"
     by_reason = {name: f"{text}, {reasons}" for name, text in BY_REASON.items()}
     states = "by [`state`](exclusive-caching.md#check-whether-it-is-on)"
     by_state = {name: f"{text}, {states}" for name, text in BY_STATE.items()}
     counts = COUNTS | by_reason | by_state | ENCODER_COUNTS | TIER_COUNTS
-    vllm = [MetricDescription(f"{name}_total", f"{text}.") for name, text in counts.items()]
-    return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, "vllm:p2pkv_", vllm)])
+    vllm = {
+        "on a node": [f"`{PREFIX}{COMMON.get(name, f'vllm_{name}_total')}`" for name in counts],
+        "in the Python frontend": [f"`vllm:p2pkv_{name}_total`" for name in counts],
+        "meaning": [f"{text}." for text in counts.values()],
+    }
+    return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, vllm)])
 
 
 def main() -> None:

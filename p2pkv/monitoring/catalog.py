@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from p2pkv.protocol._vllm_usage import SERIES
+
 PREFIX = "p2pkv_"
 
 
@@ -112,6 +114,10 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "The total duration of the engines' lookups and loads. These overlap with each other "
            "and with the engines' steps, so this is not time that an engine has lost.",
            labels=("fingerprint", "model")),
+        _M("vllm_nonfinite_age_seconds",
+           "Time since a vLLM process last reported NaNs or infinities in what it was to save. "
+           "`process` is its host name and process id. A node keeps up to 64 such processes.",
+           labels=("tenant", "model", "process")),
     ],
     "Values in memory": [
         _M("objects", "Values in this node's memory, including those that it holds as a backup."),
@@ -494,4 +500,11 @@ TOPICS: dict[str, list[MetricDescription]] = {
 """The metrics by topic, in the order in which the manual lists them."""
 # fmt: on
 
-METRICS = {metric.name: metric for topic in TOPICS.values() for metric in topic}
+METRICS = {metric.name: metric for topic in TOPICS.values() for metric in topic} | {
+    series.metric: _M(
+        series.metric,
+        f"The sum of `vllm:p2pkv_{series.counter}_total` that engines have reported to this node.",
+        labels=("tenant", "model", *series.labels),
+    )
+    for series in SERIES.values()
+}

@@ -33,6 +33,8 @@ class Engines:
 
     def take(self, usage: Usage, now: int, tenant: str = "") -> None:
         """Adds a usage report. A tenant's usage is counted under ``tenant/fingerprint``."""
+        if usage.counts.keys().isdisjoint(USAGE):
+            return
         if tenant:
             usage = replace(usage, fingerprint=f"{tenant}/{usage.fingerprint}")
         name = usage.fingerprint

@@ -20,6 +20,7 @@ from p2pkv.lifecycle.parts import Resources
 from p2pkv.membership import members
 from p2pkv.membership.timer_coalescing import Pause
 from p2pkv.monitoring import logs
+from p2pkv.monitoring._vllm_counters import VllmCounters
 from p2pkv.monitoring.engines import Engines
 from p2pkv.monitoring.etcd_alarms import EtcdAlarms
 from p2pkv.monitoring.event_log import EventLog, News
@@ -62,6 +63,7 @@ class Monitor:
         self._event_log = EventLog(self._me, self._view, parts.listeners.gossip.is_refused_by)
         self._event_log.note_start(resources.buckets_at_start)
         self._engines = Engines()
+        self._vllm = VllmCounters()
         self.etcd_alarms = EtcdAlarms(resources.authority)
         self._following = resources.following
         self._poller = Poller(driver, POLL_TIMEOUT_S)
@@ -219,9 +221,10 @@ class Monitor:
         return self._parts.collect_for(tenant, now)
 
     def scrape(self) -> Scrape:
-        engines, store = self._engines.busiest(clock.monotonic()), self._parts.store.stats()
+        now, store = clock.monotonic(), self._parts.store.stats()
+        engines, vllm = self._engines.busiest(now), self._vllm.snapshot(now)
         cluster, ready = self._parts.config.cluster, not self.why_not_ready()
-        return Scrape(cluster, self.stats(), ready, store.counters, self._flows(), engines)
+        return Scrape(cluster, self.stats(), ready, store.counters, self._flows(), engines, vllm)
 
     async def observe(self) -> Observation:
         """Polls all nodes, and returns the state of the whole cluster."""
@@ -300,7 +303,9 @@ class Monitor:
         return _document(trace)
 
     def _on_usage(self, session: Session, body: wire.Usage, frames: Frames, now: int) -> Response:
-        self._engines.take(body, now, session.tenant.name if session.tenant else "")
+        tenant = session.tenant.name if session.tenant else ""
+        self._engines.take(body, now, tenant)
+        self._vllm.take(body, now, tenant)
         return Kind.PONG, wire.Empty(), ()
 
 

@@ -14,9 +14,11 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
 
+from p2pkv.monitoring._vllm_counters import VllmSnapshot
 from p2pkv.monitoring.catalog import METRICS, PREFIX, scalar_type
 from p2pkv.monitoring.reports import EngineUsage
 from p2pkv.protocol import tenant_metrics
+from p2pkv.protocol._vllm_usage import SERIES
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import Counters, RemovalReason
@@ -43,13 +45,14 @@ class Scrape(NamedTuple):
     counters: Counters
     flows: Flows
     engines: list[EngineUsage]
+    vllm: VllmSnapshot = VllmSnapshot()
 
 
 def render(scrape: Scrape) -> bytes:
     import prometheus_client as library  # The import is slow, and many nodes never need it.
 
     families = _Families()
-    for add in (_node, _stats, _memory, _requests, _removals, _engines):
+    for add in (_node, _stats, _memory, _requests, _removals, _engines, _vllm):
         add(families, scrape)
     return "".join(families.lines()).encode() + library.generate_latest(library.PROCESS_COLLECTOR)
 
@@ -87,7 +90,7 @@ class _Families:
                 yield f"{start} {float(value)}\n"
 
 
-@lru_cache(256)
+@lru_cache(len(METRICS) + 64)  # A smaller cache than one scrape needs would never hit.
 def _form(name: str, kind: str, series: tuple[_Series, ...]) -> tuple[str, list[str]]:
     """Returns a metric family's HELP and TYPE lines, and each series' line without its value.
 
@@ -172,3 +175,13 @@ def _engines(out: _Families, scrape: Scrape) -> None:
                 out.add(f"engine_{name}_total", count, **labels)
             else:
                 out.add(f"engine_{unit}_total", count, outcome=outcome, **labels)
+
+
+def _vllm(out: _Families, scrape: Scrape) -> None:
+    for (tenant, model), counts in sorted(scrape.vllm.counts.items()):
+        # Zeros are included, so that Prometheus sees a rare event as an increase.
+        for name, series in SERIES.items():
+            value = counts[name] / series.scale
+            out.add(series.metric, value, tenant=tenant, model=model, **series.labels)
+    for (tenant, model, process), age_s in sorted(scrape.vllm.nonfinite_ages_s.items()):
+        out.add("vllm_nonfinite_age_seconds", age_s, tenant=tenant, model=model, process=process)

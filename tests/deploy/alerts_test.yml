@@ -317,3 +317,27 @@ tests:
       - expr: *firing
         eval_time: 65m
         exp_samples: []
+
+  - name: an engine's first NaN is one alert for an hour, even if two nodes know of it
+    interval: 1m
+    input_series:
+      - {series: 'up{job="p2pkv",instance="a"}', values: 1x70}
+      - series: 'p2pkv_vllm_nonfinite_age_seconds{job="p2pkv",instance="a",tenant="t",model="m",process="gpu-1 pid=7"}'
+        values: _x3 5+60x70
+      - series: 'p2pkv_vllm_nonfinite_age_seconds{job="p2pkv",instance="b",tenant="t",model="m",process="gpu-1 pid=7"}'
+        values: _x5 5+60x70
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, tenant, model, process) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="P2pkvEngineComputedNaNs",tenant="t",model="m",process="gpu-1 pid=7"}', value: 1}
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{alertname="P2pkvEngineComputedNaNs"}', value: 1}
+      - expr: *firing
+        eval_time: 66m
+        exp_samples: []

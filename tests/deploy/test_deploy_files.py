@@ -517,11 +517,10 @@ def test_promtool_accepts_the_configuration_and_the_dashboards_queries(tmp_path)
 
 def test_the_dashboard_uses_metrics_that_the_engines_export():
     from p2pkv.adapters.sglang import counters
-    from p2pkv.adapters.vllm import tally
 
-    exported = {f"vllm:p2pkv_{name}_total" for name in tally.BY_STATE}
-    exported |= {f"sglang:p2pkv_{name}" for name in counters.BY_STATE}
-    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps(DASHBOARD))) == exported
+    # vLLM's Rust frontend exports none of ours.
+    exported = {f"sglang:p2pkv_{name}" for name in counters.BY_STATE}
+    assert set(re.findall(r"\w+:p2pkv_\w+", json.dumps([DASHBOARD, ALERTS]))) == exported
 
 
 @pytest.mark.processes

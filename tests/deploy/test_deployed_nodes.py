@@ -22,6 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from p2pkv import Client
 from p2pkv.config import ClientConfig, load
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol._vllm_usage import to_report
 from p2pkv.protocol.wire import Usage
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.cluster_key import Key, render
@@ -142,7 +143,8 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(
         with Client.from_config(config) as kv:
             assert {name: kv.get(name) for name in values} == values
             kv.put("k", b"v")
-            assert kv.report_usage(Usage("f", "model", {"found_tokens": 1}))
+            counts = {"found_tokens": 1} | to_report({"nonfinite_blocks": 1}, "process")
+            assert kv.report_usage(Usage("f", "model", counts))
 
         bearer = {"Authorization": f"Bearer {new_key.token}"}
         assert get(url, "/metrics", **bearer)[0] == 401

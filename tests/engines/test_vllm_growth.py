@@ -11,6 +11,8 @@ from test_vllm_identity import LORA, lora_request
 from vllm_forks import Engine, clear_own_caches, connector, core_of, end_saves, update
 from vllm_traffic import random_tokens, serve
 
+from p2pkv.testing.waiting import wait_for
+
 ROUNDS = 8
 BOUNDED = {
     "SavePlanner._homes",  # By the number of a block in vLLM's cache.
@@ -24,7 +26,14 @@ def counts_of(llm):
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     end_saves(llm)
-    return item_counts([core_of(llm).scheduler.connector, get_kv_transfer_group()])
+    halves = [core_of(llm).scheduler.connector, get_kv_transfer_group()]
+    # The first usage report opens connections, which would look like growth.
+    wait_for(lambda: all(map(has_reported, halves)), "the usage is not reported")
+    return item_counts(halves)
+
+
+def has_reported(half):
+    return not (half._tally._unreported or any(dict(half._cache.usage._counts).values()))
 
 
 @pytest.mark.timeout(1800)

@@ -21,13 +21,16 @@ from typer.testing import CliRunner
 
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.cli import app
 from p2pkv.monitoring import catalog, prometheus
-from p2pkv.protocol.wire import Usage
+from p2pkv.protocol._vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
+from p2pkv.protocol.wire import USAGE, Usage
 
 pytestmark = pytest.mark.slow
 MANUAL = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()
 ODD_NAME = '<img src=x> "[/bold]\\'
+A_NAN = to_report({"nonfinite_blocks": 1}, ODD_NAME)
 
 
 @pytest.fixture(autouse=True)
@@ -113,7 +116,7 @@ def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd,
     disk = {"disk_path": [str(tmp_path / "disk")], "disk_limit": "256MiB"}
     with Cluster(1, etcd=etcd, bucket_count=8, **disk) as alone, alone.client() as kv:
         kv.put("key", b"value")
-        assert kv.report_usage(Usage("f", "model", {"found_keys": 1}))
+        assert kv.report_usage(Usage("f", "model", {"found_keys": 1} | A_NAN))
         time.sleep(0.11)
         text = get(urls(alone)["n0"], "/metrics")[1]
     exported = {
@@ -124,7 +127,7 @@ def test_a_node_exports_exactly_the_metrics_of_the_catalog_with_their_help(etcd,
     assert exported == {
         catalog.PREFIX + name.removesuffix("_total"): (metric.type, metric.help, set(metric.labels))
         for name, metric in catalog.METRICS.items()
-        if "tenant" not in metric.labels
+        if metric not in catalog.TOPICS["Tenants"]
     }
 
 
@@ -165,6 +168,25 @@ def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
         assert words in run(cluster, "status").stdout
 
 
+def test_vllms_counters_are_split_over_reports_and_stay_out_of_the_status(etcd, monkeypatch):
+    monkeypatch.setattr("p2pkv.adapters.cache.usage.TIMEOUT_S", 60)  # A late report may be lost.
+    assert len(SERIES) + len(USAGE) > REPORT_NAMES_MAX
+    tally = Tally()
+    tally.add(**{name.removeprefix("vllm_"): 3 for name in SERIES})
+    with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv, Cache(kv) as cache:
+        kv.exists("k")  # A client reports only once it knows the ring.
+        assert kv.report_usage(Usage("f", "other", A_NAN))
+        cache.usage.model = "m"
+        cache.usage.add_source(tally.take_usage)
+        cache.usage.add_counts(dict.fromkeys(USAGE, 1))
+        assert cache.usage.close(60)
+        total = scrape(cluster)
+        assert {total(s.metric, model="m", **s.labels) for s in SERIES.values()} == {3}
+        assert total("vllm_nonfinite_age_seconds", model="m")
+        (engine,) = json.loads(run(cluster, "status", "--json").stdout)["engines"]
+        assert engine["counts"] == dict.fromkeys(USAGE, 1)
+
+
 def test_the_local_share_is_in_the_metrics_the_status_and_top(etcd):
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         kv.exists("k")  # A client reports only once it knows the ring.
@@ -183,7 +205,7 @@ def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_p
     url = urls(cluster)["n0"]
     with cluster.client() as kv:
         kv.put("k", b"v")
-        assert kv.report_usage(Usage("f", ODD_NAME, {"found_keys": 1}))
+        assert kv.report_usage(Usage("f", ODD_NAME, {"found_keys": 1} | A_NAN))
     check = [program("promtool"), "check", "metrics"]
     subprocess.run(check, input=get(url, "/metrics")[1], text=True, check=True)
     sample = re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1]

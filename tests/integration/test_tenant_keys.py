@@ -10,6 +10,7 @@ import pytest
 from clusters import Cluster
 from keyside import NEW, key_file
 from msgspec.structs import replace
+from onduty import get
 from support import figure
 from timeouts import PATIENT_ENVIRON
 from typer.testing import CliRunner
@@ -318,6 +319,14 @@ def test_a_tenants_engines_are_counted_apart_and_displace_no_others(cluster, adm
     found = {engine["fingerprint"]: engine["counts"]["found_keys"] for engine in engines}
     assert (found["f"], found["a/f"]) == (1, 1000)
     assert len(found) <= 1 + 2 * TENANT_KEPT_MAX
+
+
+def test_nodes_label_vllms_counters_with_the_sessions_tenant(cluster, admin, a):
+    a.stats()  # A report needs the ring.
+    assert a.report_usage(Usage("f", "m", {"vllm_lookups": 7}))
+    urls = [stats.labels["http"] for stats in admin.stats().values()]
+    text = "".join(get(url, "/metrics", Authorization=f"Bearer {NEW.token}")[1] for url in urls)
+    assert 'p2pkv_vllm_lookups_total{model="m",tenant="a"} 7' in text
 
 
 def test_an_engine_learns_which_of_its_blocks_are_gone(cluster, a, monkeypatch):

@@ -1,5 +1,6 @@
 """Nodes and clients of this version share a cluster with those of the previous release."""
 
+import json
 import os
 import subprocess
 import sys
@@ -16,7 +17,8 @@ from p2pkv import __version__
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.placement.touches import Toucher
-from p2pkv.protocol.wire import Touching, TouchSpan
+from p2pkv.protocol._vllm_usage import NONFINITE_IN, SERIES
+from p2pkv.protocol.wire import USAGE, Touching, TouchSpan
 
 PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")
 """This directory has the previous release's package, with its native library."""
@@ -115,6 +117,21 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
             replace("a", IN_PREVIOUS)
             assert versions() == [old, new, new]
         assert not [node.name for node in cluster if node.said("Traceback")]
+
+
+@pytest.mark.parametrize("prefix", [IN_PREVIOUS, ()], ids=["old_node", "new_node"])
+def test_the_previous_status_shows_usage_that_came_with_vllms_counters(prefix, monkeypatch):
+    monkeypatch.setattr("p2pkv.adapters.cache.usage.TIMEOUT_S", 60)  # A late report may be lost.
+    with Cluster(0, memory_limit_bytes=4 * MIB) as cluster:
+        cluster.add_node("a", prefix=prefix)
+        with Cache(cluster.client(), owned=True) as cache:
+            cache.connect(60)
+            cache.usage.add_counts(dict.fromkeys([*SERIES, NONFINITE_IN + "p", *USAGE], 1))
+            assert cache.usage.close(60)
+        command = [*IN_PREVIOUS, sys.executable, "-m", "p2pkv", "status", "--json"]
+        command += [f"--cluster={cluster.name}", f"--etcd-endpoints={cluster.etcd.endpoints[0]}"]
+        (engine,) = json.loads(subprocess.check_output(command))["engines"]
+        assert set(engine["counts"].values()) == {1}
 
 
 def test_a_node_of_the_previous_release_is_touched_only_if_it_supports_that():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from random import SystemRandom
 from typing import cast
@@ -14,6 +14,7 @@ from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.arguments import Key
+from p2pkv.protocol._vllm_usage import REPORT_NAMES_MAX
 from p2pkv.protocol.wire import Usage
 
 EVERY_S = 2.0
@@ -21,7 +22,7 @@ TIMEOUT_S = 0.25
 
 
 class Reporter:
-    """Counts an engine's usage, and reports it from a thread that starts with the first count.
+    """Counts an engine's usage, and reports it from a thread that starts on first use.
 
     Counting is thread-safe and never waits for a report.
     """
@@ -30,11 +31,12 @@ class Reporter:
         self._client = client
         self.model = ""
         """Overrides the fingerprint's model name as the metrics' model label."""
-        self._names = "none", ""
+        self._names: tuple[str, str] | None = None
         self._of_first_rank = re.compile(b"").match
         self._block_tokens = 0
         self._lock = threading.Lock()
         self._counts: Counter[str] = Counter()
+        self._sources: list[Callable[[], Mapping[str, int]]] = []
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -89,16 +91,30 @@ class Reporter:
                 self._thread = threading.Thread(target=self._run, name="p2pkv-usage", daemon=True)
                 self._thread.start()
 
+    def add_source(self, take: Callable[[], Mapping[str, int]]) -> None:
+        """Makes the reporting thread add the counts that ``take`` returns before each report.
+
+        This is meant for p2pkv's own adapters.
+        """
+        self._sources.append(take)
+        self.add_counts({})  # Starts the thread.
+
     def _run(self) -> None:
         while not self._closed.wait(EVERY_S * SystemRandom().uniform(0.5, 1.0)):
             self._report()
         self._report()
 
     def _report(self) -> None:
+        for take in self._sources:
+            self.add_counts(take())
         with self._lock:
-            counts = dict(+self._counts)
+            pending = list((+self._counts).items())
+        names = self._names or ("none", self.model[-256:])
         with suppress(P2PKVError):
-            if counts and self._client.report_usage(Usage(*self._names, counts), timeout=TIMEOUT_S):
+            for start in range(0, len(pending), REPORT_NAMES_MAX):
+                counts = dict(pending[start : start + REPORT_NAMES_MAX])
+                if not self._client.report_usage(Usage(*names, counts), timeout=TIMEOUT_S):
+                    return
                 with self._lock:
                     self._counts.subtract(counts)
 

@@ -138,6 +138,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         """The host of each worker."""
         self._retention = Retention(self._cache, self._tally.add)
         self._cache.usage.model = fingerprints.model_name(vllm_config.model_config, self._options)
+        self._cache.usage.add_source(self._tally.take_usage)
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -661,6 +662,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     # -- both
 
     def get_kv_connector_stats(self) -> Stats | None:
+        """Returns the new counts, after adding those of the scheduler and of RDMA to the tally.
+
+        The usage reports rely on that too. vLLM calls this in every step, with either frontend and
+        even with ``--disable-log-stats``.
+        """
         if scheduler := self._scheduler:
             if any(skipped := scheduler.take_skipped()):
                 self._count_skipped(*skipped)

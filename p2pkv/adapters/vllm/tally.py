@@ -1,7 +1,12 @@
-"""Thread-safe counters of scheduler and worker activity since the last metrics report."""
+"""Thread-safe counters of scheduler and worker activity, for vLLM's metrics and the nodes'.
+
+A new counter or label value must also be listed in ``protocol/_vllm_usage.py``.
+"""
 
 from __future__ import annotations
 
+import os
+import socket
 import threading
 from collections.abc import Iterable, Mapping
 
@@ -9,6 +14,7 @@ from p2pkv.adapters.exclusive.policy import State
 from p2pkv.adapters.exclusive.reporting import METRIC, METRIC_HELP
 from p2pkv.adapters.hints import retention
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
+from p2pkv.protocol._vllm_usage import to_report
 
 RDMA_COUNTS = {
     "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",
@@ -67,6 +73,7 @@ class Tally:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._counts: dict[str, float] = {}
+        self._unreported: dict[str, float] = {}
         self._followed: dict[str, int] = {}
 
     def follow_rdma(self, metrics: Mapping[str, int]) -> None:
@@ -86,11 +93,12 @@ class Tally:
         return gains
 
     def add(self, **counts: float) -> None:
-        """Increments counters, given by their names in COUNTS or ENCODER_COUNTS."""
+        """Increments counters, given by their names in COUNTS, ENCODER_COUNTS or TIER_COUNTS."""
         with self._lock:
             for name, count in counts.items():
                 if count:
                     self._counts[name] = self._counts.get(name, 0) + count
+                    self._unreported[name] = self._unreported.get(name, 0) + count
 
     def skip(self, reason: NotLoaded | NotSaved, blocks: int) -> None:
         name = "unloaded_blocks" if type(reason) is NotLoaded else "unsaved_blocks"
@@ -108,3 +116,10 @@ class Tally:
         with self._lock:
             counts, self._counts = self._counts, {}
         return counts
+
+    def take_usage(self) -> dict[str, int]:
+        """Returns the counts for the next usage report to a node. It is independent of ``take``."""
+        with self._lock:
+            counts, self._unreported = self._unreported, {}
+        # vLLM's log lines begin with the process id in this form.
+        return to_report(counts, f"{socket.gethostname()} pid={os.getpid()}")

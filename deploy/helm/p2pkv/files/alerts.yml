@@ -192,6 +192,17 @@ groups:
             Run `p2pkv scrub` to drop any other corrupt values, then drain the node and test the
             host's RAM.
 
+      - alert: P2pkvEngineComputedNaNs
+        # A counter would show no increase if an engine's first report already had NaNs.
+        expr: min by (job, tenant, model, process) (p2pkv_vllm_nonfinite_age_seconds) < 3600
+        labels: {severity: critical}
+        annotations:
+          summary: "vLLM on {{ $labels.process }} has computed NaNs with {{ $labels.model }}"
+          description: >-
+            That engine's outputs were probably wrong too. The label `process` gives its host or
+            pod, and the process id in its log. Check that process's GPU, and whether the model
+            overflows in its dtype.
+
       - alert: P2pkvDiskOff
         expr: p2pkv_disk_errno > 0
         labels: {severity: warning}

@@ -64,6 +64,7 @@ class P2PKVEncoderConnector(ECConnectorBase):
             self._cache = options.open(log)
             self._cache.counts_savings = False
             self._cache.usage.model = model_name(vllm_config, options)
+            self._cache.usage.add_source(self._tally.take_usage)
         if not is_scheduler:
             return
         if (core := PatchableCore.of_caller()) is None:

@@ -15,6 +15,7 @@ from p2pkv.adapters.cache.outcomes import attempt
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.tier.lookups import TierLookups
 from p2pkv.errors import InvalidArgument
 
@@ -58,7 +59,8 @@ class Tiering:
         self._keys = keys
         self._ttl_s = ttl_s
         self._dtype = dtype
-        self._nonfinite = 0
+        self._tally = Tally()
+        cache.usage.add_source(self._tally.take_usage)
         self.lookups = TierLookups(cache, self.keys_of)
         self._lock = threading.Condition()
         self._running = 0
@@ -112,8 +114,7 @@ class Tiering:
         good = [self._is_finite(value) for value in values]
         if bad := good.count(False):
             self._notices.report_nonfinite(bad)
-            with self._lock:
-                self._nonfinite += bad
+            self._tally.add(tier_nonfinite_blocks=bad)
         keys, values = list(compress(keys, good)), list(compress(values, good))
         outcomes = iter(self._cache.store(keys, values, write_once=True, ttl=self._ttl_s))
         return [next(outcomes) if is_good else None for is_good in good]
@@ -128,9 +129,7 @@ class Tiering:
 
     def take_nonfinite(self) -> int:
         """Returns how many chunks were not stored for their NaNs, since the last call."""
-        with self._lock:
-            chunks, self._nonfinite = self._nonfinite, 0
-        return chunks
+        return int(self._tally.take().get("tier_nonfinite_blocks", 0))
 
     def _stored(self, outcomes: list[Any]) -> list[bool]:
         self._notices.report_outcomes("save", outcomes)
