@@ -103,7 +103,7 @@ class WorkerFacts(NamedTuple):
     parts: str = ""
     """Which layers are replicated on how many ranks, or "" if one count is used for all layers."""
     former_parts: Sequence[str] = ()
-    """The ``parts`` that p2pkv 0.7 may have had, which knew the KV heads of only some models."""
+    """The ``parts`` under earlier releases, which knew the KV heads of fewer layers."""
 
 
 class SavesDone:

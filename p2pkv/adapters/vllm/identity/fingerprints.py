@@ -86,7 +86,7 @@ def across_ranks(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> Fingerpr
 
 
 def former_shapes(by_name: Fingerprint, facts: Sequence[WorkerFacts]) -> list[Fingerprint]:
-    """Returns what ``across_ranks`` may have returned for this engine in p2pkv 0.7."""
+    """Returns what ``across_ranks`` may have returned for this engine in earlier releases."""
     layouts = zip(*(fact.former_parts for fact in facts), strict=True)
     return [_with_parts(by_name, of_workers) for of_workers in layouts]
 

@@ -19,7 +19,7 @@ from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.worker import equal_ranks, shards
+from p2pkv.adapters.vllm.worker import _sparse_attention, equal_ranks, shards
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages, distinct_layers, pages_by_head, pages_of
@@ -89,7 +89,7 @@ class WorkerMemory:
             held[number] += range(part.first_shard, part.first_shard + part.pages.shards)
             saved[number] += part.pages.block_bytes * part.writer
         host = str(host_id() or platform.node())
-        former = [_describe(self._divide(groups, known)) for known in ({}, *heads) if divides]
+        former = self._former_parts(groups, heads) if divides else []
         self.facts = WorkerFacts(held, layout, by_head, self._rank, host, saved, parts, former)
 
     def _pages(self, group: Any, names: Sequence[str]) -> TorchPages:
@@ -154,6 +154,21 @@ class WorkerMemory:
                 else:
                     self.groups[at] = memory
         return _describe(parts)
+
+    def _former_parts(
+        self, groups: Mapping[int, Any], heads: Sequence[Mapping[str, int]]
+    ) -> list[str]:
+        """Describes the parts under earlier releases. 0.7 may not have known the KV heads of the
+        target or the draft model, and no release before 0.10 knew those of sparse layers."""
+        dense = (
+            {
+                n: count
+                for n, count in known.items()
+                if not _sparse_attention.includes(self._engine, n)
+            }
+            for known in ({}, *heads, self._heads)
+        )
+        return [_describe(self._divide(groups, known)) for known in dense]
 
     def _layers_by_replicas(self, group: Any, heads: Mapping[str, int]) -> dict[int, list[str]]:
         specs = internals.layer_specs(group)
