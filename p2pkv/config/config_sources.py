@@ -33,9 +33,10 @@ _OURS = re.compile(r"^p2p[_-]?kv", re.IGNORECASE)
 NO_FIELDS = frozenset(
     {"CONFIG", "ETCD", "UCX_LIBRARY", "HOME", "VENV", "PYTHON", "NATIVE_DEBUG", "SEED"}
     | {"UCX_PREFIX", "MUTATED", "SCHEDULES", "UNTESTED_ENGINES", "DIRECTORY"}
+    | {"MOONCAKE_GPU_REGISTERED_BYTES_MAX"}
 )
-"""The ``P2PKV_*`` variables (without the prefix) that commands, scripts and tests use. They are not
-settings, so they cause no unknown-variable warning."""
+"""The ``P2PKV_*`` variables (without the prefix) that adapters, commands, scripts and tests use.
+They are not settings, so they cause no unknown-variable warning."""
 OF_SCRIPTS = ("TEST_", "RDMA_", "BENCH_")
 """Variables that start with ``P2PKV_`` plus one of these strings belong to scripts and tests."""
 _OF_A_SERVICE = re.compile(
