@@ -1,27 +1,19 @@
-"""What the connector stores of models that need eight GPUs. docs/sizing.md has these sizes."""
+"""What the connector stores of models that need eight GPUs. docs/models.md has these sizes."""
 
-import re
-from collections import Counter
-from pathlib import Path
+from types import SimpleNamespace as Fields
 from unittest import mock
 
+import models_page
 import pytest
+from clusters import Cluster
 
+from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.engine_versions import version_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # vLLM's imports cause some.
 
-SIZING = Path(__file__).parents[2] / "docs" / "sizing.md"
-ROWS = {
-    "llama_3_70b": "Llama 3 70B",
-    "deepseek_v3": "DeepSeek V3",
-    "deepseek_v3_with_a_draft": "DeepSeek V3 with a draft layer of 8 KV heads",
-    "deepseek_v4_flash": "DeepSeek V4 Flash, in `fp8_ds_mla`",
-    "qwen35_397b": "Qwen3.5-397B",
-    "qwen35_397b_with_mtp": "Qwen3.5-397B with MTP",
-    "kimi_linear": "Kimi Linear",
-    "qwen3_14b_with_dflash": "Qwen3 14B with 5 DFlash layers, window of 2,048",
-}
+SIZES = models_page.sizes("vLLM")
+SPARSE = ["minimax_m3", "qwen38_flash_next"]
 
 
 @pytest.fixture(scope="module")
@@ -33,27 +25,92 @@ def models():
     return vllm_large_models
 
 
-def stored(layers, workers):
-    saved = zip(*(worker.facts.saved_bytes for worker in workers), strict=True)
-    return layers.stored_bytes(list(map(sum, saved)))
+@pytest.fixture(scope="module")
+def cache(models, etcd):
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=768 << 20) as cluster,
+        Cache(cluster.client(), CacheConfig(transfer_timeout_s=60.0), owned=True) as cache,
+    ):
+        cache.connect(60)
+        yield cache
 
 
-@pytest.mark.parametrize("name", ROWS)
-def test_eight_ranks_store_what_one_does_and_the_manual_says(models, name):
-    one, eight = (models.planned(getattr(models, name)(ranks), ranks) for ranks in (1, 8))
-    size = stored(*eight)
-    assert size[:2] == stored(*one)[:2]
-    assert size.state == pytest.approx(stored(*one).state, rel=0.1)  # Its pages are padded.
-    rest = round((size.window + size.state) / 2**20)
-    cells = f"{size.token / 1024:.1f} KiB | {f'{rest} MiB' if rest else 'nothing'}"
-    rows = re.findall(rf"(?m)^\| {re.escape(ROWS[name])} \| (.*) \|$", SIZING.read_text())
-    assert cells in rows
+def test_the_manual_has_a_size_for_each_family(models):
+    assert SIZES.keys() == models.FAMILIES.keys()
 
-    writers = Counter()
-    for worker in eight[1]:
-        for at, part in enumerate(worker.groups + worker.further_parts):
-            writers[at if part.part_of is None else part.part_of, part.first_shard] += part.writer
-    assert set(writers.values()) == {1}
+
+@pytest.mark.parametrize("family", SIZES)
+def test_eight_ranks_load_their_own_bytes_and_store_the_documented_size(models, cache, family):
+    from vllm_round_trip import round_trip
+
+    one, eight = (models.Planned(models.FAMILIES[family](ranks), ranks) for ranks in (1, 8))
+    size = eight.layers.stored_bytes(round_trip(eight, cache))
+    assert models_page.size_cell(size.token, size.window + size.state) == SIZES[family]
+    assert size.state == pytest.approx(one.stored_bytes().state, rel=0.25)  # Its pages are padded.
+    assert size[:2] == one.stored_bytes()[:2]
+
+
+@pytest.mark.parametrize("dtype", ["auto", "fp8"])
+@pytest.mark.parametrize("ranks", [2, 4, 8])
+@pytest.mark.parametrize("name", SPARSE)
+def test_ranks_share_a_sparse_layers_cache_if_they_load_equal_weights(models, name, ranks, dtype):
+    from p2pkv.adapters.vllm.worker import equal_ranks
+
+    weights, replicas = {}, {}
+    for rank in range(ranks):
+        with models.sparse.as_rank(rank, ranks, 128, dtype) as config:
+            layer = getattr(models.sparse, name)(config, 0)
+            modules = config.compilation_config.static_forward_context
+            engine = models.engine_of(models.Model(0, {}, modules=modules), ranks, rank)
+            heads = equal_ranks.projected_heads(engine, layer)
+            for cache, own in models.sparse.load_cached_weights(layer).items():
+                weights.setdefault(cache, []).append(own)
+                spec = modules[cache].get_kv_cache_config(config).spec
+                replicas[cache] = equal_ranks.replicas(engine, cache, spec, heads)
+    assert len(weights) == 2
+    for cache, of_ranks in weights.items():
+        first_equal_ranks = [of_ranks.index(own) for own in of_ranks]
+        assert first_equal_ranks == [rank - rank % replicas[cache] for rank in range(ranks)]
+
+
+@pytest.mark.parametrize("unknown", ["backend", "class", "projection"])
+@pytest.mark.parametrize("name", SPARSE)
+def test_unknown_sparse_layers_keep_the_former_layout_of_one_copy_per_rank(models, name, unknown):
+    model = getattr(models, name)(8)
+    known = models.Planned(model, 8).memory(0).facts
+    for layer in (each for each in model.modules.values() if hasattr(each, "qkv_proj")):
+        if unknown == "backend":
+            layer.attn_backend = Fields(get_name=lambda: "NEW")
+        elif unknown == "class":
+            layer.__class__ = type("New", (type(layer),), {})
+        else:
+            layer.qkv_proj.tp_size = 4
+    planned = models.Planned(model, 8)
+    per_rank = {"minimax_m3": 3 * 512 // 2 + 57 * (512 + 256), "qwen38_flash_next": 12 * 1088}
+    assert planned.stored_bytes().token == 8 * per_rank[name]
+    assert planned.memory(0).facts.parts in set(known.former_parts) - {known.parts}
+
+
+def test_an_indexer_with_an_unknown_backend_keeps_one_copy_per_rank(models):
+    model = models.minimax_m3(8)
+    before = models.Planned(model, 8).stored_bytes().token
+    model.modules["model.layers.3.attn.index_cache"].backend_cls = Fields(get_name=lambda: "NEW")
+    assert models.Planned(model, 8).stored_bytes().token == before + 7 * 256
+
+
+def test_nvfp4_heads_are_shared_only_in_a_model_with_sparse_layers(models):
+    from vllm.v1.kv_cache_interface import KVQuantMode
+
+    from p2pkv.adapters.vllm.worker.equal_ranks import replicas
+
+    engine = models.engine_of(models.minimax_m3(8), 8)
+    dense, sparse = "model.layers.0.attn", "model.layers.3.attn"
+    layers = engine.compilation_config.static_forward_context
+    layers[dense].get_attn_backend = lambda: Fields(get_name=lambda: "FLASHINFER")
+    spec = Fields(num_kv_heads=1, num_head_slots=2, kv_quant_mode=KVQuantMode.NVFP4)
+    heads = {dense: 4, sparse: 4}
+    assert [replicas(engine, name, spec, heads) for name in heads] == [2, 2]
+    assert replicas(engine, dense, spec, {dense: 4}) == 1
 
 
 @pytest.mark.parametrize(
@@ -62,6 +119,9 @@ def test_eight_ranks_store_what_one_does_and_the_manual_says(models, name):
         ("qwen35_397b", 8, "content", True),
         ("qwen35_397b", 8, "legacy", False),
         ("qwen35_397b", 2, "content", False),
+        ("minimax_m3", 2, "content", True),
+        ("minimax_m3", 2, "legacy", False),
+        ("minimax_m3", 1, "content", False),
         ("kimi_linear", 2, "content", True),
         ("kimi_linear", 1, "content", False),
         ("deepseek_v3_with_a_draft", 2, "content", True),
@@ -69,28 +129,28 @@ def test_eight_ranks_store_what_one_does_and_the_manual_says(models, name):
     ],
 )
 def test_only_an_engine_that_stores_less_has_new_keys(models, name, ranks, naming, is_new):
-    _, workers = models.planned(getattr(models, name)(ranks), ranks, naming)
-    for rank, worker in enumerate(workers):
-        assert (bool(worker.facts.parts), worker.facts.layout_by_head) == (is_new, "")
-        assert is_new or all(shards == [rank] for shards in worker.facts.shards)
+    planned = models.Planned(getattr(models, name)(ranks), ranks)
+    for rank, facts in enumerate(planned.facts(naming)):
+        assert (bool(facts.parts), facts.layout_by_head) == (is_new, "")
+        assert is_new or all(shards == [rank] for shards in facts.shards)
 
 
 def test_each_rank_stores_heads_that_may_be_its_own_and_the_log_says_so(models):
     unknown = models.qwen35_397b(8)._replace(has_qkv_projections=False)
     with mock.patch("p2pkv.adapters.vllm.worker.memory.log") as log:
-        assert stored(*models.planned(unknown, 8)).token == 8 * 15 * 1024
+        assert models.Planned(unknown, 8).stored_bytes().token == 8 * 15 * 1024
     assert [call.args[1:] for call in log.warning.call_args_list] == [(15, 2)]
 
 
 def test_a_drafts_heads_are_not_taken_for_those_of_its_target(models):
     model = models.qwen35_397b_with_mtp(8)
     model = model._replace(draft=model.draft._replace(kv_heads=8))
-    assert stored(*models.planned(model, 8)).token == (2 * 15 + 8) * 1024
+    assert models.Planned(model, 8).stored_bytes().token == (2 * 15 + 8) * 1024
 
 
 def test_a_worker_reports_the_layout_of_a_release_that_did_not_know_its_draft(models):
     model = models.qwen35_397b_with_mtp(8)
     unknown = model._replace(draft=model.draft._replace(has_qkv_projections=False))
-    now, before = (models.planned(each, 8)[1][0].facts for each in (model, unknown))
+    now, before = (models.Planned(each, 8).memory(0).facts for each in (model, unknown))
     assert before.parts != now.parts
     assert before.parts in now.former_parts

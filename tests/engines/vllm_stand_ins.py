@@ -8,13 +8,13 @@ import gc
 import multiprocessing
 import sys
 import zlib
-from importlib.util import find_spec
 from unittest import mock
 
 import compressed_tensors  # noqa: F401
 import torch
 import vllm.entrypoints.llm
 import vllm.model_executor.models.llama  # noqa: F401
+import without_torchvision  # noqa: F401
 from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.model_executor.models import registry
@@ -37,12 +37,6 @@ registry._run_in_subprocess = lambda look: look()
 engine_utils.get_mp_context = multiproc_executor.get_mp_context = lambda: (
     multiprocessing.get_context("fork")
 )
-if find_spec("torchvision") is None:  # LLaVA imports these, and uses them for Pixtral only
-    for name in ("image_processing_pixtral", "processing_pixtral"):
-        sys.modules[f"transformers.models.pixtral.{name}"] = mock.MagicMock()
-    # Qwen3.5 imports these, and uses neither for text.
-    for name in ("qwen2_vl.image_processing_qwen2_vl", "qwen3_vl.video_processing_qwen3_vl"):
-        sys.modules[f"transformers.models.{name}"] = mock.MagicMock()
 if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # a wheel for GPUs
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
     # Only on x86 does vLLM insist on Triton and on kernels of its own.

@@ -23,7 +23,7 @@ KINDS = {
 """The kinds of layers whose blocks the connector understands, by vLLM's names."""
 WITHOUT = (
     "start vLLM without the connector, by leaving out --kv-transfer-config "
-    "(docs/vllm-reference.md lists the models it serves)"
+    "(docs/models.md lists the models it serves)"
 )
 
 
