@@ -64,7 +64,7 @@ def test_consecutive_keys_share_a_tag_and_all_keys_differ() -> None:
     assert len(set(work.keys + work.absent)) == 2 * work.n
 
 
-def test_a_working_set_has_two_batches_however_small_it_is_to_be() -> None:
+def test_a_working_set_has_at_least_two_batches() -> None:
     assert Work(KIB, 32, 1, "me", bytearray(32 * KIB)).n == 64
 
 
@@ -85,7 +85,7 @@ def conversations(path: Path, turns: int) -> Path:
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, capsys) -> None:
+def test_a_disk_raises_a_replays_hit_rate_even_across_a_kill(tmp_path: Path, capsys) -> None:
     trace = conversations(tmp_path / "trace", 400)
     sizes = ["--block-bytes=64KiB", "--disk-times=150", "--speed=500"]
     assert replay.main([f"--trace={trace}", "--kill", "--json", *sizes]) == 0
@@ -96,7 +96,7 @@ def test_a_replay_finds_more_with_a_disk_even_across_a_kill(tmp_path: Path, caps
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_disk_adds_what_its_write_budget_allows(tmp_path: Path, capsys) -> None:
+def test_a_larger_disk_write_budget_gives_more_writes_and_hits(tmp_path: Path, capsys) -> None:
     chains = [[at % 20, 20 + at] for at in range(40)]
     lengths = {"input_length": 1000, "output_length": 40}
     lines = [{"timestamp": 100 * at, "hash_ids": c, **lengths} for at, c in enumerate(chains)]
@@ -111,7 +111,9 @@ def test_a_disk_adds_what_its_write_budget_allows(tmp_path: Path, capsys) -> Non
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_node_is_killed_in_a_cluster_that_has_turned_over(tmp_path: Path, capsys) -> None:
+def test_the_lost_node_benchmark_has_hits_and_no_wrong_values_after_a_kill(
+    tmp_path: Path, capsys
+) -> None:
     trace = conversations(tmp_path / "trace", 600)
     lost_node.main([f"--trace={trace}", "--json", "--block-bytes=64KiB", "--seconds=2"])
     found = json.loads(capsys.readouterr().out)
@@ -137,7 +139,9 @@ def test_advice_agrees_with_replays_of_growing_conversations(tmp_path: Path) -> 
     assert list(advice.errors(runs).values()) == pytest.approx([0] * 9, abs=2)
 
 
-def test_a_simulated_disk_keeps_its_budget_and_finds_more_with_more(tmp_path: Path, capsys) -> None:
+def test_a_simulated_disk_obeys_its_write_budget_and_a_larger_budget_gives_more_hits(
+    tmp_path: Path, capsys
+) -> None:
     trace = conversations(tmp_path / "trace", 600)
     disk_endurance.main([f"--trace={trace}", "--memory=10GiB", "--budgets", "0.3", "100"])
     alone, tight, ample = json.loads(capsys.readouterr().out)["rows"]
@@ -145,7 +149,9 @@ def test_a_simulated_disk_keeps_its_budget_and_finds_more_with_more(tmp_path: Pa
     assert alone["found_share"] < tight["found_share"] < ample["found_share"] == 1
 
 
-def test_a_tenant_finds_beside_a_flood_what_it_finds_alone(tmp_path: Path, capsys) -> None:
+def test_shares_preserve_a_tenants_hit_rate_during_another_tenants_flood(
+    tmp_path: Path, capsys
+) -> None:
     trace = conversations(tmp_path / "trace", 600)
     assert tenants.main([f"--trace={trace}", "--json", "--percent=50"]) == 0
     rates = json.loads(capsys.readouterr().out)
@@ -173,7 +179,7 @@ def test_wrong_bytes_are_noticed(memcpy: WorkerProcess) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["Memcpy", "Socket"])
-def test_what_was_put_comes_back_from_each_limit(kind: str) -> None:
+def test_the_memcpy_and_socket_baselines_return_the_stored_values(kind: str) -> None:
     with WorkerProcess(Spec(kind, f"limits:{kind}", limit=True), 8 * KIB) as worker:
         worker.ask("load", **WORK)
         worker.ask("fill")
@@ -182,14 +188,14 @@ def test_what_was_put_comes_back_from_each_limit(kind: str) -> None:
 
 
 @pytest.mark.processes
-def test_writes_are_measured_in_rounds_over_all_keys(memcpy: WorkerProcess) -> None:
+def test_a_write_measurement_reports_calls_and_latency_percentiles(memcpy: WorkerProcess) -> None:
     figures = memcpy.ask("measure", workload="batch_put", seconds=0.01)
     assert figures["calls"] >= 5
     assert figures["p50_us"] <= figures["p99_us"]
 
 
 @pytest.mark.processes
-def test_a_store_that_cannot_be_had_is_an_error_that_says_which() -> None:
+def test_the_error_for_an_unavailable_store_names_it() -> None:
     with (
         WorkerProcess(Spec("nowhere", "redis_store:Redis", port=1), 8) as worker,
         pytest.raises(StoreFailed, match="nowhere: "),
@@ -246,7 +252,7 @@ def test_two_caches_says_how_to_get_vllm(tmp_path: Path, monkeypatch) -> None:
 # -- tables and targets
 
 
-def test_only_a_second_copy_or_a_disk_lets_a_restart_cost_more() -> None:
+def test_restart_targets_are_looser_only_with_a_second_copy_or_a_disk() -> None:
     def met(copies: int, disk: bool, **measured: float) -> bool:
         ideal = {"kept": 1, "sent_bytes": 0, "written_bytes": 19, "held_bytes": 3200, "failed": 0}
         return restart.meets_targets(ideal | measured, restart.Setup(3, copies, disk, 4 << 30, KIB))
@@ -282,13 +288,13 @@ def test_a_target_is_measured_against_the_best_peer_by_its_best_call() -> None:
     assert reached([ours, theirs, slower], "× best peer") == pytest.approx(3.2)
 
 
-def test_a_limit_is_no_peer() -> None:
+def test_the_memcpy_baseline_does_not_count_as_a_competing_store() -> None:
     rows = [row("p2pkv-auto"), row("memcpy", keys_per_s=400_000)]
     assert reached(rows, "of memcpy") == pytest.approx(0.8)
     assert reached(rows, "× best peer") is None
 
 
-def test_what_many_clients_reach_together_meets_no_target_of_one() -> None:
+def test_multi_client_results_do_not_count_for_single_client_targets() -> None:
     rows = [row("p2pkv-auto", clients=32), row("memcpy")]
     assert reached(rows, "of memcpy") is None
 
@@ -310,13 +316,13 @@ def test_the_table_of_targets_says_which_were_not_met() -> None:
     assert "\n0 of 1 met" in text
 
 
-def test_ratios_are_taken_within_each_turn_and_the_median_decides() -> None:
+def test_the_median_of_per_round_ratios_decides_a_target() -> None:
     ours = row("p2pkv-auto", turns=[{"keys_per_s": rate} for rate in (100, 140, 30)])
     limit = row("memcpy", turns=[{"keys_per_s": rate} for rate in (100, 200, 50)])
     assert "| ≥ 0.80 | 0.70 (0.60–1.00) | **no** |" in targets.table([ours, limit])
 
 
-def test_many_clients_are_compared_with_as_many_of_redis() -> None:
+def test_multi_client_results_are_compared_with_redis_at_the_same_client_count() -> None:
     rows = [
         row(store, part="clients", workload="overwrite", clients=clients, keys_per_s=rate)
         for store, clients, rate in (("p2pkv-tcp", 32, 30), ("redis", 4, 5), ("redis", 32, 10))
@@ -365,7 +371,7 @@ def test_servers_that_start_together_get_different_ports() -> None:
 # -- growth
 
 
-def test_what_levels_off_after_a_third_is_flat() -> None:
+def test_growth_in_the_first_third_of_a_soak_is_not_a_leak() -> None:
     warm = [float(min(i, 4)) for i in range(12)]
     assert not soak.Curve("a", "fds", warm).grew
 

@@ -19,7 +19,7 @@ HERE = Path(__file__).parent
 SOURCES = HERE.parent / "p2pkv"
 
 
-def test_the_clock_of_production_does_not_go_back() -> None:
+def test_the_production_clock_is_monotonic() -> None:
     times = [clock.monotonic() for _ in range(1000)]
     assert times == sorted(times)
 
@@ -46,7 +46,7 @@ def test_nanoseconds_come_from_one_clock() -> None:
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
-def test_who_knows_another_clock_does_not_take_our_times() -> None:
+def test_the_clock_namespace_names_boottime_and_the_time_namespace() -> None:
     """Other processes take our times unchanged if this name equals their own."""
     assert clock.namespace() == f"boottime {os.readlink('/proc/self/ns/time')}"
 
@@ -94,7 +94,7 @@ print(slept, *reader.get([b"old"], 1 << 20))
 
 @pytest.mark.processes
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="not Linux")
-def test_what_was_published_before_the_host_slept_is_not_read_afterwards(tmp_path: Path) -> None:
+def test_the_indexs_serving_deadline_expires_during_a_host_suspend(tmp_path: Path) -> None:
     compiler = shutil.which("cc")
     if compiler is None:
         pytest.skip("no C compiler")

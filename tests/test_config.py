@@ -73,7 +73,7 @@ def test_the_environment_of_the_process_is_read(monkeypatch: pytest.MonkeyPatch)
     assert os.environ["P2PKV_CLUSTER"] == "c7"
 
 
-def test_names_in_the_environment_that_are_no_fields_are_reported(caplog: Any) -> None:
+def test_unknown_environment_variables_are_reported_with_a_suggestion(caplog: Any) -> None:
     environ = {
         "P2PKV_ETCD": "/bin/etcd",
         "P2PKV_ETCD_ENDPOINT": "x",
@@ -101,14 +101,14 @@ def test_names_in_the_environment_that_are_no_fields_are_reported(caplog: Any) -
         ("P2PKV_ETCD_PORT_2379_TCP", "tcp://10.0.0.1:2379"),
     ],
 )
-def test_what_kubernetes_sets_for_a_service_is_passed_over(
+def test_kubernetes_service_variables_are_ignored_silently(
     variable: str, value: str, caplog: Any
 ) -> None:
     assert load(NodeConfig, {}, None, {variable: value}) == build(NodeConfig, {})
     assert not caplog.records
 
 
-def test_a_wrong_value_in_the_environment_or_a_file_is_located(tmp_path: Path) -> None:
+def test_the_error_for_an_invalid_value_names_its_variable_or_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"^control_port = 'x': .* \(from P2PKV_CONTROL_PORT\)$"):
         load(NodeConfig, {}, None, {"P2PKV_CONTROL_PORT": "x"})
     path = file(tmp_path, "reset_after_s = 5\n")
@@ -122,7 +122,7 @@ def test_a_wrong_value_in_the_environment_or_a_file_is_located(tmp_path: Path) -
 # --- a program, its environment, and the file of its host
 
 
-def test_a_program_s_own_configurations_read_the_environment(
+def test_config_constructors_read_the_environment_and_the_config_file(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     host = 'zone = "b"\ntimeout_s = "200ms"\nlookup_timeout_s = 2\nseeds = ["tcp://a:1"]\n'
@@ -145,7 +145,7 @@ def test_a_program_s_own_configurations_read_the_environment(
     }
 
 
-def test_a_copy_knows_where_its_values_are_from() -> None:
+def test_replace_and_pickle_preserve_the_origins_of_settings() -> None:
     config = replace(load(NodeConfig, {}, None, {"P2PKV_WEIGHT": "3"}), zone="z")
     assert config_sources.origins(config)["weight"] == "P2PKV_WEIGHT"
     assert "bucket_count" not in config_sources.origins(config)
@@ -170,12 +170,14 @@ def test_a_file_that_the_environment_names_must_be_there() -> None:
         ({}, {}, "etcd"),
     ],
 )
-def test_a_client_goes_the_way_that_was_named_first(flags: Any, environ: Any, way: str) -> None:
+def test_a_client_chooses_seeds_or_etcd_by_source_precedence(
+    flags: Any, environ: Any, way: str
+) -> None:
     config = load(ClientConfig, flags, None, environ)
     assert (config.etcd is None, bool(config.seeds)) == (way == "seeds", way == "seeds")
 
 
-def test_the_cluster_that_runs_here_is_the_usual_one(
+def test_a_running_local_cluster_supplies_the_default_etcd_endpoints(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -201,7 +203,7 @@ def test_secrets_are_in_no_message_and_no_representation() -> None:
         assert "hunter2" not in str(caught.value)
 
 
-def test_paths_and_numbers_of_numpy_are_values() -> None:
+def test_path_objects_and_numpy_numbers_are_accepted() -> None:
     config = NodeConfig(bucket_count=np.int64(8), etcd=EtcdConfig(ca_file=Path("ca.pem")))
     assert (config.bucket_count, config.etcd.ca_file) == (8, "ca.pem")
 
@@ -233,7 +235,9 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
 )
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end: str) -> None:
+def test_a_file_is_read_in_common_encodings_and_line_endings(
+    tmp_path: Path, encoding: str, end: str
+) -> None:
     path = tmp_path / "p2pkv.toml"
     path.write_bytes(f'# Groß{end}zone = "Süd"{end}weight = 2{end}'.encode(encoding))
     config = load(NodeConfig, {}, path, {})
@@ -258,13 +262,15 @@ def test_a_file_is_read_however_it_was_saved(tmp_path: Path, encoding: str, end:
         ("host", "'a' or 'b'", "'a' or 'b'"),
     ],
 )
-def test_texts_as_people_write_them(field: str, text: str, value: Any) -> None:
+def test_environment_values_may_have_units_quotes_and_boolean_words(
+    field: str, text: str, value: Any
+) -> None:
     config = load(NodeConfig, {}, None, {f"P2PKV_{field.upper()}": text})
     assert getattr(config, field) == value
 
 
 @pytest.mark.parametrize("text", ['["/a", "/b"]', "[/a, /b]", '"/a,/b"', "'/a', '/b'"])
-def test_a_list_is_not_taken_for_folders_with_odd_names(text: str) -> None:
+def test_a_bracketed_or_quoted_disk_path_list_is_parsed_as_a_list(text: str) -> None:
     environ = {"P2PKV_DISK_PATH": text, "P2PKV_DISK_LIMIT": "1g"}
     assert load(NodeConfig, {}, None, environ).disk_path == ("/a", "/b")
 
@@ -280,7 +286,7 @@ def test_a_list_is_not_taken_for_folders_with_odd_names(text: str) -> None:
         ("P2PKV_KEY", "k", "KEY_FILE"),
     ],
 )
-def test_a_variable_that_is_nearly_right_is_told_with_what_was_meant(
+def test_a_misspelled_variable_is_reported_with_a_suggestion(
     caplog: Any, variable: str, value: str, meant: str
 ) -> None:
     load(NodeConfig, {}, None, {variable: value})
@@ -308,7 +314,7 @@ def test_a_client_s_arguments_name_its_endpoints_in_every_form(caplog: Any) -> N
         etcd_of(2379)
 
 
-def test_a_secret_in_the_place_of_a_name_is_not_shown() -> None:
+def test_a_secret_given_as_a_user_name_or_path_is_redacted() -> None:
     assert "hunter2" not in repr(EtcdConfig(user="root:hunter2"))
     pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----"
     with pytest.raises(ConfigError, match=r"etcd\.key_file = '\*\*\*'") as as_path:
@@ -318,7 +324,7 @@ def test_a_secret_in_the_place_of_a_name_is_not_shown() -> None:
     assert "hunter2" not in f"{as_path.value}{as_file.value}"
 
 
-def test_certificates_are_looked_for_in_the_home(
+def test_a_tilde_in_a_certificate_path_is_expanded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -383,7 +389,7 @@ def test_sizes(text: str, size: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "MiB", "-1", "1x", "1 MiBs", "1e", "1,024k", "0x10", "9" * 400, "1." + "1" * 99]
 )
-def test_what_is_not_a_size(text: str) -> None:
+def test_an_invalid_size_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="such as 4096, 64MiB or 1g"):
         parse_size(text)
     with pytest.raises(ConfigError, match="memory_limit_bytes = "):
@@ -393,7 +399,7 @@ def test_what_is_not_a_size(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "value"), [("1", True), ("true", True), ("0", False), ("false", False)]
 )
-def test_switches(text: str, value: bool) -> None:
+def test_booleans_are_parsed_from_the_environment(text: str, value: bool) -> None:
     assert load(NodeConfig, {}, None, {"P2PKV_INSECURE": text}).insecure is value
 
 
@@ -453,7 +459,7 @@ def test_switches(text: str, value: bool) -> None:
         ("advertise", "::", "must be an address that others can connect to"),
     ],
 )
-def test_a_value_that_is_not_allowed_is_refused_by_name(
+def test_the_error_for_an_invalid_value_names_the_field_and_the_allowed_values(
     field: str, value: Any, allowed: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -477,7 +483,7 @@ def test_a_value_that_is_not_allowed_is_refused_by_name(
         ([], r"the configuration = \[\]: must be a table"),
     ],
 )
-def test_a_tree_of_another_shape_is_refused(tree: Any, complaint: str) -> None:
+def test_unknown_fields_and_malformed_tables_are_rejected(tree: Any, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         build(NodeConfig, tree)
 
@@ -491,7 +497,7 @@ def test_a_configuration_error_is_an_invalid_argument() -> None:
     assert issubclass(ConfigError, InvalidArgument)
 
 
-def test_the_limits_at_their_bounds_are_taken() -> None:
+def test_boundary_limits_are_accepted_if_head_bytes_max_is_large_enough() -> None:
     low = Limits(key_bytes_max=1, batch_keys_max=1, scan_keys_max=1, head_bytes_max=4 * KiB)
     assert build(NodeConfig, {"limits": low}).limits == low
     tree = {"batch_keys_max": 65536, "scan_keys_max": 1, "head_bytes_max": 65536 * 1040}
@@ -505,13 +511,13 @@ def test_the_limits_at_their_bounds_are_taken() -> None:
 
 
 @pytest.mark.parametrize("bind", ["127.0.0.1", "127.1.2.3", "::1"])
-def test_loopback_needs_no_leave(bind: str) -> None:
+def test_a_loopback_bind_address_does_not_require_insecure(bind: str) -> None:
     config = build(NodeConfig, {"bind": bind})
     assert config.advertised == bind
 
 
 @pytest.mark.parametrize("bind", ["10.0.0.1", "fe80::1", "2001:db8::1"])
-def test_another_address_is_taken_if_insecure_is_set(bind: str) -> None:
+def test_a_non_loopback_bind_address_is_accepted_if_insecure_is_set(bind: str) -> None:
     assert build(NodeConfig, {"bind": bind, "insecure": True}).advertised == bind
 
 
@@ -546,12 +552,12 @@ def test_a_client_needs_either_seeds_or_etcd(tree: Any) -> None:
         ("cluster", "/"),
     ],
 )
-def test_a_client_refuses_by_name(field: str, value: Any) -> None:
+def test_the_error_for_an_invalid_client_setting_names_the_field(field: str, value: Any) -> None:
     with pytest.raises(ConfigError, match=f"^{field} = {value!r}: "):
         build(ClientConfig, {**SEEDS, field: value})
 
 
-def test_parts_that_were_made_by_hand_are_validated_too() -> None:
+def test_nested_config_objects_are_validated_too() -> None:
     with pytest.raises(ConfigError, match=r"etcd\.attempt_timeout_s = -1: expected `float` > 0"):
         build(ClientConfig, {"etcd": EtcdConfig(attempt_timeout_s=-1)})
 
@@ -584,7 +590,9 @@ def test_local_takes_dotted_names() -> None:
     ("memory", "given", "metadata"),
     [(MiB, 0, 16 * MiB), (GiB, 0, 128 * MiB), (GiB, 5, 5)],
 )
-def test_the_bound_of_metadata(memory: int, given: int, metadata: int) -> None:
+def test_the_metadata_limit_defaults_to_an_eighth_of_the_memory_and_at_least_16_mib(
+    memory: int, given: int, metadata: int
+) -> None:
     tree = {"memory_limit_bytes": memory, "metadata_limit_bytes": given}
     assert build(NodeConfig, tree).metadata_bytes == metadata
 

@@ -36,7 +36,7 @@ def requests_of(steps):
     return [request for step in steps for request in step.requests]
 
 
-def test_the_time_beyond_a_hit_is_compared_with_that_of_an_earlier_commit():
+def test_the_ttft_overhead_of_a_hit_is_compared_with_an_earlier_commit():
     times = {"none": [1] * 8, "p2pkv": [2] * 6 + [4] * 2, report.EARLIER: [5] * 8}
     answers = {arm: [Answer("a", s, s) for s in each] for arm, each in times.items()}
     rows = [
@@ -71,7 +71,7 @@ def test_large_hits_have_engines_of_their_own_and_never_repeat_the_last_prompt()
     assert all(one[0] != other[0] for one, other in pairwise(prompts))
 
 
-def test_a_row_counts_failed_and_unequal_answers_apart():
+def test_a_row_counts_failed_requests_and_differing_outputs_separately():
     plain = [Answer(text, 4.0, 5.0, 100) for text in "abcd"]
     ours = [
         Answer("a", 1.0, 2.0, 100, 80),
@@ -134,7 +134,7 @@ class RememberingEngine:
         return Answer("a", 1.0, 2.0, len(prompt), found)
 
 
-def test_a_round_finds_what_the_round_before_has_saved(tmp_path, monkeypatch):
+def test_a_round_hits_the_blocks_that_the_previous_round_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(running, "Engine", RememberingEngine)
     contest = Contest(*[Model("none", "float32", 1)] * 2, tokenize, rounds.QUICK, 0, print)
     rows = contest.run(["offloading"], ["nothing_to_reuse", "healthy"], tmp_path)
@@ -227,7 +227,7 @@ def test_an_arm_that_cannot_serve_a_workload_has_a_row_with_the_reason(tmp_path,
     assert "mooncake could not run windows: mooncake is not installed" in report.table([row])
 
 
-def test_the_delay_is_estimated_through_stalls_and_its_interval_holds_the_truth():
+def test_the_ttft_confidence_interval_covers_the_true_ratio_despite_stalls():
     chance = random.Random(0)
 
     def seconds(usual):

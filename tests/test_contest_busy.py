@@ -36,21 +36,21 @@ def verdicts(rows):
     return {each["what"]: each["met"] for each in report.comparisons(rows)}
 
 
-def test_each_stored_prefix_is_asked_for_eight_times_and_the_seed_decides_all():
+def test_each_prefix_is_requested_eight_times_and_the_seed_determines_the_requests():
     (requests,) = requests_of("prefixes")
     assert prefixes_in(requests) == {tuple(prefix): 8 for prefix in workloads.prefixes_of(0)}
     assert len({tuple(request.prompt) for request in requests}) == 200
     assert requests_of("slow_link") == [requests] != requests_of("prefixes", seed=1)
 
 
-def test_long_answers_share_no_block_and_outgrow_the_cache():
+def test_decode_requests_share_no_block_and_exceed_the_cache():
     (requests,) = requests_of("decode")
     assert len({tuple(request.prompt[:32]) for request in requests}) == 200
     needed = sum(len(prompt) + answer for prompt, answer in requests)
     assert needed > 1.1 * WORKLOADS["decode"].setup.cache_tokens
 
 
-def test_two_engines_get_the_requests_by_turns_or_by_their_prefix():
+def test_requests_are_routed_to_two_engines_round_robin_or_by_prefix():
     (requests,) = requests_of("prefixes")
     assert requests_of("two_engines") == [requests[::2], requests[1::2]]
     first, second = map(prefixes_in, requests_of("two_engines_sticky"))
@@ -58,7 +58,7 @@ def test_two_engines_get_the_requests_by_turns_or_by_their_prefix():
     assert first + second == prefixes_in(requests)
 
 
-def test_arms_take_turns_and_one_without_a_node_runs_once_for_all_its_troubles():
+def test_arms_are_interleaved_and_an_arm_without_a_node_runs_once_for_all_faults():
     runs = workloads.runs(["slow_link", "pauses"], None, 2)
     pair = [("p2pkv", ["slow_link"]), ("none", ["slow_link", "pauses"]), ("p2pkv", ["pauses"])]
     assert [(run.arm, run.workloads) for run in runs] == pair + pair[::-1]
@@ -108,7 +108,7 @@ def test_an_earlier_commit_is_compared_with_the_rival_and_with_the_current_one()
     assert verdicts(rows)["waiting_median"] is False
 
 
-def test_figures_span_both_engines_and_a_short_answer_has_failed():
+def test_results_cover_both_engines_and_a_truncated_output_counts_as_failed():
     request = Request([0] * 97, 3)
     results = [
         {"output_lens": [3], "start_times": [10], "latencies": [1], "itls": [[0.1, 0.5]]},
@@ -150,7 +150,7 @@ def test_hits_during_pauses_are_compared_with_those_of_p2pkv_itself():
         assert verdicts(rows) == {"found_share over that of prefixes": is_met}
 
 
-def test_turns_must_beat_the_offloading_by_half_and_the_lazy_one_at_all():
+def test_the_turns_target_is_50_percent_above_offloading_and_above_lazy_offload():
     for ours, lazy, wanted in [(150, 149, [True, True]), (149, 149, [False, False])]:
         speeds = {"p2pkv": ours, "offloading": 100, "lazy_offload": lazy}
         met = verdicts([row("turns", arm, tokens_per_s=speed) for arm, speed in speeds.items()])
@@ -165,7 +165,7 @@ def test_the_report_names_failed_requests_and_runs_and_compares_nothing_with_tho
 
 
 @pytest.mark.processes
-def test_the_node_is_full_and_the_engine_is_told_only_where_it_is(tmp_path):
+def test_the_node_is_prefilled_and_the_engine_gets_only_connection_options(tmp_path):
     with ExitStack() as stack:
         nodes = Nodes(stack, Setup(memory_bytes=64 << 20), tmp_path)
         nodes.fill()
@@ -235,7 +235,7 @@ def test_the_file_tier_divides_the_memory_and_shares_one_folder(workload, tmp_pa
     assert not rival.folder.exists()
 
 
-def test_the_report_compares_with_stores_that_share_and_tells_of_their_files():
+def test_the_report_compares_with_shared_stores_and_shows_their_file_sizes():
     rows = [
         row("turns", "p2pkv", tokens_per_s=90),
         row("turns", "mooncake", tokens_per_s=60),

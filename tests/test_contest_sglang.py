@@ -34,7 +34,7 @@ def test_a_store_gets_the_memory_that_the_host_pools_leave(words, pools):
     assert size == pytest.approx(pools * workloads.GPU_BYTES)
 
 
-def test_a_quick_run_has_each_workload_once_and_a_full_one_three_pairs_by_turns():
+def test_a_quick_run_has_one_pair_and_a_full_run_three_interleaved_pairs():
     quick, full = (engines.arguments(["--rounds=sglang", *more]) for more in (["--quick"], []))
     assert quick.workloads == ["prefixes", "turns", "two_engines", "two_engines_turns"]
     assert (quick.pairs, full.pairs) == (1, 3)

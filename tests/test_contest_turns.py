@@ -72,7 +72,7 @@ def test_the_seed_decides_all_turns_and_running_requests_hold_under_a_third_of_a
     assert 1 / 4 < TURNS.clients_per_engine * mean_tokens / TURNS.cache_tokens < 1 / 3
 
 
-def test_each_store_is_as_large_as_its_engines_cache_and_the_offloading_saves_answers():
+def test_each_store_is_as_large_as_its_engines_cache_and_offloading_saves_outputs():
     def options(arm, setup=TURNS):
         return rivals.start(ExitStack(), arm, setup, Path()).connection().options
 
@@ -111,7 +111,7 @@ def server():
         server.shutdown()
 
 
-def test_a_turn_waits_for_the_answer_before_it_and_has_it_in_its_prompt(server):
+def test_a_turn_waits_for_the_previous_output_and_includes_it_in_its_prompt(server):
     chat = Chat(server.url, [9], clients=4)
     exchanges = chat.play([Turn("a", [10], 2), Turn("a", [11], 1), Turn("b", [12], 3)])
     chat.play([Turn("a", [13], 1)])
@@ -124,7 +124,7 @@ def test_a_turn_waits_for_the_answer_before_it_and_has_it_in_its_prompt(server):
     assert sorted(map(len, result["itls"])) == [0, 1, 2]
 
 
-def test_a_refused_turn_and_a_broken_answer_have_failed(server):
+def test_a_rejected_turn_and_a_truncated_output_count_as_failed(server):
     sent = [Turn("a", [1], REFUSED_ANSWER_TOKENS), Turn("a", [2], BROKEN_ANSWER_TOKENS)]
     result = result_of(Chat(server.url, [], clients=1).play(sent))
     assert result["output_lens"] == [0, 0]

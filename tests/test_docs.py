@@ -34,7 +34,7 @@ def code_blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
 
 
-def test_there_is_one_trial() -> None:
+def test_all_pages_start_the_trial_cluster_with_the_same_command() -> None:
     (trial,) = [block for block in code_blocks(read("README.md"), "sh") if "p2pkv up" in block]
     assert trial in code_blocks(read("docs/vllm.md"), "sh")
     (start,) = [line for line in trial.splitlines() if "p2pkv up" in line]
@@ -50,7 +50,7 @@ def test_only_the_trial_starts_vllm_without_a_shutdown_timeout() -> None:
     assert "p2pkv up" in trial
 
 
-def test_commands_fit_the_page() -> None:
+def test_code_block_lines_have_at_most_100_characters() -> None:
     lines = "".join(code_blocks(MANUAL, "(?:sh|console|python|yaml)")).splitlines()
     assert not [line for line in lines if len(line) > 100]
 
@@ -85,7 +85,7 @@ def headings(page: Path) -> set[str]:
 
 
 @each_page
-def test_links_lead_somewhere(page: Path) -> None:
+def test_relative_links_and_anchors_resolve(page: Path) -> None:
     for name, heading in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text()):
         target = page.parent / name if name else page
         assert target.exists(), name
@@ -123,7 +123,7 @@ def test_the_api_reference_has_every_exported_name() -> None:
 
 
 @pytest.mark.parametrize("page", ["docs/design.md", "docs/formats.md"])
-def test_a_page_on_the_code_leads_to_definitions(page: str) -> None:
+def test_definitions_that_a_page_cites_exist(page: str) -> None:
     pointers = re.findall(r"`(\w+)` in `([\w/]+\.py)`", read(page))
     assert pointers
     for name, file in pointers:

@@ -62,7 +62,7 @@ def test_a_class_that_has_moved_is_followed(check: Check, pool: str) -> None:
     [{}, {"pool": ""}, {"pool": "from engine.b import Pool", "b": "from engine.pool import Pool"}],
     ids=["module", "class", "circle"],
 )
-def test_an_owner_that_is_gone_is_named_once(check: Check, modules: dict[str, str]) -> None:
+def test_a_missing_class_or_module_is_reported_once(check: Check, modules: dict[str, str]) -> None:
     assert check(Uses("engine.pool:Pool", "size free"), **modules) == ["engine.pool.Pool is gone"]
 
 
@@ -71,7 +71,7 @@ def test_a_source_that_cannot_be_read_breaks_its_rule(check: Check) -> None:
     assert change.startswith("the source of Pool cannot be read (SyntaxError")
 
 
-def test_a_native_module_is_taken_on_trust(check: Check, tmp_path: Path) -> None:
+def test_a_native_module_passes_without_inspection(check: Check, tmp_path: Path) -> None:
     (tmp_path / "native.so").touch()
     assert check(Uses("engine.native:Bitmap", "set(index)")) == []
 
@@ -93,12 +93,14 @@ def test_a_native_module_is_taken_on_trust(check: Check, tmp_path: Path) -> None
         ("", "@property\n def f(self)", "has become a property"),
     ],
 )
-def test_a_call_must_still_be_taken(check: Check, call: str, definition: str, change: str) -> None:
+def test_a_signature_change_is_reported_only_if_it_breaks_the_call(
+    check: Check, call: str, definition: str, change: str
+) -> None:
     found = check(Uses("engine.m:C", f"f({call})"), m=f"class C:\n {definition}: ...")
     assert found == ([f"C.f {change}"] if change else [])
 
 
-def test_a_record_takes_its_fields_and_those_of_its_bases(check: Check) -> None:
+def test_a_dataclass_constructor_is_checked_against_own_and_inherited_fields(check: Check) -> None:
     source = "class Base:\n job: int\n kind: ClassVar[int]\nclass Result(Base):\n {}"
     rule = Uses("engine.m", "Result(job)")
     assert check(rule, m=source.format("keys: list = field(default_factory=list)")) == []
@@ -119,7 +121,7 @@ def test_a_record_takes_its_fields_and_those_of_its_bases(check: Check) -> None:
         ("**keywords", "", False),
     ],
 )
-def test_a_hook_takes_all_that_its_base_does(
+def test_a_hook_must_accept_every_call_that_its_base_method_accepts(
     check: Check, theirs: str, ours: str, fits: bool
 ) -> None:
     source = f"class Base:\n def f(self, {theirs}): ...\nclass Ours:\n def f(self, {ours}): ..."
@@ -170,7 +172,7 @@ def test_a_name_that_the_adapter_does_not_know_is_a_change(check: Check) -> None
     assert check(rule, m="") == ["engine.m no longer has Disk or an equivalent"]
 
 
-def test_the_classes_that_the_lists_name_are_the_adapters_own() -> None:
+def test_implements_rules_name_existing_adapter_classes_and_hooks() -> None:
     ours = Sources({"p2pkv": Path(__file__).parents[1] / "p2pkv"})
     for adapters in RELIED_ON.values():
         for rule in (r for rules in adapters.values() for r in rules if isinstance(r, Implements)):

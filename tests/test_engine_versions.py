@@ -104,7 +104,7 @@ def doctors_check() -> DoctorCheck:
     return next(check for check in engine_checks.engines() if check.check == "vllm")
 
 
-def test_a_newer_release_that_passes_the_check_starts_with_one_line(
+def test_a_compatible_newer_release_starts_with_one_log_line(
     next_vllm: Callable[[str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     next_vllm("def load(request, new=1): ...\ndef store(job): ...")
@@ -146,7 +146,7 @@ def test_a_release_that_is_too_old_is_refused_whatever_it_has(
         load_adapter("vllm")
 
 
-def test_doctor_does_not_wait_for_files_that_do_not_come(
+def test_doctor_times_out_if_reading_an_engines_files_hangs(
     install: Install, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install("vllm", "0.99.0")
@@ -193,7 +193,7 @@ def test_a_failed_import_names_its_cause_and_the_range(install: Install) -> None
     assert isinstance(refusal.value.__cause__, ImportError)
 
 
-def test_a_missing_engine_is_a_missing_module(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_engine_raises_module_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "sglang", None)
     assert version_of("sglang") is None
     with pytest.raises(ModuleNotFoundError):

@@ -21,19 +21,21 @@ KINDS: list[type[P2PKVError]] = [
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda k: k.__name__)
-def test_few_errors_leave_open_whether_a_write_took_effect(kind: type[P2PKVError]) -> None:
+def test_only_indeterminate_and_not_enough_replicas_may_have_taken_effect(
+    kind: type[P2PKVError],
+) -> None:
     assert kind.may_have_taken_effect == (kind in (Indeterminate, NotEnoughReplicas))
 
 
 @pytest.mark.parametrize(
     "kind", [k for k in KINDS if k is not BatchError], ids=lambda k: k.__name__
 )
-def test_a_message_reads_as_it_was_written(kind: type[P2PKVError]) -> None:
+def test_str_of_an_error_is_its_unquoted_message(kind: type[P2PKVError]) -> None:
     assert str(kind("key b'k' is gone")) == "key b'k' is gone"  # KeyError would quote it
     assert str(kind()) == kind.__name__
 
 
-def test_a_batch_error_holds_each_outcome_and_tells_the_first_reason() -> None:
+def test_a_batch_error_holds_each_outcome_and_reports_the_first_failure() -> None:
     error = BatchError([1, Unreachable("far"), None, Miss("gone")])
     assert str(error) == "2 of 4 keys failed; first: Unreachable: far"
     assert [type(f) for f in error.failures] == [Unreachable, Miss]

@@ -57,7 +57,7 @@ def test_only_running_hosts_count_during_an_event():
     assert scores.ratios(run, CONTROL, 1, 4)["all_found"] == 0.375
 
 
-def test_each_session_has_three_turns_after_an_event():
+def test_recovery_ratios_exclude_a_sessions_first_three_turns_after_an_event():
     recovering = [outcome(number, 0) for number in range(5)]
     other = [outcome(number, 0, session=(1, 0)) for number in range(6, 9)]
     run = [*recovering, outcome(5, 8, local=2), *other, outcome(9, 0, host_runs=False)]
@@ -66,7 +66,7 @@ def test_each_session_has_three_turns_after_an_event():
     assert (found["after_found"], found["after_local"]) == (0.8, 0.5)
 
 
-def test_there_is_no_ratio_to_nothing():
+def test_ratios_are_none_if_the_control_run_has_no_hits():
     control = [outcome(number, 0) for number in range(12)]
     assert set(scores.ratios(CONTROL, control, 1, 2).values()) == {None}
 
@@ -97,16 +97,16 @@ def test_a_rolling_restart_is_drawn(tmp_path):
     ],
     ids=["warming up", "a peak", "a leak"],
 )
-def test_a_soak_tells_a_leak_from_what_levels_off(fds, grew):
+def test_a_soak_distinguishes_a_leak_from_warm_up_and_peaks(fds, grew):
     levels = growth.levels([{"node": {"memory_kib": 1, "threads": 1, "fds": n}} for n in fds])
     assert complaints({"loaded": 1, "failed": 0}, levels) == ["node: fds grew"] * grew
 
 
-def test_a_soak_fails_by_a_wrong_answer_and_without_hits():
+def test_a_soak_fails_on_wrong_outputs_failed_requests_or_no_hits():
     assert len(complaints({"vllm_wrong": 1, "vllm_loaded": 0, "failed": 2}, [])) == 3
 
 
-def test_answers_may_part_only_at_a_tie():
+def test_outputs_may_diverge_only_at_a_logprob_tie():
     answer = {"tokens": [[1, 2]], "logprobs": [[-1.0, -2.0]]}
     assert are_alike(answer, {"tokens": [[7, 8]], "logprobs": [[-1.00001, -3.0]]})
     assert not are_alike(answer, {"tokens": [[1, 2]], "logprobs": [[-1.0, -2.1]]})

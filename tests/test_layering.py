@@ -135,11 +135,11 @@ def test_imports_point_one_way(graph, package, order):
     assert not wrong, "\n".join(sorted(wrong))
 
 
-def test_no_modules_import_each_other_in_a_circle(graph):
+def test_there_are_no_import_cycles(graph):
     graphlib.TopologicalSorter(graph).prepare()  # its CycleError names them
 
 
-def test_classes_have_names_that_tell_them_apart(trees):
+def test_public_class_names_are_unique(trees):
     # These are public, or are the same thing in each adapter.
     shared = {"Kind", "Options", "P2PKVConnector", "Transfer"}
     names = [
@@ -155,7 +155,7 @@ def test_imports_are_absolute(trees):
     assert [m for m, tree in trees.items() if any(n[0] == "." for n in imports(tree))] == []
 
 
-def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
+def test_a_sans_io_module_imports_no_io_library(trees):
     pure = [m for m, tree in trees.items() if is_pure(tree)]
     assert {"ring", "replication", "placement.planner", "membership.fencing"} <= set(pure)
     acting = [
@@ -167,7 +167,7 @@ def test_a_module_that_calls_itself_pure_imports_nothing_that_acts(trees):
     assert acting == []
 
 
-def test_a_pure_module_of_the_connector_uses_none_that_acts(trees):
+def test_a_sans_io_adapter_module_imports_no_io_library_indirectly(trees):
     """It may name a class in annotations."""
 
     def acts(module):
@@ -213,5 +213,5 @@ def test_nothing_draws_from_the_random_generator_of_the_embedding_program(trees)
         ("from . import wire", ["..wire"]),
     ],
 )
-def test_imports_are_found_wherever_they_stand(source, names):
+def test_the_import_scanner_finds_nested_conditional_and_relative_imports(source, names):
     assert list(imports(ast.parse(source))) == names

@@ -69,7 +69,7 @@ def test_a_changed_header_is_noticed_and_only_its_users_are_compiled(native, tmp
 
 
 @pytest.mark.processes
-def test_a_flavour_is_loaded_only_by_who_names_it(native):
+def test_a_build_flavour_is_loaded_only_when_selected(native):
     build(native, "mutants")
     assert answer(native, "mutants") == "38"
     assert re.search(r"cannot load.*_build\.py release", answer(native))

@@ -61,7 +61,7 @@ def test_a_blocking_program_hosts_a_node_and_uses_it_from_any_thread(etcd: EtcdC
 
 
 @pytest.mark.processes
-def test_a_stopped_node_says_so_and_its_thread_is_gone(etcd: EtcdCluster) -> None:
+def test_a_stopped_node_raises_closed_client_and_leaves_no_thread(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "stopped"))
     with pytest.raises(ClosedClient, match="not running"):
         node.client()
@@ -79,7 +79,7 @@ def test_a_stopped_node_says_so_and_its_thread_is_gone(etcd: EtcdCluster) -> Non
 
 
 @pytest.mark.processes
-def test_a_call_that_waits_while_the_node_stops_ends(etcd: EtcdCluster) -> None:
+def test_stopping_the_node_ends_a_waiting_call_with_closed_client(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "waiting"))
     node.start()
     kv = node.client(timeout=60)
@@ -99,7 +99,7 @@ def test_a_call_that_waits_while_the_node_stops_ends(etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.processes
-def test_calls_that_race_with_the_end_get_an_answer_or_a_clear_error(etcd: EtcdCluster) -> None:
+def test_calls_that_race_with_shutdown_succeed_or_raise_a_p2pkv_error(etcd: EtcdCluster) -> None:
     node = NodeThread(config_of(etcd, "race"))
     node.start()
     kv = node.client(timeout=60)
@@ -166,7 +166,9 @@ def test_a_node_that_cannot_start_raises_and_leaves_no_thread() -> None:
 
 
 @pytest.mark.processes
-def test_draining_gives_everything_to_the_others(etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_a_drain_moves_all_buckets_and_values_to_the_other_node(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
     with NodeThread(config_of(etcd, tmp_path.name, "a")) as first:
         kv = first.client(timeout=60)
         kv.batch_put({f"k{i}": b"%d" % i for i in range(100)})
@@ -179,7 +181,7 @@ def test_draining_gives_everything_to_the_others(etcd: EtcdCluster, tmp_path: Pa
 
 
 @pytest.mark.processes
-async def test_the_figures_are_named_by_unit_and_tell_what_was_done(etcd: EtcdCluster) -> None:
+async def test_metrics_count_the_requests_and_have_unit_suffixes(etcd: EtcdCluster) -> None:
     began = time.monotonic()
     config = replace(config_of(etcd, "figures"), published_index=False)  # so gets are requests
     async with Node(config) as node:
@@ -238,7 +240,7 @@ async def test_an_event_loop_is_made_for_the_thread() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("ucx", "wanted"), [("auto", "auto"), ("off", "off")])
-def test_its_clients_use_only_the_adapters_that_the_node_may_use(
+def test_embedded_clients_use_the_nodes_ucx_mode_and_nics(
     etcd: EtcdCluster, ucx: str, wanted: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = Cluster(0, etcd=etcd, ucx=ucx, rdma_devices=("mlx5_0",)).node_config("n")
@@ -252,7 +254,7 @@ def test_its_clients_use_only_the_adapters_that_the_node_may_use(
 
 
 @pytest.mark.processes
-def test_a_node_with_long_timers_asks_etcd_often_enough_to_hand_buckets_over(
+def test_a_node_with_long_timers_renews_its_etcd_session_often_enough_for_handovers(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hold, pauses_s = EtcdClient.hold, list[float]()

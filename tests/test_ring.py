@@ -62,7 +62,7 @@ def test_long_keys_and_tags_have_their_buckets_in_a_batch_too(tag: bytes, rest: 
 
 
 @pytest.mark.parametrize("key", ["text", None, 7, bytearray(b"a")])
-def test_what_is_no_key_has_no_bucket(key: Any) -> None:
+def test_buckets_of_rejects_a_key_that_is_not_bytes(key: Any) -> None:
     with pytest.raises(TypeError):
         buckets_of([b"a", key], 1024)
 
@@ -120,7 +120,7 @@ SIZES = [(1024, 3, 1), (1024, 5, 3), (4096, 16, 1), (4096, 16, 3), (1024, 16, 3)
 
 
 @pytest.mark.parametrize(("buckets", "count", "copies"), SIZES)
-def test_a_first_plan_is_level(buckets: int, count: int, copies: int) -> None:
+def test_an_initial_plan_is_balanced(buckets: int, count: int, copies: int) -> None:
     specs = nodes(count)
     table = first_plan(specs, buckets, copies)
     assert all(len(set(held)) == copies for held in table)
@@ -173,7 +173,7 @@ def test_a_small_change_of_weight_moves_nothing() -> None:
     assert moved(before, plan(nodes(16, n3=1.01), before, 3)) == 0
 
 
-def test_a_plan_of_a_plan_is_the_same_plan() -> None:
+def test_planning_is_idempotent() -> None:
     specs = nodes(7, x=2.5)
     table = first_plan(specs, 512, 3)
     assert plan(specs, table, 3) == table
@@ -185,7 +185,7 @@ def test_the_order_of_the_nodes_does_not_matter() -> None:
     assert first_plan(specs, 256, 3) == first_plan(shuffled, 256, 3)
 
 
-def test_a_plan_never_changes() -> None:
+def test_a_plan_is_deterministic_across_machines_and_versions() -> None:
     """Equal on all machines and versions of Python: the hash is fixed."""
     assert first_plan(nodes(4), 8, 2) == (
         ("n0", "n3"),
@@ -199,14 +199,14 @@ def test_a_plan_never_changes() -> None:
     )
 
 
-def test_the_primary_stays_where_it_is() -> None:
+def test_most_primaries_stay_when_a_node_joins() -> None:
     before = first_plan(nodes(8), 1024, 3)
     after = plan(nodes(8, x=1.0), before, 3)
     stayed = sum(old[0] == new[0] for old, new in zip(before, after, strict=True))
     assert stayed >= 1024 * (1 - 1.2 / 9)
 
 
-def test_primaries_that_all_lie_on_one_node_are_spread_without_moving_copies() -> None:
+def test_primaries_concentrated_on_one_node_are_spread_without_moving_copies() -> None:
     specs = nodes(3)
     before = [("n0", "n1", "n2")] * 300
     after = plan(specs, before, 3)  # type: ignore[arg-type]
@@ -214,14 +214,14 @@ def test_primaries_that_all_lie_on_one_node_are_spread_without_moving_copies() -
     assert load(primaries_of(after), specs) < 1.03
 
 
-def test_more_copies_are_added_to_those_that_are_there() -> None:
+def test_raising_the_replication_factor_keeps_existing_copies() -> None:
     before = first_plan(nodes(6), 256, 1)
     after = plan(nodes(6), before, 3)
     assert moved(before, after) <= 256 * 2 + 6
     assert load(copies_of(after), nodes(6)) < 1.05
 
 
-def test_fewer_copies_are_what_is_left_of_those_that_are_there() -> None:
+def test_lowering_the_replication_factor_keeps_the_primaries() -> None:
     before = first_plan(nodes(6), 256, 3)
     after = plan(nodes(6), before, 1)
     assert [held[0] for held in after] == [held[0] for held in before]
@@ -233,7 +233,7 @@ def test_with_fewer_nodes_than_copies_each_node_has_all() -> None:
 
 
 @pytest.mark.parametrize("specs", [{}, {NodeId("n0"): NodeSpec(0)}])
-def test_without_a_node_that_takes_buckets_they_lie_nowhere(
+def test_buckets_are_unassigned_without_a_node_of_positive_weight(
     specs: dict[NodeId, NodeSpec],
 ) -> None:
     assert plan(specs, [(NodeId("n0"),), ()], 2) == ((), ())
@@ -245,7 +245,7 @@ def test_unknown_and_repeated_nodes_of_the_table_before_are_dropped() -> None:
 
 
 @pytest.mark.parametrize("weight", [-1.0, math.nan, math.inf])
-def test_a_weight_that_is_none_is_refused(weight: float) -> None:
+def test_a_negative_or_non_finite_weight_is_rejected(weight: float) -> None:
     with pytest.raises(InvalidArgument, match=r"weight = .* of n0"):
         plan(nodes(1, n0=weight), [()], 1)
 
@@ -262,14 +262,14 @@ def labelled(*labels: tuple[str, str], weight: float = 1.0) -> dict[NodeId, Node
     return {NodeId(f"n{i}"): NodeSpec(weight, *label) for i, label in enumerate(labels)}
 
 
-def test_copies_lie_on_different_hosts() -> None:
+def test_copies_are_placed_on_different_hosts() -> None:
     specs = labelled(("h0", ""), ("h0", ""), ("h1", ""), ("h1", ""), ("h2", ""), ("h2", ""))
     table = first_plan(specs, 512, 3)
     assert all(len({specs[n].host for n in held}) == 3 for held in table)
     assert load(copies_of(table), specs) < 1.03
 
 
-def test_a_host_alone_against_a_large_one_has_a_copy_of_all() -> None:
+def test_the_smaller_of_two_hosts_holds_a_copy_of_every_bucket() -> None:
     specs = labelled(("h0", ""), ("h1", ""), ("h1", ""), ("h1", ""))
     table = first_plan(specs, 300, 2)
     assert copies_of(table)[NodeId("n0")] == 300
@@ -290,7 +290,7 @@ def test_more_copies_than_hosts_are_spread_as_evenly_as_can_be() -> None:
         assert sorted(Counter(specs[n].host for n in held).values()) == [1, 2]
 
 
-def test_zones_come_before_hosts() -> None:
+def test_spreading_across_zones_takes_precedence_over_hosts() -> None:
     specs = labelled(("h0", "z0"), ("h1", "z0"), ("h2", "z0"), ("h0", "z1"), ("h1", "z1"))
     table = first_plan(specs, 256, 2)
     assert all(len({specs[n].zone for n in held}) == 2 for held in table)
@@ -383,7 +383,7 @@ def test_the_work_of_a_large_plan_is_in_proportion_to_its_copies() -> None:
     assert calls_made_by(lambda: first_plan(nodes(16), 4096, 3)) < 300 * 4096 * 3  # about 120 each
 
 
-def test_a_chain_that_takes_its_own_room_is_given_up() -> None:
+def test_a_chain_of_moves_stops_when_one_move_makes_the_next_illegal() -> None:
     """Two hops, 0 to 1 to 2, of which the first to be made forbids the other."""
     units: Any = {0: {0, 1, 2, 3, 4}, 1: {5}, 2: set()}
     shares: Any = {0: 1.9, 1: 0.9, 2: 1.9}

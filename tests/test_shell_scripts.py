@@ -23,7 +23,7 @@ def test_the_scripts_parse(folder: str) -> None:
 
 
 @pytest.mark.processes
-def test_a_part_named_etcd_is_not_taken_for_the_server(tmp_path: Path) -> None:
+def test_find_etcd_ignores_a_shell_function_named_etcd(tmp_path: Path) -> None:
     server = tmp_path / "etcd"
     server.touch(mode=0o755)
     script = """source scripts/lib.sh; etcd() { :; }; unset P2PKV_ETCD

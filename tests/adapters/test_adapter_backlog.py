@@ -18,14 +18,14 @@ def filled(*sizes: int) -> Backlog[str]:
     return backlog
 
 
-def test_jobs_come_out_as_they_went_in() -> None:
+def test_jobs_are_taken_in_fifo_order() -> None:
     backlog = filled(1, 2, 3)
     entries = [backlog.take() for _ in range(3)]
     assert [e.job for e in entries if e] == ["job0", "job1", "job2"]
     assert backlog.take() is None
 
 
-def test_what_finds_no_room_is_refused_and_counted() -> None:
+def test_a_job_over_the_byte_or_job_limit_is_rejected_and_counted() -> None:
     backlog = filled(60, 40)
     assert not backlog.offer("more bytes", 1, 0)
     assert backlog.offer("no bytes", 0, 0)
@@ -33,7 +33,7 @@ def test_what_finds_no_room_is_refused_and_counted() -> None:
     assert (backlog.dropped_full_total, len(backlog)) == (2, 3)
 
 
-def test_what_is_being_done_takes_room_until_it_is_done() -> None:
+def test_a_running_job_counts_against_the_limits_until_it_is_done() -> None:
     backlog = filled(100)
     entry = backlog.take()
     assert entry is not None
@@ -43,20 +43,20 @@ def test_what_is_being_done_takes_room_until_it_is_done() -> None:
     assert backlog.done_total == 1
 
 
-def test_one_job_larger_than_the_bound_is_done_when_nothing_else_is_there() -> None:
+def test_an_empty_backlog_accepts_one_job_larger_than_its_byte_limit() -> None:
     backlog = filled(1000)
     assert len(backlog) == 1
     assert not backlog.offer("next", 0, 0)
 
 
-def test_what_waited_too_long_is_dropped_and_counted() -> None:
+def test_expired_jobs_are_dropped_and_counted() -> None:
     backlog = filled(1, 1, 1)
     assert backlog.expire(10) == []
     assert backlog.expire(12) == ["job0", "job1"]
     assert (backlog.dropped_old_total, backlog.jobs, backlog.bytes) == (2, 1, 1)
 
 
-def test_who_waits_for_the_last_job_is_woken_if_that_is_dropped() -> None:
+def test_dropping_the_last_job_wakes_a_thread_that_waits_for_an_idle_pool() -> None:
     pool = JobPool("w", 1, LIMITS._replace(age_max_ns=-1))
 
     def wait() -> None:
@@ -72,7 +72,7 @@ def test_who_waits_for_the_last_job_is_woken_if_that_is_dropped() -> None:
     assert woken
 
 
-def test_closed_it_gives_back_what_waits_and_takes_nothing_in() -> None:
+def test_close_returns_the_queued_jobs_and_rejects_new_ones() -> None:
     backlog = filled(1, 1)
     running = backlog.take()
     assert backlog.close() == ["job1"]
@@ -83,7 +83,7 @@ def test_closed_it_gives_back_what_waits_and_takes_nothing_in() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("otdx"), st.integers(0, 120)), max_size=80))
-def test_it_keeps_its_bounds_and_loses_no_job(acts: list[tuple[str, int]]) -> None:
+def test_random_operations_respect_the_limits_and_lose_no_job(acts: list[tuple[str, int]]) -> None:
     backlog: Backlog[int] = Backlog(LIMITS)
     running = []
     seen = {"in": 0, "out": 0}

@@ -34,7 +34,9 @@ def folder(tmp_path):
 
 
 @pytest.mark.parametrize("budget", [SMALL_BUDGET, checkpoints.BUDGET_BYTES])
-def test_path_shards_order_metadata_and_a_trainers_files_do_not_count(folder, tmp_path, budget):
+def test_the_digest_ignores_path_sharding_order_metadata_and_training_files(
+    folder, tmp_path, budget
+):
     names, other = sorted(TENSORS, reverse=True), tmp_path / "other"
     for shard in range(3):
         tensors = {name: TENSORS[name] for name in names[shard::3]}
@@ -45,7 +47,9 @@ def test_path_shards_order_metadata_and_a_trainers_files_do_not_count(folder, tm
 
 
 @pytest.mark.parametrize("name", [name for name, data in TENSORS.items() if data])
-def test_one_bit_counts_within_the_budget_and_one_tensor_beyond_it(folder, tmp_path, name):
+def test_a_full_digest_detects_one_flipped_bit_and_a_sampled_one_a_changed_tensor(
+    folder, tmp_path, name
+):
     data, file = TENSORS[name], tmp_path / "other" / "model.safetensors"
     write_safetensors(file, TENSORS | {name: flipped(data, len(data) // 3)})
     assert digest(file.parent) != digest(folder)
@@ -61,13 +65,13 @@ def test_the_digests_of_samples_are_those_of_version_0_3(folder):
     assert digest(folder, budget=SMALL_BUDGET) == "590bf3081c95ada6a69eb896d67f97e0"
 
 
-def test_tensors_that_swap_their_names_count(tmp_path):
+def test_swapping_tensor_names_changes_the_digest(tmp_path):
     one = write_safetensors(tmp_path / "1" / "m.safetensors", {"k": b"1", "v": b"2"})
     two = write_safetensors(tmp_path / "2" / "m.safetensors", {"k": b"2", "v": b"1"})
     assert digest(one) != digest(two)
 
 
-def test_the_index_counts_where_it_chooses_between_two_files(tmp_path):
+def test_the_digest_depends_on_which_file_the_index_selects(tmp_path):
     write_safetensors(tmp_path / "a.safetensors", {"w": b"1"})
     write_safetensors(tmp_path / "sub" / "b.safetensors", {"w": b"2"})
     write_safetensors(tmp_path / "c.safetensors", {"w": b"3"})
@@ -87,7 +91,7 @@ def test_no_more_is_read_than_the_budget_allows(tmp_path, monkeypatch):
     assert 9_000_000 < sum(sizes) <= 10_000_000
 
 
-def test_an_archive_of_torch_is_seen_whole_by_its_checksums(tmp_path):
+def test_a_torch_archives_digest_covers_all_data_through_its_checksums(tmp_path):
     def archive(name, data):
         (tmp_path / name).mkdir()
         with zipfile.ZipFile(tmp_path / name / "pytorch_model.bin", "w") as file:
@@ -127,7 +131,7 @@ def with_header(header):
         ),
     ],
 )
-def test_a_damaged_file_is_named(tmp_path, content):
+def test_a_corrupt_file_raises_an_error_that_names_its_directory(tmp_path, content):
     (tmp_path / "model.safetensors").write_bytes(content)
     with pytest.raises(UnknownWeights, match=f"the weights in '{tmp_path}' cannot be read"):
         digest(tmp_path)
@@ -136,7 +140,7 @@ def test_a_damaged_file_is_named(tmp_path, content):
 @pytest.mark.parametrize(
     "path", ["s3://bucket/model", "/no/such/folder", os.path.dirname(__file__)]
 )
-def test_a_place_without_weights_is_named(path):
+def test_a_path_without_weights_raises_unknown_weights(path):
     with pytest.raises(UnknownWeights, match="is not a directory with weights"):
         digest(path)
 
@@ -170,7 +174,7 @@ def test_a_rollout_during_an_engines_start_is_noticed(tmp_path, rollout):
         digest(tmp_path / "model", unchanged_since_ns=started)
 
 
-def test_the_files_beside_the_weights_that_engines_read_are_found(tmp_path):
+def test_companion_files_include_configs_and_optionally_code(tmp_path):
     for name in ("preprocessor_config.json", "hf_quant_config.json", "model.py", "README.md"):
         (tmp_path / name).write_text(name)
     data = {"preprocessor_config.json", "hf_quant_config.json"}
@@ -179,7 +183,7 @@ def test_the_files_beside_the_weights_that_engines_read_are_found(tmp_path):
 
 
 @given(st.integers(0, 1 << 40), st.integers(sampling.PIECE_BYTES_MIN, 1 << 30))
-def test_pieces_stay_within_tensor_and_quota_and_reach_its_end(size, quota):
+def test_sampled_pieces_fit_the_quota_and_reach_the_end_of_the_tensor(size, quota):
     number, each, step = sampling.pieces(size, quota)
     assert number * each <= quota
     assert number == 1 or step >= each

@@ -22,7 +22,7 @@ SIZE = 10
 KEYS = [bytes([i]) for i in range(20)]
 
 
-def test_actions_are_read_as_the_engines_read_them() -> None:
+def test_retain_release_and_fetch_actions_are_parsed_in_order() -> None:
     given = parse(
         envelope(
             retain("default"),
@@ -93,7 +93,7 @@ def test_a_release_cancels_the_retains_of_running_requests_but_not_of_its_envelo
     assert pending.finished("sample 1") == {}
 
 
-def test_a_turn_retains_the_windows_at_the_ends_of_prompt_and_answer() -> None:
+def test_a_turn_retains_the_windows_at_the_ends_of_prompt_and_output() -> None:
     window = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda tokens: max(0, tokens - BLOCK))
     layers, hashes = LayerGroups([FULL, window], BLOCK), chain(9)
     keys = SequenceKeys(FINGERPRINT, layers, [[0], [0]], 64)
@@ -178,7 +178,7 @@ def test_leases_and_their_keys_are_limited(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_pins_stay_within_their_bytes_whatever_is_lost(seed: int) -> None:
+def test_pinned_bytes_stay_within_the_limit_despite_lost_requests_and_responses(seed: int) -> None:
     chance = random.Random(seed)
     node, most = Node(PinLeases(8 * SIZE, 30), chance), 0
     for now in range(200):

@@ -43,7 +43,7 @@ S = 1_000_000_000
         ),
     ],
 )
-def test_the_reason_of_a_miss(
+def test_a_miss_is_explained_by_the_keys_last_recorded_outcome(
     note: KeyNote | None, generation: int, reason: Reason, text: str
 ) -> None:
     why = explain(note, generation, 0, 9 * S)
@@ -51,7 +51,7 @@ def test_the_reason_of_a_miss(
     assert text in why.text
 
 
-def test_a_history_that_had_to_forget_says_so() -> None:
+def test_a_full_history_drops_the_oldest_key_and_mentions_that_in_explanations() -> None:
     history = KeyHistory(2)
     history.note([b"a", b"b"], KeyNote(KeyOutcome.STORED, 0))
     history.note([b"a"], KeyNote(KeyOutcome.DELETED, 1))
@@ -66,7 +66,7 @@ def test_a_history_that_had_to_forget_says_so() -> None:
     assert "the 1 keys dropped" in why.text
 
 
-def test_a_history_of_nothing_keeps_nothing() -> None:
+def test_a_history_with_zero_capacity_records_nothing() -> None:
     history = KeyHistory(0)
     history.note([b"a"], KeyNote(KeyOutcome.STORED, 0))
     assert history.of(b"a") is None
@@ -87,7 +87,7 @@ def test_a_request_is_counted_at_its_first_resolution_only() -> None:
     assert counted(hits) == (3, 2, 0)
 
 
-def test_a_request_that_grows_is_counted_for_what_is_new() -> None:
+def test_a_growing_request_counts_only_its_new_blocks() -> None:
     hits = HitCounter(10)
     hits.resolved("r", 2, 1)
     hits.resolved("r", 5, 1)
@@ -113,7 +113,7 @@ def test_a_request_that_is_finished_or_forgotten_counts_anew() -> None:
     assert counted(hits) == (4, 0, 0)
 
 
-def test_misses_of_peers_that_could_not_be_asked_are_told_apart() -> None:
+def test_misses_due_to_unavailable_nodes_are_counted_separately() -> None:
     hits = HitCounter(10)
     hits.resolved("r", 1, 3, 2)
     hits.resolved("r", 0, 4, 4)
@@ -136,7 +136,7 @@ def test_the_first_lookup_and_the_first_hit_are_reported_and_then_each_minute() 
     assert hits.report(9 * REPORT_NS) == ""
 
 
-def test_a_disk_that_is_off_is_named() -> None:
+def test_a_miss_explanation_includes_the_error_that_disabled_the_disk() -> None:
     why = explain(KeyNote(KeyOutcome.STORED, 0), 0, 0, 0)
     assert with_disk(why, {}) == why
     assert with_disk(why, {"disk_errno": 28}).text.endswith("is off (ENOSPC)")

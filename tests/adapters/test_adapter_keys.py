@@ -34,7 +34,7 @@ def test_a_prefix_of_128_blocks_has_two_tags_and_distinct_keys() -> None:
     assert len(tags(keys)) == 2
 
 
-def test_the_tag_is_the_same_for_everybody_who_knows_the_prefix() -> None:
+def test_keys_depend_only_on_the_prefix_and_not_on_the_requested_range() -> None:
     chain = chain_of(300)
     whole = BlockKeys(PRINT).of(chain)
     assert BlockKeys(PRINT).of(chain[:150]) == whole[:150]
@@ -82,7 +82,9 @@ def test_different_runs_and_ranks_spread_over_the_buckets() -> None:
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_whatever_differs_keeps_blocks_apart_and_is_named(change: dict[str, object]) -> None:
+def test_each_fingerprint_field_changes_the_keys_and_is_listed_as_a_difference(
+    change: dict[str, object],
+) -> None:
     other = msgspec.structs.replace(PRINT, **change)
     chain = chain_of(3)
     assert not set(BlockKeys(PRINT).of(chain)) & set(BlockKeys(other).of(chain))
@@ -98,7 +100,7 @@ def test_a_fingerprint_is_the_same_on_every_machine() -> None:
     ]
 
 
-def test_the_order_of_what_else_must_agree_does_not_count() -> None:
+def test_the_fingerprint_ignores_the_order_of_extra_fields() -> None:
     one = msgspec.structs.replace(PRINT, extra=(("a", "1"), ("b", "2")))
     two = msgspec.structs.replace(PRINT, extra=(("b", "2"), ("a", "1")))
     assert one.digest() == two.digest()
@@ -134,11 +136,13 @@ def test_the_longest_hash_fits_into_a_key() -> None:
         (lambda: BlockKeys(msgspec.structs.replace(PRINT, block_tokens=0)), "block_tokens"),
     ],
 )
-def test_bad_input_is_named_with_its_limit(call: object, message: str) -> None:
+def test_an_invalid_argument_error_names_the_argument_and_its_limit(
+    call: object, message: str
+) -> None:
     with pytest.raises(InvalidArgument, match=message):
         call()  # type: ignore[operator]
 
 
-def test_an_empty_part_has_no_keys() -> None:
+def test_an_empty_block_range_has_no_keys() -> None:
     assert BlockKeys(PRINT).of([]) == []
     assert BlockKeys(PRINT).of(chain_of(5), 3, 3) == []

@@ -29,7 +29,7 @@ def check(ledger, outcome, now=0):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_routers_hear_each_change_once_and_end_up_right(seed):
+def test_routers_get_each_event_once_and_converge_on_the_stored_blocks(seed):
     random, ledger = Random(seed), Ledger(100)
     there, believed, reports, answer = set(), Counter(), [], {}
     for step in [*random.choices(range(5), k=300), 2, 3, 3, 3, 4]:
@@ -75,7 +75,7 @@ def test_routers_know_a_block_only_under_its_last_medium(seed):
 
 
 @pytest.mark.parametrize("asked", [0, 1])
-def test_a_block_that_comes_back_with_other_keys_is_watched_under_those(asked):
+def test_a_block_added_again_with_new_keys_is_tracked_under_the_new_keys(asked):
     ledger = Ledger(9)
     ledger.add([b"a"], [[b"old"]], ["CPU"])
     ledger.ask(asked)
@@ -88,7 +88,7 @@ def test_a_block_that_comes_back_with_other_keys_is_watched_under_those(asked):
     assert check(ledger, False) == {b"a"}
 
 
-def test_silence_removes_a_block_only_if_it_lasts():
+def test_a_block_on_an_unresponsive_node_is_removed_only_after_a_timeout():
     ledger = Ledger(9)
     add(ledger, b"a")
     assert check(ledger, None) == check(ledger, True, 1) == set()
@@ -97,14 +97,14 @@ def test_silence_removes_a_block_only_if_it_lasts():
     assert check(ledger, None, 2 * SILENCE_NS) == {b"a"}
 
 
-def test_what_no_node_reports_is_found_by_the_next_sweep():
+def test_the_next_sweep_detects_an_unreported_removal():
     ledger = Ledger(9)
     add(ledger, b"a")
     assert check(ledger, True) == check(ledger, False, SWEEP_EVERY_NS - 1) == set()
     assert check(ledger, False, SWEEP_EVERY_NS) == {b"a"}
 
 
-def test_a_full_ledger_takes_back_the_tail_of_the_least_recent_chain():
+def test_a_full_ledger_evicts_the_tail_of_the_least_recent_chain():
     ledger = Ledger(4)
     for chain in ((b"a", b"b"), (b"c", b"d"), (b"a", b"b", b"e")):
         add(ledger, *chain)
@@ -114,7 +114,7 @@ def test_a_full_ledger_takes_back_the_tail_of_the_least_recent_chain():
     assert add(ledger, b"a") == [True]
 
 
-def test_a_silent_node_is_one_gap():
+def test_an_unresponsive_node_causes_only_one_gap_in_the_removal_stream():
     cursor, node = RemovalCursor(), Member("n", 1)
     assert cursor.advance(node, Reply(wire.Kind.REMOVED, wire.Removed(0, [7]), ())) == [7]
     assert [cursor.advance(node, Lost("silent")) for _ in range(2)] == [None, []]

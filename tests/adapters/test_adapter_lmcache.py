@@ -57,7 +57,7 @@ def test_namespaces_and_encodings_are_kept_apart() -> None:
     assert len({each.of(one) for each in names}) == 4
 
 
-def test_a_model_s_name_does_not_decide_where_all_its_chunks_lie() -> None:
+def test_braces_in_a_model_name_do_not_act_as_a_hash_tag() -> None:
     names = [ObjectNames("").of(key(model_name="{m}", chunk_hash=bytes([i]))) for i in range(8)]
     assert len(set(map(ring.route, names))) == 8
 
@@ -96,7 +96,7 @@ def assert_apart(names: Sequence[tuple[bytes, bytes]]) -> None:
 
 
 @pytest.mark.parametrize("stem", ["m", "m" * 2000], ids=["short", "long"])
-def test_no_salt_or_model_finds_what_is_or_was_stored_for_another(stem: str) -> None:
+def test_salts_and_models_never_collide_with_current_or_0_2_0_names_of_others(stem: str) -> None:
     models = [stem, stem + "{", stem + "%7B"]
     salts = texts(["{", "}", "%", "7B", "7D", "7b", "25", "a"], 3) | {"%7Ba%7D", "%257Ba%257D"}
     assert_apart(
@@ -111,7 +111,7 @@ def test_no_salt_or_model_finds_what_is_or_was_stored_for_another(stem: str) -> 
     )
 
 
-def test_no_tags_find_what_is_or_was_stored_for_others() -> None:
+def test_tags_never_collide_with_current_or_0_2_0_names_of_other_tags() -> None:
     words = texts(["{", "%", "7B", "@", "a"], 3)
     keys = [tagged(), tagged(model="{"), tagged(model="%7B"), tagged(("a", ""), ("", ""))]
     keys += [tagged(("a", "b"), model=model) for model in ("{", "%7B")]
@@ -121,7 +121,7 @@ def test_no_tags_find_what_is_or_was_stored_for_others() -> None:
 
 
 @pytest.mark.parametrize("word", ["", "alice", "7Bob", "a b", "é", "x" * 2000], ids=lambda w: w[:9])
-def test_a_name_with_one_reading_is_as_in_0_2_0(word: str) -> None:
+def test_an_unambiguous_name_is_unchanged_since_0_2_0(word: str) -> None:
     for salt in word, f"50%{word}".replace("%7B", "%7b"):
         name = ObjectNames("n").of(key(cache_salt=salt))
         assert name == name_in_0_2_0(f"lmc-l2:n/m@1@0@{salt}@0102")
@@ -130,7 +130,7 @@ def test_a_name_with_one_reading_is_as_in_0_2_0(word: str) -> None:
         assert name == name_in_0_2_0(f"lmc:n/naive+header/{k.to_string()}")
 
 
-def test_half_a_surrogate_pair_has_a_name() -> None:
+def test_salts_with_lone_surrogates_get_distinct_names() -> None:
     assert len({ObjectNames("").of(key(cache_salt=s)) for s in ("\ud800", "\ud801", "?")}) == 3
 
 
@@ -146,7 +146,7 @@ def test_half_a_surrogate_pair_has_a_name() -> None:
         ("x", "p2pkv"),
     ],
 )
-def test_bad_options_are_named(params: Any, said: str) -> None:
+def test_an_invalid_option_is_named_in_the_error(params: Any, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         read(params)
 
@@ -163,11 +163,11 @@ def test_a_key_is_free_after_as_many_unlocks_as_locks() -> None:
     assert len(locks) == 0
 
 
-def test_what_was_never_locked_is_not_unpinned() -> None:
+def test_unlocking_a_key_that_was_never_locked_unpins_nothing() -> None:
     assert Locks(100).unlock([b"a"], 0) == []
 
 
-def test_locks_that_are_never_taken_back_end_with_their_time() -> None:
+def test_unreleased_locks_expire_after_their_ttl() -> None:
     locks = Locks(100)
     locks.lock([b"a"], 0)
     locks.lock([b"b"], 50)
@@ -186,7 +186,7 @@ def test_a_lock_that_is_taken_again_is_prolonged() -> None:
     assert locks.unlock([b"a"], 150) == [b"a"]
 
 
-def test_no_more_keys_are_known_than_the_limit() -> None:
+def test_the_oldest_lock_is_dropped_at_the_key_limit() -> None:
     locks = Locks(100, keys_max=2)
     locks.lock([b"a", b"b", b"c"], 0)
     assert (len(locks), locks.reaped_total) == (2, 1)
@@ -218,7 +218,7 @@ class Notifier:
         os.close(self._fd)
 
 
-def test_a_result_is_announced_and_given_once() -> None:
+def test_a_finished_task_signals_the_eventfd_and_its_result_is_popped_once() -> None:
     notifier = Notifier()
     tasks: Tasks[str] = Tasks(notifier, itertools.count(1))
     first, second = tasks.begin(), tasks.begin()
@@ -231,7 +231,7 @@ def test_a_result_is_announced_and_given_once() -> None:
     tasks.close()
 
 
-def test_nothing_is_announced_after_the_end() -> None:
+def test_a_result_that_arrives_after_close_is_discarded() -> None:
     tasks: Tasks[str] = Tasks(Notifier(), itertools.count(1))
     task = tasks.begin()
     tasks.close()

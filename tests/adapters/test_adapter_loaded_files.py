@@ -81,7 +81,7 @@ def settle(file):
 # -- the digest
 
 
-def test_one_bit_counts_wherever_it_is(model, monkeypatch):
+def test_a_flipped_bit_at_any_offset_changes_the_digest(model, monkeypatch):
     monkeypatch.setattr(checkpoints, "READ_BYTES_MAX", 4096)
     digests = [digest(model)]
     assert digests == [checkpoints.read(model, budget=sampling.WHOLE).digest()]
@@ -99,7 +99,7 @@ def test_a_checkpoint_beyond_the_budget_of_samples_is_read_whole(tmp_path, reads
     assert sum(reads) == size
 
 
-def test_equal_names_in_several_folders_all_count(tmp_path):
+def test_the_digest_covers_files_of_the_same_name_in_several_folders(tmp_path):
     def of(*contents):
         for name, data in zip("ab", contents, strict=True):
             write_safetensors(tmp_path / name / "model.safetensors", {"w": data})
@@ -119,7 +119,7 @@ def test_each_file_is_opened_once(model, monkeypatch, read):
     assert [opened[file] for file in model.iterdir()] == [1] * FILES
 
 
-def test_a_damaged_file_is_named(model):
+def test_a_corrupt_file_is_named_in_the_error(model):
     (model / "1.safetensors").write_bytes(b"version https://git-lfs")
     with pytest.raises(UnknownWeights, match=r"cannot be read: 1\.safetensors claims a header"):
         digest(model)
@@ -133,7 +133,7 @@ def test_a_file_that_changes_while_it_is_read_has_no_digest(model, monkeypatch):
             digest(file)
 
 
-def test_a_link_that_is_turned_after_the_start_does_not_change_what_is_read(model, tmp_path):
+def test_removing_a_symlink_after_its_files_are_added_does_not_change_the_digest(model, tmp_path):
     right, link, files = digest(model), tmp_path / "current", LoadedFiles()
     link.symlink_to(model)
     files.add(link.iterdir())
@@ -183,7 +183,7 @@ def test_a_rank_that_dies_with_the_lock_is_not_waited_for(model, cache):
     assert ended(files) == right
 
 
-def test_a_reader_shows_its_progress(model, cache):
+def test_reading_a_file_updates_its_cache_entrys_heartbeat(model, cache):
     file = model / "0.safetensors"
     with digest_cache.entry_of(file.name, FileStamp.of(file)) as entry:
         os.utime(next(cache.iterdir()), (0, 0))
@@ -214,7 +214,7 @@ def replace_by(make):
     ],
     ids=["swapped", "flipped", "cut", "huge", "pipe", "folder", "link"],
 )
-def test_a_damaged_entry_is_not_believed(model, cache, reads, damage):
+def test_a_corrupt_entry_is_ignored(model, cache, reads, damage):
     right = digest(model)
     damage(*sorted(cache.iterdir())[:2])
     assert digest(model) == right
@@ -222,7 +222,7 @@ def test_a_damaged_entry_is_not_believed(model, cache, reads, damage):
 
 
 @pytest.mark.parametrize("fault", ["open to others", "of another user", "a link", "missing"])
-def test_a_folder_that_is_not_the_users_own_is_left_alone(model, cache, reads, monkeypatch, fault):
+def test_an_unsafe_or_missing_cache_folder_is_not_used(model, cache, reads, monkeypatch, fault):
     right = digest(model)
     if fault == "open to others":
         cache.chmod(0o777)
@@ -244,7 +244,7 @@ def test_the_next_folder_is_taken_if_one_is_read_only(model, cache, reads, monke
     assert (sum(reads), len(list(other.iterdir()))) == (ALL_BYTES, FILES)
 
 
-def test_a_full_folder_costs_only_another_read(model, monkeypatch):
+def test_a_full_cache_folder_does_not_change_the_digest(model, monkeypatch):
     def full(*arguments):
         raise OSError(28, "No space left on device")
 
@@ -253,7 +253,9 @@ def test_a_full_folder_costs_only_another_read(model, monkeypatch):
 
 
 @pytest.mark.parametrize(("ctime_ns", "lasts"), [(0, False), (10**18, False), (10**18 + 1, True)])
-def test_times_that_may_be_made_up_serve_only_one_start(monkeypatch, ctime_ns, lasts):
+def test_an_entry_for_a_file_with_a_synthetic_ctime_is_valid_for_one_start_only(
+    monkeypatch, ctime_ns, lasts
+):
     digests = ["ab" * 16]
     with digest_cache.entry_of("model.gguf", FileStamp(1, 2, 3, 0, ctime_ns)) as entry:
         entry.write(digests)
@@ -300,7 +302,7 @@ def source(folder, since_ns=None):
     return loaders.WeightsSource(folder, checkpoints.FORMATS, since_ns)
 
 
-def test_the_files_of_the_loader_are_read_beside_its_work_and_no_others(model, load, reads):
+def test_only_the_loaders_files_are_digested_concurrently_with_the_load(model, load, reads):
     def meanwhile():
         wait_for(lambda: sum(reads) == ALL_BYTES * 2 // FILES, "the files are not read", 60.0)
         write_safetensors(model / "new.safetensors", {"w": b"1"})
@@ -332,14 +334,14 @@ def test_files_that_are_not_on_this_host_do_not_disturb_the_load(load):
     assert not loaders.was_watched(load("s3://bucket/model"))
 
 
-def test_without_the_loaders_list_all_files_and_the_folder_count(model):
+def test_without_the_loaders_file_list_all_files_are_digested_and_checked_for_changes(model):
     files = loaders.files_of(Module(), lambda: source(model, time.time_ns() + 10**9))
     assert files.checkpoint().digest() == digest(model)
     with pytest.raises(UnknownWeights, match="has changed since the engine was launched"):
         loaders.files_of(Module(), lambda: source(model, since_ns=0))
 
 
-def test_a_start_does_not_wait_for_a_large_rest(model, monkeypatch):
+def test_startup_does_not_wait_for_the_digest_while_many_bytes_are_unread(model, monkeypatch):
     monkeypatch.setattr(loaded_files, "NEARLY_READ_BYTES", 1000)
     with being_read(model / "0.safetensors"):
         files = loaders.files_of(Module(), lambda: source(model))

@@ -17,7 +17,7 @@ from p2pkv.adapters.vllm import options as vllm_options
 from p2pkv.errors import ConfigError, Stalled
 
 
-def test_options_come_before_the_environment_and_that_before_the_file(
+def test_options_override_the_environment_which_overrides_the_config_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "host.toml"
@@ -40,31 +40,33 @@ def test_options_come_before_the_environment_and_that_before_the_file(
         ('{"password": "hunter2"}', "must be an object"),
     ],
 )
-def test_a_wrong_option_is_told_with_its_place_and_without_secrets(given: Any, told: str) -> None:
+def test_an_invalid_option_error_suggests_the_fix_and_hides_secrets(given: Any, told: str) -> None:
     with pytest.raises(ConfigError, match=told) as refused:
         Options.read(given)
     assert "hunter2" not in str(refused.value)
 
 
 @pytest.mark.parametrize("name", ["namespace", "p2kv", "P2PKV", "plugin.p2pkv.ttl_s", "threads"])
-def test_options_beside_our_section_are_told(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_option_outside_the_p2pkv_section_is_logged_as_ignored(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     theirs = {"backend_name": "p2pkv", "interface_v1": 1, "plugin.p2pkv.class_name": "C"}
     Options.read_section({**theirs, "p2pkv": {}, name: "x"})
     (line,) = caplog.messages
     assert line.startswith(f"p2pkv: `{name}` is ignored")
 
 
-def test_a_wrong_choice_is_told_with_the_right_ones() -> None:
+def test_an_invalid_choice_error_lists_the_valid_choices() -> None:
     with pytest.raises(ConfigError, match=r"events_medium = 'cpu': must be one of CPU\|STORAGE"):
         vllm_options.read({"events_medium": "cpu"})
 
 
-def test_options_without_effect_are_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_option_without_effect_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     Options(lock_ttl_s=1).warn_unused(["ttl_s", "lock_ttl_s"], "here")
     assert caplog.messages == ["p2pkv: the option lock_ttl_s has no effect here"]
 
 
-def test_each_cause_of_a_failed_load_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_each_cause_of_a_failed_load_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     FailureLog(logging.getLogger("loads")).report_loads(
         [8, None, 3, Stalled("fenced"), None], [8] * 5
     )
@@ -101,7 +103,7 @@ options.log.debug("of no interest")
         "sys.modules['lmcache.logging'] = types.SimpleNamespace(init_logger=printing)",
     ],
 )
-def test_an_engine_prints_each_line_once_with_our_name(set_up: str) -> None:
+def test_an_engine_logs_each_line_once_with_the_p2pkv_prefix(set_up: str) -> None:
     command = [sys.executable, "-c", ENGINE % set_up]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.stderr == "ENGINE p2pkv: of an adapter\nENGINE p2pkv: of the client\n"

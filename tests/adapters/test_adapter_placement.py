@@ -46,11 +46,11 @@ def test_keys_and_entries_keep_their_format():
     assert DirectoryEntry.decode(value) == (9, [(1, 7), (2, 5)])
 
 
-def test_an_entry_stands_for_the_blocks_before_it_and_the_rest_of_its_run():
+def test_an_entry_covers_the_preceding_blocks_and_the_rest_of_its_run():
     assert homes_named([1, 1, NOWHERE, 2, 3], blocks=9) == [(1,), (1,), (), (2,), *[(3,)] * 4, ()]
 
 
-def test_a_newer_entry_overrules_what_it_has_seen_and_hides_nothing_else():
+def test_a_newer_entry_overrides_older_homes_only_for_the_blocks_that_it_lists():
     assert homes_named([1, 1, 2, 2, 3], [4, 4])[:5] == [(4,), (4,), (4, 2), (4, 2), (3,)]
 
 
@@ -61,7 +61,7 @@ VALUES = st.binary() | st.builds(DirectoryEntry, st.integers(0, 3), SPANS).map(
 
 
 @given(st.dictionaries(st.integers(3, 29), VALUES), st.integers(1, 40))
-def test_any_entries_give_a_few_homes_for_exactly_the_blocks(values, run):
+def test_arbitrary_entries_give_each_requested_block_a_bounded_number_of_homes(values, run):
     entries = {at: e for at, value in values.items() if (e := DirectoryEntry.decode(value))}
     found = list(leads(entries, range(3, 30), run))
     assert [at for lead in found for at in range(lead.start, lead.stop)] == list(range(3, 30))
@@ -184,7 +184,7 @@ def test_the_restart_of_a_node_makes_no_host_overflow(aged, kept):
 
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("kept", [0, 200])
-def test_a_restart_makes_no_host_of_a_small_fleet_busy(aged, count, kept):
+def test_a_restart_causes_no_overflow_in_a_small_fleet(aged, count, kept):
     hosts, demands = aged((200,) * count), [8, 11, 10][:count]
     hosts.write(demands)
     hosts.start(NODES[0], kept)
@@ -203,7 +203,7 @@ def test_a_new_or_restarted_node_takes_overflow_however_old_the_others_are(aged,
     assert taken / new > 0.55 * moves.total() / (old + new)
 
 
-def test_a_night_without_traffic_is_soon_forgotten(aged):
+def test_a_long_idle_period_causes_no_lasting_overflow(aged):
     hosts, demands = aged(), [10, 12, 8, 10, 13, 7, 10, 10]
     hosts.write(demands)
     hosts.second += 100_000
@@ -220,7 +220,7 @@ def chosen(reports, zone="", last=None, usable=NODES):
     return {choice.node_for(b"%d" % run, NODES[:1], usable, last) for run in range(50)}
 
 
-def test_a_host_must_stand_out_further_where_the_others_differ_too():
+def test_the_overflow_threshold_rises_with_the_spread_of_the_other_hosts_loads():
     def overflows(*loads):
         return chosen([full(10 / load) for load in loads]) != {NODES[0]}
 
@@ -247,7 +247,7 @@ def test_a_node_that_leaves_gets_no_block_and_does_not_count_as_idle(labels, fig
     assert chosen([full(8), leaving, full()]) == {NODES[0]}
 
 
-def test_a_node_that_tells_no_lifetime_keeps_its_own_blocks_and_takes_no_others():
+def test_a_node_without_a_lifetime_metric_keeps_its_blocks_and_takes_no_overflow():
     figures = {"memory_limit_bytes": 100, "memory_used_bytes": 100, "evicted_bytes_total": 1e9}
     older = MemoryReport.of(NodeStats(NODES[0], {}, figures))
     assert chosen([older, full(), full(1e6)]) == {NODES[0]}
@@ -255,7 +255,7 @@ def test_a_node_that_tells_no_lifetime_keeps_its_own_blocks_and_takes_no_others(
     assert chosen([older, older], usable=NODES[1:]) == {NODES[1]}
 
 
-def test_overflow_stays_in_its_zone_while_that_has_room():
+def test_overflow_stays_in_its_zone_while_the_zone_has_spare_memory():
     home, far = full(zone="a"), [full(1e6, zone="b")] * 2
     assert chosen([home, full(1e6, zone="a"), *far], "a", last=NODES[2]) == {NODES[1]}
     assert chosen([home, full(zone="a", used=50, evicted=0), *far], "a") == {NODES[1]}
@@ -268,7 +268,7 @@ def test_only_a_few_runs_follow_a_shared_one_into_its_bucket():
         assert [r for r in runs if successors.may_follow(b"shared", r)] == runs[:SUCCESSORS_MAX]
 
 
-def test_an_earlier_naming_places_by_hash_unless_the_option_says_otherwise():
+def test_sampled_naming_defaults_to_hash_placement_and_the_option_overrides_defaults():
     cases = (None, "content"), (None, "sampled"), ("host", "legacy"), ("hash", "content")
     assert [places_by_host(*case) for case in cases] == [True, False, True, False]
 
@@ -281,6 +281,6 @@ def test_a_node_is_full_shortly_before_it_evicts():
     assert [MemoryReport(100, used).is_full for used in (80, 95)] == [False, True]
 
 
-def test_nobody_waits_for_an_answer_that_was_announced_long_ago():
+def test_an_entrys_announcement_of_pending_output_expires():
     entry = DirectoryEntry.of([1], 0, announces=True)
     assert [entry.announces(seconds * 10**9) for seconds in (10, 600)] == [True, False]

@@ -22,7 +22,7 @@ def savings(reported):
     return Savings(SimpleNamespace(add_counts=reported.update))
 
 
-def test_tokens_are_valued_once_the_engines_speed_is_known(savings, reported):
+def test_avoided_time_is_reported_once_the_prefill_speed_is_known(savings, reported):
     savings.loaded(100, None, 0)
     assert +reported == {"loaded_tokens": 100}
     savings.spent(0.25)
@@ -36,14 +36,14 @@ def test_tokens_are_valued_once_the_engines_speed_is_known(savings, reported):
     assert reported.keys() <= set(USAGE)
 
 
-def test_vllms_metrics_get_each_gain_once(savings):
+def test_savings_are_added_to_vllms_metrics_once(savings):
     tally = Tally()
     savings.listener = tally.add
     savings.loaded(100, 0.01, 0)
     assert tally.take() == {"loaded_tokens": 100, "avoided_seconds": 1.0}
 
 
-def test_the_log_tells_of_the_first_load_and_then_once_a_minute(savings, caplog):
+def test_savings_are_logged_at_the_first_load_and_then_once_a_minute(savings, caplog):
     with caplog.at_level(logging.INFO, "p2pkv"):
         savings.loaded(1000, None, 0)
         savings.loaded(1000, 0.001, REPORT_NS - 1)

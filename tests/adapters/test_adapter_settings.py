@@ -42,7 +42,7 @@ class Config:
         return self.port
 
 
-def test_every_field_counts_unless_it_is_named_harmless():
+def test_flatten_includes_every_field_except_harmless_ones():
     config = Config()
     config.added_next_month, config.itself = (1.5, "x"), config
     assert config.derived == 80
@@ -73,12 +73,12 @@ def test_other_values_have_other_digests(one, other):
     assert digest_of(flatten({"v": one}, [])) != digest_of(flatten({"v": other}, []))
 
 
-def test_the_address_of_an_object_does_not_count():
+def test_flatten_ignores_object_addresses():
     made = [{"f": lambda: 1, "o": object()} for _ in range(2)]
     assert flatten(made[0], []) == flatten(made[1], [])
 
 
-def test_secrets_count_but_are_not_shown():
+def test_secrets_affect_the_flattened_settings_but_are_redacted():
     def flat(secret):
         return flatten({"aws_secret": secret, "api_key": [secret], "url": f"s3://u:{secret}@h"}, [])
 
@@ -118,7 +118,7 @@ def test_a_free_form_setting_is_compared_without_being_shown(roots, secret):
     assert differences(one, other)
 
 
-def test_numbers_switches_and_the_engines_own_words_are_shown():
+def test_numbers_flags_and_known_engine_values_are_not_redacted():
     settings = flatten(
         {
             "model": {"eps": 1e-5, "sections": [16, -24], "window": None, "rope_type": "yarn"},
@@ -132,7 +132,7 @@ def test_numbers_switches_and_the_engines_own_words_are_shown():
     assert shown(settings) == settings
 
 
-def test_a_difference_reads_well_if_a_setting_is_missing_or_hidden():
+def test_differences_describe_missing_and_redacted_settings():
     mine = shown(flatten({"a": 1, "b": "text", "c": None, "d": 1}, []))
     theirs = shown(flatten({"c": "text", "d": 2, "e": 3}, []))
     assert differences(mine, theirs) == [
@@ -155,7 +155,7 @@ def test_a_difference_reads_well_if_a_setting_is_missing_or_hidden():
         ("llama4", None, True),
     ],
 )
-def test_the_maximum_length_counts_unless_model_and_rope_are_known(model, rope, depends):
+def test_rope_is_assumed_to_depend_on_the_maximum_length_unless_known_not_to(model, rope, depends):
     settings = flatten({"hf": Some(model_type=model, rope_parameters=rope)}, [])
     assert rope_depends_on_length(settings) is depends
 

@@ -72,7 +72,7 @@ def test_every_rank_has_keys_of_its_own() -> None:
     assert len(set(map(first_key, configs))) == 8
 
 
-def test_ranks_of_a_model_with_the_same_pages_on_all_of_them_share_keys() -> None:
+def test_ranks_of_an_mla_model_share_keys() -> None:
     ranks = [Config(tp_rank=rank, tp_size=4, is_mla_model=True) for rank in range(4)]
     assert len(set(map(first_key, ranks))) == 1
     assert first_key(Config(is_mla_model=True)) == first_key(ranks[0])
@@ -90,7 +90,7 @@ def test_ranks_of_a_model_with_the_same_pages_on_all_of_them_share_keys() -> Non
         ("draft_indexer", "DSAIndexerPoolHost", False),
     ],
 )
-def test_side_pools_of_such_a_model_may_be_split_among_ranks(
+def test_side_pools_of_an_mla_model_are_sharded_depending_on_their_kind(
     name: str, kind: str, sharded: bool
 ) -> None:
     config = Config(tp_rank=3, tp_size=4, is_mla_model=True)
@@ -109,7 +109,7 @@ def test_side_pools_of_such_a_model_may_be_split_among_ranks(
         {"kind": "Other"},
     ],
 )
-def test_whatever_a_page_s_bytes_depend_on_is_in_its_key(change: dict[str, Any]) -> None:
+def test_every_pool_property_changes_the_page_key(change: dict[str, Any]) -> None:
     assert first_key(Config()) != first_key(Config(), FACTS._replace(**change))
 
 
@@ -119,7 +119,7 @@ def test_namespace_and_model_are_in_the_key() -> None:
     assert first_key(Config(model_name="x")) == keys[1]
 
 
-def test_content_takes_the_place_of_the_served_name() -> None:
+def test_content_naming_replaces_the_served_model_name_in_keys() -> None:
     def prefix(config: Config, naming: Naming, content: Content) -> str:
         return page_keys(config, FACTS, naming, content=content)[0].prefix
 
@@ -131,7 +131,7 @@ def test_content_takes_the_place_of_the_served_name() -> None:
     assert len({mine, *others}) == 6
 
 
-def test_keys_by_name_are_those_of_the_last_release() -> None:
+def test_legacy_naming_keeps_its_released_key_prefix() -> None:
     assert page_keys(Config(), FACTS, Naming(legacy=True))[0].prefix == "kv:{a4dcab2c19cb8805."
 
 
@@ -240,7 +240,7 @@ def test_a_model_without_a_name_is_refused() -> None:
         page_keys(Config(model_name=None), FACTS, Naming())
 
 
-def test_groups_of_heads_have_the_keys_of_the_ranks_of_a_wider_engine() -> None:
+def test_split_heads_have_the_same_keys_as_ranks_of_a_larger_tp_size() -> None:
     whole = names(page_keys(Config(), FACTS, Naming(), pieces=2), pages(3), ())
     halves = [
         names(page_keys(Config(tp_rank=rank, tp_size=2), FACTS, Naming()), pages(3), ())
@@ -250,19 +250,19 @@ def test_groups_of_heads_have_the_keys_of_the_ranks_of_a_wider_engine() -> None:
 
 
 @given(st.integers(0, 100), st.integers(1, 40), st.sampled_from([1, 2, 8, 64]))
-def test_where_a_batch_begins_makes_no_difference(begin: int, count: int, group: int) -> None:
+def test_keys_do_not_depend_on_where_a_batch_begins(begin: int, count: int, group: int) -> None:
     keys = page_keys(Config(), FACTS, Naming(blocks_per_group=group))
     chain = pages(begin + count)
     assert names(keys, chain[begin:], chain[:begin]) == names(keys, chain, ())[begin:]
 
 
-def test_side_pools_are_not_grouped_since_nobody_tells_where_their_pages_stand() -> None:
+def test_side_pool_pages_are_not_grouped_into_runs() -> None:
     facts = FACTS._replace(name="swa")
     keys = names(page_keys(Config(), facts, Naming(blocks_per_group=8)), pages(8), ())
     assert len(set(map(ring.route, keys))) == 8
 
 
-def test_page_names_that_are_no_digits_are_taken_as_they_are() -> None:
+def test_non_hex_page_names_are_used_verbatim_or_hashed_if_long() -> None:
     assert page_hash("ff00") == b"\xff\x00"
     assert page_hash("page-1") == b"page-1"
     assert len(page_hash("x" * 300)) == 32
@@ -271,7 +271,7 @@ def test_page_names_that_are_no_digits_are_taken_as_they_are() -> None:
 # -- options
 
 
-def test_options_stand_in_a_section_of_their_own() -> None:
+def test_options_are_read_from_the_p2pkv_section() -> None:
     options, direct = read({"backend_name": "x", "interface_v1": 1, "p2pkv": {"cluster": "c"}})
     assert (options.cluster, direct) == ("c", True)
     assert read({}) == (read({"p2pkv": {}})[0], False)
@@ -289,7 +289,7 @@ def test_options_stand_in_a_section_of_their_own() -> None:
         ({"p2pkv": {"ttl_s": -1}}, "ttl_s"),
     ],
 )
-def test_bad_options_are_named(extra: dict[str, Any], said: str) -> None:
+def test_an_invalid_option_is_named_in_the_error(extra: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         read(extra)
 
@@ -301,7 +301,7 @@ def flags(text: str) -> list[bool]:
     return [c == "x" for c in text]
 
 
-def test_every_page_counts_for_one_policy_and_a_window_for_the_other() -> None:
+def test_a_hit_must_satisfy_both_the_all_pages_and_the_trailing_pages_policy() -> None:
     wanted = [
         hits.WantedPool("all", hits.ALL_PAGES),
         hits.WantedPool("tail", hits.TRAILING_PAGES, 2),
@@ -310,7 +310,7 @@ def test_every_page_counts_for_one_policy_and_a_window_for_the_other() -> None:
     assert found == hits.Hits(3, 5, {"all": 4, "tail": 3}, [3])
 
 
-def test_a_policy_that_is_not_known_limits_nothing() -> None:
+def test_an_unknown_hit_policy_does_not_limit_the_hit() -> None:
     found = hits.fold(flags("xx"), {}, [hits.WantedPool("groups", "of_next_year")])
     assert found == hits.Hits(2, 2, {}, [1, 2])
 
@@ -321,7 +321,7 @@ def test_a_pool_with_a_page_for_each_block_serves_whole_leading_blocks() -> None
     assert found == hits.Hits(4, 9, {"c128": 4}, [2, 4])
 
 
-def test_windows_agree_with_their_definition() -> None:
+def test_trailing_page_hits_match_a_reference_implementation() -> None:
     seed = new_seed()
     chance = random.Random(seed)
     for _ in range(200):
@@ -359,14 +359,14 @@ class Memory:
         return list(self.parts)
 
 
-def test_memory_that_overlaps_is_one_piece_and_empty_memory_none() -> None:
+def test_overlapping_buffers_are_merged_and_empty_ones_skipped() -> None:
     whole = Tensor(1000, 500)
     assert buffers(Memory(whole, (Tensor(1000, 250), Tensor(1500, 250)))) == [(1000, 1000)]
     assert buffers(Memory([Tensor(0x9000, 8), None, Tensor(1, 0)])) == [(0x9000, 16)]
     assert buffers(Memory(None)) == []
 
 
-def test_a_draft_model_whose_pages_only_one_rank_writes_is_told() -> None:
+def test_a_draft_pool_that_only_one_rank_writes_gets_a_warning() -> None:
     mla, draft = Config(tp_size=2, is_mla_model=True), FACTS._replace(name="draft")
     assert "--hicache-storage-backend mooncake" in never_loaded(mla, draft)
     assert never_loaded(mla, draft._replace(name="draft_swa"))
@@ -377,7 +377,7 @@ def test_a_draft_model_whose_pages_only_one_rank_writes_is_told() -> None:
     assert not never_loaded(Config(tp_size=2, dcp_size=2, is_mla_model=True), draft)
 
 
-def test_tiny_pages_are_told_with_the_option_that_helps() -> None:
+def test_a_tiny_page_size_gets_a_warning_that_suggests_a_larger_one() -> None:
     assert "--page-size 64" in too_small(FACTS._replace(page_tokens=15))
     assert too_small(FACTS._replace(page_tokens=16)) == ""
     assert too_small(FACTS._replace(name="mamba", page_tokens=1)) == ""
@@ -392,7 +392,7 @@ def settings_with(**more: Any) -> dict[str, str]:
 @pytest.mark.parametrize(
     "variable", ["SGL_ROUTER_SERVICE_HOST", "SGL_ROUTER_PORT_80_TCP_PROTO", "SGLANG_POD_NAME"]
 )
-def test_the_place_of_a_pod_counts_only_as_in_version_0_3(
+def test_pod_variables_affect_the_fingerprint_only_under_sampled_naming(
     monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
     plain, sampled = settings_with(), settings_with(sampled=True)
@@ -401,7 +401,7 @@ def test_the_place_of_a_pod_counts_only_as_in_version_0_3(
     assert settings_with(sampled=True) != sampled
 
 
-def test_loaders_of_the_same_files_and_the_users_harmless_settings_do_not_count() -> None:
+def test_the_fingerprint_ignores_equivalent_loaders_and_user_listed_harmless_settings() -> None:
     assert settings_with(loader="safetensors") == settings_with() != settings_with(loader="pt")
     assert settings_with(loader="safetensors", sampled=True) != settings_with(sampled=True)
     harmless = {"also_harmless": ["other.p*"]}
@@ -429,7 +429,7 @@ def test_a_folder_with_weights_that_an_argument_names_is_found(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("nodes", "offers"), [([], 100), ([6, 128], 100), ([1280] * 2, 10)])
-def test_a_long_prefix_is_offered_less_often(nodes, offers):
+def test_a_long_prefix_is_resubmitted_for_saving_less_often(nodes, offers):
     budget, offered = OfferBudget(), 0
     for _ in range(100):
         if budget.allows_offer():
@@ -438,7 +438,7 @@ def test_a_long_prefix_is_offered_less_often(nodes, offers):
     assert offered == offers
 
 
-def test_a_prefix_that_is_copied_from_the_gpu_is_offered_rarely():
+def test_a_prefix_that_needs_a_gpu_copy_is_rarely_resubmitted_for_saving():
     budget = OfferBudget()
     budget.offered([30, 10], are_copied=True)
     assert [budget.allows_offer() for _ in range(10)] == [False] * 9 + [True]

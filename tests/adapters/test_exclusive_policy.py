@@ -103,7 +103,7 @@ def host():
     return host
 
 
-def test_it_stays_on_after_it_has_removed_the_capacity_misses(host):
+def test_exclusive_caching_stays_on_after_it_has_removed_the_capacity_misses(host):
     host.ask(rounds(24, 1))
     assert host.ask(rounds(24, 50)) == 1
     assert host.changes == [State.EXCLUSIVE]
@@ -111,14 +111,14 @@ def test_it_stays_on_after_it_has_removed_the_capacity_misses(host):
 
 @pytest.mark.parametrize("store", [8, 16, 32])
 @pytest.mark.parametrize("load", [0.9, 1.2, 3])
-def test_random_traffic_does_not_make_it_oscillate(store, load):
+def test_random_traffic_does_not_make_the_policy_oscillate(store, load):
     host = Host(store)
     host.ask(random.Random(0).choices(range(int(load * (CACHE + store))), k=2000))
     assert host.changes == [State.NO_MISSES, State.EXCLUSIVE]
 
 
 @pytest.mark.parametrize("prompts", [10, 22], ids=["within_the_gpu", "within_the_store"])
-def test_it_turns_off_when_the_load_drops_and_on_when_it_returns(prompts):
+def test_exclusive_caching_turns_off_when_the_load_drops_and_on_when_it_returns(prompts):
     host = Host(store=24)
     host.ask(rounds(32, 4))
     host.ask(islice(cycle(range(prompts)), 200))
@@ -128,7 +128,7 @@ def test_it_turns_off_when_the_load_drops_and_on_when_it_returns(prompts):
 
 
 @pytest.mark.parametrize("memory", [2.75, 0.5], ids=["in_memory", "on_disk"])
-def test_it_turns_off_within_ten_caches_after_each_burst_of_another_client(memory):
+def test_exclusive_caching_ends_within_ten_cache_turnovers_after_another_clients_burst(memory):
     host = SharedNode(44)
     host.policy.capacity = lambda: memory
     for _ in range(3):
@@ -154,13 +154,15 @@ def steady_shortage(store, prompts, order, caches):
 
 @pytest.mark.parametrize("order", ["cyclic", "random"])
 @pytest.mark.parametrize(("store", "prompts"), [(8, 22), (16, 24), (24, 38)])
-def test_trials_cost_a_steady_shortage_under_one_point_of_hits(store, prompts, order):
+def test_inclusive_trials_cost_under_one_point_of_hit_rate_in_a_steady_memory_shortage(
+    store, prompts, order
+):
     loss, host = steady_shortage(store, prompts, order, caches=300)
     assert host.changes.count(State.EXCLUSIVE) > 1
     assert loss < 0.01
 
 
-def test_it_turns_off_after_a_shortage_that_has_outlasted_a_trial():
+def test_exclusive_caching_turns_off_when_a_long_memory_shortage_ends():
     _, host = steady_shortage(16, 24, "random", caches=30)
     assert host.changes == [State.NO_MISSES, State.EXCLUSIVE] * 2
     host.store = 44
@@ -168,20 +170,20 @@ def test_it_turns_off_after_a_shortage_that_has_outlasted_a_trial():
     assert host.policy.state is State.NO_MISSES
 
 
-def test_a_full_store_is_no_evidence_while_all_returning_prompts_hit():
+def test_a_full_store_stays_inclusive_while_all_repeated_prompts_hit():
     host = Host(store=32)
     host.ask(range(100, 200))
     host.ask(rounds(30, 10))
     assert host.changes == [State.NO_MISSES]
 
 
-def test_misses_that_it_could_not_avoid_are_no_evidence():
+def test_unavoidable_misses_do_not_enable_exclusive_caching():
     host = Host()
     assert host.ask(rounds(5 * CACHE, 4)) == 0
     assert host.changes == [State.NO_MISSES]
 
 
-def test_misses_of_recent_prompts_or_failed_lookups_are_no_evidence():
+def test_misses_of_recent_prompts_and_failed_lookups_do_not_enable_exclusive_caching():
     host = Host()
     for prompt in rounds(4, 10):
         host.run(prompt, Hit(0, 0))
@@ -190,14 +192,14 @@ def test_misses_of_recent_prompts_or_failed_lookups_are_no_evidence():
     assert host.changes == [State.NO_MISSES]
 
 
-def test_misses_of_a_store_that_is_not_full_are_no_evidence():
+def test_misses_do_not_enable_exclusive_caching_until_the_store_is_full():
     host = Host()
     host.policy.store = StoreState.NOT_FULL
     host.ask(rounds(24, 4))
     assert host.changes == [State.NO_MISSES]
 
 
-def test_moved_conversations_turn_it_off_once_they_outweigh_the_gain(host):
+def test_moved_conversations_turn_exclusive_caching_off_once_they_outweigh_the_gain(host):
     for _ in range(10):
         host.ask(range(24))
         host.arrive_from_another_engine()
@@ -211,7 +213,7 @@ def test_moved_conversations_turn_it_off_once_they_outweigh_the_gain(host):
     assert host.changes == [State.EXCLUSIVE, State.NO_GAIN, State.EXCLUSIVE]
 
 
-def test_blocks_that_are_lost_without_a_write_back_turn_it_off(host):
+def test_blocks_lost_without_a_write_back_turn_exclusive_caching_off(host):
     for _ in range(CACHE + 1):
         host.run(23, Hit(0, 0))
     assert host.changes == [State.EXCLUSIVE, State.NO_GAIN]
@@ -244,14 +246,14 @@ def test_a_write_back_is_slow_relative_to_the_prefill_that_it_saves():
     ("store", "state"),
     [(StoreState.LARGE, State.LARGE_STORE), (StoreState.UNAVAILABLE, State.NO_NODE)],
 )
-def test_the_store_suspends_it(host, store, state):
+def test_a_large_or_unavailable_store_suspends_exclusive_caching(host, store, state):
     host.policy.store = store
     assert host.policy.state is state
     host.policy.store = StoreState.FULL
     assert host.policy.is_exclusive
 
 
-def test_a_reset_drops_the_evidence(host):
+def test_a_reset_clears_the_miss_history_and_turns_exclusive_caching_off(host):
     host.policy.reset()
     host.capacity_for.clear()
     assert host.ask(range(24)) == 0

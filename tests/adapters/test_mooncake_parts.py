@@ -91,13 +91,13 @@ GOOD: dict[str, Any] = {"local_hostname": "h", "metadata_server": "m"}
         (1e9, 1_000_000_000),
     ],
 )
-def test_sizes_in_bytes_and_for_people(size: Any, expected: int) -> None:
+def test_sizes_are_parsed_with_and_without_units(size: Any, expected: int) -> None:
     assert options.read({**GOOD, "global_segment_size": size}).segment_bytes == expected
 
 
 @pytest.mark.parametrize("size", ["50%", "", "-1", "16 XB", -1, True, None, float("nan"), 1 << 70])
 @pytest.mark.parametrize("field", ["global_segment_size", "local_buffer_size"])
-def test_a_bad_size_is_named(field: str, size: Any) -> None:
+def test_an_invalid_size_error_names_the_field(field: str, size: Any) -> None:
     with pytest.raises(ConfigError, match=field):
         options.read({**GOOD, field: size})
 
@@ -111,19 +111,19 @@ def test_a_bad_size_is_named(field: str, size: Any) -> None:
         ({"tenant_id": 3}, "tenant_id = 3"),
     ],
 )
-def test_a_bad_field_is_named(change: dict[str, Any], message: str) -> None:
+def test_an_invalid_field_is_named_in_the_error(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         options.read({**GOOD, **change})
 
 
-def test_a_lent_transfer_engine_needs_no_metadata_server() -> None:
+def test_a_caller_supplied_transfer_engine_needs_no_metadata_server() -> None:
     fields = {**GOOD, "metadata_server": ""}
     assert options.read({**fields, "engine": object()}).addresses == ("", options.NO_ADDRESS)
     with pytest.raises(ConfigError, match="metadata_server"):
         options.read({**fields, "engine": None})
 
 
-def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_unused_and_unknown_options_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     read = options.read({**GOOD, "protocol": "rdma", "engine": None, "tenant": "t"})
     assert read == options.Options("h", 0, "default", ("", "m"))
@@ -147,7 +147,7 @@ def test_what_has_no_effect_is_told(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize(
     "field", ["master_server_addr", "master_server_address", "metadata_server"]
 )
-def test_where_the_cluster_is(
+def test_mooncake_addresses_map_to_etcd_endpoints_or_seeds(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any, field: str, address: str, etcd: Any, seeds: Any
 ) -> None:
     for name in ("P2PKV_ETCD__ENDPOINTS", "P2PKV_SEEDS", "P2PKV_CLUSTER"):
@@ -176,7 +176,7 @@ def test_rdma_devices_become_the_setting_of_that_name(
     assert (config.rdma_devices, config.seeds) == (devices, ("tcp://a:1",))
 
 
-def test_the_file_is_stronger_than_an_address_and_that_is_told(
+def test_the_config_file_overrides_an_address_with_a_warning(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "host.toml").write_text('seeds = ["tcp://file:1"]')
@@ -187,7 +187,7 @@ def test_the_file_is_stronger_than_an_address_and_that_is_told(
     assert "hunter2" not in caplog.text
 
 
-def test_an_address_is_stronger_than_the_hosts_cluster(
+def test_an_address_overrides_the_cluster_that_the_host_joined(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Any
 ) -> None:
     (tmp_path / "client.toml").write_text('cluster = "joined"\nseeds = ["tcp://host:1"]')
@@ -196,7 +196,7 @@ def test_an_address_is_stronger_than_the_hosts_cluster(
     assert (config.cluster, config.seeds) == ("default", ())
 
 
-def test_the_environment_is_stronger_than_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_overrides_an_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", "http://e:1")
     monkeypatch.setenv("P2PKV_CLUSTER", "c")
     config = options.find(options.read({**GOOD, "metadata_server": "etcd://other:2"}))
@@ -217,7 +217,7 @@ def test_the_environment_is_stronger_than_an_address(monkeypatch: pytest.MonkeyP
         {"seeds": ["tcp://a:1", "tcp://b:2"]},
     ],
 )
-def test_a_program_behind_the_shim_has_the_whole_configuration(given: dict[str, Any]) -> None:
+def test_the_client_config_round_trips_through_the_shims_environment(given: dict[str, Any]) -> None:
     config = build(ClientConfig, given)
     assert load(ClientConfig, {}, environ=environment(config)) == config
 
@@ -225,7 +225,7 @@ def test_a_program_behind_the_shim_has_the_whole_configuration(given: dict[str, 
 # -- telling causes
 
 
-def test_a_cause_is_told_once_and_later_with_how_often_it_came(
+def test_a_failure_is_logged_once_and_later_with_its_repeat_count(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [10**12]
@@ -248,7 +248,9 @@ def test_a_cause_is_told_once_and_later_with_how_often_it_came(
     )
 
 
-def test_kinds_of_trouble_are_bounded(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_failure_log_tracks_a_bounded_number_of_causes(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     notices = FailureLog(logging.getLogger("notices"))
     for i in range(1000):
         notices.report("get", f"kind {i}", "text")
@@ -276,7 +278,7 @@ a000-b000 rw-s 00000000 00:00 0
 
 
 @pytest.mark.parametrize("span", [(0x1000, 0x3000), (0x2FFF, 2), (0x3FFF, 1), (0xA000, 0x1000)])
-def test_neighbouring_mappings_are_one_memory(span: tuple[int, int]) -> None:
+def test_a_registered_range_may_span_adjacent_readable_mappings(span: tuple[int, int]) -> None:
     check_mapped(*span, MAPS)
 
 
@@ -289,5 +291,5 @@ def test_memory_that_cannot_be_read_is_refused(span: tuple[int, int]) -> None:
         check_mapped(*span, MAPS)
 
 
-def test_a_handle_of_nothing_has_no_address() -> None:
+def test_an_empty_buffer_handle_has_address_and_size_zero() -> None:
     assert (BufferHandle().ptr(), BufferHandle().size()) == (0, 0)

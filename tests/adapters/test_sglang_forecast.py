@@ -28,7 +28,7 @@ def turned_over():
     return forecast
 
 
-def test_nodes_are_due_in_the_order_of_their_release_and_a_prompt_from_its_end():
+def test_radix_nodes_are_written_back_in_release_order_and_tail_first():
     forecast = exclusive()
     forecast.released([("start", 100), ("end", 100)], is_owed=False)
     forecast.released([("later", 100)], is_owed=False)
@@ -36,13 +36,13 @@ def test_nodes_are_due_in_the_order_of_their_release_and_a_prompt_from_its_end()
     assert forecast.take_due(POOL, POOL) == ["end", "start", "later"]
 
 
-def test_more_is_due_when_running_or_waiting_requests_need_more():
+def test_more_is_written_back_when_running_or_waiting_requests_need_more_tokens():
     forecast = turned_over()
     assert forecast.take_due(POOL - 100, 0) == [0]
     assert forecast.take_due(POOL - 100, 200) == [1, 2]
 
 
-def test_a_node_that_a_request_uses_again_is_due_last():
+def test_a_reused_radix_node_is_written_back_last():
     forecast = turned_over()
     assert forecast.held([0])
     assert forecast.take_due(POOL - 100, 100) == [1]
@@ -56,7 +56,7 @@ def test_a_saturated_engine_writes_a_request_back_at_its_end():
     assert forecast.take_due(200, 0) == ["ended"]
 
 
-def test_inclusive_caching_writes_back_only_what_is_still_owed():
+def test_inclusive_caching_only_completes_write_backs_left_from_exclusive_caching():
     forecast = turned_over()
     forecast.is_exclusive = False
     forecast.released([("begun before", 100)], is_owed=True)

@@ -44,36 +44,36 @@ def looked_up(queue):
     return [request.is_looked_up for request in queue]
 
 
-def test_the_first_requests_are_looked_up_as_far_as_the_room_goes():
+def test_requests_are_looked_up_in_queue_order_up_to_the_token_budget():
     queue = [Request(400), Request(600), Request(1), Request(1)]
     assert looked_up(queue) == [True, True, False, False]
     assert looked_up(queue[1:]) == [True, True, True]
 
 
-def test_a_short_request_does_not_take_the_room_that_a_long_one_waits_for():
+def test_a_short_request_does_not_overtake_a_long_one_that_waits_for_budget():
     assert looked_up([Request(400), Request(700), Request(100)]) == [True, False, False]
 
 
-def test_only_what_the_engine_lacks_takes_room_and_few_requests_are_matched():
+def test_only_uncached_tokens_use_the_budget_and_few_requests_are_prefix_matched():
     queue = [Request(5000, own=4700) for _ in range(100)]
     assert looked_up(queue).count(True) == 3
     assert sum(request.matches for request in queue) == 4
 
 
-def test_a_request_that_is_longer_than_the_room_is_looked_up_when_it_is_first():
+def test_a_request_longer_than_the_budget_is_looked_up_at_the_head_of_the_queue():
     queue = [Request(10), Request(5000), Request(10)]
     assert looked_up(queue) == [True, False, False]
     assert looked_up(queue[1:]) == [True, False]
 
 
-def test_a_request_that_a_policy_puts_first_does_not_wait_for_room_but_the_next_one_does():
+def test_only_the_new_head_of_a_reordered_queue_may_exceed_the_budget():
     queue = [Request(500), Request(500)]
     looked_up(queue)
     assert looked_up([Request(300), Request(300), *queue]) == [True, False, True, True]
 
 
 @pytest.mark.parametrize(("found", "passing"), [(0, 3), (500, 2), (ROOM, 1), (None, 1)])
-def test_a_long_prompt_leaves_overtaking_requests_the_room_beside_its_hit(found, passing):
+def test_overtaking_requests_get_the_budget_that_a_long_prompts_hit_does_not_need(found, passing):
     long = Request(5000, is_looked_up=True, found=found)
     assert looked_up([Request(300), Request(300), Request(300), long])[:3].count(True) == passing
 
@@ -82,12 +82,12 @@ def test_requests_behind_a_miss_are_still_looked_up_only_when_their_turn_is_near
     assert looked_up([Request(900, is_looked_up=True, found=0), Request(300)]) == [True, False]
 
 
-def test_late_saves_prepare_only_for_the_next_of_many_misses():
+def test_write_backs_prepare_only_for_the_first_few_of_many_queued_misses():
     misses = [Request(400, is_looked_up=True, found=0) for _ in range(50)]
     assert needed_next([Request(7), *misses], ROOM) == 1200
 
 
-def test_urgent_requests_do_not_wait_for_the_room_of_a_long_one():
+def test_high_priority_requests_do_not_wait_for_budget_held_by_a_long_request():
     queue = [Request(5000), Request(10)]
     look_up_by_priority(queue, ROOM)
     queue += [Request(600, urgency=1), Request(300, urgency=1), Request(300, urgency=1)]
@@ -96,7 +96,7 @@ def test_urgent_requests_do_not_wait_for_the_room_of_a_long_one():
 
 
 @pytest.mark.parametrize("policy", ["arrival", "random", "newest", "shortest"])
-def test_in_any_order_some_request_can_run_and_the_room_is_overdrawn_by_one_at_most(policy):
+def test_any_queue_order_makes_progress_and_uses_at_most_twice_the_budget(policy):
     chance, queue, served, sizes = random.Random(new_seed()), [], 0, (1, 50, 400, 999, 3000)
     for step in range(3000):
         if step < 600:
@@ -136,10 +136,10 @@ def pool(ratio, **changes):
         (pool(0.25, chunk=400_000), "only if they all fit. Start it with --hicache-ratio 0.33"),
     ],
 )
-def test_a_host_pool_that_wastes_or_prevents_something_is_named_with_the_way_out(given, said):
+def test_a_misconfigured_host_pool_gets_a_warning_with_the_fix(given, said):
     assert said in warning(given)
 
 
 @pytest.mark.parametrize("given", [pool(0.25), pool(0.37), pool(1.2, context=1 << 20)])
-def test_a_host_pool_that_prompts_need_is_not_warned_of(given):
+def test_a_well_sized_host_pool_gets_no_warning(given):
     assert warning(given) == ""

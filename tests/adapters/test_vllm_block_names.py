@@ -32,7 +32,7 @@ def medium(identifier, offset):
         ("", 2),
     ],
 )
-def test_names_end_before_the_first_medium_without_a_hash(identifier, blocks):
+def test_block_names_end_before_the_first_media_item_without_a_content_hash(identifier, blocks):
     warnings = []
     names = BlockNames(BLOCK, warn=warnings.append)
     asked = request(5 * BLOCK, mm_features=[medium(HASH, 0), medium(identifier, 3 * BLOCK - 1)])
@@ -40,7 +40,7 @@ def test_names_end_before_the_first_medium_without_a_hash(identifier, blocks):
     assert len(warnings) == (blocks < 5)
 
 
-def test_an_engine_that_numbers_media_may_hash_the_number():
+def test_hash_like_media_ids_are_ignored_if_the_engine_does_not_hash_media():
     asked = request(5 * BLOCK, mm_features=[medium(HASH, BLOCK)])
     assert BlockNames(BLOCK, media_hashed=False).of(asked) == chain(1)
 
@@ -71,7 +71,7 @@ def test_names_with_a_lora_follow_its_digest_and_the_requests_tokens():
     assert not names.of(asked)
 
 
-def test_after_an_update_only_what_builds_on_no_cached_block_is_saved_until_a_reset():
+def test_after_a_weight_update_requests_that_reuse_blocks_are_not_saved_until_a_reset():
     names, asked = BlockNames(BLOCK), request(BLOCK)
     before = names.admit(asked, reuses=True)
     assert before == names.origin(asked)
@@ -120,7 +120,7 @@ def adapter(folder, data=b"1", **config):
     return LoRARequest(str(folder))
 
 
-def test_a_lora_is_known_by_its_weights_and_by_what_scales_them(tmp_path):
+def test_a_loras_digest_covers_its_weights_and_settings_but_not_its_name(tmp_path):
     usual = Loras({}).digest(adapter(tmp_path / "usual"))
     alike = adapter(tmp_path / "alike", target_modules=["v", "k"], base_model_name_or_path="/b")
     assert Loras({}).digest(LoRARequest(alike.lora_path, 2, "other")) == usual
@@ -150,7 +150,7 @@ def test_a_lora_with_changed_files_is_unknown_until_it_is_loaded_anew(tmp_path, 
     assert loras.digest(lora) not in (None, first)
 
 
-def test_a_lora_is_unknown_if_its_folder_may_not_hold_what_the_workers_do(tmp_path):
+def test_a_lora_has_no_digest_if_its_folder_may_differ_from_the_loaded_weights(tmp_path):
     class FromTensors(LoRARequest):
         pass
 

@@ -149,7 +149,7 @@ def test_requests_that_wait_for_a_load_are_not_looked_up_and_hold_up_nobody():
 
 
 @pytest.mark.parametrize("was_down", [False, True])
-def test_the_head_of_the_queue_keeps_its_place_while_its_answer_is_renewed(was_down):
+def test_the_head_of_the_queue_keeps_its_place_while_its_lookup_is_refreshed(was_down):
     engine, head = Engine(), prompt(10)
     engine.store.down = was_down
     assert engine.matched(head) == 0
@@ -166,7 +166,7 @@ def test_the_head_of_the_queue_keeps_its_place_while_its_answer_is_renewed(was_d
     assert engine.store.counted == [True] * 10
 
 
-def test_a_request_waits_once_for_a_lookup_and_never_again_for_its_age():
+def test_a_request_waits_only_once_for_the_refresh_of_a_stale_lookup():
     engine, asking = Engine(), prompt(10)
     engine.scheduler.queued(asking)
     engine.step()
@@ -216,7 +216,7 @@ def test_a_lookup_begins_on_arrival_if_the_queue_is_short(ahead, tokens):
 
 
 @pytest.mark.parametrize("change", ["weights", "tokens", "evicted", "computed"])
-def test_a_lookup_from_the_arrival_is_repeated_if_it_no_longer_holds(change):
+def test_a_lookup_started_on_arrival_is_repeated_if_it_is_invalidated(change):
     engine, asking = Engine(), prompt(10)
     engine.put(chain(6))
     engine.scheduler.queued(asking, lookups=(lookups := engine.scheduler.arriving(asking, 8, 0)))
@@ -230,7 +230,7 @@ def test_a_lookup_from_the_arrival_is_repeated_if_it_no_longer_holds(change):
     assert engine.matched(asking, own={"evicted": 1, "computed": 7}.get(change, 2)) is None
 
 
-def test_long_lookups_do_not_run_side_by_side():
+def test_concurrent_lookups_are_limited_by_their_total_tokens():
     engine = Engine(pool=10 * TOKENS_MAX)
     queue = [prompt(1, seed) for seed in range(5)]
     for each in queue:
@@ -251,7 +251,7 @@ def test_a_long_prompt_is_looked_up_less_often(tokens, asked):
     assert engine.store.asked == asked
 
 
-def test_a_request_that_was_overtaken_gets_the_next_place_in_a_full_batch():
+def test_a_waiting_request_is_not_postponed_again_after_its_lookup_has_finished():
     engine, head = Engine(), prompt(10)
     engine.store.late = []
     assert engine.matched(head) is None
@@ -264,7 +264,7 @@ def test_a_request_that_was_overtaken_gets_the_next_place_in_a_full_batch():
     assert engine.matched(head) == 0
 
 
-def test_the_next_requests_in_a_queue_that_moves_have_fresh_answers_at_their_turn():
+def test_lookups_of_the_next_requests_are_refreshed_when_the_queue_advances():
     engine, queue = Engine(), [prompt(10, seed) for seed in range(20)]
     for each in queue:
         engine.scheduler.queued(each)
@@ -290,7 +290,7 @@ def test_a_lookup_that_times_out_is_repeated_only_if_it_has_ended_before_its_tur
 # -- loading or computing
 
 
-def test_a_load_may_take_as_long_as_computing_it_behind_the_earlier_ones():
+def test_a_loads_timeout_is_the_compute_time_of_it_and_all_earlier_loads():
     engine = Engine(recomputes=True)
     for seed in range(3):
         engine.scheduler.pace.computed(10, 1.0)
@@ -300,7 +300,7 @@ def test_a_load_may_take_as_long_as_computing_it_behind_the_earlier_ones():
     assert [round(load.within_s) for load in engine.step().loads] == [1, 2, 3]
 
 
-def test_a_short_load_has_the_time_to_send_a_lost_packet_again():
+def test_a_short_loads_timeout_allows_for_a_tcp_retransmission():
     engine = Engine(recomputes=True)
     for _ in range(3):
         engine.scheduler.pace.computed(10, 0.001)
@@ -309,14 +309,14 @@ def test_a_short_load_has_the_time_to_send_a_lost_packet_again():
     assert engine.step().loads[0].within_s > 0.2
 
 
-def test_prefills_of_a_few_thousand_tokens_tell_the_worth_of_any_hit():
+def test_prefills_of_a_few_thousand_tokens_give_a_time_estimate_for_long_hits():
     engine = Engine()
     engine.scheduler.pace.computed(4000 / BLOCK, 0.4)
     assert engine.scheduler.prefills.token_s(100_000) == pytest.approx(1e-4)
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_short_prompts_that_share_the_last_step_of_a_long_one_pay_their_part(overlap):
+def test_the_prefill_estimate_stays_accurate_when_short_and_long_prompts_share_steps(overlap):
     engine, steps = Engine(), []
     queue = [request(9, request_id=str(n)) for n in range(20)]
     for each, tokens in zip(queue, [100_000, 1500, 1500, 1500] * 5, strict=True):
@@ -342,7 +342,7 @@ def test_short_prompts_that_share_the_last_step_of_a_long_one_pay_their_part(ove
 
 
 @pytest.mark.parametrize(("seconds", "pays"), [(3.0, False), (0.5, True)])
-def test_one_load_tells_whether_a_slow_link_is_still_slow(seconds, pays):
+def test_one_new_load_decides_whether_a_slow_link_is_still_slow(seconds, pays):
     pace = CostModel()
     for _ in range(3):
         pace.computed(100, 1.0)
@@ -352,7 +352,7 @@ def test_one_load_tells_whether_a_slow_link_is_still_slow(seconds, pays):
     assert pace.pays(100, LOAD_KEPT_NS) == pays
 
 
-def test_the_short_prefills_behind_hits_do_not_make_computing_seem_dear():
+def test_short_prefills_after_hits_do_not_inflate_the_compute_estimate():
     pace = CostModel()
     for blocks in [*[4] * 20, 500, *[4] * 100]:
         pace.computed(blocks, 0.025 + blocks * 0.001)
@@ -379,7 +379,7 @@ def test_an_engine_that_has_not_seen_computing_to_be_faster_loads_its_hits(short
 # -- answers
 
 
-def test_an_answer_is_saved_in_runs_and_at_its_end():
+def test_output_is_saved_in_runs_and_when_the_request_ends():
     engine = Engine()
     asking = engine.admit(prompt(3))
     saves = engine.generate((2 * RUN_BLOCKS + 5) * BLOCK, asking)
@@ -391,7 +391,7 @@ def test_an_answer_is_saved_in_runs_and_at_its_end():
     assert not any(engine.pool.held)
 
 
-def test_an_answer_that_will_reach_max_tokens_is_saved_before_its_end():
+def test_output_that_will_reach_max_tokens_is_saved_before_the_request_ends():
     engine = Engine()
     asking = engine.admit(prompt(3, max_tokens=5 * BLOCK + 2))
     assert sizes(engine.generate(asking.max_tokens, asking)) == [3, 5]
@@ -400,7 +400,7 @@ def test_an_answer_that_will_reach_max_tokens_is_saved_before_its_end():
 
 
 @pytest.mark.parametrize(("priority", "victim"), [(0, "2"), (1, "0")])
-def test_only_the_answer_that_is_about_to_be_preempted_is_saved_early(priority, victim):
+def test_only_the_next_preemption_victims_output_is_saved_early(priority, victim):
     engine = Engine(pool=31)
     running = list(map(engine.admit, [prompt(2, 0, priority=priority), prompt(2, 1), prompt(2, 2)]))
     saves = engine.generate(8 * BLOCK, *running)[3:]
@@ -426,7 +426,7 @@ def test_a_request_that_is_aborted_while_it_loads_saves_nothing():
     assert engine.generate(1) == []
 
 
-def test_blocks_from_before_a_preemption_do_not_vouch_for_those_of_a_deferred_load():
+def test_a_preempted_request_does_not_save_the_blocks_of_its_deferred_load():
     engine = Engine()
     asking = engine.admit(prompt(3))
     engine.generate(5 * BLOCK, asking)
@@ -451,7 +451,7 @@ def window_names(saves):
 
 @pytest.mark.parametrize("block_tokens", [BLOCK, BLOCK // 2])
 @pytest.mark.parametrize("beyond", range(BLOCK))
-def test_the_last_window_is_saved_wherever_in_a_block_the_answer_ends(block_tokens, beyond):
+def test_the_last_window_is_saved_wherever_in_a_block_the_output_ends(block_tokens, beyond):
     engine, asking = windowed(block_tokens)
     assert len(engine.generate(10 * BLOCK + beyond, asking)) == 1
     engine.end(asking)
@@ -469,7 +469,7 @@ def test_windows_that_are_all_kept_are_saved_before_vllm_frees_them():
 
 
 @pytest.mark.parametrize("event", ["preemption", "reset"])
-def test_the_start_of_a_window_is_not_held_beyond(event):
+def test_a_preemption_or_reset_releases_the_held_blocks_of_a_window(event):
     engine, asking = windowed(BLOCK)
     engine.generate(10 * BLOCK, asking)
     assert engine.scheduler.holds_blocks
@@ -498,7 +498,7 @@ def with_slow_saves(*, lacks_blocks=True, is_behind=True, **roles):
     return engine, saves, engine.step().cancelled
 
 
-def test_slow_saves_give_way_to_requests_and_prompts_lose_their_end():
+def test_slow_saves_are_cancelled_or_truncated_when_requests_lack_blocks():
     engine, saves, cancelled = with_slow_saves()
     assert cancelled == [save.job for save in saves[2:]]
     engine.report(saves[2:], unsaved=cancelled)
@@ -519,21 +519,23 @@ def test_write_backs_neither_use_nor_obey_the_limit_of_slow_saves():
 @pytest.mark.parametrize(
     "case", [{"lacks_blocks": False}, {"is_behind": False}, {"hands_over": True}], ids=str
 )
-def test_saves_go_on_while_they_cost_nothing_or_are_the_engines_purpose(case):
+def test_saves_are_not_throttled_with_free_blocks_without_a_backlog_or_on_a_producer(case):
     engine, _, cancelled = with_slow_saves(**case)
     assert cancelled == []
     assert sizes(engine.step(engine.admit(prompt(100, seed=7))).saves) == [100]
 
 
 @pytest.mark.parametrize(("calm_steps", "expected"), [(0, [70, 140, 40]), (LACK_STEPS, [250])])
-def test_saves_recover_once_they_keep_up_or_the_engine_has_room(calm_steps, expected):
+def test_save_throttling_ends_once_saves_keep_up_or_the_engine_has_free_blocks(
+    calm_steps, expected
+):
     engine, saves, cancelled = with_slow_saves()
     engine.report(saves, unsaved=cancelled)
     engine.generate(calm_steps)
     assert sizes(engine.generate(3, engine.admit(prompt(250, seed=7)))) == expected
 
 
-def test_nothing_is_saved_behind_the_gap_of_a_failed_save():
+def test_a_failed_save_cancels_the_later_saves_of_its_request():
     engine = Engine()
     asking = engine.admit(prompt(3))
     first, second = (s for _ in range(RUN_BLOCKS * BLOCK) for s in engine.step(asking).saves)
@@ -542,7 +544,7 @@ def test_nothing_is_saved_behind_the_gap_of_a_failed_save():
     assert engine.generate(2 * RUN_BLOCKS * BLOCK, asking) == []
 
 
-def test_a_worker_says_that_it_is_behind_and_ends_cancelled_saves_after_one_batch():
+def test_a_worker_reports_its_backlog_and_ends_cancelled_saves_after_one_batch():
     store, memory = Store(), Memory({block: bytes(8) for block in range(4)})
     store.config = CacheConfig(threads=1, load_batches=1, transfer_timeout_s=0.001)
     worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=1), Tally())

@@ -52,7 +52,7 @@ def shim():
 @pytest.mark.long_unless("*-LBHNC-*", "*-LBNHC-*", "*-BLHNC-*", "*-NHBLC-*")
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("layout", ["".join(axes) + "C" for axes in permutations("LBHN")])
-def test_every_order_of_layers_blocks_heads_and_tokens(shim, check, layout, parts):
+def test_only_the_given_blocks_are_written_in_every_cache_layout(shim, check, layout, parts):
     sizes = {"L": 3, "B": BLOCKS * parts, "H": 4, "N": 5, "C": 48}
     memory = shim.layers(1, *map(sizes.get, layout))
     caches = dict(enumerate(memory[0].permute(*map(layout.index, "LBHNC")).unbind()))
@@ -61,7 +61,9 @@ def test_every_order_of_layers_blocks_heads_and_tokens(shim, check, layout, part
 
 @pytest.mark.parametrize("padding", [0, 8])
 @pytest.mark.parametrize("sizes", [(1024, 1024), (8448, 1152) * 2, (33, 33)], ids=str)
-def test_layers_with_storages_of_their_own(shim, check, sizes, padding):
+def test_only_the_given_blocks_are_written_when_layers_have_separate_storages(
+    shim, check, sizes, padding
+):
     memory = shim.layers_of([(BLOCKS, size + padding) for size in sizes])
     layers = [each[:, :size] for each, size in zip(memory, sizes, strict=True)]
     check(memory, layers, TorchPages(layers))

@@ -79,7 +79,7 @@ def test_nothing_is_shared_until_every_worker_has_read_its_files():
     assert (slow.identity.refresh(), slow.questions) == (False, 3)
 
 
-def test_workers_that_read_are_asked_only_now_and_then(monkeypatch):
+def test_polling_workers_for_the_weight_digest_is_rate_limited(monkeypatch):
     monkeypatch.setattr(engine, "ASK_EVERY_NS", 1 << 60)
     slow = Started(None)
     assert not any(slow.identity.refresh() for _ in range(5))
@@ -129,7 +129,9 @@ def test_any_other_required_fingerprint_waits_for_the_files():
 
 
 @pytest.mark.parametrize(("weights", "shares"), [("all", True), ("other", False)])
-def test_a_required_fingerprint_is_checked_later_if_need_be(monkeypatch, weights, shares):
+def test_a_required_fingerprint_is_checked_later_if_the_digest_times_out(
+    monkeypatch, weights, shares
+):
     monkeypatch.setattr(engine, "DIGEST_TIMEOUT_S", 0)
     slow = Started(None, weights, fingerprint=Started("all").digest)
     assert not slow.shares
@@ -151,7 +153,7 @@ def test_a_required_fingerprint_is_checked_later_if_need_be(monkeypatch, weights
         "load_config.model_loader_extra_config.num_threads",
     ],
 )
-def test_what_differs_between_pods_counts_only_as_in_version_0_3(name):
+def test_per_pod_settings_affect_the_fingerprint_only_under_sampled_naming(name):
     def shared(**options):
         return len({Started("all", settings={name: n}, **options).digest for n in "12"}) == 1
 
@@ -160,7 +162,7 @@ def test_what_differs_between_pods_counts_only_as_in_version_0_3(name):
 
 
 @pytest.mark.parametrize("pattern", ["additional_config.pod.name", "*.pod", "additional_*"])
-def test_a_user_names_further_harmless_settings(pattern):
+def test_harmless_settings_patterns_exclude_settings_from_the_fingerprint(pattern):
     pod = Started(
         "all",
         settings={"additional_config.pod.name": "a", "rope": "1"},
@@ -176,7 +178,7 @@ def test_patterns_that_name_nothing_or_everything_are_refused(patterns):
         read({"harmless_settings": patterns})
 
 
-def test_an_idle_engine_steps_once_for_a_question_and_not_in_a_pause_or_an_update(monkeypatch):
+def test_an_idle_engine_steps_once_to_poll_its_workers_unless_paused_or_updating(monkeypatch):
     monkeypatch.setattr(engine, "ASK_EVERY_NS", 3600 * 10**9)
     idle, paused, updating = engines = [Started(None) for _ in range(3)]
     for each in engines:

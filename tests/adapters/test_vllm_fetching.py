@@ -32,7 +32,7 @@ def test_after_a_failure_only_the_batches_before_it_begin():
     assert list(iter(order.begin, None)) == [1, 2]
 
 
-def test_batches_of_one_node_travel_side_by_side(pool):
+def test_batches_of_one_node_are_fetched_concurrently(pool):
     together, ended = threading.Barrier(4, timeout=60), []
 
     def fetch(batch):
@@ -61,7 +61,7 @@ def test_a_load_that_raises_ends_only_after_its_other_batches(pool):
     assert ended == [False] * 3
 
 
-def test_a_load_does_without_the_pool(pool):
+def test_a_load_still_fetches_its_batches_when_the_pool_is_closed(pool):
     pool.close(60)
     ended = []
     fetch_all(lambda batch: ended.append(batch) or batch < 2, "abab", pool, 4)

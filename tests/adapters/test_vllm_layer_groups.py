@@ -165,7 +165,7 @@ def test_a_request_waits_only_for_a_window_that_it_can_use(tokens: int, waits: b
     assert (bench.scheduling.matched(other, 0, 0) is None) == waits
 
 
-def test_hits_end_where_vllm_lets_them_although_a_scratch_group_is_left_out() -> None:
+def test_hits_keep_vllms_alignment_when_a_scratch_group_is_omitted() -> None:
     bench = Bench(LayerGroups([full(0)], BLOCK, 3 * BLOCK, has_scratch=True))
     bench.fill(chain(6), 20)
     assert not bench.layers.plain
@@ -195,7 +195,7 @@ def test_after_a_failed_load_all_groups_are_saved_again() -> None:
     assert bench.step(asking, 13) == [30, 31, 32, 10, 11, 12]
 
 
-def test_all_groups_wait_when_there_is_no_room_to_save() -> None:
+def test_all_groups_postpone_their_saves_at_the_held_block_limit() -> None:
     bench, asking = Bench(WINDOWED), request(13)
     bench.admit(asking)
     bench.scheduling._held_blocks.take(
@@ -206,7 +206,7 @@ def test_all_groups_wait_when_there_is_no_room_to_save() -> None:
     assert bench.step(asking, 5) == [30, 31, 32, 10, 11, 12]
 
 
-def test_a_state_is_held_at_once_and_saved_with_the_next_step() -> None:
+def test_a_state_is_held_immediately_and_saved_with_the_next_step() -> None:
     bench, asking = Bench(RECURRENT, hands_over=True), request(14)
     bench.admit(asking)
     assert bench.step(asking, 8, (0, 50, 8)) == [30, 31]
@@ -259,7 +259,7 @@ def test_a_state_within_a_block_is_saved_with_the_start_of_that_block() -> None:
     assert bench.step(asking, 1) == [31, 50]
 
 
-def test_vllm_is_asked_for_a_state_where_a_stored_prompt_parts_from_this_one() -> None:
+def test_a_state_is_requested_where_the_prompt_diverges_from_a_stored_one() -> None:
     bench, asking = Bench(RECURRENT), request(30)
     bench.fill(chain(3) + chain(4, seed=1), 28)
     assert bench.admit(asking) == []
@@ -291,7 +291,7 @@ def test_a_shard_is_the_same_heads_for_every_parallelism_and_has_one_writer(
     assert written == list(range(alone.number))
 
 
-def test_layers_with_different_or_unknown_heads_are_not_cut() -> None:
+def test_layers_with_different_or_unknown_head_counts_are_not_sharded_by_head() -> None:
     assert shards.by_head([8, 4], 8, 0, 1) is None
     assert shards.by_head([8, None], 8, 0, 1) is None
     assert shards.total_heads(4, 16, 1, all_alike=True) is None
@@ -353,7 +353,7 @@ def test_a_block_is_saved_only_with_all_its_parts(is_broken: bool) -> None:
     assert worker.take_saved().failed == ({7} if is_broken else set())
 
 
-def test_parts_share_no_number_with_each_other_or_with_another_pipeline_stage() -> None:
+def test_shard_numbers_are_unique_across_block_parts_and_pipeline_stages() -> None:
     held = [shards.of_part(part, rank, 4 >> part, 8) for part in range(3) for rank in range(4)]
     held += [shards.by_rank(rank, 4) for rank in range(4, 8)]
     written = [each.first for each in held if each.writes]

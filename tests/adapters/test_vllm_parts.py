@@ -102,7 +102,7 @@ def hashes(transfers: list[Transfer]) -> list[bytes]:
 # -- plans
 
 
-def test_a_tally_counts_each_gain_of_the_rdma_metrics_once() -> None:
+def test_a_tally_counts_each_increase_of_the_rdma_metrics_once() -> None:
     tally, metrics = Tally(), metrics_of(None)
     for direct, fallbacks in ((100, 0), (250, 1)):
         metrics |= {"rdma_direct_bytes_total": direct, "rdma_fallbacks_total": fallbacks}
@@ -128,7 +128,7 @@ def test_the_keys_of_runs_are_those_of_the_sequence() -> None:
     assert [k for run in runs for k in keys.of_group(run.first, run.hashes)] == keys.of(names, 3, 7)
 
 
-def test_plans_travel_between_processes() -> None:
+def test_step_plans_and_save_reports_can_be_pickled() -> None:
     plan = StepPlan(FINGERPRINT, [Transfer(1, "r", runs_of(chain(3), [5, 6, 7], 0, 3, 2))], [])
     assert pickle.loads(pickle.dumps(plan)) == plan
     assert pickle.loads(pickle.dumps(SavesDone({1: 2}))).counts == {1: 2}
@@ -157,7 +157,7 @@ def test_nothing_is_kept_of_a_request_that_ends(stage: str) -> None:
     assert (kept(), bench.store.asked) == (None, asked)
 
 
-def test_only_a_request_that_has_had_its_turn_keeps_an_engine_with_a_load_busy() -> None:
+def test_a_queued_request_makes_a_loading_engine_busy_only_once_it_is_matched() -> None:
     bench, other = Bench(stored=3), request(2, request_id="other")
     bench.admit(request(20))
     bench.scheduling.queued(other)
@@ -205,7 +205,7 @@ def test_all_ranks_must_have_a_block() -> None:
     assert bench.matched(request(20)) == BLOCK
 
 
-def test_short_hits_can_be_left_to_the_engine() -> None:
+def test_hits_shorter_than_load_blocks_min_are_not_loaded() -> None:
     bench = Bench(stored=2, options=Options(blocks_per_group=2, load_blocks_min=3))
     assert bench.matched(request(20)) == 0
 
@@ -214,7 +214,7 @@ def test_nothing_is_loaded_for_a_request_that_needs_all_its_tokens_computed() ->
     assert Bench(stored=3).matched(request(20, skip_reading_prefix_cache=True)) == 0
 
 
-def test_a_lookup_is_asked_for_again_until_it_is_answered() -> None:
+def test_polling_a_pending_lookup_sends_no_second_query() -> None:
     bench = Bench(stored=3)
     bench.store.late = []
     r = request(20)
@@ -225,7 +225,7 @@ def test_a_lookup_is_asked_for_again_until_it_is_answered() -> None:
     assert bench.store.asked == 1
 
 
-def test_a_store_that_does_not_answer_is_a_miss() -> None:
+def test_an_unavailable_store_is_a_miss() -> None:
     bench = Bench(stored=3)
     bench.store.down = True
     assert bench.matched(request(20)) == 0
@@ -277,7 +277,9 @@ def test_a_request_does_not_wait_for_other_blocks_or_without_the_prefix_cache() 
 
 
 @pytest.mark.parametrize("end", ["failed", "aborted"])
-def test_requests_that_waited_in_vain_load_side_by_side(end: str) -> None:
+def test_waiting_requests_load_concurrently_after_the_shared_load_fails_or_is_aborted(
+    end: str,
+) -> None:
     bench = Bench(stored=3)
     first, second, third = together(bench)
     assert [bench.matched(second), bench.matched(third)] == [None, None]
@@ -370,7 +372,7 @@ def test_blocks_that_the_store_has_lost_are_saved_again() -> None:
 
 @pytest.mark.parametrize("roles", [{}, {"hands_over": True}], ids=["alone", "producer"])
 @pytest.mark.parametrize("ahead", [False, True], ids=["at its turn", "looked up ahead"])
-def test_a_hit_goes_on_from_the_engines_own_blocks_and_those_are_saved_again(
+def test_a_hit_extends_the_engines_cached_prefix_whose_lost_blocks_are_saved_again(
     roles: Any, ahead: bool
 ) -> None:
     bench, r = Bench(stored=4, **roles), request(5 * BLOCK + 1)
@@ -389,7 +391,7 @@ def test_a_hit_ends_when_the_engine_evicts_the_blocks_that_the_store_lacks() -> 
     assert [bench.matched(r, own) // BLOCK for own in (2, 1, 0, 3)] == [2, 3, 0, 1]
 
 
-def test_nothing_is_saved_twice_if_the_store_does_not_answer() -> None:
+def test_the_engines_cached_blocks_are_not_saved_again_if_the_store_is_unavailable() -> None:
     bench = Bench()
     bench.store.down = True
     r = request(20)
@@ -423,7 +425,7 @@ def test_blocks_are_held_until_all_workers_have_saved_them() -> None:
     assert bench.pool.held[10] == 0
 
 
-def test_routers_hear_of_what_is_found_and_of_what_all_ranks_have_saved() -> None:
+def test_kv_events_report_found_blocks_and_those_that_all_ranks_have_saved() -> None:
     bench = Bench(stored=1, ranks=2, options=Options(blocks_per_group=2, events_medium="CPU"))
     r = request(14)
     keys = list(zip(*(BlockKeys(FINGERPRINT, n, 2).of(chain(3)) for n in (0, 1)), strict=True))
@@ -435,7 +437,7 @@ def test_routers_hear_of_what_is_found_and_of_what_all_ranks_have_saved() -> Non
     assert bench.scheduling.take_stored() == [(r, 1, keys[1:2], [False])]
 
 
-def test_events_are_off_unless_asked_for_and_need_those_of_vllm() -> None:
+def test_kv_events_are_off_by_default_and_require_vllms_events_config() -> None:
     bench = Bench(stored=2)
     bench.admit(request(14))
     assert bench.scheduling.take_stored() == []
@@ -463,7 +465,7 @@ def crowded(**roles: Any) -> tuple[Bench, Request, Transfer]:
     return bench, r, save
 
 
-def test_blocks_that_their_request_still_holds_do_not_count_against_the_share() -> None:
+def test_blocks_that_their_request_still_holds_do_not_count_against_saving_share_max() -> None:
     bench, r, _ = crowded()
     bench.pool.touch(bench.pool.blocks[:15])
     assert hashes(bench.compute(r, 12)) == chain(15)[12:]
@@ -471,7 +473,7 @@ def test_blocks_that_their_request_still_holds_do_not_count_against_the_share() 
     assert bench.scheduling.take_skipped() == ({}, {})
 
 
-def test_a_save_that_finds_no_room_waits_for_a_later_step() -> None:
+def test_a_save_over_the_held_block_limit_waits_for_a_later_step() -> None:
     bench, r, save = crowded()
     assert bench.compute(r, 8) == []
     bench.scheduling.arrived((), {save.job: 1})
@@ -488,7 +490,7 @@ def test_a_save_that_waits_until_its_request_ends_is_dropped_and_counted() -> No
     assert bench.scheduling.take_skipped() == ({}, {})
 
 
-def test_after_an_update_answers_are_forgotten_and_running_requests_save_no_more() -> None:
+def test_a_weight_update_discards_lookup_results_and_stops_saves_of_running_requests() -> None:
     bench = Bench(stored=1)
     running, waiting = request(10, request_id="running"), request(10, request_id="waiting")
     bench.admit(running)
@@ -525,7 +527,7 @@ def test_a_consumer_saves_nothing() -> None:
 # -- from a producer to a consumer
 
 
-def test_a_producer_tells_what_its_consumer_will_find() -> None:
+def test_a_producer_returns_its_fingerprint_and_block_count_for_the_consumer() -> None:
     bench = Bench(hands_over=True)
     r = request(10)
     bench.admit(r)
@@ -535,7 +537,7 @@ def test_a_producer_tells_what_its_consumer_will_find() -> None:
     assert Bench().scheduling.finished(request(10)) is None
 
 
-def test_a_producer_promises_no_block_that_it_had_no_room_to_save() -> None:
+def test_a_producers_block_count_excludes_blocks_skipped_at_the_held_block_limit() -> None:
     bench, r, _ = crowded(hands_over=True)
     bench.compute(r, 12)
     assert bench.scheduling.finished(r) == handed_over(12)
@@ -584,7 +586,7 @@ def test_only_the_last_lookup_of_a_consumer_is_counted(saved: int) -> None:
     assert bench.store.counted == [True] * saved + [False] * (5 - saved)
 
 
-def test_a_miss_counts_as_unanswered_only_if_a_node_of_that_block_is_silent() -> None:
+def test_a_miss_counts_as_unavailable_only_if_a_node_of_that_block_is_unreachable() -> None:
     bench, silent = Bench(ranks=2), Unreachable()
     outcomes = [True, True, True, False, False, silent, True, True]
     bench.store.present = lambda keys, **_: outcomes  # type: ignore[method-assign]
@@ -599,7 +601,7 @@ def test_a_consumer_does_not_wait_for_a_store_that_is_down() -> None:
 
 
 @pytest.mark.parametrize("blocks", [None, "many", -1, 1 << 70])
-def test_what_a_request_says_is_not_trusted(blocks: Any) -> None:
+def test_an_invalid_block_count_in_a_request_does_not_change_the_hit(blocks: Any) -> None:
     bench = Bench(stored=4)
     assert bench.matched(request(20, kv_transfer_params=handed_over(blocks))) == 16
 
@@ -679,7 +681,7 @@ def test_engines_that_differ_do_not_share(other: dict[str, Any]) -> None:
     assert made(**other).digest() != made().digest()
 
 
-def test_engines_that_cut_blocks_by_head_share_them_whatever_their_tensor_parallelism() -> None:
+def test_blocks_sharded_by_head_have_one_fingerprint_for_all_tensor_parallel_sizes() -> None:
     one = [WorkerFacts([range(2)], "two heads", "a head")]
     two = [WorkerFacts([range(rank, rank + 1)], "one head", "a head") for rank in (0, 1)]
     assert made(facts=one) == made(facts=two, tensor_parallel_size=2)
@@ -688,11 +690,11 @@ def test_engines_that_cut_blocks_by_head_share_them_whatever_their_tensor_parall
         made(facts=[two[0], two[1]._replace(layout_by_head="")])
 
 
-def test_the_path_and_the_revision_of_equal_weights_do_not_count() -> None:
+def test_the_fingerprint_ignores_the_path_and_revision_of_equal_weights() -> None:
     assert made(model="/a/llama").digest() == made(model="/b/llama", revision="v2").digest()
 
 
-def test_the_legacy_naming_and_its_fingerprints_are_those_of_the_last_release(monkeypatch) -> None:
+def test_legacy_naming_keeps_its_released_fingerprint(monkeypatch) -> None:
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     legacy, released = Options(naming="legacy"), "d0bce434b2e1a369"
     assert made(legacy).digest() == made(legacy, weights="v2").digest() == released
@@ -715,14 +717,14 @@ def test_the_hash_seed_is_the_one_that_vllm_takes(monkeypatch: pytest.MonkeyPatc
     assert made(prefix_caching_hash_algo="xxhash").hash_seed == "xxhash:7"
 
 
-def test_a_demanded_fingerprint_is_checked() -> None:
+def test_a_required_fingerprint_is_checked() -> None:
     good = made().digest()
     assert made(Options(fingerprint=good)).digest() == good
     with pytest.raises(ConfigError, match=rf"fingerprint = '0123'.*{good}"):
         made(Options(fingerprint="0123"))
 
 
-def test_what_keeps_engines_of_one_model_apart_is_told() -> None:
+def test_fingerprint_differences_between_engines_of_one_model_are_reported() -> None:
     mine, half, other = made(), made(dtype="float16"), made(Options(model="qwen"))
     records = {f.digest(): f for f in (mine, half, other)}
     (line,) = others_of_model(mine, records)
@@ -730,7 +732,7 @@ def test_what_keeps_engines_of_one_model_apart_is_told() -> None:
     assert "dtype: 'bfloat16/auto', not 'float16/auto'" in line
 
 
-def test_a_digest_that_another_engine_has_is_refused() -> None:
+def test_a_digest_recorded_for_a_different_fingerprint_is_rejected() -> None:
     check_same(made(), None)
     check_same(made(), made())
     with pytest.raises(ConfigError, match="model"):
@@ -751,7 +753,7 @@ def test_several_schedulers_of_one_replica_are_refused() -> None:
         check_launcher(engine("external_launcher", 2, 3))
 
 
-def test_options_are_checked_by_name() -> None:
+def test_an_invalid_option_is_named_in_the_error() -> None:
     assert read({"cluster": "c", "save_generated": "false"}).save_generated is False
     with pytest.raises(ConfigError, match="blocks_per_group"):
         read({"blocks_per_group": 0})
@@ -761,7 +763,7 @@ def test_options_are_checked_by_name() -> None:
         read({"cache": {"lookup_timeout_s": -1}}).cache_config()
 
 
-def test_the_cache_has_what_the_environment_and_the_options_say(
+def test_cache_options_are_merged_with_the_environment_and_override_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("P2PKV_LOOKUP_TIMEOUT_S", "0.5")
@@ -803,7 +805,7 @@ class Worker:
         return set(failed)
 
 
-def test_what_one_worker_saves_another_loads() -> None:
+def test_a_worker_loads_the_blocks_that_another_has_saved() -> None:
     store = Store()
     writer, reader = Worker(store, VALUES), Worker(store, {})
     writer.save()
@@ -837,7 +839,7 @@ def test_the_gpu_copies_one_buffer_while_the_client_is_busy_with_the_other() -> 
 
 
 @pytest.mark.parametrize("value", [None, b"short"])
-def test_a_block_that_does_not_come_whole_fails_with_all_behind_it(value: bytes | None) -> None:
+def test_a_missing_or_truncated_block_fails_the_rest_of_the_load(value: bytes | None) -> None:
     store = Store()
     Worker(store, VALUES).save()
     store.values[KEYS[2]] = value  # type: ignore[assignment]
@@ -858,7 +860,7 @@ def test_a_store_that_is_down_fails_loads_and_ends_saves(caplog: pytest.LogCaptu
     assert [line.split(": ")[1] for line in caplog.messages] == ["found and not loaded", "save"]
 
 
-def test_the_engine_hears_of_every_transfer_even_if_its_memory_fails() -> None:
+def test_loads_and_saves_are_reported_as_finished_even_if_the_memory_copy_fails() -> None:
     store = Store()
     Worker(store, VALUES).save()
     worker = Worker(store, VALUES)
@@ -868,7 +870,7 @@ def test_the_engine_hears_of_every_transfer_even_if_its_memory_fails() -> None:
     assert worker.half.take_saved() is not None
 
 
-def test_a_worker_with_the_bytes_of_another_saves_nothing() -> None:
+def test_a_non_writing_rank_stores_nothing_but_reports_the_save_as_done() -> None:
     store = Store()
     worker = Worker(store, VALUES, writer=False)
     worker.save()
@@ -889,7 +891,7 @@ def test_an_engine_that_sleeps_waits_for_loads_and_saves() -> None:
         assert worker.half.settle(10)
 
 
-def test_a_worker_whose_cache_is_closed_ends_what_comes_at_once() -> None:
+def test_a_worker_whose_cache_is_closed_fails_new_loads_and_saves() -> None:
     store = Store()
     worker = Worker(store, VALUES)
     worker.save()
@@ -901,7 +903,7 @@ def test_a_worker_whose_cache_is_closed_ends_what_comes_at_once() -> None:
     assert SavesDone({}).aggregate(worker.half.take_saved()).failed == {7}
 
 
-def test_the_package_is_there_without_vllm_and_the_connector_only_with_it() -> None:
+def test_the_package_imports_without_vllm_but_the_connector_requires_it() -> None:
     import p2pkv.adapters.vllm as package
 
     with pytest.raises(AttributeError, match="P2PKVConector"):
@@ -946,7 +948,7 @@ def test_the_schedulers_thread_makes_no_call_for_each_block_of_a_hit() -> None:
     assert calls(250) - calls(10) < 100
 
 
-def test_many_blocks_that_the_engine_has_are_asked_for_only_now_and_then() -> None:
+def test_a_long_prefix_in_the_engines_cache_is_looked_up_only_periodically() -> None:
     bench, ranks = Bench(stored=200, ranks=32), 32
 
     def asked(own: int, seconds: int) -> int:
@@ -971,7 +973,9 @@ def test_a_request_is_looked_up_once_more_if_the_engine_evicts_its_blocks() -> N
 
 
 @pytest.mark.parametrize(("local", "loaded"), [("llll", 4), ("llrr", 2), ("rrll", 0), ("rlll", 4)])
-def test_slow_remote_loads_decline_no_local_block_that_leads_a_hit(local: str, loaded: int) -> None:
+def test_a_hits_local_prefix_is_loaded_even_if_remote_loads_are_slow(
+    local: str, loaded: int
+) -> None:
     bench = Bench(stored=4)
     bench.store.host.has = lambda keys: [kind == "l" for kind in local]
     for _ in range(3):
@@ -981,7 +985,7 @@ def test_slow_remote_loads_decline_no_local_block_that_leads_a_hit(local: str, l
     assert bench.scheduling.take_skipped()[0]["slower"] == 4 - loaded
 
 
-def test_a_save_tells_what_computing_was_seen_to_take() -> None:
+def test_a_save_carries_the_measured_compute_time_as_its_cost() -> None:
     bench = Bench()
     for _ in range(3):
         bench.scheduling.pace.computed(4, 1.0)
@@ -994,7 +998,7 @@ def test_a_save_tells_what_computing_was_seen_to_take() -> None:
     ("load_s", "recomputes", "promised", "within"),
     [(0.5, True, 0, [1.02]), (0.5, False, 0, [None]), (2, True, 0, []), (2, True, 4, [None])],
 )
-def test_a_hit_has_the_time_that_computing_was_seen_to_take(
+def test_the_measured_compute_time_decides_whether_a_hit_is_loaded_and_its_timeout(
     load_s: float, recomputes: bool, promised: int, within: list[Any]
 ) -> None:
     bench = Bench(stored=4, recomputes=recomputes)

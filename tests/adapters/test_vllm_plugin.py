@@ -60,7 +60,7 @@ def start_worker(monkeypatch):
 
 
 @pytest.mark.parametrize("module", [None, SimpleNamespace()], ids=["gone", "empty"])
-def test_a_vllm_that_has_moved_everything_starts(monkeypatch, module):
+def test_the_plugin_tolerates_missing_vllm_modules_and_attributes(monkeypatch, module):
     for name in (WORKERS, CONFIG, RENDERERS, *FACTORIES):
         monkeypatch.setitem(sys.modules, name, module)
     register()
@@ -96,7 +96,9 @@ ENCODERS = SimpleNamespace(ec_connector="P2PKVEncoderConnector")
         (SimpleNamespace(kv_transfer_config=None, ec_transfer_config=ENCODERS), "content"),
     ],
 )
-def test_each_adapter_has_the_loaders_wrapped_and_starts_without_them(start_worker, config, naming):
+def test_each_adapter_wraps_the_model_loaders_and_starts_even_if_that_fails(
+    start_worker, config, naming
+):
     assert configured.naming_of(config) == naming
     with mock.patch.object(patches, "wrap_loaders", side_effect=ImportError) as wrap_loaders:
         assert start_worker(config) == "started"
@@ -116,6 +118,6 @@ def changes_in(source):
                 yield ast.unparse(node)
 
 
-def test_no_other_module_changes_vllms_objects():
+def test_only_the_patches_module_modifies_vllms_objects():
     files = (ROOT / "p2pkv/adapters/vllm").rglob("*.py")
     assert [file.name for file in files if any(changes_in(file.read_text()))] == ["patches.py"]

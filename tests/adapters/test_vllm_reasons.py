@@ -76,7 +76,7 @@ def test_a_failed_save_has_one_reason(reason):
     assert reasons_in(tally) == {reason: 3 if reason == "nonfinite" else 4}
 
 
-def test_a_hit_below_the_least_length_is_counted_when_its_request_begins():
+def test_a_hit_below_load_blocks_min_is_counted_once_as_too_short():
     lookups, asking = Lookups(Store(KEYS), 0.0, Tally()), prompt(10)
     scheduler = scheduling_of(lookups, Options(load_blocks_min=5), Pool(20))
     assert [scheduler.matched(asking, 0, 0) for _ in range(3)] == [0] * 3

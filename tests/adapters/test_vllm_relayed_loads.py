@@ -7,11 +7,11 @@ import pytest
 from p2pkv.adapters.vllm.worker.relayed_loads import load_windows, windows_of
 
 
-def test_the_nodes_take_turns():
+def test_windows_are_ordered_round_robin_by_node():
     assert windows_of("aaaaabbbca", 2) == [[0, 1], [5, 6], [8], [2, 3], [7], [4, 9]]
 
 
-def test_a_gap_spares_the_windows_behind_it_and_not_those_before_it():
+def test_a_missing_block_skips_later_windows_but_not_earlier_ones():
     fetched, loaded, is_past_the_gap = [], [], threading.Event()
 
     def fetch(window):

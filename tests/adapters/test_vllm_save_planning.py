@@ -87,7 +87,7 @@ def windows(saved):
     return [block - 30 for block in saved if block >= 30]
 
 
-def test_a_short_question_is_saved_before_its_answer_even_after_a_local_lookup():
+def test_a_short_prompt_is_saved_before_its_output_even_after_a_local_lookup():
     """Another host may get the same question, and must neither wait for it nor lose its entry."""
     engine, asking = Engine(), prompt(chain(4))
     assert engine.scheduling.matched(asking, 0, 0) == 0
@@ -109,13 +109,13 @@ def windowed(retention=0):
     ("retention", "kept"),
     [(0, [7, 8, 9, 14, 15]), (6 * BLOCK, [4, 5, 7, 8, 9, 10, 11, 14, 15]), (None, list(range(16)))],
 )
-def test_windows_are_saved_at_the_ends_of_prompt_and_answer_and_at_the_interval(retention, kept):
+def test_windows_are_saved_at_the_ends_of_prompt_and_output_and_at_the_interval(retention, kept):
     saved = Engine(windowed(retention)).serve(prompt(chain(10)), chain(16))
     assert windows(saved) == kept
     assert [block for block in saved if block < 30] == list(range(16))
 
 
-def test_a_disk_is_offered_the_prompt_when_it_is_saved_and_later_the_answer(monkeypatch):
+def test_disk_admission_is_requested_for_the_saved_prompt_and_later_for_the_output(monkeypatch):
     offered = []
 
     def submit(_, describe, declined):
@@ -145,7 +145,7 @@ def test_a_model_without_full_attention_keeps_all_windows_unless_it_has_an_inter
     assert LayerGroups([WINDOW], BLOCK, retention=5 * BLOCK).window_interval == 5 * BLOCK
 
 
-def test_a_window_is_saved_where_a_prompt_parts_from_a_stored_one_or_from_the_engines_own():
+def test_a_window_is_saved_where_a_prompt_diverges_from_a_stored_or_gpu_cached_one():
     engine = Engine(windowed())
     engine.store.values = dict.fromkeys(engine.scheduling._keys.of(FULL, chain(4)), b"")
     asking = prompt(chain(12), shared_prefix_boundary=7 * BLOCK)
@@ -179,7 +179,7 @@ def test_the_saved_windows_do_not_depend_on_the_steps(ends, cuts, retention):
 @pytest.mark.parametrize(
     ("limit", "blocks"), [(0, 0), (11, 2), (11.0, 2), (None, 8), (-1, 8), (True, 8), ("x", 8)]
 )
-def test_a_request_can_limit_what_is_stored_of_it(limit, blocks):
+def test_max_offload_tokens_limits_the_saved_blocks(limit, blocks):
     asking = prompt(chain(5), kv_transfer_params={"max_offload_tokens": limit})
     assert Engine().serve(asking, chain(8)) == list(range(blocks))
 
@@ -200,7 +200,7 @@ def turn(engine, before, seed):
     return asked, whole, len(whole) - 1 in saved
 
 
-def test_an_answer_is_saved_unless_the_previous_one_of_its_conversation_did_not_come_back():
+def test_output_is_saved_unless_the_conversations_previous_output_was_not_reused():
     engine = Engine()
     thinks, _, is_saved = turn(engine, [], 1)
     _, plain, is_also_saved = turn(engine, [], 2)
@@ -213,7 +213,7 @@ def test_an_answer_is_saved_unless_the_previous_one_of_its_conversation_did_not_
     assert turn(engine, whole, 7)[2], "an unsaved answer is seen to come back"
 
 
-def test_a_new_conversation_goes_by_the_recent_answers_of_others():
+def test_a_new_conversation_saves_its_output_only_if_recent_outputs_were_reused():
     engine = Engine()
     turn(engine, turn(engine, [], 1)[0], 2)
     _, whole, is_saved = turn(engine, [], 3)
@@ -222,7 +222,7 @@ def test_a_new_conversation_goes_by_the_recent_answers_of_others():
     assert turn(engine, [], 5)[2]
 
 
-def test_neither_a_repeated_prompt_nor_a_shared_one_counts_as_a_dropped_answer():
+def test_neither_a_repeated_nor_a_shared_prompt_counts_as_discarded_output():
     history, system = OutputHistory(), chain(4)
     history.ended(system + chain(3, 1), prompt=4, reused=0)
     assert history.will_return(system)
@@ -231,7 +231,7 @@ def test_neither_a_repeated_prompt_nor_a_shared_one_counts_as_a_dropped_answer()
     assert history.will_return(system + chain(5, 2))
 
 
-def test_without_save_generated_no_answer_is_saved_even_if_it_comes_back():
+def test_without_save_generated_no_output_is_saved_even_if_it_is_reused():
     engine = Engine(options=Options(save_generated=False))
     assert not turn(engine, turn(engine, [], 1)[1], 2)[2]
 
@@ -251,7 +251,7 @@ def proof():
     return prefill.proof
 
 
-def test_a_handover_from_the_same_weights_is_saved_with_its_answer(proof):
+def test_a_handover_from_the_same_weights_is_saved_with_its_output(proof):
     engine = Engine(loader=OtherConnector.ONLY_OTHER)
     assert engine.serve(handed_over(proof), chain(6), foreign=16) == list(range(6))
 
@@ -259,7 +259,7 @@ def test_a_handover_from_the_same_weights_is_saved_with_its_answer(proof):
 @pytest.mark.parametrize(
     "fault", ["weights", "prompt", "tokens", "none", "text", "store", "loader", "late"]
 )
-def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof, fault):
+def test_an_unverified_handover_and_blocks_derived_from_it_are_not_saved(proof, fault):
     engine = Engine(
         loader=OtherConnector.UNKNOWN if fault == "loader" else OtherConnector.ONLY_OTHER
     )
@@ -282,7 +282,7 @@ def test_a_handover_that_is_not_proven_is_not_saved_nor_what_builds_on_it(proof,
 
 @pytest.mark.parametrize("is_equal", [True, False])
 @pytest.mark.parametrize("starting", ["prefill", "decode"])
-def test_a_handover_from_before_a_fingerprint_was_known_counts_later(starting, is_equal):
+def test_a_handover_received_before_the_fingerprint_is_known_is_verified_later(starting, is_equal):
     engines = {name: Engine(loader=OtherConnector.ONLY_OTHER) for name in ("prefill", "decode")}
     prefill, decode = engines.values()
 
@@ -312,7 +312,7 @@ def test_a_handover_that_failed_is_not_saved_and_stops_no_other_request(proof, a
     assert engine.serve(prompt(chain(3), "next"), own=BLOCK) == [0, 1, 2]
 
 
-def test_a_handover_of_less_than_a_block_spoils_the_block_that_it_becomes():
+def test_a_handover_of_a_partial_block_taints_the_completed_block():
     engine = Engine(loader=OtherConnector.ONLY_OTHER)
     assert engine.serve(request(3), chain(2), foreign=2) == []
     assert engine.serve(prompt(chain(3), "next"), own=BLOCK) == []
@@ -335,7 +335,7 @@ def test_offloaded_blocks_that_came_from_an_unknown_origin_are_not_saved():
     assert engine.serve(prompt(chain(3)), foreign=8) == []
 
 
-def test_a_load_within_a_step_is_not_saved_since_its_failure_is_told_too_late():
+def test_blocks_that_another_connector_loads_synchronously_are_not_saved():
     engine, asking = Engine(loader=OtherConnector.OWN_MEMORY), prompt(chain(3))
     engine.admit(asking)
     asking.num_computed_tokens = 8
@@ -353,14 +353,14 @@ def test_a_load_within_a_step_is_not_saved_since_its_failure_is_told_too_late():
         {"kv_transfer_params": {"mrope_position_delta": -5}},
     ],
 )
-def test_an_input_that_no_hash_covers_keeps_out_its_request_and_what_builds_on_it(unnamed):
+def test_a_request_with_an_unhashed_input_and_blocks_derived_from_it_are_not_saved(unnamed):
     engine = Engine()
     assert engine.serve(prompt(chain(3), **unnamed)) == []
     assert engine.serve(prompt(chain(4), "twin"), own=2 * BLOCK) == []
     assert engine.serve(prompt(chain(2, seed=1), "other")) == [0, 1]
 
 
-def test_nothing_is_saved_from_a_medium_whose_id_has_stood_for_another():
+def test_saving_stops_at_a_media_item_whose_id_was_used_for_other_content():
     def hash_blocks(asked):
         (medium,) = asked.mm_features
         return [medium.identifier.encode() + block for block in asked._request.block_hashes]

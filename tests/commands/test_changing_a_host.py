@@ -56,7 +56,7 @@ def test_options_and_variables_change_their_lines_and_no_others(host, monkeypatc
 @pytest.mark.parametrize(
     ("limit", "gib"), [(None, [128, 64, 4]), ("32GiB", [32, 16, 4]), ("5GiB", [5, 5, 5])]
 )
-def test_only_an_advised_limit_of_the_index_follows_the_memory(host, limit, gib):
+def test_only_a_default_sized_metadata_limit_scales_with_the_memory(host, limit, gib):
     variables = {"P2PKV_MEMORY_LIMIT_BYTES": "1TiB", "P2PKV_METADATA_LIMIT_BYTES": limit}
     settings.edit_node_file(host, variables)
     for memory, expected in zip(("1TiB", "512GiB", "32GiB"), gib, strict=True):
@@ -94,7 +94,7 @@ def test_a_cluster_with_the_operators_etcd_refuses_a_take_over(host):
     assert files() == before
 
 
-def test_a_shell_that_has_read_the_former_settings_does_not_bring_them_back(host, monkeypatch):
+def test_stale_exported_variables_do_not_revert_changed_settings(host, monkeypatch):
     for name, value in settings.read_variables(host.path("p2pkv.env")).items():
         monkeypatch.setenv(name, value)
     assert change(host, memory_limit_bytes="32MiB")
@@ -102,13 +102,13 @@ def test_a_shell_that_has_read_the_former_settings_does_not_bring_them_back(host
 
 
 @pytest.mark.parametrize("text", ["export A=1", "\ufeffA=1\r\n", " A = '1' \n\n; B=2"])
-def test_variables_are_read_as_people_write_them(tmp_path, text):
+def test_an_env_file_may_have_export_quotes_comments_and_a_bom(tmp_path, text):
     (tmp_path / "env").write_text(text)
     assert settings.read_variables(tmp_path / "env") == {"A": "1"}
 
 
 @pytest.mark.parametrize("line", ["B: 2", "B=2 # two", "B='2"])
-def test_a_line_with_no_clear_meaning_is_named(tmp_path, line):
+def test_an_ambiguous_env_line_is_rejected_with_its_line_number(tmp_path, line):
     (tmp_path / "env").write_text(f"A=1\n{line}\n")
     with pytest.raises(Failure, match="line 2: "):
         settings.read_variables(tmp_path / "env")
@@ -140,7 +140,7 @@ def test_a_client_needs_only_the_clients_folder(host, tmp_path, inside):
     assert (ClientConfig().seeds, ClientConfig().key_file) == (seeds, f"{host.path(inside)}/key")
 
 
-def test_a_running_trial_is_in_the_way(host):
+def test_a_running_trial_cluster_is_reported_as_a_conflict(host):
     lock = local_state.Lock.take("default")
     local_state.write(local_state.LocalState("default", 1, ("http://127.0.0.1:4",)))
     assert "`p2pkv down`" in requirements.trial_in_the_way(host, NodeConfig(cluster="prod"))
@@ -193,7 +193,7 @@ def test_on_a_full_disk_no_node_is_stopped_or_started(host, monkeypatch):
     ("running", "failed", "finished_bytes", "is_busy"),
     [(4, 2, 100, True), (4, 9, 200, True), (4, 9, 100, False), (0, 2, 100, False)],
 )
-def test_join_tells_slow_copies_from_closed_ports(running, failed, finished_bytes, is_busy):
+def test_join_distinguishes_slow_copies_from_closed_ports(running, failed, finished_bytes, is_busy):
     earlier = joining.CopyCounts(running=4, failed=2, finished_bytes=100)
     assert joining.CopyCounts(running, failed, finished_bytes).is_busy_since(earlier) == is_busy
 
@@ -218,7 +218,7 @@ def test_a_former_user_who_holds_the_key_open_sees_no_new_one(host):
 
 
 @pytest.mark.parametrize("name", ["lock", "state.json"])
-def test_a_pipe_among_a_trials_files_is_not_waited_for(host, name):
+def test_a_fifo_among_a_trial_clusters_state_files_does_not_block(host, name):
     lock = local_state.Lock.take("default")
     path = local_state.directory("default") / name
     path.unlink(missing_ok=True)
@@ -227,7 +227,9 @@ def test_a_pipe_among_a_trials_files_is_not_waited_for(host, name):
     lock.release()
 
 
-def test_a_target_requires_the_configured_drives_in_the_nodes_place(host, tmp_path, monkeypatch):
+def test_the_drives_target_requires_the_mounts_and_the_node_only_wants_it(
+    host, tmp_path, monkeypatch
+):
     folder = tmp_path / "units"
     folder.mkdir()
     monkeypatch.setattr(services, "UNITS", folder)

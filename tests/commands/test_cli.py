@@ -129,7 +129,7 @@ class Command:
 
 
 @pytest.mark.processes
-def test_help_does_not_import_what_is_slow() -> None:
+def test_help_imports_no_slow_modules() -> None:
     command = [sys.executable, "-X", "importtime", "-m", "p2pkv.cli", "--help"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "Exit codes: 0 done" in " ".join(done.stdout.split())
@@ -233,7 +233,7 @@ def test_a_node_that_is_stopped_while_it_waits_for_etcd_prints_no_traceback() ->
 
 
 @pytest.mark.processes
-def test_what_a_node_refuses_as_it_starts_is_told_with_its_source(tmp_path: Path) -> None:
+def test_a_startup_config_error_names_the_settings_source(tmp_path: Path) -> None:
     file = tmp_path / "p2pkv.toml"
     file.write_text(f'key_file = "{tmp_path}"')
     command = Command("node", f"--etcd-endpoints={NOBODY}", f"--config={file}")
@@ -241,7 +241,7 @@ def test_what_a_node_refuses_as_it_starts_is_told_with_its_source(tmp_path: Path
     assert command.said(f"(key_file is from {file})")
 
 
-def test_a_wrong_name_is_told_with_the_clusters_that_run_here(
+def test_a_wrong_cluster_name_is_reported_with_the_running_local_clusters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def nobody(*_: object) -> None:  # the default address may be somebody's
@@ -314,7 +314,7 @@ def options(**given: str | None) -> dict[str, str | None]:
     return {name: given.get(name) for name in names}
 
 
-def test_an_option_is_stronger_than_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_option_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("P2PKV_SEEDS", "tcp://a:1")
     monkeypatch.setenv("P2PKV_CLUSTER", "other")
     assert client_config(options()).seeds == ("tcp://a:1",)
@@ -324,7 +324,9 @@ def test_an_option_is_stronger_than_the_environment(monkeypatch: pytest.MonkeyPa
     assert (config.seeds, config.cluster) == ((), "mine")
 
 
-def test_seeds_put_aside_an_etcd_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_seeds_option_overrides_etcd_endpoints_from_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", NOBODY)
     config = client_config(options(seeds="tcp://a:1"))
     assert (config.etcd, config.seeds) == (None, ("tcp://a:1",))
@@ -338,7 +340,7 @@ def test_a_file_may_say_where_the_cluster_is(tmp_path: Path) -> None:
     assert (config.cluster, config.etcd.ca_file) == ("c", "ca.pem")
 
 
-def test_without_anything_the_etcd_on_this_machine_is_meant() -> None:
+def test_the_default_etcd_endpoint_is_on_localhost() -> None:
     config = client_config(options())
     assert config.etcd is not None
     assert config.etcd.endpoints == ("http://127.0.0.1:2379",)
@@ -361,13 +363,13 @@ def test_a_state_file_without_its_process_is_no_running_cluster() -> None:
     assert state.running("c") is None
 
 
-def test_a_process_id_that_was_given_again_is_not_the_old_process() -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_old_process() -> None:
     started = start_time(os.getpid()) or 0
     assert state.ProcessIdentity("n1", os.getpid(), started, "").alive
     assert not state.ProcessIdentity("n1", os.getpid(), started - 1, "").alive
 
 
-def test_an_unreadable_state_file_is_as_none() -> None:
+def test_a_corrupt_state_file_is_ignored() -> None:
     state.directory("c").mkdir(parents=True)
     (state.directory("c") / "state.json").write_text("{")
     assert state.read("c") is None
@@ -419,7 +421,7 @@ def test_status_names_the_links_that_are_broken() -> None:
     ]
 
 
-def test_ring_parts_tell_what_arrives_and_leaves() -> None:
+def test_ring_parts_count_arriving_and_leaving_buckets() -> None:
     parts = survey.ring_parts(a_view())
     assert parts[NodeId("a")] == survey.RingPart(owned=3, assigned=3, arriving=1, leaving=1)
     assert parts[NodeId("b")] == survey.RingPart(owned=1, assigned=2, arriving=1)
@@ -550,7 +552,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]
 
 
 @pytest.mark.processes
-def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
+def test_up_prints_how_to_connect_and_ctrl_c_stops_all_processes() -> None:
     command = Command("up", "--nodes", "1", "--memory", "32MiB", "--bucket-count", "16")
     assert command.process.stdout is not None
     lines: list[str] = []
@@ -568,7 +570,7 @@ def test_up_tells_how_to_connect_and_ctrl_c_ends_everything() -> None:
 
 
 @pytest.mark.processes
-def test_ctrl_c_ends_up_at_whichever_step_of_its_waiting_it_comes() -> None:
+def test_ctrl_c_stops_up_at_every_step_of_its_watch_loop() -> None:
     program = """if True:
         import signal, sys, types
         from p2pkv.commands import up
@@ -589,7 +591,7 @@ def test_ctrl_c_ends_up_at_whichever_step_of_its_waiting_it_comes() -> None:
 
 
 @pytest.mark.processes
-def test_detached_it_stays_until_down_and_a_second_one_is_refused(
+def test_a_detached_cluster_runs_until_down_and_a_second_up_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "random.py").write_text("raise SystemExit('a file of the user was run')")
@@ -614,7 +616,7 @@ def test_detached_it_stays_until_down_and_a_second_one_is_refused(
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_up_finds_its_disks_again_or_says_why_not(tmp_path: Path) -> None:
+def test_up_recovers_its_disks_or_explains_why_it_cannot(tmp_path: Path) -> None:
     values = {f"k{i}": os.urandom(20_000) for i in range(140)}  # More than the memory holds.
     name, drives = f"disks-{os.getpid()}", [tmp_path / "a", tmp_path / "b"]
     paths = ",".join(map(str, drives))
@@ -751,7 +753,7 @@ def test_up_gives_its_nodes_the_file_and_the_environment(tmp_path: Path) -> None
 
 
 @pytest.mark.processes
-def test_a_killed_up_takes_its_children_along_and_the_next_removes_what_they_left(
+def test_children_of_a_killed_up_exit_and_the_next_up_removes_their_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By SIGKILL, which it can do nothing about."""
@@ -897,7 +899,7 @@ def test_a_second_signal_ends_a_drain_that_cannot_succeed(etcd: EtcdCluster) -> 
 
 
 @pytest.mark.processes
-def test_a_node_takes_file_environment_and_options_in_this_order(
+def test_node_options_override_the_environment_which_overrides_the_file(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "node.toml"
@@ -935,7 +937,7 @@ def test_a_node_takes_file_environment_and_options_in_this_order(
 
 
 @pytest.mark.processes
-def test_a_node_that_does_not_fit_the_cluster_says_so(etcd: EtcdCluster) -> None:
+def test_a_node_with_another_bucket_count_exits_with_cluster_mismatch(etcd: EtcdCluster) -> None:
     first = node(etcd, "fits", "a", "--bucket-count", "8")
     try:
         first.line()
@@ -979,7 +981,7 @@ def test_the_number_of_copies_changes_under_load(etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.processes
-def test_a_drain_that_fails_and_the_buckets_that_it_loses_are_told(etcd: EtcdCluster) -> None:
+def test_a_failed_drain_and_its_lost_buckets_are_reported(etcd: EtcdCluster) -> None:
     options = ("--bucket-count=8", "--drain-timeout-s=0.2")
     first = node(etcd, "loses", "a", *options)
     wait_for(lambda: owned(etcd, "loses"))  # the shares depend on who comes first
@@ -1011,7 +1013,7 @@ def launch(home: str, *arguments: str, **environ: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.processes
-def test_the_wrapper_names_the_host_and_becomes_the_node(etcd: EtcdCluster) -> None:
+def test_the_launch_script_sets_the_host_name_and_execs_the_node(etcd: EtcdCluster) -> None:
     process = launch(
         sys.prefix,
         "--json",
@@ -1081,7 +1083,7 @@ def test_status_shows_every_node(cluster: dict[str, Any]) -> None:
 
 
 @pytest.mark.processes
-def test_status_of_a_cluster_that_is_not_there(cluster: dict[str, Any]) -> None:
+def test_status_of_an_unknown_cluster_lists_the_existing_ones(cluster: dict[str, Any]) -> None:
     result = invoke("status", "--cluster", "none", "--etcd-endpoints", *cluster["etcd_endpoints"])
     assert result.exit_code == 3
     assert "no cluster 'none'" in result.stderr
@@ -1089,7 +1091,7 @@ def test_status_of_a_cluster_that_is_not_there(cluster: dict[str, Any]) -> None:
 
 
 @pytest.mark.processes
-def test_ring_show_tells_each_bucket(cluster: dict[str, Any]) -> None:
+def test_ring_show_lists_each_bucket(cluster: dict[str, Any]) -> None:
     said = json.loads(run(cluster, "ring", "show", "--buckets", "--json").stdout)
     assert sum(n["owned"] for n in said["nodes"]) == 16
     assert [b["bucket"] for b in said["buckets"]] == list(range(16))
@@ -1121,7 +1123,7 @@ def test_values_come_from_argument_stdin_and_file(cluster: dict[str, Any], tmp_p
 
 
 @pytest.mark.processes
-def test_get_in_json_has_the_value_and_tells_a_miss(cluster: dict[str, Any]) -> None:
+def test_get_with_json_prints_the_value_or_reports_a_miss(cluster: dict[str, Any]) -> None:
     run(cluster, "put", "j", "")
     assert json.loads(run(cluster, "get", "j", "--json").stdout) == {
         "key": "j",
@@ -1226,7 +1228,7 @@ def test_doctor_measures_ucx_where_nodes_offer_it(
 
 
 @pytest.mark.processes
-def test_doctor_does_not_measure_when_told_not_to(cluster: dict[str, Any]) -> None:
+def test_doctor_skips_measurements_with_no_measure(cluster: dict[str, Any]) -> None:
     result = run(cluster, "doctor", "--memory", "1MiB", "--no-measure", "--json")
     assert json.loads(result.stdout)["paths"] == []
 
@@ -1277,7 +1279,7 @@ def test_doctor_fails_where_the_chosen_path_does_not_work() -> None:
 
 
 @pytest.mark.processes
-def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
+def test_forget_requires_confirmation_and_rejects_unknown_nodes(cluster: dict[str, Any]) -> None:
     unknown = run(cluster, "forget", "nobody", "--yes")
     assert (unknown.exit_code, "never registered" in unknown.stderr) == (3, True)
     mistyped = run(cluster, "forget", "n1", "n11", "--yes")
@@ -1289,7 +1291,7 @@ def test_forget_asks_first_and_knows_its_nodes(cluster: dict[str, Any]) -> None:
 
 
 @pytest.mark.processes
-def test_forget_lets_a_dead_node_s_buckets_start_again(etcd: EtcdCluster) -> None:
+def test_forget_resets_a_dead_nodes_buckets(etcd: EtcdCluster) -> None:
     name = "forgets"
     options = ("--bucket-count", "8", "--reset-after-s", "3600")
     survivor = node(etcd, name, "a", *options)

@@ -69,7 +69,9 @@ def test_a_client_finds_its_hosts_cluster(joined, given):
         ("etcd.attempt_timeout_s", "2"),
     ],
 )
-def test_a_client_that_names_a_cluster_takes_nothing_of_the_file(joined, folder, name, value):
+def test_a_client_with_explicit_cluster_settings_ignores_the_hosts_client_file(
+    joined, folder, name, value
+):
     file = folder / "named.toml"
     file.write_text(f'{name} = "{value}"')
 
@@ -83,7 +85,7 @@ def test_a_client_that_names_a_cluster_takes_nothing_of_the_file(joined, folder,
     assert with_the_file == in_all_ways()
 
 
-def test_a_running_trial_comes_before_the_file(joined):
+def test_a_running_trial_cluster_overrides_the_hosts_client_file(joined):
     lock = local_state.Lock.take("default")
     local_state.write(local_state.LocalState("default", 1, ("http://127.0.0.1:4",)))
     config = ClientConfig()
@@ -102,7 +104,7 @@ def test_a_command_that_needs_etcd_names_the_nodes_settings(joined, folder):
     assert f"{folder}/p2pkv.env" in CliRunner().invoke(app, ["drain", "n1"]).output
 
 
-def test_the_key_of_the_hosts_cluster_is_changed_only_if_it_is_named(joined):
+def test_keys_add_requires_an_explicit_path_for_the_hosts_cluster_key(joined):
     assert "pass the key file's path" in CliRunner().invoke(app, ["keys", "add"]).output
 
 
@@ -120,7 +122,7 @@ def test_the_users_file_comes_before_the_systems(tmp_path, monkeypatch):
 # -- the parts
 
 
-def test_the_units_and_the_advice_are_those_in_deploy():
+def test_the_units_and_recommended_settings_match_the_deploy_folder():
     assert (DEPLOY / "p2pkv.service").read_text() == units.NODE
     assert (DEPLOY / "system-p2pkv.slice").read_text() == units.SLICE
     assert (DEPLOY / "drives.conf").read_text() == units._NODE_WITH_DRIVES
@@ -142,7 +144,7 @@ def test_settings_are_read_as_they_were_written(tmp_path):
     assert (variables["P2PKV_PREFAULT"], variables["P2PKV_DRAIN_TIMEOUT_S"]) == ("true", "1024")
 
 
-def test_a_port_that_is_in_use_is_passed_over():
+def test_a_port_in_use_is_skipped():
     with socket.create_server(("127.0.0.1", 0)) as server:
         used = server.getsockname()[1]
         assert addresses.free_port("127.0.0.1", used, set()) > used
@@ -164,7 +166,7 @@ def test_the_address_is_that_of_the_default_route_or_the_only_one():
 
 
 @pytest.mark.processes
-def test_a_temporary_ipv6_address_is_passed_over():
+def test_a_temporary_ipv6_address_is_skipped():
     network = """ip link set lo up; ip link add v0 type veth peer name v1
     cd /proc/sys/net/ipv6/conf/v0; echo 2 >use_tempaddr; echo 0 >accept_dad
     ip link set v0 up; ip link set v1 up; ip address add fd00::2/64 dev v0 nodad mngtmpaddr
@@ -196,13 +198,13 @@ def test_a_ticket_survives_wrapping_and_no_damage_goes_unnoticed():
 
 
 @pytest.mark.parametrize("more", [{"disk_path": "/etc"}, {"cluster": "a\nExecStartPre=b"}])
-def test_a_ticket_sets_nothing_but_what_all_nodes_share(more):
+def test_a_ticket_with_a_host_specific_setting_or_a_newline_is_rejected(more):
     forged = ticket.JoinTicket(TICKET.settings | more, TICKET.files)
     with pytest.raises(Failure, match="damaged"):
         ticket.decode(forged.encode().encode(), "it")
 
 
-def test_a_folder_of_state_that_was_there_before_stays():
+def test_uninstalling_keeps_a_preexisting_state_folder():
     folders = HostFolders.find()
     folders.node_state.mkdir(parents=True)
     (folders.node_state / "mine").touch()
@@ -258,7 +260,9 @@ def test_an_installation_by_hand_is_left_alone(folder, command):
     ("version", "memory", "message"),
     [("3.5.1", "64MiB", "apt-get install etcd-server"), ("3.6.14", "100TiB", "--shm-size")],
 )
-def test_an_unfit_host_is_told_the_way_out(tmp_path, folder, monkeypatch, version, memory, message):
+def test_init_rejects_a_bad_etcd_version_or_too_little_memory_with_a_remedy(
+    tmp_path, folder, monkeypatch, version, memory, message
+):
     etcd = tmp_path / "etcd"
     etcd.write_text(f"#!/bin/sh\necho etcd Version: {version}\n")
     etcd.chmod(0o755)
@@ -278,7 +282,7 @@ def hosts(tmp_path):
 
 
 @pytest.mark.processes
-def test_the_ticket_of_a_new_cluster_has_buckets_for_any_fleet(hosts):
+def test_the_ticket_of_a_new_cluster_specifies_4096_buckets(hosts):
     first = hosts[0]
     first.run("init", "--etcd-only", "--replicas=2", f"--address={first.address}")
     assert "a three-member etcd" in first.last_stderr

@@ -82,7 +82,7 @@ def follow_manual(host, containing, init_options=""):
 
 @pytest.mark.long
 @pytest.mark.parametrize("takes_over", [False, True])
-def test_a_damaged_and_then_emptied_etcd_costs_no_tenant(tmp_path, takes_over):
+def test_tenants_survive_a_corrupt_and_then_emptied_etcd(tmp_path, takes_over):
     with loopback_hosts(tmp_path, 1, variables={}) as (host,):
         make_cluster(host)
         change_tenants(host, tenants.added, "team", b"11111")

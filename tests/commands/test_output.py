@@ -72,7 +72,7 @@ def test_a_message_of_the_text_log_is_one_line():
 
 
 @pytest.mark.processes
-def test_what_python_prints_by_itself_is_json_too():
+def test_warnings_and_uncaught_exceptions_are_logged_as_json():
     program = """
 import threading, warnings
 from p2pkv.monitoring import logs

@@ -49,7 +49,7 @@ def kill_etcd(host):
     wait_for(lambda: not host.process("p2pkv-etcd").alive, "etcd's end")
 
 
-def test_etcd_follows_its_address_and_program_and_a_broken_one_stops_no_node(tmp_path):
+def test_init_updates_etcds_address_and_binary_and_a_broken_etcd_stops_no_node(tmp_path):
     with loopback_hosts(tmp_path, 2) as (host, other):
         former, program = tmp_path / "former-etcd", tmp_path / "etcd"
         former.symlink_to(find_etcd())

@@ -26,7 +26,7 @@ def failed_checks(host, *options):
 
 
 @pytest.mark.long
-def test_a_blocking_node_a_node_that_is_shut_out_and_the_host_of_etcd_are_named(tmp_path):
+def test_status_names_a_take_over_blocker_a_deregistered_node_and_etcds_host(tmp_path):
     variables = PATIENT | {"P2PKV_ETCD__SESSION_TTL_S": "4"}
     with loopback_hosts(tmp_path, 2, variables) as (first, second):
         make_cluster(first, second)

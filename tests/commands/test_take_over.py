@@ -56,7 +56,7 @@ def assert_whole(client, values=VALUES):
     client.batch_put({f"new-{key}": value for key, value in VALUES.items()})
 
 
-def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
+def test_a_take_over_moves_etcd_back_and_forth_and_requires_etcds_key(tmp_path):
     with loopback_hosts(tmp_path, 3) as (first, second, newcomer):
         make_cluster(first, second)
         as_engine = TermExchange(replace(first.config, **{"etcd.key_file": first.config.key_file}))
@@ -98,7 +98,7 @@ def test_etcd_moves_there_and_back_but_not_at_an_engines_word(tmp_path):
 
 
 @pytest.mark.long
-def test_a_second_run_finishes_what_a_killed_one_has_begun(tmp_path):
+def test_a_second_run_completes_a_killed_take_over(tmp_path):
     steps = ["own_etcd.new_url", "taking_over._notify_founders", "own_etcd.write_settings"]
     steps += ["taking_over._begin_term", "services.BackgroundServices.start_etcd"]
     steps += ["taking_over._settle"]
@@ -126,7 +126,7 @@ def test_a_second_run_finishes_what_a_killed_one_has_begun(tmp_path):
 
 
 @pytest.mark.long
-def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
+def test_one_of_two_concurrent_take_overs_wins_and_an_old_ticket_still_works(tmp_path):
     with loopback_hosts(tmp_path, 4) as (first, *rivals, newcomer):
         make_cluster(first, *rivals)
         with first.client() as client, ThreadPoolExecutor() as pool:
@@ -141,7 +141,7 @@ def test_one_of_two_at_once_wins_and_an_old_ticket_leads_to_it(tmp_path):
 
 
 @pytest.mark.long
-def test_a_first_host_that_wakes_joins_and_serves_nothing_deleted(tmp_path):
+def test_a_paused_former_etcd_host_rejoins_and_serves_no_deleted_value(tmp_path):
     with loopback_hosts(tmp_path, 2, variables={}) as (first, heir):
         make_cluster(first, heir)
         wait_for(lambda: " 0 moving" in heir.run("status", code=None), "calm", timeout_s=120)

@@ -100,7 +100,7 @@ def test_a_node_that_has_stopped_before_the_take_over_keeps_its_blocks(tmp_path)
             await_exactly(client, {k: BLOCKS[k] for k in BLOCKS if nodes[k] != first.node_id})
 
 
-def test_a_node_that_cannot_write_its_notes_follows_at_the_operators_word(tmp_path):
+def test_a_take_over_requires_yes_if_a_node_cannot_write_its_local_metadata(tmp_path):
     with loopback_hosts(tmp_path, 2) as (first, heir):
         make_cluster(first, heir)
         obstacles = [first.folder / "etcd-term", first.folder / "peers"]

@@ -26,7 +26,7 @@ def test_a_key_goes_only_into_a_regular_file(tmp_path, monkeypatch, path):
     assert (tmp_path / "link").is_fifo()
 
 
-def test_only_silent_addresses_give_way_to_the_present_nodes():
+def test_only_unresponsive_seed_ip_addresses_are_replaced_by_current_nodes():
     one, two, old = (f"tcp://127.0.0.1:{port}" for port in (1, 2, 3))
     name = "tcp://localhost:4"
     assert next_seeds([], [], [one, two]) == [one, two]
@@ -35,7 +35,7 @@ def test_only_silent_addresses_give_way_to_the_present_nodes():
     assert next_seeds([old, name, two], [old], [one, two]) == [name, two, one]
 
 
-def test_a_node_confirms_only_what_it_has_done():
+def test_a_tenant_change_is_unconfirmed_on_outdated_erasing_or_unavailable_nodes():
     labels = {
         "done": {"tenants_version": "5", "tenants_erasing": "false"},
         "older": {"tenants_version": "6"},

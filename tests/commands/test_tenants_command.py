@@ -81,7 +81,7 @@ def test_a_tenant_is_added_changed_and_removed(cluster, tmp_path):
     assert cluster.view().meta.format_version == FORMAT_VERSION
 
 
-async def test_what_is_refused_changes_nothing(cluster, tmp_path):
+async def test_rejected_commands_change_nothing(cluster, tmp_path):
     file, own = tmp_path / "b.key", cluster["n0"].config.key_file
     new = "--out", tmp_path / "new.key"
 
@@ -186,7 +186,7 @@ def start(cluster, name, **changes):
     cluster.wait(lambda: cluster[name].serves, f"{name} serves")
 
 
-def test_a_change_is_not_complete_while_a_node_is_away(warm_restart):
+def test_a_change_stays_pending_while_a_node_is_unavailable(warm_restart):
     with Cluster(2, **warm_restart) as cluster:
         cluster.add_tenant("team", generation=1)
         cluster["n1"].terminate()
@@ -197,7 +197,7 @@ def test_a_change_is_not_complete_while_a_node_is_away(warm_restart):
         assert run(cluster, "check") == {"pending": []}
 
 
-def test_a_node_without_buckets_may_have_values_until_it_is_forgotten(warm_restart):
+def test_a_removal_is_pending_on_a_stopped_node_with_a_disk_until_it_is_forgotten(warm_restart):
     with Cluster(1, **warm_restart) as cluster:
         cluster.add_tenant("team")
 

@@ -111,7 +111,7 @@ def test_manifests_fit_the_schema(manifests):
 
 
 @pytest.mark.processes
-def test_a_pod_has_what_its_settings_need(manifests):
+def test_a_pods_probes_limits_ports_and_mounts_match_its_node_config(manifests):
     pod = node_pod(manifests)
     (container,) = pod["containers"]
     environ, shares_memory = environment(pod, manifests), "hostPath" in pod["volumes"][0]
@@ -134,7 +134,7 @@ def test_a_pod_has_what_its_settings_need(manifests):
 @pytest.mark.parametrize(
     ("gib", "index", "in_all"), [(32, 4, 37.5), (128, 8, 138), (1024, 32, 1061)]
 )
-def test_the_chart_and_init_give_a_new_node_the_same_index(gib, index, in_all):
+def test_the_chart_and_init_give_a_new_node_the_same_metadata_limit(gib, index, in_all):
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "memoryGiB": gib})
     pod = node_pod(manifests)
     of_chart = load(NodeConfig, {}, environ=environment(pod, manifests))
@@ -185,7 +185,7 @@ def test_a_hung_node_is_killed_within_a_minute_however_long_a_drain_may_take(oth
 
 
 @pytest.mark.processes
-def test_the_charts_choices_arrive(other):
+def test_chart_values_reach_the_manifests_and_the_node_config(other):
     pod = node_pod(other)
     config = load(NodeConfig, {}, environ=environment(pod, other))
     assert (config.move_bytes_per_s, config.published_index) == (1 << 30, False)
@@ -203,7 +203,7 @@ def test_the_charts_choices_arrive(other):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("values", [{"sharedMemory": "pod"}, {"config": {"on_stop": "drain"}}])
-def test_a_pod_drains_if_its_values_would_end_with_it_or_if_it_is_told_to(values):
+def test_a_pod_drains_with_pod_local_shared_memory_or_if_configured_to(values):
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}} | values)
     assert environment(node_pod(manifests), manifests)["P2PKV_ON_STOP"] == "drain"
 
@@ -217,19 +217,19 @@ def test_a_pod_drains_if_its_values_would_end_with_it_or_if_it_is_told_to(values
         ({"min_in_sync": "2", "replication_factor": 3}, 3),
     ],
 )
-def test_the_chart_keeps_the_copies_that_are_asked_for_or_needed(config, copies):
+def test_the_charts_replication_factor_is_the_configured_one_or_min_in_sync(config, copies):
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "config": config})
     environ = environment(node_pod(manifests), manifests)
     assert load(NodeConfig, {}, environ=environ).replication_factor == copies
 
 
 @pytest.mark.processes
-def test_a_pod_takes_its_memory_gradually_if_it_is_told_to():
+def test_the_chart_can_disable_prefaulting():
     manifests = chart({"etcd": {"endpoints": "http://etcd:2379"}, "config": {"prefault": False}})
     assert not load(NodeConfig, {}, environ=environment(node_pod(manifests), manifests)).prefault
 
 
-def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
+def test_the_free_memory_pod_has_the_nodes_hosts_user_and_volume():
     test_manifests_fit_the_schema([FREE_MEMORY])
     pod, node = node_pod([FREE_MEMORY]), node_pod()
     assert pod["securityContext"].items() <= node["securityContext"].items()
@@ -255,7 +255,7 @@ def test_memory_is_freed_where_and_as_whom_the_nodes_keep_it():
         ({"memoryGiB": None}, "memoryGiB"),
     ],
 )
-def test_the_chart_refuses(values, named, capfd):
+def test_the_chart_rejects_invalid_values(values, named, capfd):
     with pytest.raises(AssertionError):
         chart(OTHER_CHOICES | values)
     assert named in capfd.readouterr().err
@@ -319,7 +319,7 @@ def test_the_charts_etcd_takes_volumes_and_secrets_that_it_is_given():
 
 
 @pytest.mark.processes
-def test_a_rendered_etcd_has_a_volume_unless_it_is_told_not_to(defaults):
+def test_the_charts_etcd_has_a_volume_unless_it_is_disabled(defaults):
     (claim,) = spec_of("StatefulSet", defaults)["volumeClaimTemplates"]
     assert "storageClassName" not in claim["spec"]
     manifests = chart({"etcd": {"volume": False}})
@@ -330,7 +330,7 @@ def test_a_rendered_etcd_has_a_volume_unless_it_is_told_not_to(defaults):
 
 
 @pytest.mark.processes
-def test_three_members_take_no_data_of_one_and_restart_no_node(defaults):
+def test_scaling_etcd_to_three_members_uses_new_volumes_and_restarts_no_node(defaults):
     three = chart({"etcd": {"members": 3}})
     test_manifests_fit_the_schema(three)
     assert len(environment(node_pod(three), three)["P2PKV_ETCD__ENDPOINTS"].split(",")) == 4
@@ -351,7 +351,7 @@ def test_three_members_take_no_data_of_one_and_restart_no_node(defaults):
         ({"storageClass": "fast", "volume": False}, "remove one of them"),
     ],
 )
-def test_the_chart_refuses_for_its_etcd(values, named, capfd):
+def test_the_chart_rejects_invalid_etcd_values(values, named, capfd):
     with pytest.raises(AssertionError):
         chart({"etcd": values})
     assert named in capfd.readouterr().err
@@ -376,7 +376,7 @@ def casual():
 
 
 @pytest.mark.processes
-def test_the_chart_takes_values_as_people_write_them(casual):
+def test_the_chart_accepts_loosely_typed_values(casual):
     pod = node_pod(casual)
     assert pod["securityContext"]["runAsNonRoot"] is True
     assert not {"runAsUser", "runAsGroup", "fsGroup"} & pod["securityContext"].keys()
@@ -409,7 +409,7 @@ def test_each_host_gets_its_zone(casual, tmp_path):
 
 
 @pytest.mark.processes
-def test_values_as_people_write_them_fit_the_schema(casual):
+def test_manifests_from_loosely_typed_values_fit_the_schema(casual):
     test_manifests_fit_the_schema(casual)
 
 
@@ -419,7 +419,9 @@ def test_a_chart_that_is_switched_off_makes_nothing():
 
 
 @pytest.mark.processes
-def test_a_failed_disk_can_be_noted_though_the_root_is_read_only(other, monkeypatch):
+def test_the_directory_for_disk_failure_records_is_writable_despite_a_read_only_root(
+    other, monkeypatch
+):
     pod, unit = node_pod(other), text("systemd/p2pkv.service")
     mounts = {m["name"]: m["mountPath"] for m in pod["containers"][0]["volumeMounts"]}
     managed = "/var/lib/" + re.search(r"StateDirectory=(.*)", unit)[1]
@@ -454,7 +456,7 @@ def test_images_have_this_version():
     assert {user["image"] for user in users} == {f"p2pkv:{__version__}"}
 
 
-def test_composes_nodes_have_what_their_settings_need_and_are_scraped():
+def test_compose_nodes_have_enough_memory_for_their_config_and_are_scraped():
     (job,) = yaml.safe_load(text("monitoring/prometheus.yml"))["scrape_configs"]
     targets = job["static_configs"][0]["targets"]
     for target in targets:
@@ -479,7 +481,7 @@ def test_the_environment_file_fits_the_unit():
 
 
 @pytest.mark.processes
-def test_systemd_finds_no_fault(tmp_path):
+def test_systemd_analyze_accepts_the_units(tmp_path):
     node, engine = tmp_path / "p2pkv.service", tmp_path / "engine.service"
     node.write_text(text("systemd/p2pkv.service").replace("/opt/p2pkv", sys.prefix))
     engine.write_text(text("systemd/engine.conf") + "ExecStart=/bin/true\n")
@@ -491,7 +493,7 @@ def test_systemd_finds_no_fault(tmp_path):
 
 
 @pytest.mark.processes
-def test_the_slurm_script_parses_and_names_only_fields():
+def test_the_slurm_script_parses_and_uses_only_known_variables():
     run("bash", "-n", DEPLOY / "slurm/p2pkv.sbatch")
     names = set(re.findall(r"P2PKV_\w+", text("slurm/p2pkv.sbatch")))
     assert set() < names - {"P2PKV_DIRECTORY"} <= KNOWN

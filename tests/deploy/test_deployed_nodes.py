@@ -108,7 +108,7 @@ def not_exported(metrics):
 @pytest.mark.processes
 @pytest.mark.isolated  # for the fixed ports; and all processes end with the test
 @pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(
+def test_a_pod_replaces_a_systemd_node_and_exports_the_alert_and_dashboard_metrics(
     tmp_path, capfd, copies
 ):
     """A cluster that was created with two copies keeps them under the files as they are."""
@@ -161,7 +161,7 @@ def test_a_units_node_is_replaced_by_a_pod_which_exports_all_that_is_watched(
 
 
 @pytest.mark.isolated if ROOTS else pytest.mark.skip("needs P2PKV_TEST_ROOTS")
-def test_composes_commands_make_a_healthy_node(tmp_path):
+def test_the_compose_files_commands_start_a_healthy_node(tmp_path):
     (tmp_path / "hosts").write_text("127.0.0.1 localhost etcd\n127.0.0.2 node-1\n")
     images = {"key": "Dockerfile", "node-1": "Dockerfile", "etcd": "etcd.Dockerfile"}
 

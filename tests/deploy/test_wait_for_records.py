@@ -29,7 +29,7 @@ def waiting(cluster, *dead):
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_the_records_of_an_earlier_loss_do_not_end_the_wait(tmp_path, monkeypatch):
+def test_records_restored_after_an_earlier_etcd_loss_do_not_end_the_wait(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with Cluster(1, bucket_count=8) as cluster:
         empty(cluster.etcd)

@@ -57,14 +57,14 @@ def test_a_block_is_read_from_the_buffer_and_after_a_restart(rig, size):
         rig.reopen()
 
 
-def test_a_refused_write_voids_the_old_value(rig):
+def test_a_rejected_write_invalidates_the_old_value(rig):
     rig.put(b"a")
     assert rig.put(b"a") is WriteOutcome.PRESENT
     assert rig.put(b"a", stamp=2, size=28 << 10) is WriteOutcome.TOO_LARGE
     assert rig.keys() == []
 
 
-def test_a_value_that_memory_has_spoilt_is_not_kept(rig):
+def test_a_value_corrupted_in_memory_is_not_written(rig):
     rig.disk.write(Block(b"a", 0, 1, 1), b"x", 0, xxh3_64_intdigest(b"y"))
     assert (rig.keys(), rig.disk.metrics().corrupt) == ([], 1)
 
@@ -86,7 +86,7 @@ def test_a_read_checks_the_whole_key(rig):
     assert rig.disk.read([other], [bytearray(100)]) == [None]
 
 
-def test_an_unfinished_segment_outlives_a_kill_with_its_voids(rig):
+def test_an_unfinished_segment_and_its_invalidations_survive_a_kill(rig):
     for key in (b"a", b"b", b"c", b"d"):
         rig.put(key)
         rig.disk.invalidate(0, b"b")  # while its write is under way
@@ -98,7 +98,7 @@ def test_an_unfinished_segment_outlives_a_kill_with_its_voids(rig):
 
 
 @pytest.mark.parametrize(("quiet_s", "left"), [(1, [b"c"]), (31, [b"b", b"c"])])
-def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
+def test_a_power_cut_drops_only_buckets_with_recent_invalidations(rig, quiet_s, left):
     rig.put(b"a"), rig.put(b"b"), rig.put(b"c", 1)
     rig.disk.invalidate(0, b"a")
     rig.disk.work(quiet_s * SECOND)
@@ -108,7 +108,7 @@ def test_a_power_cut_takes_only_buckets_that_changed_lately(rig, quiet_s, left):
 
 
 @pytest.mark.parametrize("lost", ["a", "b"])
-def test_a_void_that_the_file_system_has_lost_brings_nothing_back(rig, lost):
+def test_an_invalidation_lost_by_the_file_system_restores_no_block(rig, lost):
     """The host stays up. Each void is in another word, and only one of the two is lost."""
     for key in (b"a", *(b"%d" % n for n in range(40)), b"b"):
         rig.put(key)
@@ -129,7 +129,7 @@ def test_a_void_that_the_file_system_has_lost_brings_nothing_back(rig, lost):
     assert (rig.keys(), rig.disk.losses().unsynced) == ([b"quiet"], 40)
 
 
-def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
+def test_a_bucket_is_clean_only_when_its_invalidations_are_synced(rig):
     for attempt in range(90):
         rig.put(b"a"), rig.put(b"b")
         rig.reopen()
@@ -143,7 +143,7 @@ def test_a_bucket_is_clean_only_when_its_voids_are_synced(rig):
         assert rig.keys() == []
 
 
-def test_only_a_buckets_first_void_costs_a_sync_and_an_absent_key_nothing(rig):
+def test_only_a_buckets_first_invalidation_syncs_and_an_absent_key_costs_no_io(rig):
     rig.put(b"a"), rig.put(b"b")
     steps = []
     for key in (b"x", b"a", b"b"):
@@ -154,7 +154,7 @@ def test_only_a_buckets_first_void_costs_a_sync_and_an_absent_key_nothing(rig):
     assert steps == [0, 3, 1]
 
 
-def test_the_oldest_give_way_but_not_those_in_use(rig):
+def test_the_oldest_blocks_are_evicted_unless_they_are_in_use(rig):
     rig.put(b"used")
     for n in range(60):
         rig.put(b"%d" % n, size=20_000)
@@ -165,7 +165,7 @@ def test_the_oldest_give_way_but_not_those_in_use(rig):
     assert rig.disk.metrics().rewritten == 9
 
 
-def test_full_buffers_refuse(rig):
+def test_a_write_returns_busy_while_the_buffers_are_full(rig):
     answers = [rig.put(b"%d" % n, size=20_000) for n in range(17)]
     assert answers == [WriteOutcome.BEGUN] * 16 + [WriteOutcome.BUSY]
     rig.disk.flush()
@@ -235,7 +235,7 @@ def test_the_same_range_again_takes_no_other_mark(rig):
     assert rig.keys() == [b"a"]
 
 
-def test_of_a_doubted_bucket_stays_what_is_confirmed_or_new(rig):
+def test_an_unverified_bucket_keeps_only_confirmed_and_new_blocks(rig):
     rig.put(b"a"), rig.put(b"b"), rig.put(b"c", expires_at=SECOND), rig.put(b"e", 1)
     rig.disk.set_note(1, b"note")
     rig.disk.mark_unverified(0), rig.disk.mark_unverified(1)
@@ -248,14 +248,14 @@ def test_of_a_doubted_bucket_stays_what_is_confirmed_or_new(rig):
     assert (rig.keys(), rig.disk.note(1)[:5]) == ([b"a", b"d"], b"note\0")
 
 
-def test_ends_go_by_the_wall_clock_across_a_restart(rig):
+def test_ttls_follow_the_wall_clock_across_a_restart(rig):
     rig.put(b"a", expires_at=10 * SECOND)
     rig.reopen(now=500 * SECOND, wall=WALL + 4 * SECOND)
     assert rig.keys(506 * SECOND - 1) == [b"a"]
     assert rig.keys(506 * SECOND) == []
 
 
-def test_a_clock_that_went_back_voids_all_that_ends_for_good(rig):
+def test_a_backward_clock_jump_permanently_invalidates_blocks_with_a_ttl(rig):
     rig.put(b"a", expires_at=10 * SECOND), rig.put(b"b")
     for wall in (WALL - 1, WALL):
         rig.reopen(wall=wall)
@@ -284,7 +284,7 @@ def test_moved_blocks_neither_need_nor_spend_the_daily_budget(rig):
     assert [written(b"a", True), written(b"b", False), written(b"c", True)] == [8, 3, 8]
 
 
-def test_the_oldest_give_way_to_a_bounded_index_for_good(rig):
+def test_the_index_limit_permanently_evicts_the_oldest_blocks(rig):
     keys = [b"%d" % n for n in range(6 * 64)]
     for key in keys:
         rig.put(key, size=1)
@@ -327,7 +327,7 @@ def test_reads_are_sorted_and_joined(rig):
     assert rig.disk.metrics().reads - before == 3
 
 
-def test_a_failing_drive_turns_it_off_with_one_line_until_the_restart(rig, caplog):
+def test_an_io_error_disables_the_disk_until_restart_and_is_logged_once(rig, caplog):
     rig.put(b"a")
     rig.reopen()
     rig.put(b"b")
@@ -360,7 +360,7 @@ def test_a_drive_that_is_full_for_a_moment_costs_no_block(rig, caplog):
     assert rig.keys() == keys
 
 
-def test_no_flipped_bit_gives_a_wrong_or_void_block(rig):
+def test_no_flipped_bit_yields_a_wrong_or_invalidated_block(rig):
     rig.put(b"a", size=3), rig.put(b"b", size=3), rig.put(b"c", 1, size=3)
     rig.disk.invalidate(0, b"a")
     rig.disk.drop(1)

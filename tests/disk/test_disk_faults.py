@@ -98,7 +98,7 @@ class Life:
 @pytest.mark.long_unless("*-0.5", "kill-None")
 @pytest.mark.parametrize("power_cut", [None, 0, 0.5])
 @pytest.mark.parametrize("fault", get_args(Fault))
-def test_a_fault_at_each_write_and_sync(fault, power_cut):
+def test_a_fault_at_any_write_or_sync_restores_no_invalidated_block(fault, power_cut):
     def live(step):
         life = Life(f"{fault} {power_cut}")
         life.device.fail(step, fault)
@@ -138,7 +138,7 @@ def test_a_fault_while_segments_from_before_an_added_drive_are_overwritten(fault
 
 
 @pytest.mark.parametrize("blocks", [1, 12], ids=["in a segment", "at its footer"])
-def test_no_room_at_a_sync_costs_no_block(blocks):
+def test_a_full_drive_during_a_sync_loses_no_block(blocks):
     device = MemoryDevice(Random(0), segment_bytes=12 << 10)
     disk, values = device.open(1, 0, WALL), {}
 
@@ -175,7 +175,7 @@ def test_no_room_at_a_sync_costs_no_block(blocks):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_many_crashes_in_a_row(seed):
+def test_repeated_crashes_restore_no_invalidated_block(seed):
     life = Life(seed)
     for _ in range(400):
         fault = life.rng.choice(["kill"] * 10 + list(get_args(Fault)))

@@ -89,7 +89,7 @@ def test_an_idle_disk_returns_its_read_buffers_to_the_system(paths):
 
 
 @pytest.mark.parametrize("uring", [True, False])
-def test_values_come_back_also_those_longer_than_a_run(paths, uring):
+def test_small_and_large_values_are_readable_after_reopening(paths, uring):
     values = VALUES | {b"long": bytes(range(251)) * 12_000}
     fill(paths, values, limit=128 << 20)
     with opened(paths[::-1], 128 << 20, uring=uring) as disk:
@@ -97,7 +97,7 @@ def test_values_come_back_also_those_longer_than_a_run(paths, uring):
         assert 0 < disk.estimate_ns(0) < disk.estimate_ns(1 << 50)
 
 
-def test_it_does_without_direct_io(paths, monkeypatch):
+def test_the_disk_works_without_direct_io(paths, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EINVAL, "no direct I/O")
 
@@ -132,21 +132,21 @@ def killed(paths, writable_bytes, before="", after=""):
 
 
 @pytest.mark.processes
-def test_writes_and_voids_outlive_the_process(paths):
+def test_writes_and_invalidations_survive_a_killed_process(paths):
     killed(paths, 1 << 30)
     with opened(paths) as disk:
         assert content(disk).keys() == VALUES.keys() ^ {b"7", b"new"}
 
 
 @pytest.mark.processes
-def test_a_void_that_the_system_refused_is_not_undone_by_a_restart(paths):
+def test_an_invalidation_that_could_not_be_written_is_not_undone_by_a_restart(paths):
     assert killed(paths, 4096).count("is off") == 1
     with opened(paths) as disk:
         assert content(disk) == {}
 
 
 @pytest.mark.processes
-def test_if_no_file_takes_the_tombstone_the_log_says_what_to_do(paths):
+def test_an_unrecordable_disk_failure_logs_advice_to_run_disk_forget(paths):
     assert "p2pkv disk forget" in killed(paths, 0)
 
 
@@ -163,7 +163,7 @@ assert disk.settled
 
 
 @pytest.mark.processes
-def test_then_writes_wait_for_a_witness_if_there_is_one(paths):
+def test_writes_wait_for_the_failure_recorder_if_no_file_is_writable(paths):
     log = killed(paths, 0, "disk.await_witness(True)", WITNESSED)
     assert "is off" in log
     assert "forget" not in log
@@ -189,7 +189,7 @@ def a_limit_below_four_segments(paths):
 @pytest.mark.parametrize(
     "change", [another_cluster, a_missing_folder, an_emptied_identity, a_limit_below_four_segments]
 )
-def test_only_the_flag_wipes_a_tier_and_then_for_good(paths, change):
+def test_an_incompatible_tier_is_wiped_only_with_disk_wipe_and_permanently(paths, change):
     fill(paths, limit=8 << 20)
     identity = (paths[0] / folders.IDENTITY).read_bytes()
     these, options = change(paths)
@@ -232,7 +232,7 @@ def write_segments(disk, numbers):
 
 
 @pytest.mark.parametrize(("before", "written"), [(1, 35), (2, 5), (2, 33), (3, 40)])
-def test_added_drives_take_turns_with_the_others(paths, before, written):
+def test_added_drives_are_interleaved_with_the_existing_ones(paths, before, written):
     paths, each = [paths[0].with_name(name) for name in "abcd"], 36 // before
     with opened(paths[:before], 36 << 17) as disk:
         write_segments(disk, range(written))
@@ -260,7 +260,7 @@ def test_changes_that_follow_an_added_drive_lose_only_the_oldest_blocks(paths, s
 
 
 @pytest.mark.parametrize("limit", [10**12, 9 * 10**12, 30 * 10**12, 120 * 10**12])
-def test_a_new_disk_has_room_for_blocks_of_36_kib(limit):
+def test_a_new_disk_can_index_its_full_capacity_in_blocks_of_36_kib(limit):
     shape = folders.shape_for(limit, 8, 128)
     blocks = shape.segment_bytes // ((36 << 10) + 256)
     assert blocks <= shape.segment_blocks
@@ -299,7 +299,7 @@ def test_a_limit_above_the_largest_file_is_refused_for_that_and_harms_nothing(pa
         assert content(disk) == VALUES
 
 
-def test_locks_that_meet_as_on_nfs_keep_out_only_others(paths, monkeypatch):
+def test_nfs_style_locks_exclude_only_other_openers(paths, monkeypatch):
     def flock(fd, how):
         kind = fcntl.F_UNLCK if how & fcntl.LOCK_UN else fcntl.F_WRLCK
         fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, 0, 0, 0, 0))
@@ -313,7 +313,7 @@ def test_locks_that_meet_as_on_nfs_keep_out_only_others(paths, monkeypatch):
 
 
 @pytest.mark.parametrize("harm", ["header", "bucket", "live bits", "cut", "removed"])
-def test_damaged_marks_are_reported_once(paths, harm):
+def test_a_corrupt_marks_file_is_reported_once(paths, harm):
     fill(paths)
     marks = paths[0] / folders.MARKS
     content = bytearray(marks.read_bytes())
@@ -328,7 +328,7 @@ def test_damaged_marks_are_reported_once(paths, harm):
     assert command("check", paths)[0] == 0
 
 
-def test_each_opening_says_what_it_has_found_and_dropped(paths, caplog):
+def test_opening_logs_the_found_and_dropped_blocks(paths, caplog):
     fill(paths)
     with opened(paths) as disk:
         disk.write(Block(b"ends", 0, 1, 0, expires_at=1), b"", 0)
@@ -374,7 +374,7 @@ for life in range(2):
 
 @pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small drive needs root")
-def test_on_a_drive_below_the_limit_it_holds_less_and_goes_on(paths):
+def test_a_drive_smaller_than_the_limit_holds_fewer_blocks_and_keeps_working(paths):
     paths[0].mkdir()
     script = 'mount -t tmpfs -o size=2m tmpfs "$2" || exit 77; exec "$0" -c "$1" "$2"'
     arguments = ["unshare", "-m", "sh", "-c", script, sys.executable, SMALL_DRIVE, paths[0]]
@@ -385,7 +385,7 @@ def test_on_a_drive_below_the_limit_it_holds_less_and_goes_on(paths):
 
 
 @pytest.mark.parametrize(("receipt", "kept"), [(6, {}), (7, VALUES), (8, VALUES)])
-def test_it_counts_only_if_etcd_has_its_receipt_or_a_later_one(paths, receipt, kept):
+def test_blocks_are_dropped_if_the_receipt_shows_an_etcd_rollback(paths, receipt, kept):
     fill(paths)
     folders.keep_receipt(paths[1], 7)
     for told in (receipt, 7):
@@ -491,7 +491,7 @@ def test_the_index_takes_at_most_48_bytes_a_block(paths):
         assert 40 * count < disk.metrics().index_bytes <= 48 * count
 
 
-def test_version_1_opens_for_ever(paths, monkeypatch):
+def test_a_disk_of_format_1_is_still_readable(paths, monkeypatch):
     """Never make the sample anew. A killed process left it: with an unfinished segment, a void,
     a range mark, a dropped bucket and an expired block."""
     with zipfile.ZipFile(Path(__file__).with_name("version_1.zip")) as sample:
@@ -514,7 +514,7 @@ def test_a_segment_holds_64_mib_of_values(paths, mib, count):
     folders.forget(paths)
 
 
-def test_values_that_are_too_large_are_told_once(paths, caplog):
+def test_oversized_values_are_logged_once(paths, caplog):
     with opened(paths) as disk:
         for _ in range(2):
             assert (
@@ -524,7 +524,7 @@ def test_values_that_are_too_large_are_told_once(paths, caplog):
     assert caplog.text.count("do not fit into 128 KiB") == 1
 
 
-def test_later_pages_read_no_key_again_and_know_of_changes(paths):
+def test_later_listing_pages_reflect_changes_without_reading_the_disk_again(paths):
     fill(paths, dict.fromkeys([b"a", b"b", b"d", b"e", b"f"], b""))
     with opened(paths) as disk:
         pages = ListingPages(disk)
@@ -538,7 +538,7 @@ def test_later_pages_read_no_key_again_and_know_of_changes(paths):
 
 
 @pytest.mark.processes
-def test_up_with_a_new_etcd_wipes_no_tier_unasked(paths):
+def test_up_with_a_new_etcd_wipes_no_tier_without_disk_wipe(paths):
     tier = [paths[0] / "n2"]
     fill(tier, node_id="n2")
     variables = {"P2PKV_DISK_PATH": str(paths[0]), "P2PKV_DISK_LIMIT": "4MiB"}

@@ -74,7 +74,7 @@ def rig():
 
 @pytest.mark.parametrize("flooder", [B, b""])
 @pytest.mark.parametrize(("blocks", "size"), [(1000, 10_000), (8000, 1)])
-def test_a_flood_takes_nothing_of_a_guarantee(rig, flooder, blocks, size):
+def test_a_write_flood_evicts_no_guaranteed_block(rig, flooder, blocks, size):
     rig.disk.set_share(1, 0.25, 1)
     ours = rig.put(A, 70)
     flood = rig.put(flooder, blocks, size)
@@ -83,7 +83,7 @@ def test_a_flood_takes_nothing_of_a_guarantee(rig, flooder, blocks, size):
     assert rig.kept(flood[-30:]) == flood[-30:]
 
 
-def test_a_flood_that_fills_the_index_takes_nothing_of_it_either():
+def test_a_write_flood_that_fills_the_index_evicts_no_guaranteed_block():
     with closing(Rig(index_bytes_max=48 * 1000)) as rig:
         rig.disk.set_share(1, 0.25, 1)
         ours = rig.put(A, 70)
@@ -101,7 +101,7 @@ def test_a_tenant_borrows_what_is_free_and_keeps_its_newest_blocks(rig):
     assert 0.23 * DISK_BYTES < rig.disk.tenant_bytes(1) <= 0.25 * DISK_BYTES
 
 
-def test_a_tenant_above_its_greatest_share_loses_its_own_oldest_blocks(rig):
+def test_a_tenant_above_its_maximum_share_loses_its_own_oldest_blocks(rig):
     rig.disk.set_share(1, 0, 0.25)
     others, ours = rig.put(B, 20), rig.put(A, 200)
     kept = rig.kept(ours)
@@ -276,7 +276,7 @@ def test_threads_keep_a_guarantee_under_a_flood(tmp_path):
 
 
 @pytest.mark.parametrize("slot_is_taken", [False, True])
-def test_a_node_that_was_away_erases_the_blocks_of_a_removed_tenant(tmp_path, slot_is_taken):
+def test_a_restarted_node_erases_the_blocks_of_a_removed_tenant(tmp_path, slot_is_taken):
     marker, heir = b"a secret prompt ", prefix_of(1, b"heirs")
     with disk_in(tmp_path) as disk:
         for number in range(30):

@@ -156,7 +156,7 @@ def cut_power(seed):
 
 
 @pytest.mark.parametrize("cuts", [40, pytest.param(500, marks=pytest.mark.long)])
-def test_power_failures_during_mixed_traffic(cuts):
+def test_power_failures_restore_no_stale_value_and_keep_almost_all_durable_blocks(cuts):
     durable, kept = map(sum, zip(*(cut_power(new_seed()) for _ in range(cuts)), strict=True))
     print(f"{kept} of {durable} blocks have survived")
     assert durable > 20 * cuts
@@ -197,7 +197,7 @@ def after_each_cut(prepare, change):
             return
 
 
-def test_a_note_does_not_outlive_the_invalidations_before_it():
+def test_bucket_metadata_is_never_durable_before_earlier_invalidations():
     def prepare(disk):
         write(disk, b"stale", b"good")
         disk.work(0)

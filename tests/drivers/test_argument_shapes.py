@@ -258,7 +258,7 @@ def test_addresses_are_checked_against_each_pool(kv: Counted) -> None:
     assert (kv.get("k"), bytes(memory)) == (wanted, before)
 
 
-def test_every_piece_of_a_block_must_lie_in_a_pool(kv: Counted, pool: Pool) -> None:
+def test_every_piece_of_a_block_must_be_in_a_registered_buffer(kv: Counted, pool: Pool) -> None:
     table = PieceTable.of([(pool.address, 0, 10), (pool.address, MIB // 4, MIB // 4)])
     kv.natively("put_from", "k", (3, table))
     wanted, before = pool.read(table.places(3)), bytes(pool.memory)
@@ -271,7 +271,7 @@ def test_every_piece_of_a_block_must_lie_in_a_pool(kv: Counted, pool: Pool) -> N
     assert (kv.get("k"), bytes(pool.memory)) == (wanted, before)
 
 
-def test_only_the_calls_that_gather_take_parts_and_those_only_one_level_deep(kv: Counted) -> None:
+def test_only_put_from_accepts_a_list_of_parts_and_nesting_is_rejected(kv: Counted) -> None:
     for call, value in ((kv.put, [b"a"]), (kv.put, ()), (kv.put_from, [[b"a"]])):
         with pytest.raises(InvalidArgument, match="must support the buffer protocol"):
             call("k", value)
@@ -285,9 +285,7 @@ def test_no_buffer_is_held_after_a_call(kv: Counted) -> None:
         part.clear()  # This raises BufferError while anyone holds the buffer.
 
 
-def test_host_tensors_need_no_request_by_an_operation(
-    kv: Counted, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_host_tensors_stay_on_the_fast_path(kv: Counted, monkeypatch: pytest.MonkeyPatch) -> None:
     tensor, out = np.arange(64, dtype="f4").reshape(8, 8), np.zeros((8, 8), "f4")
     kv.natively("get", "warm")
     monkeypatch.delattr(type(kv.client._ops), "context")
@@ -305,7 +303,7 @@ def test_a_small_tensor_takes_the_native_call(kv: Counted, dtype: str) -> None:
     assert (found.flags.writeable, found.ctypes.data % 64) == (True, 0)
 
 
-def test_a_batch_of_tensors_needs_no_operation(kv: Counted, monkeypatch) -> None:
+def test_a_batch_of_tensors_stays_on_the_fast_path(kv: Counted, monkeypatch) -> None:
     tensors = {key: np.full(i % 4, i, "u1") for i, key in enumerate(KEYS[:8])}
     outs = list(map(np.zeros_like, tensors.values()))
     monkeypatch.delattr(Operations, "context")

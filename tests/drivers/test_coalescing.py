@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 from rawpeer import table_of
-from test_direct import A, B, Owner
+from test_fast_path import A, B, Owner
 from untimed import FOREVER_S
 
 from p2pkv import AsyncClient, errors
@@ -92,7 +92,7 @@ async def test_a_lone_task_is_never_queued(kv, monkeypatch):
         assert (await kv.put(key, key), await kv.get(key)) == (2, key)
 
 
-async def test_options_are_not_shared(kv, a):
+async def test_puts_with_different_options_go_in_separate_requests(kv, a):
     await gather(kv.put(A[0], b"v"), kv.put(A[1], b"v", ttl=1), kv.put(A[2], b"v"))
     asked = [(head.body.keys, head.body.options.ttl_ms) for head in a.asked]
     assert asked == [([A[0], A[2]], 0), ([A[1]], 1000)]
@@ -104,7 +104,7 @@ async def test_calls_for_one_key_keep_their_order(kv):
     assert await gather(*calls) == [None, 2, 2, b"2", True, False]
 
 
-async def test_puts_are_bounded_by_their_own_sizes(kv, a):
+async def test_coalesced_puts_are_split_by_their_total_bytes(kv, a):
     values = [bytes(coalescing.COPIED_BYTES_MAX)] * 17 + [b""] * 100
     await gather(*map(kv.put, A, values))
     assert [len(head.body.keys) for head in a.asked] == [8, 8, 101]
@@ -122,7 +122,7 @@ async def test_deferred_values_are_batched_by_their_sizes(kv, a):
     assert asked == [(A[:7], 2 * half, True), (A[:2], 2 * half, True), *alone]
 
 
-async def test_many_values_on_disk_leave_requests_for_other_calls(kv, a):
+async def test_gets_of_many_on_disk_values_use_a_bounded_number_of_requests(kv, a):
     a.says(Kind.VALUES, wire.Values(bytes([Status.ON_DISK] * 96), [0] * 96, [], totals=[1] * 96))
     await gather(*map(kv.get, A[:96]))
     assert [head.body.defers_loads for head in a.asked[1:]] == [False] * coalesced.DISK_BATCHES

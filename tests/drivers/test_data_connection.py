@@ -110,7 +110,7 @@ async def test_the_first_request_goes_over_zeromq_and_those_after_the_welcome_do
         assert s.peer.data.connections == 1
 
 
-async def test_numbers_go_on_over_both_ways() -> None:
+async def test_request_ids_continue_from_zeromq_to_the_data_connection() -> None:
     numbers: list[int] = []
 
     def notes(peer: Wire) -> None:
@@ -126,7 +126,7 @@ async def test_numbers_go_on_over_both_ways() -> None:
         assert numbers[0] > s.peer.heads[-1].request
 
 
-async def test_more_requests_than_credit_wait_their_turn() -> None:
+async def test_requests_beyond_inflight_max_are_queued() -> None:
     most = 0
 
     def holds(peer: Wire) -> None:
@@ -149,7 +149,7 @@ async def test_more_requests_than_credit_wait_their_turn() -> None:
         assert most == LIMITS.inflight_max
 
 
-async def test_answers_may_come_in_any_order() -> None:
+async def test_responses_may_arrive_in_any_order() -> None:
     def backwards(peer: Wire) -> None:
         while True:
             heads = [peer.receive()[0] for _ in range(10)]
@@ -164,7 +164,7 @@ async def test_answers_may_come_in_any_order() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 8 * KIB, 70 * KIB, 3 * MIB, 16 * MIB])
-async def test_values_of_any_size_come_as_they_are(size: int) -> None:
+async def test_values_of_any_size_arrive_intact(size: int) -> None:
     value = os.urandom(size)
     buffer = bytearray(size)
 
@@ -184,7 +184,7 @@ async def test_values_of_any_size_come_as_they_are(size: int) -> None:
 
 
 @pytest.mark.parametrize("step", [1, 13])
-async def test_an_answer_may_come_byte_by_byte(step: int) -> None:
+async def test_a_response_may_arrive_byte_by_byte(step: int) -> None:
     values = [os.urandom(n) for n in (100, 0, 3000)]
 
     def trickles(peer: Wire) -> None:
@@ -204,7 +204,7 @@ async def test_an_answer_may_come_byte_by_byte(step: int) -> None:
         assert [bytes(b) for b in buffers] == values
 
 
-async def test_a_short_gap_in_an_answer_that_has_begun_is_not_hedged(
+async def test_a_short_gap_within_a_response_is_not_hedged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("p2pkv.drivers.channel.GAP_MAX_NS", seconds(FOREVER_S))
@@ -226,7 +226,7 @@ async def test_a_short_gap_in_an_answer_that_has_begun_is_not_hedged(
         assert not isinstance(answer, Lost)
 
 
-async def test_later_requests_that_a_kernel_takes_do_not_hide_the_silence_of_its_node() -> None:
+async def test_later_sends_do_not_delay_the_timeout_for_an_unresponsive_node() -> None:
     def takes_all(peer: Wire) -> None:
         while True:
             peer.receive()
@@ -278,7 +278,7 @@ async def test_without_a_data_connection_everything_goes_over_zeromq(
     await asyncio.to_thread(peer.stop)
 
 
-async def test_a_token_that_is_not_accepted_is_asked_for_again() -> None:
+async def test_a_rejected_token_is_replaced_by_a_new_hello() -> None:
     peer = DataPeer(echo, echoes)
     peer.token_given = b"stale".ljust(16)
     s = Setting(peer)
@@ -321,7 +321,7 @@ async def test_a_deadline_ends_one_call_and_the_connection_serves_the_others() -
 
 
 @pytest.mark.timed
-async def test_a_late_answer_goes_nowhere_and_not_into_its_buffer() -> None:
+async def test_a_late_response_is_discarded_without_writing_to_the_buffer() -> None:
     go_on = threading.Event()
     value = b"x" * MIB
 
@@ -342,7 +342,7 @@ async def test_a_late_answer_goes_nowhere_and_not_into_its_buffer() -> None:
 
 @pytest.mark.parametrize("sink", [False, True])
 @pytest.mark.parametrize("cancel", [False, True])
-async def test_a_call_that_ends_in_the_middle_of_its_answer_is_written_to_no_more(
+async def test_the_buffer_of_a_call_that_ends_in_mid_response_is_not_written_again(
     sink: bool, cancel: bool
 ) -> None:
     value = b"x" * MIB
@@ -393,7 +393,7 @@ class Sluggish:
             peer.send(Kind.PONG, head.request, wire.Empty())
 
 
-async def test_what_was_not_begun_to_be_sent_is_not_sent_at_all() -> None:
+async def test_a_request_cancelled_in_the_send_queue_is_never_sent() -> None:
     peer = Sluggish()
     async with setting(peer, receive_buffer=64 * KIB) as s:
         first = asyncio.create_task(s.ask(put(b"a" * (16 * MIB))))
@@ -412,7 +412,7 @@ async def test_what_was_not_begun_to_be_sent_is_not_sent_at_all() -> None:
         assert s.peer.data.connections == 1
 
 
-async def test_a_short_rest_of_an_ended_call_is_sent_as_it_was() -> None:
+async def test_a_cancelled_puts_short_remainder_is_sent_with_its_original_bytes() -> None:
     peer = Sluggish()
     async with setting(peer, receive_buffer=64 * KIB) as s:
         size = 1 * MIB
@@ -434,7 +434,7 @@ async def test_a_short_rest_of_an_ended_call_is_sent_as_it_was() -> None:
         assert s.peer.data.connections == 1
 
 
-async def test_a_long_rest_of_an_ended_call_ends_the_connection() -> None:
+async def test_cancelling_a_put_with_a_long_unsent_remainder_closes_the_connection() -> None:
     peer = Sluggish()
     async with setting(peer, receive_buffer=64 * KIB) as s:
         other = asyncio.create_task(s.ask(ping()))
@@ -456,7 +456,7 @@ async def test_a_long_rest_of_an_ended_call_ends_the_connection() -> None:
 
 @pytest.mark.long_unless("65536")
 @pytest.mark.parametrize("receive_buffer", [0, 64 * KIB])
-async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> None:
+async def test_many_random_cancellations_corrupt_no_data(receive_buffer: int) -> None:
     """Each value is one byte over and over, and each buffer belongs to one call at a time."""
     chance = new_random()
     mixed: list[int] = []
@@ -528,7 +528,7 @@ async def test_a_storm_of_cancellations_harms_no_byte(receive_buffer: int) -> No
 # -- peers that go, stall, or talk nonsense
 
 
-async def test_a_peer_that_closes_in_the_middle_of_an_answer_is_lost_at_once() -> None:
+async def test_a_peer_closing_in_mid_response_fails_all_calls_immediately() -> None:
     def dies(peer: Wire) -> None:
         # Receive all three first: the client would hold back a write once it saw the hang-up.
         head, _, _ = [peer.receive()[0] for _ in range(3)]
@@ -542,7 +542,7 @@ async def test_a_peer_that_closes_in_the_middle_of_an_answer_is_lost_at_once() -
         assert [r.sent for r in requests] == [True] * 3
 
 
-async def test_a_peer_that_closes_in_the_middle_of_a_request_is_lost_at_once() -> None:
+async def test_a_peer_closing_in_mid_request_fails_the_call() -> None:
     def dies(peer: Wire) -> None:
         peer.read(100_000)
 
@@ -563,7 +563,7 @@ async def test_a_lost_connection_is_made_again_by_later_calls() -> None:
             assert s.peer.data.connections == n
 
 
-async def test_a_silent_peer_ends_calls_at_their_deadline_and_is_given_up_in_the_end(
+async def test_calls_to_an_unresponsive_peer_time_out_and_its_connection_is_finally_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(data_connection, "SILENCE_NS", 300 * MS)
@@ -589,7 +589,7 @@ async def test_a_silent_peer_ends_calls_at_their_deadline_and_is_given_up_in_the
     ],
     ids=["zeros", "sizes", "nobody's answer", "an old number"],
 )
-async def test_nonsense_ends_the_connection_and_what_waits_on_it(nonsense: bytes) -> None:
+async def test_a_malformed_response_fails_all_in_flight_calls(nonsense: bytes) -> None:
     def talks(peer: Wire) -> None:
         while True:
             peer.receive()
@@ -600,7 +600,7 @@ async def test_nonsense_ends_the_connection_and_what_waits_on_it(nonsense: bytes
         assert all(isinstance(a, Lost) and not a.deadline for a in answers)
 
 
-async def test_an_answer_that_does_not_fit_its_request_ends_the_connection() -> None:
+async def test_a_response_with_a_wrong_payload_size_fails_the_call() -> None:
     def lies(peer: Wire) -> None:
         head, _ = peer.receive()
         data = values_of(head.request, wire.Values(b"", [5], []), b"123456")
@@ -612,7 +612,7 @@ async def test_an_answer_that_does_not_fit_its_request_ends_the_connection() -> 
         assert isinstance(answer, Lost)
 
 
-async def test_closing_the_driver_ends_calls_under_way() -> None:
+async def test_closing_the_driver_fails_in_flight_calls() -> None:
     stay = threading.Event()
     async with setting(lambda peer: stay.wait(20) and None) as s:
         task = asyncio.create_task(s.ask(ping(), put(bytes(MIB))))
@@ -625,7 +625,7 @@ async def test_closing_the_driver_ends_calls_under_way() -> None:
 # -- sessions
 
 
-async def test_a_forgotten_session_is_begun_again_and_each_write_runs_once() -> None:
+async def test_an_expired_session_is_reopened_and_each_write_runs_once() -> None:
     ran: list[tuple[str, bytes]] = []
 
     def forgets(peer: Wire) -> None:
@@ -670,7 +670,7 @@ async def test_a_write_that_may_have_run_is_not_run_again_in_a_new_session() -> 
         assert [h.request for h in s.peer.heads if h.kind == Kind.PUT] == [fresh.id]
 
 
-async def test_others_under_way_get_their_answers_before_the_session_is_begun_again() -> None:
+async def test_in_flight_requests_get_their_responses_before_the_session_is_reopened() -> None:
     """What follows a refusal on the same connection may have run: nobody may send it again."""
     heads: list[wire.Head] = []
     go_on = threading.Event()
@@ -694,7 +694,7 @@ async def test_others_under_way_get_their_answers_before_the_session_is_begun_ag
         assert len([h for h in s.peer.heads if h.kind == Kind.PUT]) == 1
 
 
-async def test_a_node_that_never_knows_the_session_is_not_asked_for_ever(
+async def test_retries_stop_if_a_node_keeps_rejecting_the_session(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     now = monotonic()  # A second later the session could be begun once more.
@@ -804,7 +804,7 @@ def test_buckets_move_over_data_connections(etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"some", bytes(3 * MIB)], ids=len)
-async def test_what_is_posted_is_told_once_it_is_answered(payload: bytes) -> None:
+async def test_a_posted_requests_callback_receives_the_response(payload: bytes) -> None:
     async with setting(echoes) as s:
         told: list[Any] = []
         request = put(payload) if payload else ping()
@@ -817,7 +817,7 @@ async def test_what_is_posted_is_told_once_it_is_answered(payload: bytes) -> Non
         assert len(s.peer.heads) == 1
 
 
-async def test_what_is_posted_before_there_is_a_connection_is_answered_too() -> None:
+async def test_a_request_posted_before_connecting_gets_a_response() -> None:
     s = setting(echoes)
     told: list[Any] = []
     s.driver.post(ping(), told.append)
@@ -827,7 +827,7 @@ async def test_what_is_posted_before_there_is_a_connection_is_answered_too() -> 
     await s.__aexit__()
 
 
-async def test_what_is_posted_and_given_up_is_told_to_be_lost_and_nothing_more() -> None:
+async def test_an_abandoned_posted_request_is_reported_as_lost_exactly_once() -> None:
     answer_now = threading.Event()
 
     def waits(peer: Wire) -> None:
@@ -848,7 +848,7 @@ async def test_what_is_posted_and_given_up_is_told_to_be_lost_and_nothing_more()
         assert len(told) == 1
 
 
-async def test_what_is_posted_to_nobody_or_too_late_is_lost_at_once() -> None:
+async def test_posting_to_an_unknown_member_or_a_closed_driver_fails_immediately() -> None:
     async with setting(echoes) as s:
         told: list[Any] = []
         stranger = Member(NodeId("x"), BootId(1))
@@ -859,7 +859,7 @@ async def test_what_is_posted_to_nobody_or_too_late_is_lost_at_once() -> None:
         assert isinstance(told.pop(), Lost)
 
 
-def test_a_reset_right_behind_an_answer_ends_the_other_calls_also_on_uvloop() -> None:
+def test_a_reset_right_after_a_response_fails_the_other_calls_on_uvloop() -> None:
     reset = threading.Event()
 
     def answers_one(peer: Wire) -> None:

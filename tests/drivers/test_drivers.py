@@ -111,7 +111,7 @@ def all_lost(answers: Sequence[Any], reason: str) -> bool:
 # -- the usual way
 
 
-async def test_answers_come_in_the_order_of_the_requests(driver: Driver) -> None:
+async def test_responses_are_returned_in_request_order(driver: Driver) -> None:
     with RawPeer() as one, RawPeer() as two:
         driver.ring(one.endpoint, two.endpoint)
         other = Member(NodeId("n1"), BootId(1))
@@ -121,7 +121,7 @@ async def test_answers_come_in_the_order_of_the_requests(driver: Driver) -> None
         assert len(one.hellos) == len(two.hellos) == 1
 
 
-async def test_more_requests_than_credit_wait_their_turn(driver: Driver) -> None:
+async def test_requests_beyond_inflight_max_are_queued(driver: Driver) -> None:
     most = 0
     held: list[wire.Head] = []
 
@@ -145,7 +145,7 @@ async def test_more_requests_than_credit_wait_their_turn(driver: Driver) -> None
         assert [h.request for h in peer.heads] == list(range(1, 41))
 
 
-async def test_large_payloads_arrive_as_they_are_both_ways(driver: Driver) -> None:
+async def test_large_payloads_arrive_intact_in_both_directions(driver: Driver) -> None:
     data = os.urandom(MIB)
     with RawPeer() as peer:
         driver.ring(peer.endpoint)
@@ -162,7 +162,7 @@ async def test_one_connection_and_session_serve_many_operations(driver: Driver) 
         assert [h.request for h in peer.heads] == list(range(1, 31))
 
 
-async def test_a_pause_is_kept(driver: Driver) -> None:
+async def test_a_pause_lasts_at_least_its_duration(driver: Driver) -> None:
     def pauses() -> Operation[str]:
         yield Pause(30_000_000)
         return "done"
@@ -172,7 +172,7 @@ async def test_a_pause_is_kept(driver: Driver) -> None:
     assert time.monotonic() - began >= 0.03
 
 
-async def test_what_an_operation_raises_comes_through_and_the_driver_goes_on(
+async def test_an_operations_exception_propagates_and_the_driver_stays_usable(
     driver: Driver,
 ) -> None:
     def fails(error: Exception) -> Operation[None]:
@@ -190,7 +190,9 @@ async def test_what_an_operation_raises_comes_through_and_the_driver_goes_on(
 # -- peers that are not there, or go
 
 
-async def test_peers_without_address_or_endpoint_are_lost_at_once(driver: Driver) -> None:
+async def test_requests_to_an_unknown_member_or_invalid_endpoint_fail_immediately(
+    driver: Driver,
+) -> None:
     driver.ring("tcp://127.0.0.1:1")
     (answer,) = await driver.ask(ping(STRANGER))
     assert answer == Lost("no address of x@1 is known")
@@ -198,7 +200,7 @@ async def test_peers_without_address_or_endpoint_are_lost_at_once(driver: Driver
     assert "endpoint 'nonsense'" in answer.reason
 
 
-async def test_a_refused_connection_is_lost_at_once_and_nothing_was_sent(
+async def test_a_refused_connection_fails_requests_immediately_as_unsent(
     driver: Driver,
 ) -> None:
     with RawPeer() as peer:
@@ -210,7 +212,7 @@ async def test_a_refused_connection_is_lost_at_once_and_nothing_was_sent(
     assert [r.sent for r in requests] == [False] * 10
 
 
-async def test_a_peer_that_closes_is_lost_at_once_and_what_it_got_counts_as_sent(
+async def test_a_closing_peer_fails_requests_immediately_and_delivered_ones_count_as_sent(
     driver: Driver,
 ) -> None:
     with RawPeer(silent) as peer:
@@ -234,7 +236,7 @@ while True:
 
 
 @pytest.mark.processes
-async def test_a_killed_process_is_lost_at_once(driver: Driver) -> None:
+async def test_a_killed_peer_fails_requests_immediately(driver: Driver) -> None:
     process = await asyncio.to_thread(
         subprocess.Popen, [sys.executable, "-c", KILLED], stdout=subprocess.PIPE, text=True
     )
@@ -253,7 +255,7 @@ async def test_a_killed_process_is_lost_at_once(driver: Driver) -> None:
         process.stdout.close()
 
 
-async def test_a_repeat_to_a_peer_that_is_gone_stays_sent(driver: Driver) -> None:
+async def test_a_retry_to_a_dead_peer_keeps_its_id_and_sent_flag(driver: Driver) -> None:
     with RawPeer(silent) as peer:
         driver.ring(peer.endpoint)
         request = put()
@@ -283,7 +285,7 @@ async def test_a_peer_that_comes_back_is_used_again_with_the_same_session(
         assert request.id == 2
 
 
-async def test_one_lost_peer_does_not_touch_the_answers_of_another(driver: Driver) -> None:
+async def test_an_unreachable_peer_does_not_affect_the_responses_of_another(driver: Driver) -> None:
     with RawPeer() as good, RawPeer() as gone:
         gone.stop()
         driver.ring(good.endpoint, gone.endpoint)
@@ -294,7 +296,7 @@ async def test_one_lost_peer_does_not_touch_the_answers_of_another(driver: Drive
 
 
 @pytest.mark.timed
-async def test_the_deadline_ends_the_waiting_for_some_answers(
+async def test_the_deadline_fails_only_the_requests_without_a_response(
     driver: Driver, hold_deadlines: Any
 ) -> None:
     def first_only(head: wire.Head, frames: list[bytes]) -> Answer:
@@ -312,7 +314,7 @@ async def test_the_deadline_ends_the_waiting_for_some_answers(
         assert kinds(await driver.ask(ping(), ping())) == [Kind.PONG] * 2
 
 
-async def test_nothing_is_sent_where_descriptors_for_all_are_missing(
+async def test_too_many_open_files_is_raised_only_if_nothing_was_sent(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error says that nothing was done."""
@@ -336,7 +338,7 @@ async def test_nothing_is_sent_where_descriptors_for_all_are_missing(
 
 
 @pytest.mark.timed
-async def test_an_answer_that_comes_after_its_deadline_is_nobodys(
+async def test_a_response_after_the_deadline_is_discarded(
     driver: Driver, hold_deadlines: Any
 ) -> None:
     late: list[tuple[bytes, int]] = []
@@ -358,7 +360,9 @@ async def test_an_answer_that_comes_after_its_deadline_is_nobodys(
         assert kinds(await driver.ask(ping(), ping())) == [Kind.PONG] * 2
 
 
-async def test_nonsense_from_a_peer_ends_its_connection(driver: Driver) -> None:
+async def test_a_malformed_response_fails_in_flight_calls_and_the_driver_reconnects(
+    driver: Driver,
+) -> None:
     def nonsense(head: wire.Head, frames: list[bytes]) -> Answer:
         if head.request == requests[-1].id:  # A second answer might reach the next connection.
             peer.send_raw(peer.from_[-1], b"nonsense")
@@ -379,7 +383,7 @@ async def test_nonsense_from_a_peer_ends_its_connection(driver: Driver) -> None:
 # -- sessions
 
 
-async def test_a_forgotten_session_is_begun_again_and_each_write_runs_once(
+async def test_an_expired_session_is_reopened_and_each_write_runs_once(
     driver: Driver,
 ) -> None:
     with RawPeer(sessions=True) as peer:
@@ -407,7 +411,7 @@ async def test_a_write_that_meets_a_full_queue_as_its_session_is_renewed_is_sent
         assert kinds(await driver.ask(put(b"k"))) == [Kind.STATUSES]
 
 
-async def test_a_forgotten_session_is_begun_again_for_a_single_request(driver: Driver) -> None:
+async def test_an_expired_session_is_reopened_for_a_single_request(driver: Driver) -> None:
     with RawPeer(sessions=True) as peer:
         driver.ring(peer.endpoint)
         await driver.ask(ping())
@@ -416,7 +420,7 @@ async def test_a_forgotten_session_is_begun_again_for_a_single_request(driver: D
         assert [h.kind for h in peer.heads] == [Kind.PING, Kind.PUT]
 
 
-async def test_a_peer_that_wants_no_session_of_ours_is_not_asked_for_ever(
+async def test_retries_stop_if_a_peer_keeps_rejecting_the_session(
     driver: Driver,
 ) -> None:
     with RawPeer(lambda *_: error(Fault.NO_SESSION, "never")) as peer:
@@ -426,7 +430,7 @@ async def test_a_peer_that_wants_no_session_of_ours_is_not_asked_for_ever(
         assert len(peer.heads) <= 3
 
 
-async def test_a_refusal_of_the_greeting_answers_everything(driver: Driver) -> None:
+async def test_a_rejected_hello_fails_all_requests_with_its_error(driver: Driver) -> None:
     def refuses(head: wire.Head, frames: list[bytes]) -> Answer:
         peer._answer(peer.from_[-1], 0, error(Fault.SESSIONS_MAX, "too many"))
         return None
@@ -437,7 +441,7 @@ async def test_a_refusal_of_the_greeting_answers_everything(driver: Driver) -> N
         assert [a.body.fault for a in answers] == [Fault.SESSIONS_MAX] * 10
 
 
-async def test_an_error_to_one_request_is_its_answer(driver: Driver) -> None:
+async def test_an_error_response_affects_only_its_own_request(driver: Driver) -> None:
     def second(head: wire.Head, frames: list[bytes]) -> Answer:
         return error(Fault.BAD_REQUEST, "no") if head.request == 2 else echo(head, frames)
 
@@ -447,7 +451,7 @@ async def test_an_error_to_one_request_is_its_answer(driver: Driver) -> None:
         assert kinds(answers) == [Kind.PONG, Kind.ERROR, Kind.PONG]
 
 
-async def test_endpoints_have_a_session_of_their_own(driver: Driver) -> None:
+async def test_a_node_gets_separate_sessions_as_a_seed_and_as_a_member(driver: Driver) -> None:
     """The same node as seed and as member: one connection must not take over the other."""
     with RawPeer() as peer:
         driver.ring(peer.endpoint)
@@ -459,7 +463,7 @@ async def test_endpoints_have_a_session_of_their_own(driver: Driver) -> None:
         assert member[:9] == seed[:9]
 
 
-async def test_a_member_that_leaves_the_ring_and_comes_back_gets_no_number_twice(
+async def test_request_ids_stay_unique_when_a_member_leaves_and_rejoins_the_ring(
     driver: Driver,
 ) -> None:
     with RawPeer() as peer, RawPeer() as other:
@@ -479,7 +483,7 @@ async def test_a_member_that_leaves_the_ring_and_comes_back_gets_no_number_twice
         assert len({session for _, session in asked}) == 1
 
 
-def test_on_another_event_loop_no_number_is_given_twice() -> None:
+def test_request_ids_stay_unique_across_event_loops() -> None:
     """A write that waits on the first loop goes on there, as it was."""
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
     driver, write = Driver("asyncio"), put()
@@ -507,7 +511,7 @@ def test_on_another_event_loop_no_number_is_given_twice() -> None:
     second.close()
 
 
-def test_a_write_that_was_given_up_on_another_event_loop_is_cancelled_first() -> None:
+def test_a_write_abandoned_on_another_event_loop_is_cancelled_before_the_next_write() -> None:
     driver = Driver("asyncio")
 
     async def give_up() -> None:
@@ -543,14 +547,14 @@ async def test_a_client_that_closes_ends_its_session(
         await until(lambda: peer.heads[-1].kind == Kind.BYE, "its good-bye")
 
 
-async def test_a_closed_driver_says_so(driver: Driver) -> None:
+async def test_a_closed_driver_raises_closed_client(driver: Driver) -> None:
     driver.driver.close()
     driver.driver.close()
     with pytest.raises(ClosedClient):
         await driver.ask(ping())
 
 
-async def test_closing_ends_the_calls_under_way(async_driver: Driver) -> None:
+async def test_closing_fails_in_flight_calls(async_driver: Driver) -> None:
     def persists() -> Operation[None]:
         while True:
             yield Exchange([ping()], monotonic() + 10**10)
@@ -586,7 +590,7 @@ async def test_an_interrupted_call_leaves_no_half_message() -> None:
     driver.driver.close()
 
 
-async def test_half_of_a_put_is_never_made_whole_by_what_is_sent_afterwards(
+async def test_a_partly_sent_put_is_never_completed_by_a_later_message(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """An interrupt between the frames of a message, and a good-bye as long as the value."""
@@ -661,7 +665,7 @@ async def test_a_fork_cannot_use_the_parents_driver(kind: str) -> None:
 # -- the asyncio driver
 
 
-async def test_many_concurrent_calls_get_each_their_own_answer(async_driver: Driver) -> None:
+async def test_concurrent_calls_each_get_their_own_response(async_driver: Driver) -> None:
     with RawPeer() as peer:
         async_driver.ring(peer.endpoint)
         calls = [async_driver.ask(put(b"%d" % i)) for i in range(300)]
@@ -686,7 +690,9 @@ async def test_a_cancelled_call_leaves_nothing_behind(async_driver: Driver) -> N
 
 
 @pytest.mark.timed
-async def test_a_given_up_payload_leaves_with_its_connection(async_driver: Driver) -> None:
+async def test_a_timed_out_request_with_a_payload_closes_its_connection(
+    async_driver: Driver,
+) -> None:
     """Its buffer belongs to the caller again, so it must not stand in a queue any more."""
     with RawPeer(silent) as peer:
         async_driver.ring(peer.endpoint)
@@ -701,7 +707,7 @@ async def test_a_given_up_payload_leaves_with_its_connection(async_driver: Drive
         assert kinds(await async_driver.ask(ping())) == [Kind.PONG]
 
 
-async def test_a_peer_that_takes_nothing_more_does_not_stop_the_loop(
+async def test_a_peer_with_a_full_queue_does_not_block_the_event_loop(
     async_driver: Driver,
 ) -> None:
     """Its queue is full of requests that were given up; later ones wait, and are lost in time."""
@@ -723,7 +729,7 @@ async def test_a_peer_that_takes_nothing_more_does_not_stop_the_loop(
         await async_driver.ask(ping())
 
 
-async def test_a_dead_peer_costs_nothing_while_nobody_asks_it(async_driver: Driver) -> None:
+async def test_a_dead_peer_is_redialled_only_for_a_new_request(async_driver: Driver) -> None:
     with RawPeer() as peer:
         async_driver.ring(peer.endpoint)
         await async_driver.ask(ping())
@@ -751,7 +757,7 @@ async def test_a_request_to_a_member_without_an_address_is_lost() -> None:
     driver.close()
 
 
-async def test_the_clients_of_one_process_are_told_apart(driver: Driver) -> None:
+async def test_clients_of_one_process_have_different_ids(driver: Driver) -> None:
     second = Driver("blocking" if driver.blocking else "asyncio")
     with RawPeer() as peer:
         for one in (driver, second):
@@ -761,7 +767,7 @@ async def test_the_clients_of_one_process_are_told_apart(driver: Driver) -> None
     second.driver.close()
 
 
-async def test_blocking_calls_of_many_threads_get_each_their_own_answer() -> None:
+async def test_blocking_calls_of_many_threads_each_get_their_own_response() -> None:
     driver = Driver("blocking", connections_max=4, timeout_s=FOREVER_S)
     failures: list[BaseException] = []
 

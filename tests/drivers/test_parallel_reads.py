@@ -22,7 +22,9 @@ from p2pkv.drivers.parallel_reads import cut
         ([0, 0, 10, 0], 2, [range(3), range(3, 4)]),
     ],
 )
-def test_parts_have_about_as_many_bytes(sizes: list[int], lanes: int, parts: list[range]) -> None:
+def test_a_batch_is_split_into_parts_of_similar_size(
+    sizes: list[int], lanes: int, parts: list[range]
+) -> None:
     assert cut(sizes, lanes, least=5) == parts
 
 

@@ -21,7 +21,7 @@ class Log:
         self.ends += 1
 
 
-def test_the_last_one_given_back_is_taken_first() -> None:
+def test_connections_are_reused_in_lifo_order() -> None:
     pool = Log().pool
     a, b = pool.take(1.0), pool.take(1.0)
     pool.give(a)
@@ -29,7 +29,7 @@ def test_the_last_one_given_back_is_taken_first() -> None:
     assert (pool.take(1.0), pool.take(1.0)) == (b, a)
 
 
-def test_there_are_no_more_than_so_many() -> None:
+def test_take_times_out_when_connections_max_is_reached() -> None:
     pool = Log(1).pool
     a = pool.take(1.0)
     with pytest.raises(DeadlineExceeded, match="connections_max = 1"):
@@ -39,7 +39,7 @@ def test_there_are_no_more_than_so_many() -> None:
 
 
 @pytest.mark.parametrize(("how", "next_one"), [("give", "a"), ("discard", "b"), ("drop", "b")])
-def test_who_waits_gets_the_place_that_is_left(how: str, next_one: str) -> None:
+def test_a_waiting_thread_gets_the_freed_slot(how: str, next_one: str) -> None:
     log = Log(1)
     pool = log.pool
     a = pool.take(1.0)
@@ -57,7 +57,7 @@ def test_who_waits_gets_the_place_that_is_left(how: str, next_one: str) -> None:
     assert not pool.waiting
 
 
-def test_closing_closes_the_idle_at_once_and_others_as_they_come_back() -> None:
+def test_close_closes_idle_connections_immediately_and_busy_ones_on_return() -> None:
     log = Log()
     pool = log.pool
     a, b = pool.take(1.0), pool.take(1.0)
@@ -70,7 +70,7 @@ def test_closing_closes_the_idle_at_once_and_others_as_they_come_back() -> None:
         pool.take(1.0)
 
 
-def test_closing_ends_the_waiting() -> None:
+def test_close_wakes_a_waiting_thread_with_closed_client() -> None:
     pool = Log(1).pool
     _held = pool.take(1.0)
     errors: list[Exception] = []

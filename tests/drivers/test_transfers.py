@@ -80,16 +80,16 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """The kinds of the messages that Python sends."""
     sent, transmit = Sent(), DataConnection._transmit
 
-    def metadata_backup(self: DataConnection, message: Request, at_once: bool) -> None:
+    def recording(self: DataConnection, message: Request, at_once: bool) -> None:
         sent.append(message.kind.name)
         transmit(self, message, at_once)
 
-    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
+    monkeypatch.setattr(DataConnection, "_transmit", recording)
     return sent
 
 
 @pytest.mark.processes
-def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
+def test_the_put_method_depends_on_the_value_size_and_the_reservation(kv: Any, sent: Sent) -> None:
     for size, messages in (
         (100, "PUT"),
         (4 * KIB, "PUT"),
@@ -112,7 +112,7 @@ def test_the_way_of_each_put(kv: Any, sent: Sent) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 4 * KIB, MIB])
-def test_a_direct_put_has_all_options(kv: Any, sent: Sent, size: int) -> None:
+def test_a_fast_path_put_supports_all_options(kv: Any, sent: Sent, size: int) -> None:
     a, b = b"a" * size, b"b" * size
     for _ in range(3):
         kv.batch_put({"k": a, "l": a})
@@ -137,7 +137,7 @@ def test_each_key_of_a_put_into_extents_has_its_own_outcome(kv: Any, sent: Sent)
 
 
 @pytest.mark.processes
-def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None:
+def test_fast_path_and_python_puts_of_all_sizes_share_one_reservation(kv: Any) -> None:
     chance, stored = new_random(), {}
     for _ in range(150):
         sizes = chance.choices((0, 1, 5000, 40_000, 200_000), k=chance.randint(1, 4))
@@ -152,7 +152,7 @@ def test_direct_puts_and_operations_of_all_sizes_share_one_room(kv: Any) -> None
 
 
 @pytest.mark.processes
-def test_a_client_that_got_no_room_does_not_ask_with_every_put(
+def test_a_denied_reservation_is_not_requested_again_with_every_put(
     kv: Any, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
@@ -166,7 +166,7 @@ def test_a_client_that_got_no_room_does_not_ask_with_every_put(
 
 
 @pytest.mark.parametrize("room", [(64, 1 << 40), (1, 1000), (1 << 40, 64), (64, (1 << 64) - 1)])
-def test_room_at_an_impossible_place_is_none(room: tuple[int, int]) -> None:
+def test_a_reservation_with_invalid_bounds_is_ignored(room: tuple[int, int]) -> None:
     connection = ffi.new("p2pkv_client_connection *", {"arena_bytes": MEMORY})
     lib.p2pkv_client_set_reservation(connection, *room)
     assert connection.room.size == 0
@@ -175,7 +175,7 @@ def test_room_at_an_impossible_place_is_none(room: tuple[int, int]) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("copy", ["read", "load"])
 @pytest.mark.parametrize("after", [b"b", None])
-def test_a_value_that_leaves_during_the_copy_is_asked_for_again(
+def test_a_value_replaced_or_deleted_during_the_copy_is_requested_again(
     kv: Any, other: Any, monkeypatch: pytest.MonkeyPatch, copy: str, after: bytes | None
 ) -> None:
     def meddled(*arguments: Any) -> Any:
@@ -226,7 +226,9 @@ class Held:
 
 
 @pytest.mark.processes
-async def test_of_puts_that_leave_together_one_has_the_room(akv: Any, sent: Sent) -> None:
+async def test_concurrent_puts_use_other_put_methods_while_the_reservation_is_busy(
+    akv: Any, sent: Sent
+) -> None:
     for size in (50_000, 60_000, 200_000, 200_000):
         values = {f"k{i}": os.urandom(size) for i in range(80)}
         # Direct calls would not overlap if the node answered each while the client still polls.
@@ -252,7 +254,7 @@ async def test_a_put_that_may_have_run_is_not_run_twice(akv: Any, other: Any, be
 
 @pytest.mark.processes
 @pytest.mark.parametrize("what", ["get", "extents", "room"])
-async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
+async def test_a_cancelled_call_returns_only_after_its_copy_finishes(
     akv: Any, other: Any, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
     """However often it is cancelled: the buffer is its caller's only then."""
@@ -276,7 +278,7 @@ async def test_a_call_whose_copy_is_under_way_ends_when_the_copy_does(
 
 
 @pytest.mark.processes
-async def test_what_the_node_holds_for_a_call_that_ended_is_given_back(
+async def test_an_abandoned_calls_allocation_or_open_value_is_released(
     akv: Any, other: Any, sent: Sent
 ) -> None:
     for request in (put(bytes(MIB)), Request("", Kind.OPEN, wire.Open([b"warm"]))):
@@ -303,7 +305,7 @@ async def test_a_lost_connection_stays_open_as_long_as_a_thread_writes_to_the_me
 
 
 @pytest.mark.processes
-async def test_a_storm_of_cancelled_puts_and_gets_harms_no_byte(akv: Any) -> None:
+async def test_many_cancelled_puts_and_gets_corrupt_no_data(akv: Any) -> None:
     chance = new_random()
 
     async def caller(key: str) -> None:
@@ -327,7 +329,7 @@ async def test_a_storm_of_cancelled_puts_and_gets_harms_no_byte(akv: Any) -> Non
 
 
 @pytest.mark.processes
-async def test_calls_that_need_not_wait_let_the_loop_turn(akv: Any) -> None:
+async def test_calls_that_never_block_still_yield_to_the_event_loop(akv: Any) -> None:
     turned = asyncio.create_task(asyncio.sleep(0))
     for _ in range(100_000):
         await akv.get("warm")

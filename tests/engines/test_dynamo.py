@@ -103,7 +103,7 @@ def fleet(etcd, model, tmp_path_factory):
         yield Fleet(stack, etcd, model, tmp_path_factory.mktemp("ev"))
 
 
-def test_blocks_are_local_for_their_writer_and_remote_for_a_reader_until_they_go(fleet):
+def test_blocks_are_local_for_their_writer_and_remote_for_a_reader_until_deleted(fleet):
     asked = prompt(next(SEEDS))
     assert [fleet.serve(number, asked) for number in (0, 1)] == [0, WHOLE]
     fleet.expect(0, asked, local=WHOLE)

@@ -149,7 +149,7 @@ def test_a_failed_load_ends_a_servers_hit(server: Callable[[], Server], kv: Clie
     wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
 
 
-def test_a_server_loads_again_what_a_preempted_request_gave_back(
+def test_a_server_reloads_the_chunks_that_a_preempted_request_released(
     server: Callable[[], Server], kv: Client
 ) -> None:
     saved_by(server(), kv)
@@ -163,7 +163,7 @@ def test_a_server_loads_again_what_a_preempted_request_gave_back(
     assert second.load() == [1, 2, 3, 4]
 
 
-def test_a_salt_finds_no_chunks_of_its_escaped_twin(
+def test_a_salt_shares_no_chunks_with_its_percent_encoded_form(
     server: Callable[[], Server], kv: Client
 ) -> None:
     saved_by(server(), kv, "{a}")
@@ -267,7 +267,7 @@ def test_a_failed_load_ends_an_engines_hit(
     assert engine.load() == 2 * engine.chunk
 
 
-def test_an_engine_loads_again_what_a_preempted_request_gave_back(
+def test_an_engine_reloads_the_chunks_that_a_preempted_request_released(
     engine: Engine, kv: Client
 ) -> None:
     engine.save(kv)
@@ -282,7 +282,7 @@ def test_an_engine_loads_again_what_a_preempted_request_gave_back(
     ("ours", "twin"),
     [({"user": "{a}"}, {"user": "%7Ba%7D"}), ({"a": "1", "b": "2"}, {"a": "1@b%2"})],
 )
-def test_tags_find_no_chunks_of_tags_that_are_written_alike(
+def test_different_tags_with_the_same_serialization_share_no_chunks(
     engine: Engine, kv: Client, ours: dict[str, str], twin: dict[str, str]
 ) -> None:
     configs = [{f"lmcache.tag.{name}": v for name, v in tags.items()} for tags in (ours, twin)]

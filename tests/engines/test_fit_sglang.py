@@ -207,7 +207,9 @@ def keys(cluster: Cluster) -> list[bytes]:
 
 
 @pytest.mark.parametrize("zero_copy", [True, False])
-def test_a_miss_a_save_and_a_hit(trees: tuple[Tree, Tree], cluster: Cluster) -> None:
+def test_a_prompt_misses_until_another_engine_has_saved_it(
+    trees: tuple[Tree, Tree], cluster: Cluster
+) -> None:
     writer, reader = trees
     assert reader.fetch("first") == 0
     computed = writer.compute()
@@ -216,7 +218,7 @@ def test_a_miss_a_save_and_a_hit(trees: tuple[Tree, Tree], cluster: Cluster) -> 
     assert reader.load().equal(computed)
 
 
-def test_placed_pages_are_found_behind_those_that_the_engine_has(
+def test_host_placed_pages_are_found_after_the_engines_cached_prefix(
     trees: tuple[Tree, Tree], cluster: Cluster
 ) -> None:
     writer, reader = trees
@@ -227,7 +229,7 @@ def test_placed_pages_are_found_behind_those_that_the_engine_has(
     assert reader.load().equal(computed)
 
 
-def test_a_retained_prompt_outlives_a_flood_until_its_release(
+def test_a_retained_prompt_survives_memory_pressure_until_released(
     trees: tuple[Tree, Tree], cluster: Cluster
 ) -> None:
     from sglang.srt.managers.kv_hints import decode_kv_hints_envelope
@@ -333,14 +335,16 @@ def test_offloads_are_declined_if_they_lack_what_a_hit_needs() -> None:
     assert why("MHA", "DFLASH", "draft", draft_kv_ring=object()) == ""
 
 
-def test_a_policy_of_hits_that_sglang_has_is_known() -> None:
+def test_the_adapter_supports_every_sglang_hit_policy() -> None:
     for policy in of_sglang("mem_cache.hicache_storage:PoolHitPolicy"):
         transfer = of_sglang("mem_cache.hicache_storage:PoolTransfer")("swa", hit_policy=policy)
         assert hits.served([True], internals.wanted(transfer)) == {1}
 
 
 @pytest.mark.parametrize("rule", REQUESTS, ids=lambda rule: rule.owner.split(":")[1])
-def test_the_check_sees_every_field_of_a_request_and_a_new_one(rule: Any, tmp_path: Path) -> None:
+def test_the_compatibility_check_knows_every_request_field_and_detects_a_new_one(
+    rule: Any, tmp_path: Path
+) -> None:
     module, name = rule.owner.split(":")
     kind = pkgutil.resolve_name(rule.owner)
     fields = getattr(kind, "__struct_fields__", None) or kind.__dataclass_fields__

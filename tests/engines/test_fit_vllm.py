@@ -108,7 +108,7 @@ def test_blocks_are_saved_and_another_engine_loads_them(old, cluster, adapter, e
         assert other.ask(prompt()) == (right, WHOLE)
 
 
-def test_the_answer_depends_on_what_is_loaded(cluster, engine):
+def test_the_output_depends_on_the_loaded_blocks(cluster, engine):
     right = engine.ask(prompt()).tokens
     replace_values(cluster, lambda value: bytes(len(value)), [min(stored(cluster))])
     spoilt = engine.ask(prompt())
@@ -123,7 +123,7 @@ def test_a_load_that_fails_is_computed(cluster, engine):
     assert "found and not loaded" in engine.log()
 
 
-def test_a_preempted_request_goes_on_from_the_store(engine, plain):
+def test_preempted_requests_keep_their_output_leak_no_blocks_and_hit_later(engine, plain):
     def crowd(llm):
         scheduler, preempted = core_of(llm).scheduler, []
         preempt = scheduler._preempt_request
@@ -144,7 +144,7 @@ def test_a_preempted_request_goes_on_from_the_store(engine, plain):
         assert again == (right[seed - 1][:8], WHOLE)
 
 
-def test_a_step_walks_through_few_requests_of_the_tiers_queue_and_all_of_them_hit(adapter, engine):
+def test_the_tier_limits_lookups_per_step_and_all_queued_requests_hit(adapter, engine):
     if adapter is not tier:
         pytest.skip("the connector has its own lookups")
     seeds = range(100, 108)
@@ -168,7 +168,7 @@ def test_a_step_walks_through_few_requests_of_the_tiers_queue_and_all_of_them_hi
     assert engine.do(queued) == (right, WHOLE // BLOCK + 2 * (len(seeds) - 1))
 
 
-def test_a_prompt_that_the_tier_stores_in_many_jobs_leaves_from_its_end(old, etcd):
+def test_a_prompt_that_the_tier_stores_in_many_jobs_is_evicted_tail_first(old, etcd):
     long = prompt(tokens=14 * BLOCK + 1)
 
     def run(llm):
@@ -242,7 +242,7 @@ def stored_bytes(cluster):
         return sum(size for of in ("kv:", "kv-directory:") for _, size in kv.scan_keys(of))
 
 
-def test_a_retained_session_outlives_a_flood_until_its_release(cluster, adapter, engine):
+def test_a_retained_session_survives_memory_pressure_until_released(cluster, adapter, engine):
     tokens = hinted(engine, prompt(), retain("session"), tokens=BLOCK)
     session = stored(cluster)
     wait_for(lambda: engine.do(pinned_bytes) == stored_bytes(cluster), "the session is pinned")
@@ -256,7 +256,7 @@ def test_a_retained_session_outlives_a_flood_until_its_release(cluster, adapter,
     assert flood(cluster) == set()
 
 
-def test_bad_hints_change_no_answer(cluster, engine, plain):
+def test_invalid_hints_are_ignored_and_do_not_change_the_output(cluster, engine, plain):
     bad = [action("gpu.pin"), retain("a", -1), retain({}), fetch("all"), fetch([1, 2])]
     assert hinted(engine, prompt(), *bad) == plain.ask(prompt()).tokens
     assert "a hint is ignored: ttl_s" in engine.log()
@@ -304,7 +304,7 @@ def test_the_manual_lists_what_is_patched(adapter, engine):
     assert engine.do(vllm_patches.made) == vllm_patches.listed(engines) - {vllm_patches.ON_INPUTS}
 
 
-def test_the_loaders_tell_their_files(engine):
+def test_the_model_loaders_files_are_recorded(engine):
     def is_watched(llm):
         from p2pkv.adapters.fingerprint import loaders
 
@@ -495,7 +495,7 @@ def test_blocks_that_another_connector_fails_to_load_are_not_saved(old, cluster,
         assert engine.ask(prompt()) == (right, WHOLE)
 
 
-def test_routers_hear_of_saved_blocks(old, cluster):
+def test_saved_blocks_are_published_as_kv_events(old, cluster):
     def heard(llm):
         scheduler, events = core_of(llm).scheduler, []
         scheduler.kv_event_publisher.publish = lambda batch: events.extend(batch.events)
@@ -543,7 +543,7 @@ def test_each_group_of_layers_loads_what_it_needs(tmp_path, cluster, kind, field
 
 
 @only_since(0, 35)
-def test_hashes_that_are_finer_than_the_blocks_of_states_are_served(tmp_path, cluster):
+def test_a_recurrent_model_hits_mid_block_with_a_smaller_prefix_match_unit(tmp_path, cluster):
     model = vllm_models.tiny(tmp_path, "NemotronH", **vllm_models.NEMOTRON)
     # The worker keeps no state within a step, so steps must end where hashes do.
     arguments = {"prefix_match_unit": 16, "max_num_batched_tokens": 16}
@@ -569,7 +569,7 @@ def test_a_turn_that_ends_just_past_a_block_saves_the_state_at_its_end(tmp_path,
         assert [engine.ask(turn).cached for turn in turns] == [0, WHOLE - 16, WHOLE]
 
 
-def test_a_kind_of_layer_that_is_not_known_is_refused_by_name():
+def test_an_unknown_layer_kind_is_rejected_with_its_name_and_a_fix():
     from types import SimpleNamespace
 
     from p2pkv.adapters.vllm.cacheable import check_cacheable

@@ -45,7 +45,7 @@ def test_a_request_with_embeddings_is_refused(engine):
     assert WARNING not in engine.log()
 
 
-def test_only_the_user_or_another_connector_switches_them_on(model, cluster, engine):
+def test_only_the_user_or_another_connector_enables_embedding_inputs(model, cluster, engine):
     def accepts(llm, blocks=None, encoders=None, asked=False):
         from vllm.config import ECTransferConfig, KVTransferConfig
         from vllm.engine.arg_utils import AsyncEngineArgs

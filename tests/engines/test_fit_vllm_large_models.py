@@ -135,7 +135,7 @@ def test_only_an_engine_that_stores_less_has_new_keys(models, name, ranks, namin
         assert is_new or all(shards == [rank] for shards in facts.shards)
 
 
-def test_each_rank_stores_heads_that_may_be_its_own_and_the_log_says_so(models):
+def test_heads_with_unknown_sharding_are_stored_per_rank_with_a_warning(models):
     unknown = models.qwen35_397b(8)._replace(has_qkv_projections=False)
     with mock.patch("p2pkv.adapters.vllm.worker.memory.log") as log:
         assert models.Planned(unknown, 8).stored_bytes().token == 8 * 15 * 1024

@@ -142,7 +142,9 @@ def test_the_cache_is_cleared_while_requests_wait_with_hits(engine, name, report
 
 
 @pytest.mark.parametrize("scratch", ["ring", "replayed"])
-def test_scratch_groups_are_left_alone_and_cost_no_hit(model, cluster, scratch):
+def test_scratch_groups_are_neither_loaded_nor_saved_and_do_not_shorten_hits(
+    model, cluster, scratch
+):
     def watch(llm):
         """Notes the blocks of every plan, and those that are scratch at that time."""
         scheduler, llm.planned, llm.touched = core_of(llm).scheduler, set(), set()
@@ -200,7 +202,7 @@ def test_a_hit_needs_only_the_drafts_window_at_the_end_of_its_request(model, clu
 
 
 @pytest.mark.parametrize("lookahead", [False, True], ids=["drafts", "lookahead of MTP"])
-def test_asynchronous_scheduling_changes_no_answer(model, cluster, lookahead):
+def test_asynchronous_scheduling_does_not_change_the_output(model, cluster, lookahead):
     if lookahead and version_of("vllm") < (0, 33):
         pytest.skip("vLLM's hashes look ahead since 0.33")
     arguments = {

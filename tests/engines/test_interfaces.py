@@ -39,7 +39,9 @@ def test_the_engine_has_all_that_an_adapter_relies_on(engine: str, adapter: str)
 
 @EACH_ADAPTER
 @pytest.mark.usefixtures("importable")
-def test_the_sources_show_the_hooks_that_an_import_gives(engine: str, adapter: str) -> None:
+def test_source_analysis_finds_every_hook_of_the_imported_base_classes(
+    engine: str, adapter: str
+) -> None:
     """The check would pass in vain if it overlooked a base class, or some of its methods."""
     sources = sources_of(engine)
     rules = [rule for rule in RELIED_ON[engine][adapter] if isinstance(rule, Implements)]

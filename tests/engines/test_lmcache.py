@@ -148,7 +148,9 @@ def level2(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Level2]
     level.adapter.close()
 
 
-def test_what_one_server_stores_another_finds_and_loads(cluster: Cluster, level2: Level2) -> None:
+def test_a_server_finds_and_loads_the_chunks_that_another_has_stored(
+    cluster: Cluster, level2: Level2
+) -> None:
     keys = [key(i) for i in range(8)]
     for i in range(8):
         level2.object(i).raw_data.fill_(i + 1)
@@ -173,7 +175,7 @@ def test_what_one_server_stores_another_finds_and_loads(cluster: Cluster, level2
         other.adapter.close()
 
 
-def test_the_three_descriptors_are_distinct(level2: Level2) -> None:
+def test_the_store_lookup_and_load_event_fds_are_distinct(level2: Level2) -> None:
     adapter = level2.adapter
     fds = {
         adapter.get_store_event_fd(),
@@ -183,7 +185,7 @@ def test_the_three_descriptors_are_distinct(level2: Level2) -> None:
     assert len(fds) == 3
 
 
-def test_what_is_there_is_not_sent_again(level2: Level2) -> None:
+def test_an_existing_chunk_is_not_sent_again(level2: Level2) -> None:
     keys, objects = [key(0), key(1)], [level2.object(0), level2.object(1)]
     first = level2.stored(level2.adapter.submit_store_task(keys[:1], objects[:1]))
     second = level2.stored(level2.adapter.submit_store_task(keys, objects))
@@ -225,7 +227,9 @@ def pins(cluster: Cluster) -> int:
         return int(sum(stats.figures["pins"] for stats in kv.stats().values()))
 
 
-def test_a_lookup_pins_until_there_were_as_many_unlocks(cluster: Cluster, level2: Level2) -> None:
+def test_a_chunk_stays_pinned_until_every_lookup_has_unlocked_it(
+    cluster: Cluster, level2: Level2
+) -> None:
     adapter = level2.adapter
     level2.stored(adapter.submit_store_task([key(0)], [level2.object(0)]))
     before = pins(cluster)
@@ -254,7 +258,7 @@ def test_a_lookup_whose_pin_fails_does_not_release_the_lock_of_another(
     wait_for(lambda: pins(cluster) == before, "the pin is not taken back")
 
 
-def test_what_is_never_unlocked_ends_with_its_time(cluster: Cluster) -> None:
+def test_an_unreleased_lock_and_its_pin_expire_after_the_ttl(cluster: Cluster) -> None:
     before = pins(cluster)
     level = Level2(params(cluster, namespace="forgetful", lock_ttl_s=1.0))
     try:
@@ -269,7 +273,7 @@ def test_what_is_never_unlocked_ends_with_its_time(cluster: Cluster) -> None:
         level.adapter.close()
 
 
-def test_deleting_tells_the_listeners(level2: Level2) -> None:
+def test_a_delete_removes_the_chunk_and_updates_the_usage(level2: Level2) -> None:
     level2.stored(level2.adapter.submit_store_task([key(0)], [level2.object(0)]))
     level2.adapter.delete([key(0), key(1)])
     assert level2.adapter.get_usage().total_bytes_used == 0
@@ -277,7 +281,7 @@ def test_deleting_tells_the_listeners(level2: Level2) -> None:
     assert bits(hits, 1) == [False]
 
 
-def test_nodes_that_stand_still_are_misses_and_no_task_is_lost(cluster: Cluster) -> None:
+def test_paused_nodes_cause_misses_and_every_task_completes(cluster: Cluster) -> None:
     hasty = {"lookup_timeout_s": 0.2, "transfer_timeout_s": 0.2, "open_first_s": 60.0}
     level = Level2(params(cluster, namespace="standstill", cache=hasty, path="tcp"))
     keys = [key(i) for i in range(16)]
@@ -307,7 +311,7 @@ def test_nodes_that_stand_still_are_misses_and_no_task_is_lost(cluster: Cluster)
         wait_for(lambda: kv.batch_exists(["any"]) == [False], "the nodes do not answer again")
 
 
-def test_options_are_checked_by_name() -> None:
+def test_an_unknown_option_is_named_in_the_error() -> None:
     with pytest.raises(Exception, match="lock_ttl"):
         Level2({"lock_ttl": 3})
 

@@ -204,7 +204,7 @@ def fleet(reader):
 
 
 class TestBesideNixl:
-    def test_the_answer_of_the_decode_engine_serves_the_next_turn(self, fleet, right):
+    def test_the_decode_engines_output_is_a_hit_in_the_next_turn(self, fleet, right):
         converse(fleet, right, seed=1)
         transfers = "vllm:nixl_bytes_transferred_count"
         wait_for(lambda: fleet.decode.metric(transfers) >= 2, "NIXL has not moved both turns", 120)
@@ -219,7 +219,9 @@ class TestBesideNixl:
             (5, failing, 0),
         ],
     )
-    def test_only_a_sound_handover_is_saved(self, fleet, right, seed, change, saved):
+    def test_only_a_successful_handover_from_the_same_weights_is_saved(
+        self, fleet, right, seed, change, saved
+    ):
         """The test is the proxy here, and changes what the prefill engine tells the other."""
         first, before = first_turn(seed), fleet.blocks()
         prefilled = complete(fleet.prefill, first, 1, kv_transfer_params={"do_remote_decode": True})
@@ -231,19 +233,21 @@ class TestBesideNixl:
         converse(fleet, right, seed + 100)
         assert fleet.blocks() == before + PROMPT_BLOCKS + saved + TURN_BLOCKS
 
-    def test_the_request_of_the_page_is_answered(self, fleet, reader):
+    def test_the_manuals_example_request_succeeds(self, fleet, reader):
         """This comes last, since the others count blocks, and it does not wait for its own."""
         assert json.loads(reader.run(reader.commands.request))["usage"]["completion_tokens"] > 0
 
 
-def test_without_nixl_the_store_hands_over_both_prompt_and_answer(reader, right):
+def test_without_nixl_the_store_hands_over_both_prompt_and_output(reader, right):
     commands = reader.commands
     with reader.serving(commands.prefill_without_nixl, commands.decode_without_nixl) as fleet:
         converse(fleet, right, seed=1)
         wait_for(lambda: fleet.decode.metric(LOADED) == PROMPT_BLOCKS, "nothing is loaded", 120)
 
 
-def test_transfers_fail_together_on_a_saturated_engine_with_exclusive_caching(etcd, model):
+def test_a_saturated_exclusive_caching_engine_recovers_from_concurrent_transfer_failures(
+    etcd, model
+):
     """The prefill engine exits before the decode engine has fetched its prompts."""
     cache_blocks, tokens = 112, 28 * BLOCK + 10
     prompts = [prompt(100 + seed, tokens)["prompt_token_ids"] for seed in range(6)]

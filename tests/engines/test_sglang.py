@@ -152,7 +152,7 @@ def test_pages_go_from_pool_to_pool_in_every_layout(ranks: Any, layout: str) -> 
     assert all(equal(writer.contents(mine), reader.contents(here)))
 
 
-def test_existence_ends_at_the_first_gap_and_a_load_tells_of_each_page(ranks: Any) -> None:
+def test_a_lookup_ends_at_the_first_gap_and_a_load_reports_each_page(ranks: Any) -> None:
     rank, pages = ranks(), hashes()
     mine = rank.fill(2)
     kept = [i for i in range(PAGES) if i != 5]
@@ -163,7 +163,7 @@ def test_existence_ends_at_the_first_gap_and_a_load_tells_of_each_page(ranks: An
 
 
 @pytest.mark.parametrize("has_window", [False, True])
-def test_only_the_hit_comes_up_from_disk(
+def test_only_the_hit_is_prefetched_from_disk(
     cluster: Cluster, tmp_path: Path, has_window: bool
 ) -> None:
     from cold_values import blocks_in_memory, leave_on_disk, nodes_with_disks
@@ -185,7 +185,7 @@ def test_only_the_hit_comes_up_from_disk(
         assert len(blocks_in_memory(own, storage._cache)) == (7 if has_window else 5) * each > 0
 
 
-def test_pages_of_one_run_lie_on_one_node_if_asked_for(ranks: Any, cluster: Cluster) -> None:
+def test_pages_of_one_run_share_a_tag_with_blocks_per_group(ranks: Any, cluster: Cluster) -> None:
     from p2pkv import ring
 
     rank, pages = ranks(blocks_per_group=8, placement="hash"), hashes()
@@ -234,7 +234,7 @@ def test_engines_with_another_tensor_parallelism_share_groups_of_heads(ranks: An
         {"dtype": "bfloat16"},
     ],
 )
-def test_pages_that_would_not_fit_are_not_found(ranks: Any, other: dict[str, Any]) -> None:
+def test_pages_of_an_incompatible_engine_are_not_found(ranks: Any, other: dict[str, Any]) -> None:
     import torch
 
     rank, pages = ranks(), hashes()
@@ -247,7 +247,7 @@ def test_pages_that_would_not_fit_are_not_found(ranks: Any, other: dict[str, Any
     assert stranger.storage.batch_exists(pages) == 0
 
 
-def test_what_is_there_is_not_sent_again(ranks: Any, cluster: Cluster) -> None:
+def test_saving_an_existing_page_does_not_overwrite_it(ranks: Any, cluster: Cluster) -> None:
     rank, pages = ranks(), hashes()
     mine = rank.fill(7)
     rank.storage.batch_set_v1(pages, mine)
@@ -262,7 +262,7 @@ def test_what_is_there_is_not_sent_again(ranks: Any, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_tensors_come_back_as_they_were(ranks: Any, layout: str) -> None:
+def test_the_tensor_interface_round_trips_pages_in_every_layout(ranks: Any, layout: str) -> None:
     rank, pages = ranks(host_pool(layout), zero_copy=False), hashes()
     mine = rank.fill(8)
     values = rank.contents(mine)
@@ -340,7 +340,7 @@ def test_the_usable_prefix_is_one_that_every_pool_can_serve(ranks: Any) -> None:
     }
 
 
-def test_a_pool_that_was_not_registered_has_nothing(ranks: Any) -> None:
+def test_an_unregistered_pool_always_misses(ranks: Any) -> None:
     from sglang.srt.mem_cache.hicache_storage import PoolName
 
     rank, pages = ranks(), hashes()
@@ -390,7 +390,7 @@ def saved(rank: Rank, indices: Any, way: str = "direct") -> int:
     ("make", "layout"),
     [(host_pool, layout) for layout in LAYOUTS] + [(mla_pool, layout) for layout in LAYOUTS[:3]],
 )
-def test_a_page_with_a_nan_and_those_behind_it_are_left_to_a_healthy_engine(
+def test_saving_stops_at_a_page_with_a_nan_and_a_healthy_engine_saves_the_rest(
     ranks: Any, make: Any, layout: str, way: str
 ) -> None:
     sick, healthy = (ranks(make(layout), zero_copy=way == "direct") for _ in range(2))
@@ -404,7 +404,7 @@ def test_a_page_with_a_nan_and_those_behind_it_are_left_to_a_healthy_engine(
 
 
 @pytest.mark.parametrize("way", ["direct", "tensors"])
-def test_the_unified_layout_is_checked(ranks: Any, way: str) -> None:
+def test_nans_are_detected_in_the_unified_layout(ranks: Any, way: str) -> None:
     pytest.importorskip("sglang.srt.mem_cache.pool_host.npu_host_memory", reason="it came with 1.0")
     for make, last_layer in ((host_pool, (0, LAYERS - 1)), (mla_pool, (LAYERS - 1,))):
         rank = ranks(make("page_unified"), zero_copy=way == "direct")
@@ -414,14 +414,16 @@ def test_the_unified_layout_is_checked(ranks: Any, way: str) -> None:
 
 
 @pytest.mark.parametrize("layer", [LAYERS - 1, LAYERS], ids=["target", "draft"])
-def test_a_drafts_layer_does_not_take_the_place_of_the_last_one(ranks: Any, layer: int) -> None:
+def test_the_nan_check_covers_the_last_layer_of_both_target_and_draft(
+    ranks: Any, layer: int
+) -> None:
     rank = ranks(host_pool(drafts=1))
     indices = rank.fill(1)
     spoil(rank.pool, indices, -math.inf, layer)
     assert saved(rank, indices) == BAD
 
 
-def test_earlier_layers_are_read_only_if_the_model_does_not_write_the_last_one(ranks: Any) -> None:
+def test_the_nan_check_reads_earlier_layers_only_if_the_last_one_is_unused(ranks: Any) -> None:
     for is_written, pages in ((False, BAD), (True, PAGES)):
         rank = ranks()
         indices = rank.fill(1)
@@ -431,7 +433,7 @@ def test_earlier_layers_are_read_only_if_the_model_does_not_write_the_last_one(r
 
 
 @pytest.mark.parametrize(("kind", "pages"), [("e5m2", BAD), ("e4m3fn", PAGES)])
-def test_bytes_are_read_as_the_engines_kind_of_float8(ranks: Any, kind: str, pages: int) -> None:
+def test_the_nan_check_uses_the_engines_float8_format(ranks: Any, kind: str, pages: int) -> None:
     import torch
 
     rank = ranks(host_pool(dtype=torch.uint8), config={"model_name": f"m-dtype_float8_{kind}"})
@@ -467,7 +469,7 @@ def test_a_recurrent_state_with_a_nan_is_not_saved(ranks: Any, layout: str, stat
     assert rank.storage.batch_get_v2(job) == {PoolName.MAMBA: [True, False]}
 
 
-def test_a_page_that_accompanies_a_bad_one_is_not_saved(ranks: Any) -> None:
+def test_the_indexer_page_of_a_kv_page_with_a_nan_is_not_saved(ranks: Any) -> None:
     import torch
     from sglang.srt.mem_cache.hicache_storage import PoolName
 
@@ -481,7 +483,7 @@ def test_a_page_that_accompanies_a_bad_one_is_not_saved(ranks: Any) -> None:
     assert sum(rank.storage.batch_get_v2([job])[PoolName.INDEXER]) == BAD
 
 
-def test_bad_pages_that_are_offered_again_are_counted_again_and_logged_once(
+def test_repeated_saves_of_nan_pages_are_counted_each_time_and_logged_once(
     ranks: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     from prometheus_client import REGISTRY
@@ -502,9 +504,7 @@ def test_bad_pages_that_are_offered_again_are_counted_again_and_logged_once(
 # -- trouble
 
 
-def test_nodes_that_stand_still_are_misses_and_never_an_exception(
-    ranks: Any, cluster: Cluster
-) -> None:
+def test_paused_nodes_cause_misses_and_no_exception(ranks: Any, cluster: Cluster) -> None:
     hasty = {"lookup_timeout_s": 0.2, "transfer_timeout_s": 0.2, "open_first_s": 60.0}
     rank, pages = ranks(cache=hasty, path="tcp"), hashes()
     mine = rank.fill(14)
@@ -548,14 +548,16 @@ def test_without_a_cluster_an_engine_starts_and_finds_nothing(ranks: Any) -> Non
         ({"naming": "old"}, "naming"),
     ],
 )
-def test_options_are_checked_by_name(ranks: Any, options: dict[str, Any], field: str) -> None:
+def test_an_invalid_option_is_named_in_the_error(
+    ranks: Any, options: dict[str, Any], field: str
+) -> None:
     from p2pkv import ConfigError
 
     with pytest.raises(ConfigError, match=field):
         ranks(**options)
 
 
-def test_pages_that_are_dealt_out_among_ranks_are_refused(ranks: Any) -> None:
+def test_kv_cache_sharding_is_rejected(ranks: Any) -> None:
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
 
     from p2pkv import ConfigError
@@ -566,7 +568,7 @@ def test_pages_that_are_dealt_out_among_ranks_are_refused(ranks: Any) -> None:
         ranks(config={"kv_sharded_store": True})
 
 
-def test_a_load_that_a_change_of_the_weights_overtakes_is_a_miss(ranks: Any) -> None:
+def test_a_weight_update_during_a_load_makes_it_a_miss(ranks: Any) -> None:
     """The pool is asked for its addresses when the load has its keys already."""
     rank, pages = ranks(), hashes()
     mine = rank.fill(18)
@@ -581,7 +583,7 @@ def test_a_load_that_a_change_of_the_weights_overtakes_is_a_miss(ranks: Any) -> 
     assert rank.storage.batch_get_v1(pages, mine) == [False] * PAGES
 
 
-def test_clearing_leaves_what_others_stored(ranks: Any) -> None:
+def test_clear_keeps_the_pages_of_other_namespaces(ranks: Any) -> None:
     rank, other, pages = ranks(), ranks(namespace="other"), hashes()
     for each in (rank, other):
         each.storage.batch_set_v1(pages, each.fill(16))
@@ -590,7 +592,7 @@ def test_clearing_leaves_what_others_stored(ranks: Any) -> None:
     assert other.storage.batch_exists(pages) == PAGES
 
 
-def test_the_statistics_are_those_that_sglang_collects(ranks: Any) -> None:
+def test_get_stats_reports_and_resets_page_counts_in_sglangs_format(ranks: Any) -> None:
     rank, pages = ranks(), hashes()
     mine = rank.fill(17)
     rank.storage.batch_set_v1(pages, mine)
@@ -644,7 +646,9 @@ def rope(**parameters: Any) -> dict[str, str]:
     ],
     ids=str,
 )
-def test_harmless_arguments_do_not_count(settings: Any, arguments: dict[str, Any]) -> None:
+def test_harmless_arguments_do_not_change_the_fingerprint(
+    settings: Any, arguments: dict[str, Any]
+) -> None:
     assert differences(settings(**arguments), settings()) == []
 
 
@@ -661,11 +665,13 @@ def test_harmless_arguments_do_not_count(settings: Any, arguments: dict[str, Any
     ],
     ids=str,
 )
-def test_other_arguments_count(settings: Any, arguments: dict[str, Any]) -> None:
+def test_arguments_that_affect_the_kv_cache_change_the_fingerprint(
+    settings: Any, arguments: dict[str, Any]
+) -> None:
     assert settings(**arguments) != settings()
 
 
-def test_the_context_length_counts_where_rotary_tables_may_depend_on_it(settings: Any) -> None:
+def test_the_context_length_changes_the_fingerprint_with_dynamic_rope(settings: Any) -> None:
     dynamic = rope(rope_type="dynamic", factor=2.0)
     assert settings(context_length=512, **dynamic) != settings(context_length=1024, **dynamic)
 
@@ -677,7 +683,9 @@ def test_longrope_is_refused_only_if_a_request_can_be_long(settings: Any) -> Non
     assert not settings(context_length=512, **long)["refusal"]
 
 
-def test_scales_count_by_their_content(settings: Any, tmp_path: Path) -> None:
+def test_quantization_scales_are_fingerprinted_by_content_and_not_by_path(
+    settings: Any, tmp_path: Path
+) -> None:
     def with_scales(name: str, text: str) -> Any:
         (tmp_path / name).write_text(text)
         return settings(kv_cache_dtype="fp8_e5m2", quantization_param_path=str(tmp_path / name))
@@ -685,7 +693,7 @@ def test_scales_count_by_their_content(settings: Any, tmp_path: Path) -> None:
     assert with_scales("a", "1") == with_scales("b", "1") != with_scales("a", "2")
 
 
-def test_a_variable_counts_unless_it_is_harmless(
+def test_an_environment_variable_changes_the_fingerprint_unless_it_is_harmless(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plain = settings()
@@ -754,11 +762,11 @@ def picture(colour: float = 0.1, shape: Any = (4, 4), positions: Any = None, **f
     return inputs
 
 
-def test_plain_text_keeps_its_name() -> None:
+def test_a_text_only_request_keeps_its_cache_key() -> None:
     assert name_of() == name_of(token_type_ids=[0] * 4) == (None, None, TOKENS)
 
 
-def test_a_picture_that_leaves_no_trace_in_the_tokens_is_named_by_its_content() -> None:
+def test_an_image_without_padding_tokens_is_keyed_by_its_content() -> None:
     red, again, blue = (name_of(picture(c, hash=7), pads=False) for c in (0.1, 0.1, 0.9))
     assert red == again != blue
 
@@ -769,7 +777,7 @@ def test_a_picture_that_leaves_no_trace_in_the_tokens_is_named_by_its_content() 
     ids=str,
 )
 @pytest.mark.parametrize("chosen", [None, 7])
-def test_a_picture_is_named_by_all_its_content_whatever_hash_a_caller_has_chosen(
+def test_an_image_is_keyed_by_its_content_regardless_of_the_callers_hash(
     other: dict[str, Any], chosen: int | None
 ) -> None:
     pictures = [picture(hash=chosen), picture(hash=chosen), picture(hash=chosen, **other)]
@@ -789,7 +797,7 @@ def test_sampled_naming_keeps_sglangs_names() -> None:
     assert (key, tokens) == (None, padded)
 
 
-def test_token_types_and_a_callers_positions_are_in_the_name() -> None:
+def test_token_types_and_caller_supplied_positions_change_the_cache_key() -> None:
     assert name_of(token_type_ids=[0, 1, 1, 0]) != name_of(token_type_ids=[0, 0, 1, 1]) != name_of()
     first, longer, other, shifted = (
         name_of(picture(positions=positions))
@@ -800,7 +808,7 @@ def test_token_types_and_a_callers_positions_are_in_the_name() -> None:
 
 
 @pytest.mark.parametrize("field", FIELDS_THAT_KEEP_OUT.split())
-def test_a_request_that_no_name_tells_of_is_out_of_every_others_reach(field: str) -> None:
+def test_a_request_with_an_unhashed_input_gets_a_private_key_and_is_not_cached(field: str) -> None:
     request = admitted(**{field: [1]})
     assert request.skip_radix_cache_insert
     assert request.extra_key not in (None, name_of(extra_key=request.extra_key)[0])
@@ -809,7 +817,7 @@ def test_a_request_that_no_name_tells_of_is_out_of_every_others_reach(field: str
 @pytest.mark.parametrize(
     "fields", [{"feature": object()}, {"pad_value": TOKENS[1]}], ids=["unread", "padded"]
 )
-def test_a_picture_that_cannot_be_named_anew_keeps_its_request_out(fields: dict[str, Any]) -> None:
+def test_a_request_whose_image_cannot_be_rehashed_is_not_cached(fields: dict[str, Any]) -> None:
     if picture().mm_items[0].identity:
         pytest.skip("this SGLang names every medium by its content")
     assert admitted(picture(hash=7, **fields)).skip_radix_cache_insert

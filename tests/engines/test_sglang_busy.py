@@ -84,7 +84,7 @@ def found_rightly(engine, prompts, right, **request):
     return [found for _, found in answers]
 
 
-def test_a_long_queue_loads_what_the_store_has_at_each_turn(start, cluster):
+def test_a_long_queue_hits_even_on_pages_saved_while_its_requests_wait(start, cluster):
     engine = start()
     until_it_saves(engine, cluster)
     right = engine.compute_all(FIRST)
@@ -111,7 +111,9 @@ def test_a_long_queue_loads_what_the_store_has_at_each_turn(start, cluster):
     ],
     ids=lambda arguments: arguments.get("schedule_policy", "priority"),
 )
-def test_every_policy_answers_all_requests_and_loads_their_hits(start, cluster, arguments):
+def test_every_schedule_policy_completes_all_requests_and_loads_their_hits(
+    start, cluster, arguments
+):
     engine = start(**arguments)
     until_it_saves(engine, cluster)
     right, order = engine.compute_all(FIRST), {"priority": text("priorities", DOCUMENTS)}
@@ -128,7 +130,7 @@ def test_the_synchronous_scheduler_loads_a_long_queue(start, cluster):
     assert found_rightly(engine, FIRST, right) == [TOKENS] * DOCUMENTS
 
 
-def test_an_earlier_command_loads_a_long_queue_too_and_hears_once_what_it_wastes(start, cluster):
+def test_host_cache_mode_loads_a_long_queue_and_warns_once_about_duplicated_memory(start, cluster):
     engine = start(hicache_host_memory_mode="cache", hicache_ratio=2.0)
     until_it_saves(engine, cluster)
     right = engine.compute_all(FIRST)
@@ -137,7 +139,7 @@ def test_an_earlier_command_loads_a_long_queue_too_and_hears_once_what_it_wastes
     assert engine.log.count("so they take memory twice") == 1
 
 
-def test_of_a_hit_that_is_longer_than_the_host_pool_the_start_is_loaded(start, cluster):
+def test_a_hit_longer_than_the_host_pool_is_truncated(start, cluster):
     engine = start(context_length=2048, chunked_prefill_size=4 * PAGE)
     until_it_saves(engine, cluster)
     prompt = text("long", 1600)
@@ -169,7 +171,9 @@ def test_retracted_requests_are_looked_up_again(start, cluster):
         ("_add_request_to_queue", "nothing is loaded or saved", False),
     ],
 )
-def test_an_sglang_that_has_changed_serves_on_and_says_what_is_off(start, renamed, said, loads):
+def test_an_sglang_with_renamed_internals_keeps_serving_and_logs_the_disabled_feature(
+    start, renamed, said, loads
+):
     engine = start(renamed=renamed)
     right = engine.compute_all(FIRST)
     found_rightly(engine, FIRST, right)
@@ -212,7 +216,7 @@ def test_two_ranks_stay_in_step_through_a_paused_and_a_killed_node(start, cluste
     assert "Traceback" not in engine.log
 
 
-def test_the_stages_of_a_pipeline_answer_a_long_queue_and_load_a_single_hit(start, cluster):
+def test_a_pipeline_parallel_engine_serves_a_long_queue_and_loads_hits(start, cluster):
     engine = start(pp_size=2)
     until_it_saves(engine, cluster)
     right = engine.compute_all(FIRST)
@@ -299,7 +303,9 @@ def test_a_paused_engine_flushes_and_updates_its_weights(start, cluster, new_wei
 
 
 @pytest.mark.parametrize("state", ["paused", "just_finished"])
-def test_two_ranks_update_their_weights_beside_a_stopped_node(start, cluster, new_weights, state):
+def test_two_ranks_update_their_weights_while_the_node_is_paused(
+    start, cluster, new_weights, state
+):
     engine, (node,) = start(tp_size=2, max_running_requests=2), cluster
     until_it_saves(engine, cluster)
     right = [tokens for tokens, _ in engine.ask_all(QUEUE)]
@@ -343,7 +349,9 @@ def test_a_flush_skips_the_saves_that_it_cannot_wait_for(start, cluster):
 @pytest.mark.parametrize(
     ("arguments", "late_saves"), [({}, True), ({"tp_size": 2}, True), ({}, False)]
 )
-def test_a_tight_store_adds_its_size_to_the_gpus(etcd, model, tmp_path, arguments, late_saves):
+def test_exclusive_caching_adds_the_stores_capacity_to_the_gpus(
+    etcd, model, tmp_path, arguments, late_saves
+):
     """The documents fit into the GPU's pool and the node together, and into neither alone."""
     prompts, found, right = questions(range(11)), [], {}
     with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:
@@ -407,7 +415,7 @@ def test_exclusive_caching_stays_on_and_a_stop_leaves_the_newest_pages(etcd, mod
 
 
 @pytest.mark.parametrize("fault", ["pages_vanish", "node_dies"])
-def test_loads_fail_together_on_a_saturated_engine_with_exclusive_caching(
+def test_a_saturated_exclusive_caching_engine_recovers_from_concurrent_load_failures(
     etcd, model, tmp_path, fault
 ):
     known, (scheduler, theirs) = questions(range(11)), multiprocessing.Pipe()

@@ -174,7 +174,7 @@ def shares(writer: Engine, reader: Engine) -> bool:
 # -- what an engine has loaded
 
 
-def test_placed_pages_are_found_behind_those_that_the_engine_has(
+def test_host_placed_pages_are_found_after_the_engines_cached_prefix(
     old: Engine, cluster: Cluster
 ) -> None:
     right = old.serve(LONGER).tokens
@@ -236,14 +236,14 @@ def test_equal_weights_share_whatever_their_folder_name_and_harmless_settings(
     assert shares(twin, old)
 
 
-def test_one_other_tensor_under_the_same_served_name_shares_nothing(
+def test_engines_that_differ_in_one_tensor_share_nothing_despite_equal_names(
     new: Engine, old: Engine
 ) -> None:
     assert old.compute(PROMPT) != new.compute(PROMPT)
     assert not shares(old, new)
 
 
-def test_an_engine_shares_once_it_has_read_the_files_that_it_has_loaded(
+def test_an_engine_shares_pages_only_after_digesting_its_weight_files(
     start: Start, folders: Folders, cluster: Cluster, old: Engine, tmp_path: Path
 ) -> None:
     from safetensors.torch import load_file
@@ -264,7 +264,7 @@ def test_an_engine_shares_once_it_has_read_the_files_that_it_has_loaded(
 
 
 @pytest.mark.parametrize("zero_copy", [False, True])
-def test_the_answer_comes_from_the_stored_pages(
+def test_the_output_depends_on_the_stored_pages(
     start: Start, folders: Folders, cluster: Cluster, old: Engine, zero_copy: bool
 ) -> None:
     engine = old if zero_copy else start(folders.old, **with_p2pkv(cluster, zero_copy))
@@ -285,7 +285,7 @@ def test_the_answer_comes_from_the_stored_pages(
     ],
     ids=["dummy", "override"],
 )
-def test_the_same_folder_loaded_in_another_way_shares_nothing(
+def test_dummy_weights_or_config_overrides_prevent_sharing_despite_the_same_folder(
     start: Start, folders: Folders, cluster: Cluster, old: Engine, arguments: Any, said: str
 ) -> None:
     other = start(folders.old, **arguments, **with_p2pkv(cluster))
@@ -295,7 +295,7 @@ def test_the_same_folder_loaded_in_another_way_shares_nothing(
     assert said in other.log
 
 
-def test_a_model_that_reads_its_prompt_both_ways_saves_nothing(
+def test_a_model_with_bidirectional_attention_saves_nothing(
     start: Start, folders: Folders, cluster: Cluster
 ) -> None:
     engine = start(
@@ -306,7 +306,7 @@ def test_a_model_that_reads_its_prompt_both_ways_saves_nothing(
     assert engine.log.count("nothing is loaded or saved: the model uses bidirectional") == 1
 
 
-def test_a_draft_model_is_named_by_its_content(
+def test_a_draft_model_is_fingerprinted_by_its_content(
     start: Start, folders: Folders, cluster: Cluster
 ) -> None:
     arguments = with_p2pkv(cluster) | {
@@ -341,7 +341,7 @@ def test_a_decode_engine_has_the_fingerprint_of_the_others_and_offloads_no_fake_
 # -- a faulty GPU
 
 
-def test_a_pass_with_nans_spoils_no_later_answer(
+def test_a_forward_pass_with_nans_corrupts_no_later_output(
     start: Start, folders: Folders, cluster: Cluster, tmp_path: Path
 ) -> None:
     switch = tmp_path / "faulty"
@@ -372,7 +372,7 @@ def test_a_pass_with_nans_spoils_no_later_answer(
 # -- what belongs to a request
 
 
-def test_a_lora_is_named_by_its_content(old: Engine, twin: Engine, tmp_path: Path) -> None:
+def test_a_lora_is_identified_by_its_content(old: Engine, twin: Engine, tmp_path: Path) -> None:
     of_old = old.serve(PROMPT, lora_path="style").tokens
     of_twin = twin.serve(PROMPT, lora_path="style")
     assert of_twin == Answer(twin.compute(PROMPT, lora_path="style"), 0)
@@ -391,7 +391,7 @@ def test_salts_keep_requests_apart(old: Engine, twin: Engine) -> None:
     assert [twin.serve(PROMPT, cache_salt=s).loaded for s in (None, "b", "a")] == [0, 0, WHOLE]
 
 
-def test_a_request_that_no_name_tells_of_neither_loads_nor_saves(
+def test_a_request_with_an_unhashed_input_neither_loads_nor_saves(
     old: Engine, cluster: Cluster
 ) -> None:
     right = old.serve(PROMPT).tokens
@@ -426,7 +426,7 @@ def after_a_release(engine: Engine, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("update", [from_disk, by_tensors, after_a_release])
-def test_an_updated_engine_leaves_its_peers_for_those_with_its_new_weights(
+def test_an_updated_engine_shares_pages_only_with_engines_that_have_its_new_weights(
     old: Engine, twin: Engine, new: Engine, folders: Folders, cluster: Cluster, update: Any
 ) -> None:
     of_old = twin.serve(PROMPT).tokens
@@ -479,7 +479,7 @@ def test_an_update_of_one_tensor_is_noticed(
     assert shares(engine, engine)
 
 
-def test_a_stage_leaves_its_fingerprint_when_another_stage_may_have_changed(
+def test_a_weight_update_in_one_pipeline_stage_changes_the_keys_of_all_stages(
     start: Start, folders: Folders, cluster: Cluster
 ) -> None:
     """The changed tensor belongs to the first stage, and the pages of the second depend on it."""
@@ -513,7 +513,7 @@ def test_a_failed_update_and_a_sleep_change_nothing(
     assert shares(twin, old)
 
 
-def test_an_update_succeeds_while_the_store_is_away(
+def test_a_weight_update_succeeds_while_the_store_is_unavailable(
     twin: Engine, new: Engine, folders: Folders, cluster: Cluster
 ) -> None:
     (node,) = cluster
@@ -547,7 +547,7 @@ def attach(engine: Engine, cluster: Cluster, **options: Any) -> None:
     wait_for(lambda: engine.call("attach", extra=extra), "the backend is not attached", 120.0)
 
 
-def test_a_backend_that_is_attached_again_knows_of_updates_meanwhile(
+def test_a_reattached_backend_detects_weight_updates_made_while_detached(
     twin: Engine, new: Engine, folders: Folders, cluster: Cluster
 ) -> None:
     twin.call("detach")
@@ -560,7 +560,7 @@ def test_a_backend_that_is_attached_again_knows_of_updates_meanwhile(
             twin.call("detach")
 
 
-def test_the_first_backend_of_a_running_engine_trusts_no_files(
+def test_a_backend_first_attached_at_runtime_does_not_fingerprint_stale_weight_files(
     start: Start, folders: Folders, cluster: Cluster, old: Engine
 ) -> None:
     engine = start(folders.old, **HICACHE)

@@ -76,7 +76,7 @@ def test_only_the_last_window_of_a_lost_conversation_is_saved_again(
         assert engine.serve(PROMPT) == (right, WHOLE)
 
 
-def test_another_engine_goes_on_from_the_prefix_and_its_window(
+def test_another_engine_hits_only_with_both_the_prefix_and_its_window(
     cluster: Cluster, model: Path, tmp_path: Path
 ) -> None:
     with (

@@ -58,7 +58,7 @@ def picture(seed: int, chosen_hash: str | None = None) -> dict[str, Any]:
 
 
 @pytest.mark.usefixtures("importable")
-def test_two_pictures_with_one_hash_get_their_own_answers(
+def test_two_images_with_the_same_caller_hash_get_their_own_outputs(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     model = tmp_path / "model"

@@ -78,7 +78,9 @@ def test_pages_stay_with_their_first_writer(ranks: Any, cluster: Cluster, chain:
     assert hosts(cluster, "kv-directory:") == hosts(cluster) == []
 
 
-def test_a_load_follows_its_lookup_whatever_its_prefix(ranks: Any, chain: Any) -> None:
+def test_a_load_reuses_its_lookups_locations_regardless_of_its_prefix(
+    ranks: Any, chain: Any
+) -> None:
     saved, reader, (ahead, pages) = save(ranks(host="a"), *chain), ranks(host="b"), chain
     assert reader.storage.batch_exists(pages[2:], after(ahead + pages[:2])) == PAGES - 2
     assert reader.storage.figures()["hits_total"] == PAGES - 2
@@ -87,12 +89,16 @@ def test_a_load_follows_its_lookup_whatever_its_prefix(ranks: Any, chain: Any) -
 
 
 @pytest.mark.parametrize("group", [1, 8, 128])
-def test_hashed_pages_are_found(ranks: Any, chain: Any, group: int) -> None:
+def test_pages_placed_by_hash_are_found_under_host_placement(
+    ranks: Any, chain: Any, group: int
+) -> None:
     saved = save(ranks(placement="hash", blocks_per_group=group), *chain)
     assert equal(load(ranks(host="b", blocks_per_group=group), *chain), saved) == ALL
 
 
-def test_another_tensor_parallelism_finds_its_pieces(ranks: Any, chain: Any) -> None:
+def test_an_engine_with_another_tp_size_loads_its_shards_from_a_remote_host(
+    ranks: Any, chain: Any
+) -> None:
     split = {"tp_lcm_size": 2, "should_split_heads": True}
     save(ranks(host_pool("page_head"), config=split, host="a"), *chain)
     for rank in range(2):
@@ -101,7 +107,9 @@ def test_another_tensor_parallelism_finds_its_pieces(ranks: Any, chain: Any) -> 
 
 
 @pytest.mark.parametrize("overlap", [0, 3])
-def test_a_window_is_placed(ranks: Any, cluster: Cluster, chain: Any, overlap: int) -> None:
+def test_window_pages_are_placed_on_the_writers_host(
+    ranks: Any, cluster: Cluster, chain: Any, overlap: int
+) -> None:
     writer, reader, (ahead, pages) = ranks(host="a"), ranks(host="b"), chain
     for rank in (writer, reader):
         rank.storage.register_mem_host_pool_v2(rank.pool, "swa")
@@ -122,7 +130,7 @@ def test_a_call_reads_only_the_end_of_a_long_prefix(ranks: Any) -> None:
     assert page_hash.call_count <= 2 * RUN + PAGES
 
 
-def test_why_miss_knows_a_placed_page(ranks: Any, cluster: Cluster) -> None:
+def test_why_miss_reports_a_lost_host_placed_page_as_evicted(ranks: Any, cluster: Cluster) -> None:
     save(rank := ranks(host="without a node"), [], hashes())
     with cluster.client() as kv:
         kv.delete_range("kv:")
@@ -131,7 +139,7 @@ def test_why_miss_knows_a_placed_page(ranks: Any, cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("host", ["a", "without a node"])
-def test_pages_are_saved_where_a_hint_awaits_them(ranks: Any, host: str) -> None:
+def test_a_retain_hint_pins_pages_that_are_saved_later(ranks: Any, host: str) -> None:
     rank, hinted = ranks(host=host), after([])
     hinted.extra_info = {"kv_hints": envelope(retain("session"))}
     assert rank.storage.batch_exists(hashes(), hinted) == 0
@@ -139,7 +147,9 @@ def test_pages_are_saved_where_a_hint_awaits_them(ranks: Any, host: str) -> None
     wait_for(lambda: rank.storage.figures()["retained_bytes_total"] == size, "not retained")
 
 
-def test_a_disk_with_a_spent_budget_takes_a_prompt_of_all_ranks(etcd: Any, tmp_path: Any) -> None:
+def test_a_disk_over_its_write_budget_admits_or_declines_a_prompt_for_all_ranks(
+    etcd: Any, tmp_path: Any
+) -> None:
     disk = {"disk_path": str(tmp_path), "disk_limit": 256 << 20, "disk_writes_per_day": 1e-6}
     with ExitStack() as stack:
         cluster = stack.enter_context(Cluster(1, etcd=etcd, replication_factor=1, **disk))
@@ -193,7 +203,9 @@ def test_ranks_with_the_same_pages_fetch_each_once(ranks: Any, chain: Any) -> No
     assert sum(key.startswith(b"kv:") for c in gets.call_args_list for key in c.args[1]) == PAGES
 
 
-def test_a_rank_does_without_the_others_and_without_lost_copies(ranks: Any, chain: Any) -> None:
+def test_a_rank_loads_directly_if_other_ranks_or_relayed_copies_are_missing(
+    ranks: Any, chain: Any
+) -> None:
     saved = save(mla_rank(ranks, 0, host="a"), *chain)
     assert equal(load(mla_rank(ranks, 1, host="b"), *chain), saved) == ALL
     lost = [b"lost %d" % page for page in range(PAGES)]
@@ -226,7 +238,7 @@ def save_batches(rank: Rank, indices: Any, pages: list[str], start: int = 0) -> 
 @pytest.mark.parametrize(
     ("placement", "remembered"), [("host", 1000), ("host", PAGES), ("hash", 1000)]
 )
-def test_a_prompt_of_many_batches_leaves_from_its_end(
+def test_a_prompt_saved_in_many_batches_is_evicted_tail_first(
     etcd: Any, placement: str, remembered: int
 ) -> None:
     with (
@@ -265,7 +277,7 @@ def test_a_shared_prefix_is_touched_only_on_its_host_and_with_new_pages(
     assert touched_pages(rank, lambda: save_batches(rank, mine, pages)) == [touched]
 
 
-def test_the_touches_of_a_slow_prefill_grow_only_with_its_length(ranks: Any) -> None:
+def test_the_touched_pages_of_a_slow_prefill_grow_linearly_with_its_length(ranks: Any) -> None:
     rank, pages = ranks(host="a"), hashes(31 * PAGES)
     mine, earlier = rank.fill(1), pages[:-PAGES]
 

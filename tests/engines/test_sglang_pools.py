@@ -121,7 +121,7 @@ def chain(name, pages):
 
 
 @pytest.mark.parametrize("placement", ["host", "hash"])
-def test_the_states_of_earlier_turns_push_out_no_conversation(ranks, placement):
+def test_the_states_of_earlier_turns_do_not_evict_active_conversations(ranks, placement):
     rank, loaded, possible = Hybrid(ranks, placement=placement), 0, 0
     for turn in range(PAGES):
         for talk in random.Random(turn).sample(range(16), 16):

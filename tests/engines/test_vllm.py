@@ -136,7 +136,7 @@ def test_another_process_loads_what_one_has_saved(cluster: Cluster, pair: list[E
     assert consumer.said("] p2pkv: found 5 of 5 blocks")
 
 
-def test_a_producer_says_what_it_saves_and_the_consumer_waits_for_it(
+def test_a_consumer_loads_a_producers_handover_unless_the_fingerprint_differs(
     cluster: Cluster, pair: list[Engine]
 ) -> None:
     producer, consumer = pair
@@ -152,7 +152,7 @@ def test_a_producer_says_what_it_saves_and_the_consumer_waits_for_it(
     assert consumer.said("was prefilled by an engine with fingerprint 0000")
 
 
-def test_routers_hear_of_the_store_as_of_the_engines_own_cache(
+def test_the_stores_kv_events_match_those_of_the_gpu_cache_and_can_be_replayed(
     cluster: Cluster, pair: list[Engine], events: dict[str, str]
 ) -> None:
     producer = pair[0]
@@ -226,7 +226,7 @@ def test_blocks_that_have_another_size_are_computed(cluster: Cluster, pair: list
     assert consumer.ask(metrics=True)["vllm:p2pkv_load_failed_blocks"] >= whole() // BLOCK
 
 
-def test_what_is_loaded_is_used(cluster: Cluster, pair: list[Engine]) -> None:
+def test_the_output_depends_on_the_loaded_blocks(cluster: Cluster, pair: list[Engine]) -> None:
     producer, consumer = pair
     computed = ask(producer, prompt(6))
     wait_saved(cluster, (180 + TOKENS - 1) // BLOCK)
@@ -243,7 +243,7 @@ def replace_all(cluster: Cluster, value: bytes) -> None:
             kv.put(key, value)
 
 
-def test_figures_are_told_by_vllms_metrics(cluster: Cluster, pair: list[Engine]) -> None:
+def test_hits_loads_and_saves_appear_in_vllms_metrics(cluster: Cluster, pair: list[Engine]) -> None:
     producer, consumer = pair
     ask(producer, prompt(7))
     wait_saved(cluster, (180 + TOKENS - 1) // BLOCK)
@@ -296,7 +296,7 @@ def test_an_engine_with_another_dtype_finds_nothing_and_says_why(
 # -- nodes that die or stop
 
 
-def test_two_copies_outlive_a_node_that_dies_under_an_engine(
+def test_with_two_copies_an_engine_still_hits_after_a_node_dies(
     etcd: EtcdCluster, model: Path
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
@@ -326,7 +326,7 @@ def test_two_copies_outlive_a_node_that_dies_under_an_engine(
         )
 
 
-def test_a_store_that_stands_still_fails_no_request_and_is_soon_not_asked(
+def test_paused_nodes_fail_no_request_and_open_the_circuit_breaker(
     etcd: EtcdCluster, model: Path
 ) -> None:
     # By sockets: what a stopped node holds could still be read from its memory on this host.
@@ -538,7 +538,7 @@ def test_layers_that_share_their_memory_count_once() -> None:
     assert pages_of(caches, list(caches), 6, dict.fromkeys(caches, PAGE)).block_bytes == 2 * PAGE
 
 
-def test_memory_in_which_blocks_do_not_lie_whole_is_refused() -> None:
+def test_a_cache_with_non_contiguous_blocks_is_rejected() -> None:
     from p2pkv.adapters.vllm.worker.pages import pages_of
     from p2pkv.errors import ConfigError
 
@@ -549,7 +549,9 @@ def test_memory_in_which_blocks_do_not_lie_whole_is_refused() -> None:
 
 @only_with_vllm_0_32("this test makes the tier and its jobs as vLLM 0.32 does")
 @pytest.mark.filterwarnings("default")  # torch warns if this test is the first to import it.
-def test_the_tier_answers_as_vllm_asks(cluster: Cluster, caplog: Any, monkeypatch: Any) -> None:
+def test_the_tier_looks_up_stores_and_loads_through_vllms_interface(
+    cluster: Cluster, caplog: Any, monkeypatch: Any
+) -> None:
     from types import SimpleNamespace as Of
 
     import numpy

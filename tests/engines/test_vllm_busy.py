@@ -15,7 +15,7 @@ MODELS = {
 
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize(("kind", "fields", "arguments"), MODELS.values(), ids=MODELS)
-def test_a_busy_engine_answers_like_a_plain_one_and_leaves_nothing_behind(
+def test_a_busy_engine_matches_a_plain_engines_output_and_leaks_nothing(
     etcd, tmp_path, kind, fields, arguments
 ):
     with Cluster(1, etcd=etcd) as cluster:

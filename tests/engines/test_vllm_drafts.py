@@ -17,7 +17,7 @@ def accepted_share(llm):
 
 
 @pytest.mark.parametrize("method", ["ngram", "draft_model"])
-def test_an_engine_with_drafts_loads_prompts_and_answers(etcd, tmp_path, method):
+def test_an_engine_with_speculative_decoding_loads_prompt_and_output_blocks(etcd, tmp_path, method):
     model = vllm_models.tiny(tmp_path)
     of_method = {"prompt_lookup_min": 1, "prompt_lookup_max": 3}
     if method == "draft_model":

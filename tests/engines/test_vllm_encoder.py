@@ -109,7 +109,7 @@ def right(model):
     return tokens
 
 
-def test_a_second_engine_takes_the_firsts_picture_behind_other_text(
+def test_a_second_engine_reuses_an_images_encoder_output_in_a_different_prompt(
     model, right, cluster, tmp_path
 ):
     with Viewer(model, encoder(cluster)) as first:
@@ -158,7 +158,7 @@ def test_other_weights_and_other_settings_of_the_processor_miss(model, right, cl
         assert engine.see(question("red")).encoded == 1
 
 
-def test_a_bad_value_a_silent_node_and_a_killed_one_cost_only_the_encoding(model, right, cluster):
+def test_a_bad_value_or_a_paused_or_killed_node_falls_back_to_encoding(model, right, cluster):
     import torch
 
     with Viewer(model, encoder(cluster, wait_s=5, shutdown_timeout_s=0)) as engine:
@@ -176,7 +176,7 @@ def test_a_bad_value_a_silent_node_and_a_killed_one_cost_only_the_encoding(model
             assert engine.see(question("blue")) == (right["blue"], 1)
 
 
-def test_a_mere_encoder_serves_a_consumer_that_shares_blocks_too_as_a_tenant(
+def test_a_tenants_encoder_only_producer_serves_a_consumer_that_also_loads_kv_blocks(
     model, right, etcd, tmp_path
 ):
     with Cluster(1, etcd=etcd, key_file=key_file(tmp_path / "key", NEW)) as cluster:
@@ -205,7 +205,7 @@ def test_engines_of_one_rank_and_of_two_share_their_outputs(model, right, cluste
             assert reader.see(question(colour)) == (right[colour], 0)
 
 
-def test_a_lora_on_the_encoder_counts_by_its_weights(model, cluster, tmp_path):
+def test_an_encoder_lora_is_identified_by_its_weights(model, cluster, tmp_path):
     import torch
     from safetensors.torch import save_file
     from vllm.lora.request import LoRARequest

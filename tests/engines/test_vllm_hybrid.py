@@ -112,7 +112,7 @@ def spoil(cluster, change):
 
 
 @pytest.mark.parametrize("family", FAMILIES.values(), ids=FAMILIES)
-def test_a_second_engine_loads_prefixes_and_answers_rightly(etcd, tmp_path, family):
+def test_a_second_engine_loads_prefixes_and_generates_the_correct_output(etcd, tmp_path, family):
     model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
     arguments = {"max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20} | family.arguments
     first = first_turns(1, family.shared_tokens, 6)

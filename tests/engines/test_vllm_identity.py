@@ -120,7 +120,7 @@ def test_equal_engines_share_whatever_their_paths_names_and_sizes(
         assert "this engine loads blocks and saves none" in engine.log()
 
 
-def test_a_checkpoint_with_one_other_number_under_the_same_path_shares_nothing(cluster, tmp_path):
+def test_a_checkpoint_with_one_changed_weight_at_the_same_path_shares_nothing(cluster, tmp_path):
     folder = vllm_models.tiny(tmp_path)
     once(folder, connector(cluster), prompt())
     tensors = vllm_models.tensors_of(folder)
@@ -130,7 +130,9 @@ def test_a_checkpoint_with_one_other_number_under_the_same_path_shares_nothing(c
 
 
 @both_adapters
-def test_files_that_the_loader_leaves_out_do_not_count(old, of_old, cluster, adapter, tmp_path):
+def test_the_fingerprint_ignores_files_that_the_loader_skips(
+    old, of_old, cluster, adapter, tmp_path
+):
     once(old, adapter(cluster), prompt())
     full = shutil.copytree(old, tmp_path / "full")
     index = {"weight_map": dict.fromkeys(vllm_models.tensors_of(old), "model.safetensors")}
@@ -167,7 +169,7 @@ def test_an_engine_serves_without_the_store_until_its_weights_are_read(
         assert engine.ask(prompt(1)) == (early.tokens, WHOLE if adapter is connector else 0)
 
 
-def test_a_draft_model_is_named_by_its_content(old, new, cluster, tmp_path):
+def test_a_draft_model_is_fingerprinted_by_its_content(old, new, cluster, tmp_path):
     def with_draft(folder):
         draft = {"method": "draft_model", "model": str(folder), "num_speculative_tokens": 2}
         with Engine(old, connector(cluster), speculative_config=draft) as engine:
@@ -176,7 +178,7 @@ def test_a_draft_model_is_named_by_its_content(old, new, cluster, tmp_path):
     assert with_draft(new) == with_draft(shutil.copytree(new, tmp_path / "copy")) != with_draft(old)
 
 
-def test_dummy_weights_spoil_no_real_engine(old, of_old, cluster, peer):
+def test_blocks_of_dummy_weights_are_not_shared_with_a_real_engine(old, of_old, cluster, peer):
     with Engine(old, connector(cluster), load_format="dummy") as trial:
         trial.ask(prompt())
         assert "the loader 'dummy' does not read the model's directory" in trial.log()
@@ -212,7 +214,7 @@ def test_the_log_names_a_difference_in_blocks_per_group(old, cluster):
         assert "not shared: blocks_per_group: 2, not 64" in other.log()
 
 
-def test_the_maximum_length_counts_where_the_rotary_tables_depend_on_it(cluster, tmp_path):
+def test_the_maximum_length_changes_the_fingerprint_with_longrope(cluster, tmp_path):
     rope = {
         "rope_type": "longrope",
         "rope_theta": 1e4,
@@ -228,7 +230,7 @@ def test_the_maximum_length_counts_where_the_rotary_tables_depend_on_it(cluster,
     assert long.tokens != short.tokens
 
 
-def test_the_names_and_the_fingerprint_of_the_last_release_still_work(old, of_old, cluster):
+def test_legacy_naming_keeps_its_released_keys_and_required_fingerprint(old, of_old, cluster):
     with Engine(old, connector(cluster, naming="legacy")) as legacy:
         legacy.ask(prompt())
         memory = re.search(r"\('memory', '(.*?)'\)", legacy.log())[1]
@@ -306,7 +308,7 @@ def test_weights_that_a_trainer_writes_to_directly_are_noticed(old, of_old, clus
 
 
 @both_adapters
-def test_what_the_engines_own_cache_has_of_old_weights_is_not_saved(
+def test_blocks_of_old_weights_in_the_engines_cache_are_not_saved(
     old, new, of_new, cluster, adapter
 ):
     with Engine(old, adapter(cluster)) as engine:
@@ -343,7 +345,7 @@ def test_a_request_that_runs_through_an_update_saves_nothing_more(
     assert len({key[:21] for key in stored(cluster)}) == 1
 
 
-def test_what_another_connector_has_of_old_weights_is_not_saved(old, new, cluster):
+def test_blocks_of_old_weights_from_another_connector_are_not_saved(old, new, cluster):
     offload = tier(cluster)
     offload["kv_connector_extra_config"]["secondary_tiers"] = []
     with Engine(old, members(offload, connector(cluster))) as engine:
@@ -376,7 +378,7 @@ def test_resets_pauses_and_updates_need_no_store_and_no_step(old, new, of_new, c
             cluster["n0"].resume()
 
 
-def test_a_user_who_asks_for_it_clears_the_blocks_of_that_engine(new, cluster, peer):
+def test_reset_connector_deletes_only_the_blocks_of_that_engines_fingerprint(new, cluster, peer):
     once(new, connector(cluster), prompt())
     of_others = stored(cluster)
     peer.ask(prompt())
@@ -398,7 +400,7 @@ def lora_request(name, number, folder, **more):
 
 
 @both_adapters
-def test_a_lora_is_named_by_its_content(old, cluster, adapter, tmp_path):
+def test_a_lora_is_identified_by_its_content(old, cluster, adapter, tmp_path):
     folder = vllm_models.lora(tmp_path / "support", seed=0)
     copy = shutil.copytree(folder, tmp_path / "copy")
     support = lora_request("support", 1, folder)
@@ -461,7 +463,7 @@ def question(colour, **more):
 
 
 @both_adapters
-def test_pictures_that_vllm_only_numbers_are_known_by_their_content(llava, cluster, adapter):
+def test_images_that_vllm_does_not_hash_are_identified_by_their_content(llava, cluster, adapter):
     numbering = PICTURES | {"enable_prefix_caching": False, "mm_processor_cache_gb": 0}
     red = once(llava, adapter(cluster), question("red"), **numbering)
     with Engine(llava, adapter(cluster), **numbering) as engine:
@@ -471,7 +473,7 @@ def test_pictures_that_vllm_only_numbers_are_known_by_their_content(llava, clust
     assert blue.tokens != red.tokens
 
 
-def test_an_earlier_naming_shares_pictures_by_vllms_hashes_and_not_by_ids(llava, cluster):
+def test_sampled_naming_shares_images_by_vllms_hashes_and_not_by_ids(llava, cluster):
     named = {"multi_modal_uuids": {"image": ["photo-1"]}}
     with Engine(llava, connector(cluster, naming="sampled"), **PICTURES) as engine:
         red = engine.ask(question("red"))
@@ -487,7 +489,9 @@ def test_an_earlier_naming_shares_pictures_by_vllms_hashes_and_not_by_ids(llava,
 # -- models whose prefixes cannot be reused, or not by the connector
 
 
-def test_a_prefix_lm_answers_a_second_question_about_one_document_rightly(cluster, tmp_path):
+def test_a_prefix_lm_generates_the_correct_output_for_prompts_with_a_shared_prefix(
+    cluster, tmp_path
+):
     fields = {"head_dim": 32, "H_cycles": 1, "L_cycles": 1, "num_key_value_heads": 4}
     folder = vllm_models.tiny(tmp_path, "HrmText", **fields)
     document = prompt(0, 128)["prompt_token_ids"]

@@ -14,8 +14,8 @@ from clusters import Cluster
 from onduty import get, urls
 from prometheus_client.parser import text_string_to_metric_families
 from test_vllm import free_ports
+from test_vllm_block_correctness import metric, spoil
 from test_vllm_encoder import Viewer, question
-from test_vllm_right_blocks import metric, spoil
 from vllm_forks import BLOCK, WHOLE, Engine, connector, encoder, prompt, tier
 from vllm_servers import CPU_FLAGS, cached_tokens, environment_for_vllm, serving
 

@@ -36,7 +36,7 @@ def test_a_shard_has_the_bytes_of_its_heads_whatever_the_rank_holds(
             assert not target[name][parts:].any()
 
 
-def test_a_layout_with_heads_before_blocks_is_refused_with_the_way_out() -> None:
+def test_a_layout_with_heads_before_blocks_is_rejected_with_the_fix() -> None:
     import torch
 
     heads_first = torch.zeros((2, 6, 16, 8), dtype=torch.uint8).transpose(0, 1)
@@ -109,7 +109,7 @@ def test_mla_and_its_indexer_are_one_value_that_only_the_first_rank_saves() -> N
     ],
     ids=["other heads", "packed heads", "scales", "other backend", "pipeline", "legacy"],
 )
-def test_a_rank_keeps_its_blocks_to_itself_where_heads_cannot_be_told_apart(
+def test_blocks_are_stored_per_rank_if_they_cannot_be_sharded_by_head(
     second_layer: Any, engine: dict[str, Any]
 ) -> None:
     facts = memory_of({"a": (2, 8, {}), "b": second_layer}, **engine).facts

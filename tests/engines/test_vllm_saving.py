@@ -52,7 +52,7 @@ def with_parameters(engine, asked, parameters, count=8):
     return engine.do(run)
 
 
-def test_windows_are_kept_only_where_a_later_prompt_goes_on(tmp_path, cluster):
+def test_windows_are_saved_only_where_a_later_prompt_can_continue(tmp_path, cluster):
     model = vllm_models.tiny(tmp_path, "Ministral", head_dim=32, **vllm_models.SLIDING)
     system = tokens(0, 10 * BLOCK + 5)
     first, second, third = (system + tokens(seed, 5 * BLOCK) for seed in (1, 2, 3))
@@ -85,7 +85,7 @@ def test_a_request_is_looked_up_before_the_scheduler_has_it(llama, cluster):
         assert engine.do(arrive, first + tokens(1, 3 * BLOCK)) == ([5 * BLOCK], 5 * BLOCK)
 
 
-def test_an_answer_that_ends_unforeseen_is_loaded_by_another_engine(tmp_path, cluster):
+def test_output_that_ends_with_an_abort_is_loaded_by_another_engine(tmp_path, cluster):
     def answer_until_stopped(llm, asked, length):
         wanted, answer = greedy(length + 2 * BLOCK), []
         llm.llm_engine.add_request("r", as_prompt(asked), wanted)
@@ -107,7 +107,7 @@ def test_an_answer_that_ends_unforeseen_is_loaded_by_another_engine(tmp_path, cl
         assert [plain.ask(turn).tokens for turn in turns] == [each.tokens for each in got]
 
 
-def test_thinking_that_does_not_come_back_is_saved_no_more(llama, cluster):
+def test_output_is_not_saved_while_later_turns_omit_it(llama, cluster):
     with Engine(llama, connector(cluster)) as engine:
         first = tokens(0, 3 * BLOCK + 5)
         engine.ask(as_prompt(first), tokens=3 * BLOCK)
@@ -120,7 +120,7 @@ def test_thinking_that_does_not_come_back_is_saved_no_more(llama, cluster):
         assert engine.ask(as_prompt(third + answer)).cached == 12 * BLOCK
 
 
-def test_a_request_limits_what_is_stored_of_it(llama, cluster):
+def test_max_offload_tokens_limits_the_saved_blocks(llama, cluster):
     with Engine(llama, connector(cluster)) as engine:
         for seed, (limit, found) in enumerate([(0, 0), (70, 64), (None, WHOLE)]):
             with_parameters(engine, prompt(seed), {"max_offload_tokens": limit})
@@ -145,7 +145,9 @@ def offloading():
     }
 
 
-def test_conversations_are_saved_behind_what_vllms_offloading_loads(llama, cluster, tmp_path):
+def test_blocks_after_an_offloaded_prefix_are_saved_unless_the_weights_have_changed(
+    llama, cluster, tmp_path
+):
     def conversation(seed):
         return as_prompt(tokens(0, 3 * BLOCK) + tokens(seed, 3 * BLOCK + 1))
 
@@ -161,7 +163,7 @@ def test_conversations_are_saved_behind_what_vllms_offloading_loads(llama, clust
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_the_log_tells_if_the_flag_for_offloading_replaces_the_connector(llama, cluster, is_named):
+def test_a_warning_is_logged_if_kv_offloading_size_replaces_the_connector(llama, cluster, is_named):
     flags = {"kv_offloading_size": 0.01, "worker_cls": "vllm_neighbours.WorkerThatOffloads"}
     # The manual's command has no options. Since 0.36, the offloading itself refuses ours.
     named = connector(cluster) | {"kv_connector_extra_config": {}}

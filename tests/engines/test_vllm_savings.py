@@ -41,7 +41,7 @@ def status(cluster):
     return CliRunner().invoke(app, ["status", *where], catch_exceptions=False).stdout
 
 
-def test_the_estimate_agrees_with_the_times_of_a_real_engine(etcd, tmp_path):
+def test_the_estimated_time_saved_matches_the_measured_time(etcd, tmp_path):
     """Both sides come from the same run, so the machine's speed cancels out."""
     model = vllm_models.tiny(tmp_path, hidden_size=256, intermediate_size=4096)
     with Cluster(1, etcd=etcd) as cluster, Engine(model, connector(cluster)) as engine:

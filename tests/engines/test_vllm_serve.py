@@ -39,7 +39,9 @@ def chat(server):
 
 
 @pytest.mark.timeout(1800)
-def test_a_second_server_loads_the_blocks_of_the_first_and_both_answer_as_without(etcd, tmp_path):
+def test_a_second_server_loads_the_firsts_blocks_and_both_match_a_plain_servers_output(
+    etcd, tmp_path
+):
     from huggingface_hub import snapshot_download
 
     snapshot = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "merges.txt"])

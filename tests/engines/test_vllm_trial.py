@@ -17,7 +17,7 @@ CPU_FLAGS = "--dtype=float32 --enforce-eager --distributed-executor-backend=uni"
 
 
 @pytest.mark.timeout(1800)
-def test_the_trial_ends_with_the_hit_that_the_page_shows(tmp_path):
+def test_the_manuals_trial_ends_with_the_documented_hit(tmp_path):
     from huggingface_hub import snapshot_download
 
     first, complete = re.findall(r"^```sh\n(.*?)\n```", PAGE, re.DOTALL | re.MULTILINE)

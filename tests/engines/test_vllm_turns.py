@@ -20,7 +20,7 @@ def newest_vllm():
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")
-def test_the_plain_copies_of_lazy_offload_bring_back_each_layer_of_a_block(monkeypatch):
+def test_the_lazy_offload_copy_backend_round_trips_each_layer_of_a_block(monkeypatch):
     import torch
 
     monkeypatch.syspath_prepend(BENCHMARKS)
@@ -42,7 +42,7 @@ def test_the_plain_copies_of_lazy_offload_bring_back_each_layer_of_a_block(monke
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_all_arms_answer_every_turn_and_find_what_their_rule_allows():
+def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     if why := isolation.why_not():
         pytest.skip(why)
     options = ["--quick", "--json", "--rounds=busy", "--workloads=turns"]

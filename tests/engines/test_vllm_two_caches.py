@@ -59,7 +59,7 @@ def reusable_share():
     return 1 - len(counted) / sum(counted)
 
 
-def test_an_ample_store_finds_all_that_comes_back_on_any_host(trace):
+def test_a_large_store_hits_on_reused_prefixes_with_one_or_two_hosts(trace):
     code, (one, two) = play(
         trace,
         "--short-outputs",
@@ -111,7 +111,7 @@ def test_a_disk_uses_its_small_budget_for_whole_prompts_under_exclusive_caching(
     assert disk["disk_loaded_total"] >= FIRST_BLOCKS
 
 
-def test_a_crowded_engine_dies_and_its_successor_loads_from_the_store(trace):
+def test_a_saturated_engine_dies_and_its_successor_loads_from_the_store(trace):
     code, (row,) = play(
         trace, f"--row=1,40,{AMPLE},0", "--short-outputs", "--crowded", "--deaths=1"
     )

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 import vllm_models
 from clusters import Cluster
-from test_vllm_late_saves import counters
+from test_vllm_exclusive_caching import counters
 from vllm_forks import BLOCK, Engine, connector
 from vllm_traffic import random_tokens, serve
 

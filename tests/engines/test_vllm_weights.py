@@ -76,7 +76,7 @@ def started(starting):
 
 
 @pytest.mark.parametrize("kind", [list, iter])
-def test_a_complete_update_gives_the_digest_of_an_engine_that_started_so(started, kind):
+def test_a_complete_update_gives_the_digest_of_an_engine_started_with_those_weights(started, kind):
     model, weights = started(0)
     before, update = weights.digest(), list(tensors(1).items())
     for bucket in (update[:1], update[1:]):
@@ -84,7 +84,7 @@ def test_a_complete_update_gives_the_digest_of_an_engine_that_started_so(started
     assert before != weights.spot_check() == started(1)[1].digest()
 
 
-def test_a_partial_update_is_shared_with_those_who_made_the_same(started):
+def test_partial_updates_give_equal_digests_only_if_they_are_equal(started):
     digests = []
     for name in ("scale", "scale", "float8"):
         model, weights = started(0)
@@ -104,7 +104,7 @@ def test_a_write_to_the_memory_is_noticed_also_within_a_complete_update(started)
     assert weights.spot_check() == started(1)[1].digest()
 
 
-def test_what_the_engine_does_to_the_memory_in_its_own_update_is_packing(started):
+def test_the_digest_ignores_the_engines_repacking_during_its_own_update(started):
     model, weights = started(0)
     model.load_weights(tensors(1).items())
     model.large.neg_()
@@ -160,7 +160,7 @@ def test_parameters_that_the_engine_rearranges_are_no_update(started):
     assert weights.digest() == before
 
 
-def test_without_a_checkpoint_the_memory_tells_unless_some_of_it_is_hidden():
+def test_without_a_checkpoint_the_digest_comes_from_memory_unless_tensors_are_unreadable():
     def digest(seed, **more):
         return Weights(Model(tensors(seed) | more), None).digest()
 
@@ -172,7 +172,7 @@ def test_without_a_checkpoint_the_memory_tells_unless_some_of_it_is_hidden():
 # -- every byte
 
 
-def test_one_number_of_a_loaded_tensor_counts(started, monkeypatch):
+def test_one_changed_element_of_a_loaded_tensor_changes_the_digest(started, monkeypatch):
     monkeypatch.setattr(tensor_digests, "COPY_BYTES_MAX", 1000)
     digests = set()
     for row in range(0, 301, 50):
@@ -185,7 +185,7 @@ def test_one_number_of_a_loaded_tensor_counts(started, monkeypatch):
     assert len({*digests, weights.digest()}) == 8
 
 
-def test_one_number_that_is_written_to_the_memory_counts(monkeypatch):
+def test_one_element_written_in_place_changes_the_full_digest_but_not_the_sampled_one(monkeypatch):
     monkeypatch.setattr(weights_module, "SAMPLED_MEMORY_BYTES", 10_000)
     model = Model(tensors(0))
     whole, sampled = Weights(model, None), Weights(model, None, sampled=True)
@@ -194,7 +194,7 @@ def test_one_number_that_is_written_to_the_memory_counts(monkeypatch):
     assert (whole.digest() == before[0], sampled.digest() == before[1]) == (False, True)
 
 
-def test_a_sparse_update_that_keeps_one_number_builds_on_it(started):
+def test_a_sparse_update_that_keeps_one_element_depends_on_the_previous_weights(started):
     def patched(seed):
         (model, weights), update = started(seed), tensors(2)
         update["large"][0, 1] = torch.nan
@@ -204,7 +204,7 @@ def test_a_sparse_update_that_keeps_one_number_builds_on_it(started):
     assert patched(0) != patched(1)
 
 
-def test_the_checksums_of_a_device_see_every_bit_and_its_place(monkeypatch):
+def test_device_checksums_detect_flipped_bits_and_reordered_bytes(monkeypatch):
     monkeypatch.setattr(tensor_digests, "PART_NUMBERS", 4)
     checksums = tensor_digests.DeviceChecksums()
     data = torch.arange(40, dtype=torch.uint8)[1:]
@@ -291,7 +291,7 @@ HIDDEN = [{"moves": lambda name: name == "float8"}, {"in_part": True}]
 
 
 @pytest.mark.parametrize("hidden", HIDDEN, ids=["moved", "on other ranks"])
-def test_a_write_to_a_model_with_hidden_weights_is_shared_with_nobody(started, hidden):
+def test_a_write_to_a_model_with_unreadable_weights_gives_a_unique_digest(started, hidden):
     def written(**more):
         model, weights = started(0, **more)
         model.large.neg_()
@@ -304,7 +304,7 @@ def test_a_write_to_a_model_with_hidden_weights_is_shared_with_nobody(started, h
 
 
 @pytest.mark.parametrize("hidden", HIDDEN, ids=["moved", "on other ranks"])
-def test_an_update_of_which_nothing_is_seen_is_shared_with_nobody(started, hidden):
+def test_an_unobserved_update_of_unreadable_weights_gives_a_unique_digest(started, hidden):
     def updated(update, **more):
         model, weights = started(0, **more)
         weights.expect_load()
@@ -321,7 +321,7 @@ def test_an_update_of_which_nothing_is_seen_is_shared_with_nobody(started, hidde
 # -- while the files are being read
 
 
-def test_it_is_no_change_that_the_digest_becomes_known(starting, started):
+def test_finishing_the_initial_digest_does_not_count_as_a_weight_change(starting, started):
     _, weights, files = starting(0)
     assert weights.digest() is weights.spot_check() is None
     assert once_read(weights, files) == started(0)[1].digest()
@@ -349,7 +349,9 @@ def patch(model):
     ],
     ids=["sparse", "written", "partial"],
 )
-def test_an_early_change_gives_the_digest_of_a_late_one(starting, started, change):
+def test_a_change_gives_the_same_digest_before_and_after_the_files_are_read(
+    starting, started, change
+):
     (early, weights, files), (late, others) = starting(0), started(0)
     before = others.digest()
     change(early), change(late)
@@ -357,7 +359,7 @@ def test_an_early_change_gives_the_digest_of_a_late_one(starting, started, chang
     assert before != once_read(weights, files) == others.digest()
 
 
-def test_files_that_go_before_they_are_read_leave_the_memory_to_tell(starting):
+def test_the_digest_falls_back_to_memory_if_the_files_are_deleted_before_being_read(starting):
     _, weights, files = starting(0)
     files.paths[0].unlink()
     assert once_read(weights, files) == Weights(Model(tensors(0)), None).digest()

@@ -82,7 +82,7 @@ def with_status(status, blocks, computed=0):
 @pytest.mark.parametrize(
     "status", ["RUNNING", "WAITING", "WAITING_FOR_REMOTE_KVS", "WAITING_FOR_STREAMING_REQ"]
 )
-def test_without_room_for_a_write_back_a_request_waits_only_for_one_that_computes(status):
+def test_without_spare_blocks_for_a_write_back_a_request_waits_only_for_a_running_one(status):
     cache = Cache(200)
     write_backs, saving = write_backs_of(cache)
     cache.finish(cache.compute(200))
@@ -104,7 +104,7 @@ def test_an_idle_engine_delays_a_long_prompt_only_if_a_write_back_starts(blocks,
     assert len(saving.planned) == waits
 
 
-def test_new_requests_leave_room_for_a_write_back_while_many_short_ones_run():
+def test_new_requests_wait_until_a_write_back_can_start_while_many_short_ones_run():
     cache = Cache(200)
     write_backs, saving = write_backs_of(cache)
     running = {with_status("RUNNING", 4, computed=4): cache.compute(4) for _ in range(50)}
@@ -130,7 +130,7 @@ def test_a_flush_leaves_out_the_older_copy_of_a_block():
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sweeps_amid_hits_and_evictions_name_each_block_rightly_and_lose_none(seed):
+def test_sweeps_amid_hits_and_evictions_use_the_correct_hashes_and_leak_no_block(seed):
     cache, chance, in_flight, written = Cache(200), random.Random(seed), [], 0
     for _ in range(3000):
         event = chance.random()

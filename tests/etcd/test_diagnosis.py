@@ -40,7 +40,7 @@ NO_SPACE = explain("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space excee
         ),
     ],
 )
-def test_an_error_says_whom_it_speaks_against_and_the_way_out(
+def test_an_etcd_error_is_mapped_to_its_cause_and_remedy(
     code: str, details: str, against: EtcdFailureCause, remedy: str
 ) -> None:
     trouble = explain(code, details)
@@ -85,7 +85,7 @@ def told(caplog: pytest.LogCaptureFixture) -> Told:
     return Told(caplog)
 
 
-def test_a_refusal_is_told_once_and_again_after_minutes(told: Told) -> None:
+def test_a_persistent_refusal_is_logged_once_and_again_after_minutes(told: Told) -> None:
     for _ in range(100):
         told.outage.failed("put", "no space", True)
         told.outage.failed("grant", "no space", True)
@@ -97,7 +97,7 @@ def test_a_refusal_is_told_once_and_again_after_minutes(told: Told) -> None:
     assert len(told.lines) == 1
 
 
-def test_another_reason_is_told_and_numbers_make_none(told: Told) -> None:
+def test_a_new_failure_reason_is_logged_unless_only_its_numbers_differ(told: Told) -> None:
     told.outage.failed("put", "no space at 17", True)
     told.wait(20)
     told.outage.failed("put", "no space at 18", True)
@@ -111,7 +111,7 @@ def test_another_reason_is_told_and_numbers_make_none(told: Told) -> None:
     assert len(told.lines) == 1
 
 
-def test_silence_is_told_when_it_lasts(told: Told) -> None:
+def test_unreachability_is_logged_only_if_it_persists(told: Told) -> None:
     assert told.outage.failed("put", "refused", False) == 0
     told.wait(1)
     assert told.outage.failed("put", "refused", False) == 1
@@ -124,7 +124,7 @@ def test_silence_is_told_when_it_lasts(told: Told) -> None:
     assert len(told.lines) == 1
 
 
-def test_the_end_is_told_when_every_kind_of_call_is_served(told: Told) -> None:
+def test_recovery_is_logged_when_every_kind_of_call_succeeds_again(told: Told) -> None:
     for _ in range(20):
         told.outage.answered("read")
         told.outage.failed("put", "no space", True)
@@ -140,7 +140,7 @@ def test_the_end_is_told_when_every_kind_of_call_is_served(told: Told) -> None:
     assert len(told.lines) == 1
 
 
-def test_a_call_that_nobody_wants_any_more_does_not_prolong_an_outage(told: Told) -> None:
+def test_a_failed_call_that_is_not_retried_does_not_prolong_an_outage(told: Told) -> None:
     told.outage.failed("grant", "no space", True)
     told.wait(31)
     told.outage.answered("read")
@@ -148,6 +148,6 @@ def test_a_call_that_nobody_wants_any_more_does_not_prolong_an_outage(told: Told
     assert told.outage.failed("grant", "no space", True) == 0
 
 
-def test_who_has_tried_tls_is_not_advised_to() -> None:
+def test_a_failed_tls_handshake_suggests_plain_http() -> None:
     said = "failed to connect to all addresses; last error: Handshake read failed (Socket closed)"
     assert "write http://" in explain("UNAVAILABLE", said).remedy

@@ -158,7 +158,7 @@ async def test_a_refused_request_is_an_invalid_argument(client: EtcdClient, pref
 
 @pytest.mark.timed
 @pytest.mark.processes
-async def test_a_transaction_without_an_answer_is_carried_out_once(prefix: bytes) -> None:
+async def test_a_transaction_retried_after_a_timeout_is_applied_once(prefix: bytes) -> None:
     with EtcdCluster() as cluster:
         config = cluster.config(attempt_timeout_s=0.3, total_timeout_s=20)
         async with EtcdClient(config) as client:
@@ -181,7 +181,7 @@ async def test_a_transaction_without_an_answer_is_carried_out_once(prefix: bytes
 # -- time
 
 
-async def test_no_answer_is_authority_unavailable_within_the_total_time() -> None:
+async def test_an_unresponsive_etcd_raises_authority_unavailable_after_the_total_timeout() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -199,7 +199,7 @@ async def test_no_answer_is_authority_unavailable_within_the_total_time() -> Non
 
 
 @pytest.mark.processes
-async def test_closing_ends_calls_under_way_and_leaves_no_task() -> None:
+async def test_closing_fails_in_flight_calls_and_leaves_no_task() -> None:
     with EtcdCluster() as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=10, total_timeout_s=10)) as client:
             revision = await client.put(b"x", b"")
@@ -263,7 +263,7 @@ async def _drain(client: EtcdClient, prefix: bytes, revision: int) -> None:
 
 
 @pytest.mark.processes
-async def test_last_contact_is_when_the_answered_request_was_sent() -> None:
+async def test_last_contact_is_the_send_time_of_the_last_successful_request() -> None:
     with EtcdCluster() as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=10, total_timeout_s=10)) as client:
             before = monotonic()
@@ -333,7 +333,9 @@ async def test_a_watch_starts_in_the_past_and_sees_deletions(
 
 
 @pytest.mark.processes
-async def test_a_watch_of_compacted_history_says_so(client: EtcdClient, prefix: bytes) -> None:
+async def test_a_watch_of_a_compacted_revision_raises_compacted(
+    client: EtcdClient, prefix: bytes
+) -> None:
     first = await client.put(prefix, b"1")
     last = await client.put(prefix, b"2")
     await client.compact(last)
@@ -433,7 +435,7 @@ async def test_three_members_killed_and_paused_in_turn_lose_no_event_and_no_leas
 
 @pytest.mark.timed
 @pytest.mark.processes
-async def test_a_silent_member_is_left_for_the_next() -> None:
+async def test_the_client_fails_over_from_an_unresponsive_etcd_member() -> None:
     with EtcdCluster(3) as cluster:
         async with EtcdClient(cluster.config(attempt_timeout_s=0.5, total_timeout_s=20)) as client:
             revision = await client.put(b"a/x", b"")
@@ -579,7 +581,7 @@ def test_a_bad_configuration_names_its_field(fields: dict[str, object], message:
 
 @pytest.mark.processes
 @needs_openssl
-def test_certificates_that_do_not_fit_are_told_at_once(tmp_path: Path) -> None:
+def test_invalid_certificate_files_are_rejected_at_construction(tmp_path: Path) -> None:
     ours, other = (make_certificates(_made(tmp_path / name)) for name in ("ours", "other"))
     pair = {"cert_file": str(ours.cert), "key_file": str(other.key)}
     with pytest.raises(ConfigError, match=r"etcd\.key_file = .*key values mismatch"):
@@ -604,7 +606,7 @@ def _giving_up(client: EtcdClient, after_s: float) -> AbstractContextManager[obj
 
 @pytest.mark.timed
 @pytest.mark.processes
-async def test_what_etcd_refuses_later_is_an_outage_that_ends(
+async def test_access_denied_after_startup_is_a_recoverable_outage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with EtcdCluster() as cluster:
@@ -637,7 +639,7 @@ async def test_what_etcd_refuses_later_is_an_outage_that_ends(
 
 @pytest.mark.timed
 @pytest.mark.processes
-async def test_a_full_etcd_refuses_at_once_and_is_an_outage_later() -> None:
+async def test_a_full_etcd_fails_fast_at_startup_and_is_an_outage_afterwards() -> None:
     with EtcdCluster(extra_arguments=["--quota-backend-bytes=200000"]) as cluster:
         async with EtcdClient(cluster.config(**PATIENT_ETCD)) as client:
             with pytest.raises(AuthorityUnavailable, match=r"space exceeded \(compact"):
@@ -702,7 +704,7 @@ LEARNER = (grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: rpc not supported f
     ],
     ids=lambda says: f"{says[0].name}-{len(says)}",
 )
-async def test_another_endpoint_is_asked_instead_of_one_that_does_not_serve(
+async def test_the_client_fails_over_from_an_endpoint_that_does_not_serve(
     server: EtcdCluster, prefix: bytes, says: Any
 ) -> None:
     async with Foreign(*says) as foreign:
@@ -719,7 +721,7 @@ async def test_another_endpoint_is_asked_instead_of_one_that_does_not_serve(
         assert foreign.calls >= 3
 
 
-async def test_endpoints_that_all_refuse_are_told_at_once_with_what_they_say() -> None:
+async def test_a_call_fails_immediately_with_the_reason_if_all_endpoints_refuse() -> None:
     async with (
         Foreign(*LEARNER) as first,
         Foreign(*LEARNER) as second,
@@ -754,7 +756,7 @@ async def test_a_last_attempt_without_time_does_not_hide_the_refusal() -> None:
 
 
 @pytest.mark.timed
-async def test_who_asks_for_patience_is_asked_less_and_less() -> None:
+async def test_retries_back_off_while_etcd_is_overloaded() -> None:
     busy = (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
     async with Foreign(*busy) as foreign:
         config = EtcdConfig(endpoints=(foreign.url,), total_timeout_s=2)

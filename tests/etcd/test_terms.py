@@ -20,7 +20,7 @@ WINNER = FIRST.taken_over("acaa", "https://127.0.0.3:1", {"c": "", "d": ""})
 NEXT = WINNER.taken_over("0000", "https://127.0.0.4:1", {"d": ""})
 
 
-def test_the_same_term_wins_in_whatever_order_a_node_hears_of_them():
+def test_the_same_term_wins_in_any_order_of_arrival():
     for heard in itertools.permutations([FIRST.moved("x").moved("y"), LOSER.moved("z"), WINNER]):
         own = FIRST
         for term in heard:
@@ -29,7 +29,7 @@ def test_the_same_term_wins_in_whatever_order_a_node_hears_of_them():
         assert own == WINNER
 
 
-def test_only_founders_bring_their_memories_into_another_etcd():
+def test_take_over_participants_follow_the_new_etcd_and_other_nodes_rejoin():
     assert step_for("c", LOSER, WINNER) is TermStep.FOLLOW
     assert step_for("b", LOSER, WINNER) is TermStep.REJOIN
     assert step_for("b", LOSER, WINNER.moved("x")) is TermStep.REJOIN
@@ -78,14 +78,14 @@ def test_a_clock_that_is_behind_accepts_the_certificates(etcd):
 
 
 @pytest.mark.processes
-def test_a_noted_term_only_rises(etcd):
+def test_the_stored_term_never_decreases(etcd):
     for term in (WINNER, LOSER):
         TermFiles(etcd).note_term(term)
     assert term_of(etcd) == WINNER
 
 
 @pytest.mark.processes
-def test_a_note_that_an_engine_has_replaced_counts_for_nothing(etcd, tmp_path):
+def test_a_forged_term_file_is_ignored(etcd, tmp_path):
     files, note = TermFiles(etcd), tmp_path / TERM_FILE
     for forged in (files.signed(WINNER).replace(b"0.3:", b"0.9:"), msgspec.json.encode(NEXT)):
         note.write_bytes(forged)

@@ -41,7 +41,7 @@ def test_the_tightest_quota_limits_the_cores(tmp_path, files, cores):
     assert usable_cores(tmp_path, tmp_path) == cores
 
 
-def test_threads_follow_the_cores_between_their_two_settings():
+def test_the_thread_count_follows_the_cores_within_the_configured_bounds():
     def threads(cores, **settings):
         return thread_count(NodeConfig(node_id="n", **settings), cores)
 
@@ -51,7 +51,7 @@ def test_threads_follow_the_cores_between_their_two_settings():
 
 
 @pytest.mark.parametrize(("policy", "sockets"), [("default", {0, 1}), ("bind:1", set())])
-def test_memory_goes_to_the_sockets_of_our_cores_unless_it_has_a_policy(tmp_path, policy, sockets):
+def test_memory_uses_the_numa_nodes_of_our_cores_unless_a_policy_is_set(tmp_path, policy, sockets):
     nodes = dict.fromkeys(("node0/cpu0", "node1/cpu8", "node2/cpu16", "node3/cpulist"), "")
     write(tmp_path, nodes | {"self/numa_maps": f"400000 {policy} file=/python\n"})
     assert sockets_to_use(tmp_path, tmp_path) == sockets

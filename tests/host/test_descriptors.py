@@ -105,7 +105,7 @@ for left in (*range(0, 24, 2), 100):  # ZeroMQ closes those of earlier attempts 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient", "a first call"])
-def test_a_client_with_few_descriptors_gets_an_error_and_lives(kind: str) -> None:
+def test_a_client_with_few_descriptors_raises_instead_of_crashing(kind: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", CLIENT, kind], capture_output=True, text=True, timeout=60, check=True
     )

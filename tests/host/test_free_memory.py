@@ -28,7 +28,9 @@ def proc(tmp_path: Path) -> Path:
     return tmp_path / "proc"
 
 
-def test_the_tightest_of_the_groups_counts_without_what_is_kept(tmp_path: Path, proc: Path) -> None:
+def test_headroom_is_that_of_the_tightest_cgroup_minus_a_reserve(
+    tmp_path: Path, proc: Path
+) -> None:
     groups = tmp_path / "cgroup"
     group_of(groups / "pods/one", "max", 900 * MIB)
     group_of(groups / "pods", str(1600 * MIB), 1000 * MIB, cached=50 * MIB)
@@ -39,13 +41,13 @@ def test_the_tightest_of_the_groups_counts_without_what_is_kept(tmp_path: Path, 
     assert headroom(proc, groups) == 0
 
 
-def test_in_a_container_the_own_group_is_the_root(tmp_path: Path, proc: Path) -> None:
+def test_in_a_container_the_root_cgroup_limits_the_headroom(tmp_path: Path, proc: Path) -> None:
     """Its path may be that of the host, and not be there."""
     group_of(tmp_path / "cgroup", str(16_384 * MIB), 0)
     assert headroom(proc, tmp_path / "cgroup") == 16_384 * MIB - KEPT_MAX
 
 
-def test_groups_of_the_first_version_are_known(tmp_path: Path, proc: Path) -> None:
+def test_cgroup_v1_limits_the_headroom(tmp_path: Path, proc: Path) -> None:
     (proc / "self/cgroup").write_text("9:cpu,cpuacct:/a\n4:memory:/a\n1:name=systemd:/b\n0::/\n")
     write(
         tmp_path / "cgroup/memory/a",
@@ -56,16 +58,16 @@ def test_groups_of_the_first_version_are_known(tmp_path: Path, proc: Path) -> No
     assert headroom(proc, tmp_path / "cgroup") == 52 * MIB
 
 
-def test_the_host_counts_with_its_swap(tmp_path: Path, proc: Path) -> None:
+def test_the_hosts_headroom_includes_free_swap(tmp_path: Path, proc: Path) -> None:
     write(proc, meminfo=MEMINFO)
     assert headroom(proc, tmp_path / "cgroup") == (512 + 128 - 64) << 10
 
 
-def test_what_cannot_be_read_limits_nothing(tmp_path: Path, proc: Path) -> None:
+def test_headroom_is_unlimited_if_the_proc_files_are_unreadable(tmp_path: Path, proc: Path) -> None:
     write(proc, meminfo="nonsense")
     assert headroom(proc, tmp_path / "cgroup") == math.inf
     assert headroom(tmp_path / "nowhere") == math.inf
 
 
-def test_this_host_has_some() -> None:
+def test_this_host_has_positive_headroom() -> None:
     assert headroom() > 0

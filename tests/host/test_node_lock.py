@@ -27,7 +27,7 @@ time.sleep(60)
 """
 
 
-def test_a_second_holder_is_told_who_has_it(tmp_path: Path) -> None:
+def test_acquiring_a_held_lock_fails_and_names_the_holders_pid(tmp_path: Path) -> None:
     lock = HostLock.acquire("c", "n", tmp_path)
     with pytest.raises(ConfigError, match=rf"node_id = 'n'.*process {os.getpid()} "):
         HostLock.acquire("c", "n", tmp_path)
@@ -50,7 +50,9 @@ def test_a_released_lock_leaves_no_file_and_can_be_taken_again(tmp_path: Path) -
 
 @pytest.mark.processes
 @pytest.mark.parametrize("paused", [False, True], ids=["running", "stopped"])
-def test_a_live_process_keeps_it_and_a_killed_one_does_not(tmp_path: Path, paused: bool) -> None:
+def test_a_live_process_keeps_the_lock_and_a_killed_one_releases_it(
+    tmp_path: Path, paused: bool
+) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdout=subprocess.PIPE, text=True
     )
@@ -90,7 +92,7 @@ def test_a_file_that_vanished_before_it_was_locked_is_not_taken_for_the_lock(
 
 
 @pytest.mark.processes
-def test_what_killed_holders_left_goes_when_the_next_one_starts(tmp_path: Path) -> None:
+def test_acquiring_a_lock_removes_the_lock_files_of_killed_holders(tmp_path: Path) -> None:
     held = HostLock.acquire("c", "held", tmp_path)
     killed = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path)], stdout=subprocess.PIPE, text=True
@@ -108,7 +110,7 @@ def test_what_killed_holders_left_goes_when_the_next_one_starts(tmp_path: Path) 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("fork", ["python", "c"])
-def test_children_of_a_killed_holder_do_not_keep_it(tmp_path: Path, fork: str) -> None:
+def test_children_of_a_killed_holder_do_not_keep_the_lock(tmp_path: Path, fork: str) -> None:
     holder = subprocess.Popen(
         [sys.executable, "-c", HOLD, str(tmp_path), fork], stdout=subprocess.PIPE, text=True
     )
@@ -130,7 +132,7 @@ def test_children_of_a_killed_holder_do_not_keep_it(tmp_path: Path, fork: str) -
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_holder_of_the_version_before_has_one_lock_and_is_respected(tmp_path: Path) -> None:
+def test_the_lock_is_compatible_with_an_older_release_that_uses_only_flock(tmp_path: Path) -> None:
     """It wrote its process alone, and looks at no lock but ``flock``."""
     path = tmp_path / ".p2pkv.c.n.lock"
     with path.open("w+") as file:
@@ -235,7 +237,7 @@ def test_only_an_exit_proves_death_and_only_of_the_recorded_boot(own, neighbour,
 
 @pytest.mark.processes
 @pytest.mark.parametrize("change", ["removed", "replaced", "symlink", "restored"])
-def test_a_lock_file_that_has_left_its_path_proves_nothing(own, neighbour, tmp_path, change):
+def test_a_removed_or_replaced_lock_file_is_no_proof_of_death(own, neighbour, tmp_path, change):
     record, spare = Path(f"{neighbour.path}.7"), tmp_path / "spare"
     spare.hardlink_to(record)
     neighbour.path.unlink()
@@ -274,7 +276,7 @@ def test_a_node_that_has_lost_its_fcntl_lock_is_not_taken_for_dead(own, neighbou
 
 @pytest.mark.processes
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_another_users_files_prove_nothing(own, neighbour):
+def test_another_users_lock_file_is_no_proof_of_death(own, neighbour):
     neighbour.kill()
     os.chown(neighbour.path, 12345, -1)
     assert not own.has_ended("n.x", 7)

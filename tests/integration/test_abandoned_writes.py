@@ -46,7 +46,7 @@ def cluster(etcd: EtcdCluster) -> Iterator[Cluster]:
         ("AsyncClient", "zmq"),
     ],
 )
-def test_a_write_that_was_given_up_undoes_no_later_one(
+def test_an_abandoned_write_does_not_undo_a_later_write(
     cluster: Cluster, kind: str, path: str
 ) -> None:
     """Each kind of write, by several threads or tasks at once; the first on a new connection."""
@@ -75,7 +75,9 @@ def test_a_write_that_was_given_up_undoes_no_later_one(
     assert given_up == 2 * 4 * len(WRITES)
 
 
-def test_what_waited_on_an_earlier_connection_of_a_session_is_not_run(cluster: Cluster) -> None:
+def test_a_put_queued_on_a_sessions_earlier_connection_does_not_undo_a_later_put(
+    cluster: Cluster,
+) -> None:
     """ZeroMQ gives that connection another id, of which no session must begin."""
     node, hello = cluster["n0"], wire.Hello(cluster.name)
     put = wire.Put([b"twice"], [3], PutOptions())

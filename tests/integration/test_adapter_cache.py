@@ -62,12 +62,12 @@ def lookups_of(cache: Cache) -> list[tuple[list[Any], float]]:
     """Returns a list that gets the keys and the deadline of each lookup that this thread sends."""
     sent, exists, thread = [], cache.client.batch_exists, threading.current_thread()
 
-    def metadata_backup(keys: Any, *, timeout: float, **options: Any) -> Any:
+    def recording(keys: Any, *, timeout: float, **options: Any) -> Any:
         if threading.current_thread() is thread:
             sent.append((list(keys), timeout))
         return exists(keys, timeout=timeout, **options)
 
-    cache.client.batch_exists = metadata_backup
+    cache.client.batch_exists = recording
     return sent
 
 
@@ -81,7 +81,7 @@ def stop(cluster: Cluster, *names: str) -> None:
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_stopped_nodes_are_misses_within_the_deadline_and_then_at_once(
+def test_lookups_on_paused_nodes_time_out_until_the_circuit_breakers_open(
     cluster: Cluster, cache: Cache
 ) -> None:
     wait_for(lambda: cache.match(KEYS) == len(KEYS), "the keys are not found")
@@ -102,7 +102,7 @@ def buffers() -> list[bytearray]:
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
+def test_background_probes_close_the_circuit_breakers_of_resumed_nodes(
     cluster: Cluster, cache: Cache
 ) -> None:
     stop(cluster)
@@ -122,7 +122,7 @@ def test_nodes_that_wake_are_asked_again_without_a_call_that_waits(
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache) -> None:
+def test_only_the_keys_of_the_paused_node_miss(cluster: Cluster, cache: Cache) -> None:
     stop(cluster, "n1")
     for _ in range(HASTY.failures_max):
         cache.exists(KEYS)
@@ -147,7 +147,7 @@ def test_one_stopped_node_takes_only_its_own_keys(cluster: Cluster, cache: Cache
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -> None:
+def test_errors_do_not_open_the_circuit_breaker_if_the_same_lookup_has_a_hit(cache: Cache) -> None:
     """After a node's death, a lookup has these outcomes until the failover."""
     prompt = ["{prompt}stored", "{prompt}new"]
     for _ in range(HASTY.failures_max):
@@ -159,7 +159,9 @@ def test_a_node_whose_backups_answer_for_its_hits_is_still_asked(cache: Cache) -
 
 
 @pytest.mark.parametrize(("part", "blamed"), [(0.1, 0), (1, 1)])
-def test_a_node_is_not_blamed_for_a_call_with_little_time(cache, monkeypatch, part, blamed):
+def test_a_timeout_of_a_call_with_a_short_deadline_does_not_open_the_circuit_breaker(
+    cache, monkeypatch, part, blamed
+):
     cache.exists(["k"])
     monkeypatch.setattr(cache.client, "batch_exists", lambda *_, **__: [DeadlineExceeded()])
     for _ in range(cache.config.failures_max):
@@ -167,7 +169,7 @@ def test_a_node_is_not_blamed_for_a_call_with_little_time(cache, monkeypatch, pa
     assert cache.figures()["breakers_opened_total"] == blamed
 
 
-def test_the_shared_index_of_a_stopped_node_answers_no_probe(etcd: EtcdCluster) -> None:
+def test_the_shared_index_of_a_paused_node_does_not_satisfy_a_probe(etcd: EtcdCluster) -> None:
     config = CacheConfig(open_first_s=0.01, open_last_s=0.01)
     with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), config, owned=True) as cache:
         kv = cache.client
@@ -182,7 +184,7 @@ def test_the_shared_index_of_a_stopped_node_answers_no_probe(etcd: EtcdCluster) 
         wait_for(lambda: not cache.failing_nodes, "the node is asked again")
 
 
-def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
+def test_a_cluster_that_was_never_reached_causes_misses_and_opens_the_circuit_breaker() -> None:
     with Cache(Client(seeds=["tcp://127.0.0.1:9"]), HASTY, owned=True) as cache:
         sent = lookups_of(cache)
         assert [cache.match(KEYS) for _ in range(10)] == [0] * 10
@@ -194,7 +196,7 @@ def test_a_store_that_was_never_there_is_a_miss_within_the_deadline() -> None:
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
+def test_the_lookup_of_a_long_prompt_does_not_time_out_on_healthy_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def batch_exists(_: Client, keys: list[str], *, timeout: float, **options: Any) -> list[bool]:
@@ -208,7 +210,7 @@ def test_the_length_of_a_prompt_is_no_trouble_with_its_nodes(
     assert cache.figures()["misses_unavailable_total"] == 0
 
 
-def test_sizes_are_told_without_the_values(cache: Cache) -> None:
+def test_sizes_returns_the_size_of_each_value_or_none_for_a_miss(cache: Cache) -> None:
     big = bytes(3 << 20)
     assert cache.store(["big"], [big]) == [1]
     assert cache.sizes(["k7", "not there", "big"]) == [len(VALUES[7]), None, len(big)]
@@ -256,7 +258,7 @@ def test_stores_and_loads_are_done_by_threads_of_the_cache(cache: Cache) -> None
     assert found.calls == [[True, False]]
 
 
-def test_prefetches_take_neither_the_room_nor_the_turn_of_a_lookup(
+def test_a_full_prefetch_queue_neither_drops_nor_delays_a_lookup(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     over, done = threading.Event(), Outcomes()
@@ -274,7 +276,9 @@ def test_prefetches_take_neither_the_room_nor_the_turn_of_a_lookup(
         over.set()
 
 
-def test_puts_are_dropped_before_anybody_waits(cluster: Cluster, cache: Cache) -> None:
+def test_a_full_queue_drops_puts_instead_of_blocking_the_caller(
+    cluster: Cluster, cache: Cache
+) -> None:
     """A slow store: each put takes its whole deadline, and the queue has room for three."""
     config = CacheConfig(transfer_timeout_s=1.0, failures_max=1000, jobs_max=3, threads=1)
     done = Outcomes()
@@ -302,9 +306,7 @@ def _settled(cache: Cache, key: str) -> Any:
     return why if why.reason not in (Reason.UNREACHABLE, Reason.BREAKER_OPEN) else None
 
 
-def test_what_waits_when_the_cache_is_closed_is_dropped_and_told(
-    cluster: Cluster, cache: Cache
-) -> None:
+def test_close_drops_queued_jobs_and_calls_their_callbacks(cluster: Cluster, cache: Cache) -> None:
     config = CacheConfig(transfer_timeout_s=1.0, failures_max=1000, threads=1)
     done = Outcomes()
     slow = Cache(cluster.client(), config, owned=True)
@@ -346,7 +348,7 @@ def test_closing_ends_every_thread(cluster: Cluster) -> None:
     assert not leftover_threads(before)
 
 
-def test_a_thread_that_does_not_end_is_told(cache: Cache) -> None:
+def test_close_raises_if_a_thread_outlasts_its_timeout(cache: Cache) -> None:
     begun, over = threading.Event(), threading.Event()
 
     def waits(_: list[Any]) -> None:
@@ -379,7 +381,7 @@ def test_a_job_with_bad_arguments_has_an_outcome_too(cache: Cache) -> None:
     assert isinstance(done.calls[0][0], InvalidArgument)
 
 
-def test_bad_arguments_are_raised_as_ever(cache: Cache) -> None:
+def test_bad_arguments_raise_instead_of_becoming_misses(cache: Cache) -> None:
     with pytest.raises(InvalidArgument, match="key: is empty"):
         cache.exists([""])
     with pytest.raises(InvalidArgument, match="values: 1 for 2 keys"):
@@ -395,7 +397,7 @@ def test_bad_arguments_are_raised_as_ever(cache: Cache) -> None:
 # -- why
 
 
-def test_why_a_key_is_a_miss(cache: Cache) -> None:
+def test_why_miss_returns_the_reason_for_each_kind_of_miss(cache: Cache) -> None:
     def reason(key: str) -> Reason:
         return cache.why_miss(key).reason
 
@@ -413,7 +415,7 @@ def test_why_a_key_is_a_miss(cache: Cache) -> None:
     assert reason("gone") is Reason.EVICTED
 
 
-def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> None:
+def test_why_miss_reports_a_key_that_a_full_node_evicted(cache: Cache) -> None:
     block = bytes(2 << 20)
     names = [f"e{i}" for i in range(150)]
     for name in names:
@@ -424,7 +426,9 @@ def test_an_evicted_key_is_told_from_one_that_was_never_stored(cache: Cache) -> 
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
+def test_why_miss_reports_a_paused_node_as_unreachable_and_then_as_an_open_breaker(
+    cluster: Cluster, cache: Cache
+) -> None:
     stop(cluster)
     why = cache.why_miss("k0")
     assert why.reason is Reason.UNREACHABLE
@@ -436,7 +440,7 @@ def test_why_of_a_stopped_owner(cluster: Cluster, cache: Cache) -> None:
 
 
 @pytest.mark.timed
-def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
+def test_why_miss_reports_a_key_as_lost_after_its_node_crashed(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), PATIENT, owned=True) as cache:
         cache.connect(10.0)
         assert cache.store(["k"], [b"x"]) == [1]
@@ -447,7 +451,7 @@ def test_a_key_whose_node_was_killed_is_lost_with_it(etcd: EtcdCluster) -> None:
         assert why.reason is Reason.LOST
 
 
-def test_deletes_still_find_an_unreachable_node(
+def test_deletes_on_an_unreachable_node_open_its_circuit_breaker(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache.client, "batch_delete", lambda *_, **__: [Unreachable("refused")])

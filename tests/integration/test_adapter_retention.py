@@ -100,7 +100,7 @@ def test_a_value_that_is_saved_after_its_request_is_retained(
     assert flood(cluster) == set(keys)
 
 
-def test_an_engine_retains_the_start_of_what_exceeds_its_limit(
+def test_an_engine_retains_only_the_prefix_that_fits_its_byte_limit(
     cluster: Cluster, start: Start
 ) -> None:
     retention, keys = start(retain_bytes_max=3 * SIZE), put(cluster, names("a", 8))

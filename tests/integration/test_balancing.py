@@ -36,7 +36,7 @@ def standing_still(cluster, work, reached):
 
 
 @pytest.mark.long
-def test_a_node_with_a_slow_network_gets_less_also_from_the_next_planner(etcd):
+def test_a_node_with_a_slow_network_keeps_fewer_buckets_across_a_planner_change(etcd):
     values = {f"k{i}": VALUE for i in range(512)}
     with Cluster(0, etcd=etcd, balance_every_s=ROUND_S) as cluster:
         first = cluster.add_node(wait=False, weight=0)
@@ -66,7 +66,7 @@ def test_a_node_with_a_slow_network_gets_less_also_from_the_next_planner(etcd):
         assert cluster.owned("n2") <= 25
 
 
-def test_a_node_that_evicts_gives_buckets_to_one_that_has_room(etcd, tmp_path):
+def test_an_evicting_node_gives_buckets_to_a_node_with_free_capacity(etcd, tmp_path):
     keys = (f"k{i}" for i in range(1 << 30))
     with Cluster(1, etcd=etcd, balance_every_s=ROUND_S, memory_limit_bytes=2 * MiB) as cluster:
         cluster.add_node(disk_path=[str(tmp_path)], disk_limit=256 * MiB)
@@ -79,7 +79,7 @@ def test_a_node_that_evicts_gives_buckets_to_one_that_has_room(etcd, tmp_path):
             cluster.wait(relieved, "the small node has fewer buckets")
 
 
-async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeypatch):
+async def test_the_load_board_limits_etcd_history_and_ignores_malformed_records(monkeypatch):
     monkeypatch.setattr(load_board, "HISTORY_MAX", 10)
     report = LoadReport(buckets=(4, 4), work=5, speed=10)
     with EtcdCluster(1) as etcd:
@@ -115,7 +115,7 @@ async def test_the_board_spares_etcd_and_passes_over_what_it_cannot_read(monkeyp
             assert await board.reports() == {"a": report}
 
 
-async def test_a_user_with_only_the_clusters_prefix_is_told_so_and_has_no_outage(caplog):
+async def test_a_load_board_permission_error_names_the_needed_prefix_and_logs_no_outage(caplog):
     report = LoadReport(buckets=(4, 4), work=5, speed=10)
     with EtcdCluster(1) as etcd:
         enable_auth(etcd, "u", "secret", "/p2pkv/c/")

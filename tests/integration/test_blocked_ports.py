@@ -31,7 +31,9 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.mark.long_unless("replication")
 @pytest.mark.parametrize("way", ["data", "replication"])
-def test_the_node_gives_way_and_its_death_costs_nothing(cluster: Cluster, way: str) -> None:
+def test_a_node_with_a_blocked_port_loses_its_replicas_and_its_death_loses_no_value(
+    cluster: Cluster, way: str
+) -> None:
     values = {f"k{i}": b"%d" % i for i in range(200)}
     with cluster.client() as kv:
         cluster.wait(lambda: set(kv.batch_put(values)) == {2}, "two copies of everything")

@@ -63,14 +63,14 @@ def test_empty_value_is_a_value(kv: Any, name: str) -> None:
     assert kv.exists(name)
 
 
-def test_put_if_absent_keeps_what_is_there(kv: Any, name: str) -> None:
+def test_put_if_absent_keeps_the_existing_value(kv: Any, name: str) -> None:
     assert kv.put(name, b"first", if_absent=True) == 1
     assert kv.put(name, b"second", if_absent=True) == 0
     assert kv.get(name) == b"first"
 
 
 @pytest.mark.parametrize("options", [{}, {"if_absent": True}, {"write_once": True}])
-def test_a_key_that_comes_twice_in_a_batch_is_put_in_order_whatever_is_sent_first(
+def test_duplicate_keys_in_a_batch_apply_in_order_even_if_the_first_is_chunked(
     cluster: Cluster, name: str, options: dict[str, bool]
 ) -> None:
     large, small = bytes(2 << 20), b"small"  # the large one goes in pieces, after all others
@@ -81,14 +81,14 @@ def test_a_key_that_comes_twice_in_a_batch_is_put_in_order_whatever_is_sent_firs
         assert kv.get(name) == (large if options else small)
 
 
-def test_write_once_keeps_what_is_there(kv: Any, name: str) -> None:
+def test_write_once_keeps_the_existing_value(kv: Any, name: str) -> None:
     assert kv.put(name, b"first", write_once=True) == 1
     assert kv.put(name, b"again", write_once=True) == 1
     assert kv.get(name) == b"first"
 
 
 @pytest.mark.parametrize("size", [5, 100_000, 20 << 20])
-def test_a_plain_put_on_a_write_once_key_tells_that_it_stored_nothing(
+def test_a_plain_put_on_a_write_once_key_returns_zero_and_stores_nothing(
     kv: Any, name: str, size: int
 ) -> None:
     kv.put(name, b"first", write_once=True)
@@ -101,7 +101,7 @@ def test_a_plain_put_on_a_write_once_key_tells_that_it_stored_nothing(
     assert kv.get(name) == b"first"
 
 
-def test_an_item_that_stays_as_it_was_raises(cluster: Cluster, name: str) -> None:
+def test_item_assignment_to_a_write_once_key_raises_conflict(cluster: Cluster, name: str) -> None:
     with cluster.client() as kv:
         kv.put(name, b"first", write_once=True)
         with pytest.raises(Conflict, match="write_once"):
@@ -118,7 +118,7 @@ def test_a_write_once_key_can_be_deleted_and_put_anew(kv: Any, name: str) -> Non
     assert kv.get(name) == b"second"
 
 
-def test_get_into_copies_and_tells_the_size(kv: Any, name: str) -> None:
+def test_get_into_copies_the_value_and_returns_its_size(kv: Any, name: str) -> None:
     kv.put(name, b"12345")
     buffer = bytearray(b"........")
     assert kv.get_into(name, buffer) == 5
@@ -150,7 +150,7 @@ def test_exists(kv: Any, name: str) -> None:
     assert kv.exists(name) is True
 
 
-def test_delete_tells_whether_the_key_was_there(kv: Any, name: str) -> None:
+def test_delete_returns_whether_the_key_existed(kv: Any, name: str) -> None:
     kv.put(name, b"x")
     assert kv.delete(name) is True
     assert kv.delete(name) is False
@@ -166,7 +166,7 @@ def test_a_key_is_gone_after_its_ttl(kv: Any, name: str) -> None:
     assert kv.get(name + "stays") == b"x"
 
 
-def test_expire_sets_a_ttl_and_takes_it_back(kv: Any, name: str) -> None:
+def test_expire_sets_and_clears_a_ttl(kv: Any, name: str) -> None:
     def taken_back_in_time() -> bool:
         kv.put(name + "stays", b"x", ttl=0.4)
         with suppress(Miss):
@@ -210,7 +210,7 @@ def test_batch_put_takes_pairs_and_the_last_of_a_key_wins(kv: Any, name: str) ->
     assert kv.get(name) == b"2"
 
 
-def test_batch_put_if_absent_tells_which_were_stored(kv: Any, name: str) -> None:
+def test_batch_put_if_absent_returns_which_keys_were_stored(kv: Any, name: str) -> None:
     kv.put(name + "old", b"1")
     assert kv.batch_put({name + "old": b"2", name + "new": b"2"}, if_absent=True) == [0, 1]
     assert kv.batch_get([name + "old", name + "new"]) == [b"1", b"2"]
@@ -237,7 +237,7 @@ def test_batch_get_into_fills_each_buffer(kv: Any, name: str) -> None:
     assert buffers == [b"AAA", b"\0\0\0", b"BB\0"]
 
 
-def test_batch_get_into_tells_of_each_buffer_too_small(kv: Any, name: str) -> None:
+def test_batch_get_into_fails_only_the_keys_whose_buffers_are_too_small(kv: Any, name: str) -> None:
     kv.batch_put({name + "a": b"AAA", name + "b": b"BB"})
     buffers = [bytearray(2), bytearray(2)]
     with pytest.raises(BatchError) as error:
@@ -260,7 +260,7 @@ def test_batch_exists_and_batch_delete(kv: Any, name: str) -> None:
     assert kv.batch_exists(keys) == [False, False, False]
 
 
-def test_one_key_where_many_are_wanted_is_refused(kv: Any, name: str) -> None:
+def test_batch_get_rejects_a_single_key_instead_of_a_sequence(kv: Any, name: str) -> None:
     with pytest.raises(InvalidArgument, match="sequence of keys"):
         kv.batch_get(name)
 
@@ -275,7 +275,7 @@ def test_match_prefix_counts_from_the_start_to_the_first_gap(kv: Any, name: str)
     assert kv.match_prefix(keys) == 0
 
 
-def test_prefetch_tells_how_many_are_there(kv: Any, name: str) -> None:
+def test_prefetch_returns_the_number_of_existing_keys(kv: Any, name: str) -> None:
     kv.batch_put({name + "a": b"", name + "b": b""})
     assert kv.prefetch([name + "a", name + "b", name + "c"]) == 2
 
@@ -298,7 +298,7 @@ def test_scan_of_nothing_is_empty(kv: Any, name: str) -> None:
     assert list(kv.scan(name)) == []
 
 
-def test_scan_passes_over_expired_keys(kv: Any, name: str) -> None:
+def test_scan_skips_expired_keys(kv: Any, name: str) -> None:
     kv.put(name + "stays", b"")
     kv.put(name + "goes", b"", ttl=0.05)
     wait_for(lambda: not kv.exists(name + "goes"), "the key expires")
@@ -311,7 +311,7 @@ def test_a_page_out_of_range_is_refused(kv: Any, page: int) -> None:
         list(kv.scan(page=page))
 
 
-def test_delete_range_deletes_what_has_the_prefix(kv: Any, name: str) -> None:
+def test_delete_range_deletes_only_keys_with_the_prefix(kv: Any, name: str) -> None:
     kv.batch_put({f"{name}a{i}": b"" for i in range(100)})
     kv.put(name + "b", b"")
     assert kv.delete_range(name + "a") == 100
@@ -319,7 +319,7 @@ def test_delete_range_deletes_what_has_the_prefix(kv: Any, name: str) -> None:
     assert [key for key, _ in kv.scan(name)] == [f"{name}b".encode()]
 
 
-def test_pin_and_unpin_tell_which_keys_were_there(kv: Any, name: str) -> None:
+def test_pin_and_unpin_return_which_keys_exist(kv: Any, name: str) -> None:
     kv.put(name, b"x")
     assert kv.pin([name, name + "-"]) == [True, False]
     assert kv.unpin([name, name + "-"]) == [True, False]

@@ -53,7 +53,7 @@ def hit(cluster: Cluster, value: bytes, name: str = "n0") -> None:
 @pytest.mark.parametrize("size", [100, 4 << 10, 100 << 10, 3 * MIB])
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_byte_flipped_in_the_arena_is_one_keys_error_and_the_value_is_dropped(
+def test_corruption_in_node_memory_fails_only_that_key_and_drops_its_value(
     cluster: Cluster, kind: str, path: str, size: int
 ) -> None:
     keys = [f"{kind}-{path}-{size}-{i}".encode() for i in range(4)]
@@ -81,7 +81,9 @@ def test_a_byte_flipped_in_the_arena_is_one_keys_error_and_the_value_is_dropped(
 
 
 @pytest.mark.parametrize(("path", "policy"), [("auto", "always"), ("tcp", "remote")])
-def test_views_raise_it(cluster: Cluster, path: str, policy: str) -> None:
+def test_a_zero_copy_get_of_a_corrupt_value_raises(
+    cluster: Cluster, path: str, policy: str
+) -> None:
     value = data_of(100 << 10)
     with cluster.client(path=path, checksums=policy) as kv:
         kv.put("viewed", value)
@@ -92,7 +94,7 @@ def test_views_raise_it(cluster: Cluster, path: str, policy: str) -> None:
             kv.get("viewed", zero_copy=True)
 
 
-def test_tensors_raise_it(cluster: Cluster) -> None:
+def test_get_tensor_of_a_corrupt_value_raises(cluster: Cluster) -> None:
     with cluster.client(checksums="always") as kv:
         tensor = np.frombuffer(data_of(64 << 10), dtype=np.int32)
         kv.put_tensor("tensor", tensor)
@@ -102,7 +104,7 @@ def test_tensors_raise_it(cluster: Cluster) -> None:
             kv.get_tensor("tensor")
 
 
-def test_with_remote_only_what_travels_is_compared(cluster: Cluster) -> None:
+def test_the_remote_policy_verifies_tcp_reads_but_not_shared_memory_reads(cluster: Cluster) -> None:
     value = data_of(100 << 10)
     with cluster.client(checksums="remote") as near:
         near.put("key", value)
@@ -114,7 +116,7 @@ def test_with_remote_only_what_travels_is_compared(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("policy", ["demand", "never"])
-def test_with_demand_and_never_reads_compare_nothing(cluster: Cluster, policy: str) -> None:
+def test_the_demand_and_never_policies_do_not_verify_reads(cluster: Cluster, policy: str) -> None:
     value = data_of(9000)
     with cluster.client(checksums=policy) as kv:
         kv.put("key", value)
@@ -123,7 +125,7 @@ def test_with_demand_and_never_reads_compare_nothing(cluster: Cluster, policy: s
         kv.delete("key")
 
 
-def test_ranges_are_not_compared_as_no_part_can_be(cluster: Cluster) -> None:
+def test_range_reads_are_not_verified(cluster: Cluster) -> None:
     value = data_of(9000)
     with cluster.client(checksums="always") as kv:
         kv.put("key", value)
@@ -155,7 +157,7 @@ WAYS = ["tcp", "zmq"]
 @pytest.mark.parametrize("size", [1000, 200 << 10, 3 * MIB])
 @pytest.mark.parametrize("path", WAYS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_byte_flipped_once_on_the_way_to_the_reader_is_read_again(
+def test_a_read_that_is_corrupted_once_in_transit_is_retried(
     way: tuple[Cluster, FlippingProxy], kind: str, path: str, size: int
 ) -> None:
     cluster, proxy = way
@@ -178,7 +180,7 @@ def test_a_byte_flipped_once_on_the_way_to_the_reader_is_read_again(
 
 @pytest.mark.parametrize("size", [1000, 200 << 10, 3 * MIB])
 @pytest.mark.parametrize("path", WAYS)
-def test_a_way_that_always_flips_is_named_and_the_owner_keeps_the_value(
+def test_persistent_corruption_in_transit_blames_the_link_and_keeps_the_value(
     way: tuple[Cluster, FlippingProxy], path: str, size: int
 ) -> None:
     cluster, proxy = way
@@ -200,7 +202,7 @@ def test_a_way_that_always_flips_is_named_and_the_owner_keeps_the_value(
 @pytest.mark.parametrize("size", [1000, 200 << 10, 3 * MIB])
 @pytest.mark.parametrize("path", WAYS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_put_that_arrives_damaged_is_not_stored_but_sent_again_once(
+def test_a_put_that_is_corrupted_in_transit_is_retried_and_never_stored_corrupt(
     way: tuple[Cluster, FlippingProxy], kind: str, path: str, size: int
 ) -> None:
     cluster, proxy = way
@@ -224,7 +226,7 @@ def test_a_put_that_arrives_damaged_is_not_stored_but_sent_again_once(
 # --- with a bucket that moves
 
 
-def test_a_value_that_rotted_does_not_move_along_and_stops_no_move(etcd: EtcdCluster) -> None:
+def test_a_drain_drops_corrupt_values_and_moves_all_others(etcd: EtcdCluster) -> None:
     values = {f"key-{i}": data_of(5000) for i in range(300)}
     with (
         Cluster(1, etcd=etcd, checksums="always") as cluster,
@@ -256,7 +258,9 @@ def scrubbed(cluster: Cluster, kv: Any) -> list[wire.Scrubbed]:
     return list(kv.scrub().values())
 
 
-def test_a_scrub_gives_checksums_and_the_next_drops_what_rotted_since(etcd: EtcdCluster) -> None:
+def test_a_scrub_adds_missing_checksums_and_the_next_scrub_drops_corrupt_values(
+    etcd: EtcdCluster,
+) -> None:
     values = {f"key-{i}": data_of(20_000) for i in range(200)}
     with Cluster(2, etcd=etcd) as cluster, cluster.client() as kv:
         kv.batch_put(values)
@@ -284,7 +288,7 @@ def _owner(cluster: Cluster, key: str) -> str:
     return view.buckets[ring.bucket_of(key.encode(), view.meta.bucket_count)].record.primary.node  # type: ignore[index]
 
 
-def test_a_node_whose_policy_is_never_gives_no_checksums(etcd: EtcdCluster) -> None:
+def test_a_scrub_adds_no_checksums_under_the_never_policy(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd, checksums="never") as cluster, cluster.client() as kv:
         kv.put("key", data_of(100))
         for _ in range(2):
@@ -292,7 +296,7 @@ def test_a_node_whose_policy_is_never_gives_no_checksums(etcd: EtcdCluster) -> N
             assert (told.checked, told.without, told.checked_bytes) == (1, 1, 0)
 
 
-def test_the_command_tells_of_it_and_exits_with_1_for_something_corrupt(etcd: EtcdCluster) -> None:
+def test_the_scrub_command_reports_corruption_and_exits_with_1(etcd: EtcdCluster) -> None:
     value = data_of(3000)
     with Cluster(1, etcd=etcd) as cluster, cluster.client(checksums="always") as kv:
         kv.batch_put({"rots": value, "stays": b"x"})
@@ -332,7 +336,9 @@ def test_in_process_clients_have_the_policy_of_their_node(etcd: EtcdCluster) -> 
         assert kv.get("key") is None
 
 
-def test_a_scrub_keeps_to_its_rate_and_is_joined_by_a_second(etcd: EtcdCluster) -> None:
+def test_a_second_scrub_request_joins_the_running_scrub_and_keeps_its_rate_limit(
+    etcd: EtcdCluster,
+) -> None:
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         kv.batch_put({f"key-{i}": data_of(MIB) for i in range(32)})
         kv.scrub(["n0"], bytes_per_s=1 << 10)

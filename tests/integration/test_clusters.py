@@ -128,7 +128,7 @@ def test_a_node_with_more_memory_than_there_is_is_refused(cluster: Cluster) -> N
     refused(cluster, "large", f"memory_limit_bytes = {1 << 60}", memory_limit_bytes=1 << 60)
 
 
-def test_a_node_whose_times_leave_no_room_is_refused(cluster: Cluster) -> None:
+def test_a_node_with_inconsistent_timeouts_is_refused(cluster: Cluster) -> None:
     refused(cluster, "hasty", "peer_contact_s = 1.9", peer_contact_s=1.9)
 
 
@@ -153,7 +153,7 @@ def test_a_clean_stop_leaves_nothing_in_shared_memory(etcd: EtcdCluster) -> None
         assert cluster["n0"].arenas == []
 
 
-def test_what_a_killed_node_left_in_shared_memory_goes_when_the_next_one_starts(
+def test_a_starting_node_removes_the_shared_memory_of_a_killed_node(
     etcd: EtcdCluster,
 ) -> None:
     with Cluster(1, etcd=etcd) as cluster:
@@ -166,7 +166,7 @@ def test_what_a_killed_node_left_in_shared_memory_goes_when_the_next_one_starts(
 
 @pytest.mark.long_unless("Client")
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_whole_path_over_ipv6(kind: str) -> None:
+def test_calls_rebalancing_and_seeds_work_over_ipv6(kind: str) -> None:
     with Cluster(2, host="::1") as cluster, client_of(kind, cluster) as kv:
         assert cluster.endpoint("n0").startswith("tcp://[::1]:")
         values = {f"k{i}": b"%d" % i * 1000 for i in range(200)}

@@ -98,7 +98,7 @@ async def test_gets_wait_for_neither_a_large_value_nor_a_stalled_disk(
 
 
 @pytest.mark.parametrize("path", ["auto", "tcp"])
-async def test_only_an_idle_local_node_gets_a_call_that_others_would_join(
+async def test_calls_bypass_coalescing_only_for_an_idle_local_node_with_few_tasks(
     etcd, tmp_path, monkeypatch, path
 ):
     async def is_queued(last_count, busy):

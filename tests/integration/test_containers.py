@@ -77,7 +77,7 @@ def doctor(cluster: Cluster, *more: str, prefix: Sequence[str] = ()) -> dict[str
         (0, 0),
     ],
 )
-def test_the_index_is_read_across_time_namespaces_until_its_values_end(
+def test_index_reads_respect_ttls_across_time_namespaces(
     etcd: EtcdCluster, of_node: int | None, of_client: int | None
 ) -> None:
     container = in_time_namespace(of_client)
@@ -87,7 +87,7 @@ def test_the_index_is_read_across_time_namespaces_until_its_values_end(
         subprocess.run([*container, sys.executable, "-c", READER, *arguments], check=True)
 
 
-def test_the_offset_of_the_children_is_not_taken_for_ones_own() -> None:
+def test_the_clock_offset_is_unknown_after_unsharing_the_time_namespace() -> None:
     in_time_namespace(0)
     program = (
         "import ctypes; from p2pkv import clock; before = clock.offset_ns();"
@@ -97,7 +97,7 @@ def test_the_offset_of_the_children_is_not_taken_for_ones_own() -> None:
     assert subprocess.check_output(command, text=True).split() == [str(-(10**9)), "None"]
 
 
-def test_doctor_says_whether_a_client_here_uses_the_memory(etcd: EtcdCluster) -> None:
+def test_doctor_reports_whether_local_clients_use_shared_memory(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster:
         assert doctor(cluster)["state"] == "ok"
         by_tcp = doctor(cluster, prefix=["env", "P2PKV_PATH=tcp"])
@@ -144,7 +144,7 @@ def test_a_container_with_its_own_address_and_files_is_known_to_be_on_this_host(
     )
 
 
-def test_doctor_and_the_log_tell_of_a_node_whose_clock_is_unknown(
+def test_doctor_and_the_log_report_a_node_in_an_unknown_time_namespace(
     welcome: wire.Welcome, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert welcome.index is not None
@@ -160,5 +160,5 @@ def test_doctor_and_the_log_tell_of_a_node_whose_clock_is_unknown(
     assert "another time namespace" in caplog.text
 
 
-def test_doctor_tells_of_an_index_of_another_layout(welcome: wire.Welcome) -> None:
+def test_doctor_reports_an_incompatible_index_layout(welcome: wire.Welcome) -> None:
     assert "one version of p2pkv" in str(remedy(welcome))

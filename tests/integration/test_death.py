@@ -82,7 +82,7 @@ def test_after_a_sigkill_its_keys_are_unreachable_and_others_unaffected(cluster:
 
 
 @pytest.mark.timed
-def test_calls_that_wait_through_a_death_go_on_when_the_bucket_starts_again_empty(
+def test_calls_to_a_dead_node_succeed_after_its_buckets_are_reset(
     resetting: Cluster,
 ) -> None:
     cluster = resetting
@@ -110,7 +110,9 @@ def test_calls_that_wait_through_a_death_go_on_when_the_bucket_starts_again_empt
         cluster.wait_settled(["n0", "n2"])
 
 
-def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: Cluster) -> None:
+def test_a_killed_node_restarts_empty_without_waiting_for_the_reset_timeout(
+    cluster: Cluster,
+) -> None:
     """Its newer boot is the proof that the old memory is gone: no need to wait for the reset."""
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
     with cluster.client(timeout=20.0) as kv:
@@ -126,7 +128,7 @@ def test_a_killed_node_that_is_started_again_serves_at_once_and_empty(cluster: C
 
 
 @pytest.mark.long
-def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
+def test_a_node_killed_during_rebalancing_does_not_lose_the_buckets_already_moved(
     etcd: EtcdCluster,
 ) -> None:
     with (
@@ -151,7 +153,9 @@ def test_killed_while_it_gives_its_buckets_away_it_loses_only_what_it_still_had(
 
 @pytest.mark.timed
 @pytest.mark.slow
-def test_the_target_of_a_move_is_killed_and_nothing_is_lost(etcd: EtcdCluster) -> None:
+def test_killing_the_target_of_a_move_loses_only_the_buckets_that_it_took_over(
+    etcd: EtcdCluster,
+) -> None:
     with (
         Cluster(2, etcd=etcd, move_bytes_per_s=1 << 20, **SOON_RESET) as cluster,
         cluster.client(timeout=25.0) as kv,
@@ -186,7 +190,7 @@ LATE = (DeadlineExceeded, Unreachable)
 @pytest.mark.long_unless("Client")
 @pytest.mark.timed
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
+def test_without_a_response_a_write_is_indeterminate_and_a_read_times_out(
     cluster: Cluster, kind: str
 ) -> None:
     theirs, other = cluster.key_of("n1"), cluster.key_of("n0")
@@ -228,7 +232,7 @@ def test_a_write_without_an_answer_is_indeterminate_and_a_read_late(
 
 @pytest.mark.long_unless("Client")
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_short_pause_is_waited_through(cluster: Cluster, kind: str) -> None:
+def test_a_briefly_paused_node_keeps_its_values_and_membership(cluster: Cluster, kind: str) -> None:
     key = cluster.key_of("n1")
     with client_of(kind, cluster, path="tcp") as kv:
         kv.put(key, b"1")
@@ -263,7 +267,7 @@ def test_callers_of_a_paused_node_find_the_next_owner_of_its_buckets(resetting: 
 
 
 @pytest.mark.timed
-def test_a_node_that_wakes_after_its_buckets_started_again_serves_nothing_stale(
+def test_a_node_that_resumes_after_its_buckets_were_reset_serves_nothing_stale(
     resetting: Cluster,
 ) -> None:
     """Also not to requests that lay in its sockets all the time."""

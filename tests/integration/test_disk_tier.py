@@ -134,7 +134,7 @@ def filled(etcd, tmp_path_factory):
     ("kind", "path"),
     [("Client", "auto"), ("Client", "tcp"), ("Client", "zmq"), ("AsyncClient", "auto")],
 )
-def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
+def test_every_kind_of_read_finds_values_on_disk(filled, kind, path):
     cluster, values = filled
     keys = list(values)
     with client_of(kind, cluster, path=path, timeout_s=30) as kv:
@@ -154,7 +154,7 @@ def test_every_kind_of_read_finds_what_is_on_disk(filled, kind, path):
         assert figure(kv, "misses_total") == misses
 
 
-def test_a_miss_on_the_host_needs_no_operation(filled, monkeypatch):
+def test_a_local_miss_stays_on_the_fast_path(filled, monkeypatch):
     operations, get = [], Operations.get
     monkeypatch.setattr(Operations, "get", lambda *args: operations.append(args) or get(*args))
     with filled[0].client(timeout=30) as kv:
@@ -166,7 +166,7 @@ def test_a_miss_on_the_host_needs_no_operation(filled, monkeypatch):
         wait_for(direct, "a direct call is all")
 
 
-def test_the_blocks_of_a_slow_engine_are_costly(etcd, tmp_path):
+def test_costly_blocks_are_admitted_to_disk_without_a_second_use(etcd, tmp_path):
     """And so are written without a second use."""
     with Cluster(0, etcd=etcd, disk_admission="second_use", **SMALL) as cluster:
         start(cluster, tmp_path, "n0")
@@ -180,7 +180,7 @@ def test_the_blocks_of_a_slow_engine_are_costly(etcd, tmp_path):
 
 
 @pytest.mark.slow
-def test_one_copy_comes_back_unless_the_disk_has_missed_a_life(etcd, tmp_path):
+def test_a_restart_recovers_the_disk_unless_the_node_ran_without_it_in_between(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
         values = fill(kv, b"timed", 5, ttl=3600) | fill(kv, b"k")
@@ -246,7 +246,7 @@ def test_a_crash_is_logged_as_a_loss_only_if_the_disk_recovers_nothing(etcd, tmp
         )
 
 
-def test_blocks_go_with_their_bucket(etcd, tmp_path):
+def test_blocks_on_disk_move_with_their_bucket(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
         values = fill(kv, b"large", 1, 3 * MIB // 2) | fill(kv, b"k", ttl=3600)
@@ -258,7 +258,7 @@ def test_blocks_go_with_their_bucket(etcd, tmp_path):
 
 
 @pytest.mark.long
-def test_a_drain_needs_no_budget_and_only_readable_blocks_count(etcd, tmp_path):
+def test_a_drain_ignores_the_write_budget_and_moved_blocks_are_counted_once(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
         values = fill(kv, b"k")
@@ -276,7 +276,7 @@ def test_a_drain_needs_no_budget_and_only_readable_blocks_count(etcd, tmp_path):
         assert (new["blocks"], new["dormant_blocks"]) == (len(values), 0)
 
 
-def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
+def test_a_drain_that_leaves_blocks_behind_exits_with_1(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
         cluster.add_node("diskless")
@@ -286,7 +286,7 @@ def test_a_drain_that_leaves_blocks_behind_is_no_success(etcd, tmp_path):
 
 
 @pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
+def test_the_drain_command_reports_values_left_behind(etcd, tmp_path, copies):
     config = SMALL | {"replication_factor": copies}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         cluster.add_node("diskless", wait=False)
@@ -305,7 +305,7 @@ def test_the_drain_command_tells_of_values_left_behind(etcd, tmp_path, copies):
 
 
 @pytest.mark.long
-def test_a_drain_with_a_limit_moves_the_memory_of_all_buckets(etcd, tmp_path):
+def test_a_time_limited_drain_moves_the_in_memory_values_of_all_buckets(etcd, tmp_path):
     config = SMALL | {"move_bytes_per_s": 8 * MIB}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0", "n1")
@@ -358,7 +358,7 @@ def test_a_drain_reports_the_blocks_that_a_backup_with_a_disk_lacks(etcd, tmp_pa
         assert cluster["n0"].terminate() == 1
 
 
-def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path, monkeypatch):
+def test_the_drain_command_fails_if_the_node_dies_during_the_drain(etcd, tmp_path, monkeypatch):
     following = threading.Event()  # The command looks at the buckets once the node has answered.
     monkeypatch.setattr("p2pkv.commands.drain.held", lambda *args: following.set() or held(*args))
     config = SMALL | {"move_bytes_per_s": KIB}
@@ -376,7 +376,7 @@ def test_a_node_that_dies_while_it_drains_has_not_drained(etcd, tmp_path, monkey
             assert draining.result() == (1, None)
 
 
-def test_a_folder_that_is_removed_under_its_node_is_told_of(etcd, tmp_path):
+def test_the_removal_of_a_running_nodes_disk_directory_is_logged_once(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster:
         start(cluster, tmp_path, "n0")
         (tmp_path / "n0").rename(tmp_path / "elsewhere")
@@ -384,7 +384,9 @@ def test_a_folder_that_is_removed_under_its_node_is_told_of(etcd, tmp_path):
         assert cluster["n0"].log(1 << 20).count("were removed") == 1
 
 
-async def test_a_get_waits_for_a_busy_disk_and_misses_on_a_silent_one(etcd, tmp_path, monkeypatch):
+async def test_a_get_waits_for_a_busy_disk_and_misses_on_a_stalled_disk(
+    etcd, tmp_path, monkeypatch
+):
     values = {b"%d" % n: bytes([n]) * 32 * KIB for n in range(6)}
     disk = {"disk_path": [str(tmp_path)], "disk_limit": 16 * MIB}
     where = {"cluster": tmp_path.name, "etcd": {"endpoints": etcd.endpoints}, "node_id": "n0"}
@@ -444,7 +446,7 @@ async def test_a_backup_that_stops_as_it_takes_over_keeps_the_blocks(etcd, tmp_p
 
 
 @pytest.mark.slow
-def test_an_etcd_restored_while_no_node_lived_brings_no_old_value_back(tmp_path):
+def test_restoring_etcd_while_all_nodes_are_down_resurrects_no_old_value(tmp_path):
     with Cluster(0, **SMALL) as cluster:
         start(cluster, tmp_path, "n0")
         config = cluster["n0"].config
@@ -579,7 +581,7 @@ REMOVALS = {
 
 @pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
 @pytest.mark.parametrize("name", REMOVALS)
-async def test_waiting_removals_leave_credit_for_other_calls(stalled, name, path):
+async def test_waiting_removals_leave_in_flight_slots_for_other_calls(stalled, name, path):
     cluster, keys, resume = stalled
     async with cluster.async_client(path=path, limits={"inflight_max": 4}) as kv:
         removals, kept = [], keys.pop()
@@ -633,7 +635,7 @@ def test_deletes_that_time_out_do_not_open_the_circuit_breaker(stalled, write_on
         assert not cache.figures()["breakers_opened_total"]
 
 
-def test_a_failure_that_no_file_records_brings_no_old_value_back(etcd, tmp_path):
+def test_a_disk_failure_that_cannot_be_recorded_on_disk_resurrects_no_deleted_value(etcd, tmp_path):
     with Cluster(0, etcd=etcd, **SMALL) as cluster, cluster.client(timeout=30) as kv:
         start(cluster, tmp_path, "n0")
         values = fill(kv, b"k", 50)

@@ -93,7 +93,7 @@ def make(**options):
 @pytest.mark.long_unless("auto-Client", "zmq-AsyncClient")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("path", ["auto", "zmq"])
-def test_a_client_that_is_dropped_gives_everything_back(
+def test_a_garbage_collected_client_releases_descriptors_threads_and_mappings(
     cluster: Cluster, kind: str, path: str
 ) -> None:
     script = """
@@ -134,7 +134,7 @@ with node() as own:
     run(cluster, script, code=3)
 
 
-def test_a_node_thread_that_is_dropped_goes_on_serving(cluster: Cluster) -> None:
+def test_an_unreferenced_node_thread_keeps_serving(cluster: Cluster) -> None:
     script = """
 own = node()
 own.start()
@@ -174,7 +174,7 @@ asyncio.run(kv.close())
 
 
 @pytest.mark.parametrize("path", ["auto", "tcp", pytest.param("zmq", marks=pytest.mark.long)])
-def test_a_call_that_is_interrupted_leaves_the_client_in_order(cluster: Cluster, path: str) -> None:
+def test_a_client_stays_usable_after_an_interrupted_call(cluster: Cluster, path: str) -> None:
     script = """
 class Interrupt(BaseException):
     pass
@@ -208,7 +208,7 @@ kv.close()
 # -- forks
 
 
-def test_children_neither_harm_a_node_nor_go_without_a_client(cluster: Cluster) -> None:
+def test_forked_children_can_connect_and_do_not_harm_the_embedded_node(cluster: Cluster) -> None:
     script = """
 def child(do):
     pid = os.fork()
@@ -238,7 +238,9 @@ with node() as own:
 
 @pytest.mark.long_unless("c")
 @pytest.mark.parametrize("fork", ["python", "c"])
-def test_a_killed_node_starts_again_whatever_it_had_forked(cluster: Cluster, fork: str) -> None:
+def test_a_killed_node_restarts_while_its_forked_child_is_still_alive(
+    cluster: Cluster, fork: str
+) -> None:
     script = """
 with node(int(sys.argv[4])):
     fork = os.fork if sys.argv[3] == "python" else ctypes.PyDLL(None).fork
@@ -268,7 +270,9 @@ with node(int(sys.argv[4])):
     "left",
     [0, 5, 12, pytest.param(3, marks=pytest.mark.long), pytest.param(8, marks=pytest.mark.long)],
 )
-def test_a_client_without_free_descriptors_is_told_so(cluster: Cluster, left: int) -> None:
+def test_a_client_without_free_descriptors_raises_an_error_that_names_the_limit(
+    cluster: Cluster, left: int
+) -> None:
     script = """
 import resource
 with client() as kv:
@@ -293,7 +297,7 @@ else:
 
 
 @pytest.mark.long
-def test_children_outlive_that_their_parent_talks_to_etcd(cluster: Cluster) -> None:
+def test_children_forked_while_the_parent_uses_etcd_do_not_crash(cluster: Cluster) -> None:
     """By its own handlers gRPC ended one of some thirty."""
     script = """
 pids = []

@@ -41,18 +41,18 @@ def fetched(fetches, request, key, weights="first"):
 
 
 @pytest.mark.parametrize("key", ["missing", "short", "narrow", "integers", "text"])
-def test_what_would_end_a_worker_is_a_miss(fetches, key):
+def test_a_missing_or_malformed_encoder_output_is_a_miss(fetches, key):
     assert fetched(fetches, "a", key) is None
 
 
-def test_the_outputs_in_hand_are_bounded(fetches, cache):
+def test_fetched_outputs_are_bounded_by_fetched_bytes_max(fetches, cache):
     assert fetched(fetches, "a", "right") == cache.client.get("right")
     assert fetched(fetches, "b", "right") is None
     fetches.want("a", {}, now=0)
     assert fetched(fetches, "c", "right")
 
 
-def test_an_output_is_given_up_when_the_weights_change(fetches):
+def test_a_fetched_output_is_discarded_when_the_weights_change(fetches):
     assert fetched(fetches, "a", "right")
     assert fetched(fetches, "a", "missing", weights="second") is None
 

@@ -120,7 +120,7 @@ def answer_to_hello(stack, cluster, node, **options):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can keep the nodes from sharing memory")
-async def test_no_link_shows_a_key_or_a_value(required):
+async def test_no_link_carries_a_key_or_value_in_plaintext(required):
     def blocking():
         tenant = str(required.add_tenant("team"))
         for n, options in enumerate([{"path": "tcp"}, {"path": "zmq"}, {}, {"key_file": tenant}]):
@@ -153,7 +153,7 @@ def test_views_are_encrypted_where_the_unix_socket_is_out_of_reach(required, mon
 
 
 @pytest.mark.parametrize("after", [30, 500_000])
-def test_an_altered_byte_ends_the_connection_and_reaches_nobody(required, after):
+def test_a_byte_altered_in_transit_is_rejected_and_corrupts_no_value(required, after):
     key, value, tap = required.key_of("a"), os.urandom(1 << 20), required.taps["a", "data"]
     refused, altered = required.figure("a", "refused_malformed_total"), tap.altered
     tap.spare_connections()  # The other node pings this one through the same tap.
@@ -168,7 +168,7 @@ def test_an_altered_byte_ends_the_connection_and_reaches_nobody(required, after)
     required.wait(lambda: required.figure("a", "refused_malformed_total") > refused, "it counts")
 
 
-async def test_calls_that_end_in_the_middle_of_their_payloads_leave_the_stream_whole(required):
+async def test_puts_cancelled_mid_payload_leave_the_tls_stream_intact(required):
     key = await asyncio.to_thread(required.key_of, "a", 1)
     async with required.async_client(path="tcp", timeout=20) as kv:
         await kv.put(key, bytes(900_000))
@@ -180,7 +180,7 @@ async def test_calls_that_end_in_the_middle_of_their_payloads_leave_the_stream_w
         assert len(set(await kv.get(key))) == 1
 
 
-def test_peers_that_do_not_encrypt_are_told_and_counted(required):
+def test_unencrypted_peers_are_refused_and_counted(required):
     before = required.figure("a", "refused_not_encrypted_total")
     with ExitStack() as stack:
         _, refusal = answer_to_hello(stack, required, "a", knows_tls=False)
@@ -206,7 +206,7 @@ def test_a_handshake_without_the_sessions_secret_is_counted(required):
     assert required.figure("a", "refused_wrong_key_total") == before + 1
 
 
-async def test_a_host_without_libssl_is_told(required, monkeypatch):
+async def test_a_missing_libssl_raises_a_config_error_in_nodes_and_clients(required, monkeypatch):
     monkeypatch.setattr(tls, "LIBRARIES", ("libssl.so.none",))
     with pytest.raises(ConfigError, match=r"encrypt = True: .* no usable libssl; install"):
         await Node(required.node_config("c")).start()
@@ -215,13 +215,13 @@ async def test_a_host_without_libssl_is_told(required, monkeypatch):
             await kv.get("k")
 
 
-async def test_a_node_does_not_join_those_that_it_cannot_talk_to(required, mixed):
+async def test_a_node_with_an_incompatible_encrypt_setting_cannot_join(required, mixed):
     for cluster, encrypt in (required, False), (mixed, True):
         with pytest.raises(ConfigError, match="first set encrypt = accept on all nodes"):
             await Node(cluster.node_config("c", encrypt=encrypt)).start()
 
 
-def test_a_node_that_accepts_serves_both_kinds_of_peers(mixed, monkeypatch):
+def test_a_node_in_accept_mode_serves_encrypted_and_unencrypted_peers(mixed, monkeypatch):
     shown = lambda node: any(MARKER in f for f in mixed.taps[node, "data"].flows)  # noqa: E731
     with mixed.client(path="tcp", timeout=20) as kv:
         use(kv, "follows")
@@ -267,7 +267,7 @@ def test_status_and_doctor_say_which_nodes_encrypt(mixed):
     assert run(mixed, "doctor", "--no-measure", "--json").count("accepts TLS") == 1
 
 
-async def test_an_embedded_node_requires_encryption_of_its_clients_and_opens_no_fabric(
+async def test_an_encrypted_embedded_node_requires_client_encryption_and_disables_rdma(
     etcd, key, monkeypatch
 ):
     asked = []

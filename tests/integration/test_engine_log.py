@@ -45,7 +45,7 @@ def works(cache: Cache) -> bool:
 
 
 @pytest.mark.long
-def test_an_engine_goes_on_with_the_next_cluster_that_up_starts(
+def test_an_engine_reconnects_to_a_cluster_that_p2pkv_up_recreates(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -73,7 +73,7 @@ def test_an_engine_goes_on_with_the_next_cluster_that_up_starts(
         wait_for(lambda: not cache.figures()["peers_refused"], "a breaker stays open")
 
 
-def test_an_engine_that_came_first_says_when_the_cluster_is_there(
+def test_an_engine_started_before_its_cluster_logs_the_contact_and_writes_its_record(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(announcing, "TIMEOUT_S", 0.5)

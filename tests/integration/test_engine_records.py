@@ -83,7 +83,7 @@ def test_a_password_is_neither_stored_nor_logged(
     assert WORD not in caplog.text + repr([(key, bytes(value)) for key, value in kv.scan("kv-")])
 
 
-def test_the_texts_that_version_0_3_stores_are_compared_but_not_logged(
+def test_plaintext_settings_of_version_0_3_are_compared_without_logging_secrets(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     old, texts = engine(1e-3, additional_config=PLUGIN, environment={"ADMIN_PWD": WORD})
@@ -113,7 +113,7 @@ def test_blocks_per_group_is_compared_and_changes_no_record_of_version_0_5(
     assert older_records() == before
 
 
-def test_an_engine_with_a_read_only_key_is_told_once_why_it_misses(
+def test_a_read_only_engine_logs_each_fingerprint_difference_once(
     cluster: Cluster, kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     with started(kv, *engine()):

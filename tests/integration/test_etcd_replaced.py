@@ -115,7 +115,7 @@ def in_order(cluster: Cluster) -> None:
 
 @pytest.mark.long_unless("emptied")
 @pytest.mark.parametrize("lose", [empty, delete_all], ids=["emptied", "deleted"])
-def test_an_emptied_etcd_is_written_again_under_traffic(
+def test_nodes_restore_the_metadata_of_an_emptied_etcd_under_traffic(
     cluster: Cluster, lose: Callable[[Cluster], None]
 ) -> None:
     with cluster.client() as kv, Traffic(cluster, new_seed()) as traffic:
@@ -134,7 +134,7 @@ def test_an_emptied_etcd_is_written_again_under_traffic(
 
 
 @pytest.mark.long
-def test_etcd_is_restored_twice_to_a_time_before_buckets_moved(
+def test_restoring_etcd_twice_to_before_a_rebalance_loses_no_value(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     backup = back_up(cluster, tmp_path)
@@ -155,7 +155,7 @@ def test_etcd_is_restored_twice_to_a_time_before_buckets_moved(
 
 @pytest.mark.parametrize("replaced", [pytest.param("emptied", marks=pytest.mark.long), "restored"])
 @pytest.mark.slow
-def test_what_was_written_to_two_copies_meanwhile_is_there(replaced: str, tmp_path: Path) -> None:
+def test_replicated_writes_survive_an_etcd_replacement(replaced: str, tmp_path: Path) -> None:
     with Cluster(3, replication_factor=2, **SOON) as cluster, cluster.client() as kv:
         backup = back_up(cluster, tmp_path)
         cluster["n0"].kill()
@@ -184,7 +184,7 @@ def test_a_changed_number_of_copies_outlasts_a_restore(cluster: Cluster, tmp_pat
         store(kv, b"1")
 
 
-def test_the_only_node_writes_an_emptied_etcd_again() -> None:
+def test_a_single_node_restores_the_metadata_of_an_emptied_etcd() -> None:
     with Cluster(1, **SOON) as cluster, cluster.client() as kv:
         kv.batch_put([(key, b"1") for key in KEYS])
         empty(cluster.etcd)
@@ -194,7 +194,7 @@ def test_the_only_node_writes_an_emptied_etcd_again() -> None:
 
 
 @pytest.mark.long
-def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
+def test_a_primary_paused_during_an_etcd_restore_serves_nothing_stale(
     tmp_path: Path,
 ) -> None:
     """It wakes in an etcd that names it as the primary still, as of before it slept."""
@@ -213,7 +213,7 @@ def test_a_node_that_slept_through_the_restore_follows_those_that_took_over(
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
+def test_buckets_of_a_node_that_dies_while_etcd_loses_its_data_are_reset() -> None:
     """It may have taken writes alone, under records that nobody else has heard of."""
     with Cluster(3, replication_factor=2, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         store(kv, b"before")
@@ -230,7 +230,7 @@ def test_the_buckets_of_a_node_that_dies_with_etcd_start_again_empty() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_may_have_slept_through_a_reset_drops_its_values() -> None:
+def test_a_node_paused_past_the_reset_timeout_drops_its_values_if_etcd_was_emptied() -> None:
     with Cluster(1, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         kv.batch_put([(key, b"before") for key in KEYS])
         cluster["n0"].pause()
@@ -251,7 +251,7 @@ def start_again(cluster: Cluster) -> dict[NodeId, BootId]:
 
 
 @pytest.mark.long
-def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
+def test_boot_numbers_are_not_reused_after_an_etcd_restore(tmp_path: Path) -> None:
     with Cluster(3, replication_factor=2, **SOON | SOON_RESET) as cluster, cluster.client() as kv:
         store(kv, b"1")
         backup = back_up(cluster, tmp_path)
@@ -272,7 +272,7 @@ def test_no_number_of_a_life_is_given_twice(tmp_path: Path) -> None:
         store(kv, b"2")
 
 
-def test_a_cluster_that_was_founded_in_an_emptied_etcd_gives_way_to_the_living() -> None:
+def test_the_running_cluster_replaces_a_new_cluster_created_in_an_emptied_etcd() -> None:
     with (
         Cluster(2, replication_factor=2, **SOON) as cluster,
         cluster.client() as kv,

@@ -56,7 +56,7 @@ async def test_only_an_explicit_leave_waits_out_an_outage(trouble, monkeypatch, 
 
 
 @pytest.mark.parametrize("copies", [pytest.param(1, marks=pytest.mark.long), 2])
-async def test_an_exit_waits_for_a_paused_peer_that_gossip_and_etcd_gave_up(
+async def test_an_exit_waits_for_a_paused_peer_that_gossip_and_etcd_consider_dead(
     etcd, monkeypatch, copies
 ):
     monkeypatch.setattr(exit_limits, "BUSY_PEER_S", FOREVER_S)
@@ -101,7 +101,7 @@ async def test_nodes_exit_in_turn_without_the_elected_planner_and_without_warnin
     assert [r.message for r in ours if r.levelno >= logging.WARNING] == []
 
 
-async def test_a_single_bucket_may_take_longer_than_a_stall(etcd):
+async def test_a_slow_bucket_transfer_that_progresses_may_outlast_the_stall_timeout(etcd):
     rate = 1 << 20
     value = bytes(int((exit_limits.STALL_S + 1) * rate))
     config = SMALL | {"bucket_count": 1, "moves_max": 1, "move_bytes_per_s": rate}

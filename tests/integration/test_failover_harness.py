@@ -46,7 +46,7 @@ def hurt(
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_without_faults_nothing_is_found_but_too_little_load() -> None:
+def test_a_run_without_faults_fails_only_the_minimum_load_check() -> None:
     report = hurt("", seconds=2.0, operations_per_s_min=100_000)
     assert not report.passed
     (reason,) = report.reasons
@@ -57,7 +57,7 @@ def test_without_faults_nothing_is_found_but_too_little_load() -> None:
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_a_kill_loses_acknowledged_writes_of_the_only_copy_and_this_is_found() -> None:
+def test_the_harness_detects_writes_lost_by_killing_the_only_copy() -> None:
     report = hurt("kill=1", registers=500)  # a few might all be overwritten before they are read
     assert not report.passed
     assert report.faults == {"kill": 1}
@@ -81,7 +81,7 @@ def test_with_one_copy_a_kill_costs_only_the_buckets_of_its_node() -> None:
 @pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.skipif(not survives_kills(), reason="this etcd loses data when it is killed")
-def test_what_one_copy_survives_is_found_to_be_survived() -> None:
+def test_pauses_and_etcd_faults_cause_no_violation_with_one_copy() -> None:
     """A node and etcd that are stopped and go on; etcd that is killed and starts again."""
     report = hurt("stop=1,etcd_stop=1,etcd_kill=1")
     assert report.faults == {"stop": 1, "etcd_stop": 1, "etcd_kill": 1}
@@ -141,7 +141,9 @@ def theirs(etcd: EtcdCluster, tmp_path: Path) -> Iterator[Cluster]:
 
 
 @pytest.mark.long
-def test_an_operator_s_cluster_is_hurt_by_its_own_commands(theirs: Cluster, tmp_path: Path) -> None:
+def test_faults_are_injected_into_an_external_cluster_with_the_given_commands(
+    theirs: Cluster, tmp_path: Path
+) -> None:
     def signal(name: str) -> str:
         act = f"echo {name} {{node}} >>{tmp_path}/did; kill -{name} $(cat {tmp_path}/{{node}})"
         return f"sh -c '{act}'"

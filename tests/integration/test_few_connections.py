@@ -87,7 +87,7 @@ def test_an_engine_finds_its_node_without_connecting_to_all(engine):
     assert len(cache.client.router.welcomes.of) <= 3, "the seed, its own node and a neighbour"
 
 
-def test_without_a_label_the_kernel_tells_which_nodes_to_ask(engine, monkeypatch):
+def test_without_a_host_label_the_kernels_host_id_identifies_local_nodes(engine, monkeypatch):
     assert len(engine("").host.nodes) == len(NODES)
     monkeypatch.setattr(hosts, "host_id", lambda: 1)
     assert len(engine("").client.router.welcomes.of) <= 3
@@ -101,7 +101,7 @@ def test_an_engine_whose_blocks_leave_its_host_learns_of_all_nodes(engine):
     assert len(of_nodes.choice.sizes) == len(NODES)
 
 
-def test_a_rank_keeps_its_last_connections_and_those_for_blocks(engine, kv):
+def test_at_its_descriptor_limit_a_rank_keeps_recent_and_block_transfer_connections(engine, kv):
     cache = engine("d")
     assert cache.get([key_on(kv, "b")]) == [b"value"]
     assert cache.peek(KEYS) == [b"value"] * len(KEYS)
@@ -117,7 +117,7 @@ def test_a_rank_keeps_its_last_connections_and_those_for_blocks(engine, kv):
     wait_for(lambda: figures(kv, "requests_bye_total")["b"] > ended, "the session ends")
 
 
-def test_a_client_gives_idle_connections_back(cluster, kv, monkeypatch):
+def test_a_client_closes_idle_connections(cluster, kv, monkeypatch):
     monkeypatch.setattr(idle_connections, "IDLE_NS", seconds(0.1))
     monkeypatch.setattr(blocking_driver, "UNUSED_S", 0.1)
     with cluster.client(path="tcp") as client:
@@ -126,7 +126,7 @@ def test_a_client_gives_idle_connections_back(cluster, kv, monkeypatch):
         assert client.put("after a pause", b"value")
 
 
-async def test_an_asyncio_client_gives_idle_connections_back(cluster, kv, monkeypatch):
+async def test_an_asyncio_client_closes_idle_connections(cluster, kv, monkeypatch):
     monkeypatch.setattr(idle_connections, "IDLE_NS", seconds(0.1))
     async with AsyncClient.from_config(cluster.client_config(path="tcp")) as client:
         assert all(await client.batch_exists(KEYS))
@@ -134,7 +134,7 @@ async def test_an_asyncio_client_gives_idle_connections_back(cluster, kv, monkey
         assert await client.put("after a pause", b"value")
 
 
-def test_the_time_for_connecting_does_not_cost_a_lookup_its_hit(engine, kv, monkeypatch):
+def test_connection_setup_does_not_count_toward_the_lookup_timeout(engine, kv, monkeypatch):
     cache, link = engine("d", lookup_timeout_s=1), channel.ZmqLink
     new = min(set(NODES) - {member.node for member in cache.client.router.welcomes.of})
     monkeypatch.setattr(blocking_driver, "CONNECTING_MAX_NS", seconds(FOREVER_S))
@@ -143,7 +143,7 @@ def test_the_time_for_connecting_does_not_cost_a_lookup_its_hit(engine, kv, monk
 
 
 @pytest.mark.parametrize("host", "be")
-def test_usage_goes_to_the_node_of_the_host(engine, kv, host):
+def test_usage_reports_go_to_the_local_node(engine, kv, host):
     client, usage = engine(host).client, wire.Usage("none", "", {"found_keys": 1})
     assert asked(kv, "usage", lambda: client.report_usage(usage)) == {host}
 
@@ -174,7 +174,7 @@ def test_a_ring_that_the_client_has_is_not_sent_again(kv):
     wait_for(lambda: not kv._driver.run(ring(kv._driver.run(ring(0)).revision)).owners, "no ring")
 
 
-def test_a_silent_node_makes_an_engine_ask_for_the_ring_only_now_and_then(engine, kv):
+def test_ring_refreshes_caused_by_an_unresponsive_node_are_rate_limited(engine, kv):
     client = engine("d").client
     client.router.neighbourhood.ring_pause_ns = seconds(FOREVER_S)
     first, second = client.router.table.members[:2]

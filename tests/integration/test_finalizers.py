@@ -48,7 +48,7 @@ def on_a_new_thread(run: Callable[[], None]) -> None:
 
 
 @pytest.mark.parametrize("calls", ["leave stop", "drain stop"])
-def test_a_node_hands_its_values_over_when_its_own_thread_asks(
+def test_a_node_stopped_from_its_own_thread_hands_its_values_over(
     cluster: Cluster, calls: str
 ) -> None:
     node = NodeThread(cluster.node_config(calls.split()[0], memory_limit_bytes=16 << 20))
@@ -62,7 +62,7 @@ def test_a_node_hands_its_values_over_when_its_own_thread_asks(
         assert other.batch_get(list(values)) == list(values.values())
 
 
-def test_a_node_prepares_a_restart_when_its_own_thread_asks(etcd: EtcdCluster) -> None:
+def test_prepare_restart_works_from_the_nodes_own_thread(etcd: EtcdCluster) -> None:
     node = NodeThread(Cluster(0, etcd=etcd).node_config("n", bucket_count=16))
     node.start()
     assert run_by(node._loop.call_soon_threadsafe, node.prepare_restart) is False
@@ -71,7 +71,7 @@ def test_a_node_prepares_a_restart_when_its_own_thread_asks(etcd: EtcdCluster) -
     node.stop()
 
 
-def test_a_client_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
+def test_a_client_can_be_closed_from_its_own_thread(cluster: Cluster) -> None:
     kv = cluster.client(lanes=2)
     kv.put("k", b"v")
     run_by(kv._lanes._threads.submit, kv.close)
@@ -80,7 +80,7 @@ def test_a_client_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
         kv.get("k")
 
 
-def test_a_cache_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
+def test_a_cache_can_be_closed_from_its_own_thread(cluster: Cluster) -> None:
     def close() -> threading.Thread:
         cache.close()
         return threading.current_thread()
@@ -92,7 +92,7 @@ def test_a_cache_closes_when_its_own_thread_asks(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("unmounts", [False, True])
-def test_a_mooncake_store_closes_when_its_nodes_thread_asks(
+def test_a_mooncake_store_can_be_closed_from_its_nodes_thread(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, unmounts: bool
 ) -> None:
     variables = {

@@ -63,7 +63,7 @@ def complaint(kind: str, **fields: Any) -> str:
 
 
 @both
-def test_an_etcd_that_refuses_is_named_with_who_gave_its_address(
+def test_a_refused_etcd_connection_reports_the_address_and_its_config_source(
     kind: str, closed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PKV_ETCD__ENDPOINTS", f"http://{closed}")
@@ -73,20 +73,22 @@ def test_an_etcd_that_refuses_is_named_with_who_gave_its_address(
     assert "refused" in said
 
 
-def test_a_wrong_name_is_told_with_those_that_there_are(cluster: Cluster) -> None:
+def test_the_error_for_an_unknown_cluster_lists_the_existing_clusters(cluster: Cluster) -> None:
     said = complaint("Client", etcd=cluster.etcd_config(), cluster="wrong")
     assert "there is no cluster 'wrong'" in said
     assert repr(cluster.name) in said
 
 
-def test_each_seed_is_told_with_its_cause(closed: str, stranger: str) -> None:
+def test_the_error_names_each_failed_seed_with_its_cause(closed: str, stranger: str) -> None:
     said = complaint("AsyncClient", seeds=[f"tcp://{closed}", f"tcp://{stranger}"])
     assert f"{closed}: nothing listens there" in said
     assert f"{stranger}: the listener is not a p2pkv node's control port" in said
 
 
 @both
-def test_ucx_that_cannot_be_had_is_refused_from_the_first_call(kind: str, cluster: Cluster) -> None:
+def test_forcing_ucx_on_a_node_without_it_fails_from_the_first_call(
+    kind: str, cluster: Cluster
+) -> None:
     with client_of(kind, cluster, path="ucx") as kv:
         for _ in range(2):
             with pytest.raises(ConfigError, match="path = 'ucx'"):
@@ -95,7 +97,7 @@ def test_ucx_that_cannot_be_had_is_refused_from_the_first_call(kind: str, cluste
 
 @both
 @pytest.mark.parametrize("path", ["auto", "tcp", "zmq"])
-def test_lower_limits_of_a_node_are_kept_to_or_named(
+def test_a_client_adapts_to_a_nodes_lower_limits_or_names_the_exceeded_one(
     kind: str, path: str, cluster: Cluster
 ) -> None:
     items = {f"k{i}": os.urandom(1000 * i) for i in range(150)} | {"large": os.urandom(3 * MIB)}
@@ -107,7 +109,9 @@ def test_lower_limits_of_a_node_are_kept_to_or_named(
             kv.put("k", bytes(9 * MIB))
 
 
-async def test_every_field_is_an_argument_and_an_own_limit_says_whose_it_is(closed: str) -> None:
+async def test_config_fields_are_keyword_arguments_and_limit_errors_name_the_client(
+    closed: str,
+) -> None:
     fields: Any = {"seeds": f"tcp://{closed}", "limits": {"value_bytes_max": 3}, "timeout_s": 1}
     said = "of this client: raise limits.value_bytes_max"
     with Client(**fields) as kv, pytest.raises(TooLarge, match=said):
@@ -121,7 +125,7 @@ async def test_every_field_is_an_argument_and_an_own_limit_says_whose_it_is(clos
         Client(**fields, timeout=2)
 
 
-def test_true_is_no_time_and_dates_are_their_bytes(cluster: Cluster) -> None:
+def test_a_boolean_ttl_is_rejected_and_datetime_arrays_round_trip(cluster: Cluster) -> None:
     dates = np.array(["2020-01-01", "2021-02-03"], "datetime64[D]")
     with cluster.client() as kv:
         with pytest.raises(InvalidArgument, match="ttl = True"):
@@ -131,7 +135,7 @@ def test_true_is_no_time_and_dates_are_their_bytes(cluster: Cluster) -> None:
     assert (back == dates).all()
 
 
-def test_why_memory_of_this_host_is_not_mapped_is_logged_once(
+def test_the_reason_for_not_mapping_local_node_memory_is_logged_once(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     (file,) = cluster["n0"].arenas
@@ -160,7 +164,7 @@ def up(name: str, bucket_count: int) -> Iterator[None]:
         lock.release()
 
 
-def test_the_cluster_that_runs_here_is_found_again_when_it_is_made_anew(
+def test_clients_rediscover_a_recreated_local_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -183,6 +187,6 @@ def test_the_cluster_that_runs_here_is_found_again_when_it_is_made_anew(
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_a_client_that_is_told_of_no_cluster_says_so_as_it_is_made(kind) -> None:
+def test_the_client_constructor_raises_if_no_cluster_address_is_known(kind) -> None:
     with pytest.raises(ConfigError, match=r"for cluster 'nowhere': pass .* `p2pkv up`"):
         kind(cluster="nowhere")

@@ -151,7 +151,7 @@ def held_by(kv: Client, cluster: Cluster, backup: str, keys: list[str]) -> bool:
 
 
 @pytest.mark.slow
-def test_a_backup_renews_on_disk_what_is_read_too_rarely_to_stay_in_memory(
+def test_a_backup_refreshes_on_disk_values_that_are_read_at_the_primary(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     nodes = {"n0": disk_in(tmp_path / "n0", 4 * DISK), "n1": disk_in(tmp_path / "n1")}

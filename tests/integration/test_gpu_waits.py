@@ -264,7 +264,7 @@ def test_all_checks_pass_with_all_waits(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize(("module", "number"), list(all_waits()))
-def test_a_check_fails_without(
+def test_removing_any_gpu_wait_fails_a_check(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, module: ModuleType, number: int
 ) -> None:
     tree = ast.parse(inspect.getsource(module))

@@ -106,13 +106,13 @@ def at_once(callers: Callers, call: Callable[[Caller], Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("way", USABLE, ids=str)
-def test_each_caller_takes_the_way_that_it_is_named_after(
+def test_each_caller_uses_the_code_path_that_it_is_named_after(
     callers: Callers, way: Way, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caller, sent, transmit = callers[str(way)], [], DataConnection._transmit
     shared: set[str] = set()
 
-    def metadata_backup(connection: DataConnection, message: Request, at_once: bool) -> None:
+    def recording(connection: DataConnection, message: Request, at_once: bool) -> None:
         if connection.session.of_client:
             sent.append(message.kind.name)
             if len(getattr(message.body, "keys", ())) > 1:
@@ -125,7 +125,7 @@ def test_each_caller_takes_the_way_that_it_is_named_after(
         return " ".join(dict.fromkeys(sent))
 
     warmed_up(caller, "flat")
-    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
+    monkeypatch.setattr(DataConnection, "_transmit", recording)
     # A call leaves its way now and then: to renew a reservation, or when the node is slow.
     seen = set()
     for _ in range(200):

@@ -59,7 +59,7 @@ def test_a_seed_stands_for_all_addresses_of_its_name(hosts):
         assert CliRunner().invoke(app, status).exit_code == 0
 
 
-def test_a_silent_name_server_holds_up_no_other_seed_and_is_asked_once(monkeypatch):
+def test_a_slow_dns_lookup_blocks_no_other_seed_and_is_not_repeated(monkeypatch):
     answers, asked = threading.Event(), []
 
     def getaddrinfo(host, port, **options):

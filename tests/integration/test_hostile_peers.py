@@ -73,7 +73,7 @@ def peer(endpoint: str, cluster: Cluster) -> Iterator[RawPeer]:
         )
 
 
-def test_a_client_of_the_first_version_is_refused_with_the_way_to_upgrade(
+def test_a_client_of_version_0_1_is_refused_with_upgrade_instructions(
     endpoint: str, cluster: Cluster
 ) -> None:
     """Only that version makes ZeroMQ send heartbeats."""
@@ -133,7 +133,7 @@ BAD_BODIES = {
 
 
 @pytest.mark.parametrize("name", BAD_BODIES)
-def test_a_body_out_of_form_is_answered_with_its_request_id(
+def test_a_malformed_body_gets_an_error_response_with_its_request_id(
     peer: RawPeer, kv: Client, name: str
 ) -> None:
     kind, body = BAD_BODIES[name]
@@ -167,7 +167,7 @@ BAD_REQUESTS: dict[str, tuple[Kind, wire.Body, Sequence[bytes]]] = {
 
 
 @pytest.mark.parametrize("name", BAD_REQUESTS)
-def test_a_request_that_cannot_be_right_is_refused_and_changes_nothing(
+def test_an_invalid_request_is_refused_and_changes_nothing(
     peer: RawPeer, kv: Client, name: str
 ) -> None:
     kind, body, payload = BAD_REQUESTS[name]
@@ -186,20 +186,20 @@ def test_a_value_may_come_in_several_frames(peer: RawPeer, kv: Client) -> None:
     assert kv.batch_get(["parts", "whole"]) == [b"abc", b"de"]
 
 
-def test_another_version_is_told_which_one_this_is(peer: RawPeer) -> None:
+def test_a_protocol_version_mismatch_error_names_the_nodes_version(peer: RawPeer) -> None:
     peer.send(head(Kind.GET, packed([b"k"], False), version=VERSION + 1))
     answer, _ = peer.receive()
     assert answer.body.fault == Fault.VERSION
     assert f"this is version {VERSION}" in answer.body.message
 
 
-def test_an_unknown_kind_is_answered(peer: RawPeer) -> None:
+def test_an_unknown_message_kind_gets_a_bad_request_error(peer: RawPeer) -> None:
     peer.send(head(250, b"\x90"))
     assert peer.receive()[0].body.fault == Fault.BAD_REQUEST
 
 
 @pytest.mark.parametrize("frame", [b"", b"\x01", b"x" * 19], ids=["empty", "one byte", "19 bytes"])
-def test_less_than_a_head_is_counted_and_not_answered(
+def test_a_truncated_header_is_counted_and_gets_no_response(
     peer: RawPeer, kv: Client, frame: bytes
 ) -> None:
     before = figure(kv, "garbage_total")
@@ -208,7 +208,7 @@ def test_less_than_a_head_is_counted_and_not_answered(
     assert peer.silent(0.1)
 
 
-def test_a_head_over_its_limit_is_answered(peer: RawPeer) -> None:
+def test_an_oversized_header_gets_a_bad_request_error(peer: RawPeer) -> None:
     """32 MiB and one byte."""
     peer.send(head(Kind.GET, bytes(32 * MiB + 1 - PREFIX.size)))
     answer, _ = peer.receive()
@@ -216,7 +216,7 @@ def test_a_head_over_its_limit_is_answered(peer: RawPeer) -> None:
     assert f"is over {32 * MiB}" in answer.body.message
 
 
-def test_a_frame_over_the_limit_ends_the_connection(endpoint: str, cluster: Cluster) -> None:
+def test_an_oversized_frame_gets_no_response(endpoint: str, cluster: Cluster) -> None:
     with RawPeer(endpoint, cluster.name) as peer:
         peer.send(head(Kind.PING, b"\x90"), bytes(65 * MiB))
         assert peer.silent(1.0)
@@ -257,7 +257,7 @@ def test_bytes_outside_of_an_allocation_are_refused(peer: RawPeer, kv: Client) -
     assert not kv.exists("alloc")
 
 
-def test_bytes_behind_a_value_are_not_read(peer: RawPeer, kv: Client) -> None:
+def test_reads_past_the_end_of_a_value_are_refused(peer: RawPeer, kv: Client) -> None:
     kv.put("short", b"x" * 100)
     token = peer.ask(Kind.OPEN, wire.Open([b"short"])).body.tokens[0]
     for offset, length in ((0, 101), (100, 1), (1 << 61, 1)):
@@ -267,7 +267,7 @@ def test_bytes_behind_a_value_are_not_read(peer: RawPeer, kv: Client) -> None:
     assert peer.ask(Kind.RELEASE, wire.Release([token, token])).body.statuses[1] == Status.CONFLICT
 
 
-def test_what_one_session_opened_another_cannot_use(
+def test_a_session_cannot_use_the_tokens_or_allocations_of_another_session(
     peer: RawPeer, kv: Client, endpoint: str, cluster: Cluster
 ) -> None:
     kv.put("mine", b"x")
@@ -284,7 +284,7 @@ def test_what_one_session_opened_another_cannot_use(
 # -- a repeated request
 
 
-def test_a_repeated_write_runs_once_and_gets_the_same_answer(
+def test_a_repeated_write_runs_once_and_gets_the_same_response(
     endpoint: str, cluster: Cluster, kv: Client
 ) -> None:
     """Also on a new connection of the same session."""
@@ -335,7 +335,9 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("name", NONSENSE)
-def test_nonsense_on_a_port_disturbs_nobody(cluster: Cluster, kv: Client, name: str) -> None:
+def test_garbage_on_a_port_does_not_affect_other_clients(
+    cluster: Cluster, kv: Client, name: str
+) -> None:
     for address in ports(cluster).values():
         socks = [socket.create_connection(address, 5) for _ in range(5)]
         for sock in socks:
@@ -373,7 +375,7 @@ def test_random_messages_disturb_nobody(cluster: Cluster, endpoint: str, kv: Cli
     assert kv.get("beside") == b"1"
 
 
-def test_a_flipped_bit_of_a_right_message_disturbs_nobody(
+def test_bit_flips_in_valid_messages_do_not_affect_other_clients(
     cluster: Cluster, endpoint: str, kv: Client
 ) -> None:
     seed = new_seed()
@@ -433,7 +435,7 @@ DATA_NONSENSE = {
 
 
 @pytest.mark.parametrize("name", DATA_NONSENSE)
-def test_nonsense_on_a_data_connection_ends_it(cluster: Cluster, endpoint: str, name: str) -> None:
+def test_garbage_on_a_data_connection_closes_it(cluster: Cluster, endpoint: str, name: str) -> None:
     peer, sock = data_connection(cluster, endpoint)
     with peer, sock:
         sock.sendall(DATA_NONSENSE[name])
@@ -453,7 +455,7 @@ def test_a_message_that_stops_in_the_middle_is_not_stored(
         assert not kv.exists("half")
 
 
-def test_a_data_connection_that_does_not_read_its_answers_holds_up_nobody(
+def test_a_data_connection_with_unread_responses_blocks_no_other_client(
     cluster: Cluster, endpoint: str, kv: Client
 ) -> None:
     kv.put("much", bytes(8 * MiB))
@@ -497,7 +499,7 @@ def test_garbage_does_not_make_a_node_grow(cluster: Cluster, endpoint: str, kv: 
     assert last - first < 48 * MiB
 
 
-def test_requests_whose_answers_nobody_reads_are_bounded(
+def test_unread_responses_use_bounded_node_memory(
     cluster: Cluster, endpoint: str, kv: Client
 ) -> None:
     """The queues fill and requests wait in the sender; the node keeps its size and its temper."""

@@ -74,7 +74,7 @@ def test_links_fail_and_heal_and_memory_is_not_shared() -> None:
 
 
 @needs_root
-def test_hosts_are_not_made_in_a_network_that_is_somebody_else_s() -> None:
+def test_simulated_hosts_are_refused_outside_the_harness_network_namespace() -> None:
     program = f"from {Namespaces.__module__} import Namespaces; Namespaces().__enter__()"
     done = subprocess.run(
         ["unshare", "--net", sys.executable, "-c", program],
@@ -98,7 +98,7 @@ def test_the_harness_says_that_hosts_need_root() -> None:
 
 @needs_root
 @pytest.mark.long
-def test_a_node_that_is_cut_off_gives_way_and_nothing_is_lost() -> None:
+def test_an_isolated_node_fails_over_without_data_loss() -> None:
     options = "--hosts=5 --rounds=3 --longest=6 --seconds=1 --rate=200 --rate-min=1 --json"
     # A block whose commit its backup has not heard of waits for the failover, however slow that is.
     options += " --timeout=10"

@@ -84,7 +84,7 @@ def hot(etcd, tmp_path_factory):
 
 
 @pytest.mark.parametrize("how", ["tcp", "zmq", "ranges", "asyncio", "checksums"])
-def test_clients_find_the_copies(hot, how):
+def test_clients_read_from_hot_copies(hot, how):
     cluster, _, blocks, copies = hot
     keys = cluster.wait(copies, "there are copies")
     options = {"path": "zmq" if how == "zmq" else "tcp"}
@@ -113,7 +113,7 @@ def holders(kv, endpoint):
     return kv._driver.run(kv._ops.context(30).ask(request)).body.holders.keys()
 
 
-def test_a_tenant_reads_its_copies_and_hears_of_no_others(hot):
+def test_a_tenant_reads_and_sees_only_its_own_hot_copies(hot):
     cluster, kv, blocks, _ = hot
     keys, primary = list(blocks)[:4], cluster.endpoint("a")
     with cluster.client(key_file=str(cluster.add_tenant("t")), path="tcp", timeout=30) as own:
@@ -141,7 +141,7 @@ def test_trace_names_the_holder(hot):
 
 
 @pytest.mark.parametrize("change", ["delete", "delete_range", "expire"])
-def test_a_change_waits_for_the_copies(hot, change):
+def test_deletes_and_expire_invalidate_hot_copies_before_returning(hot, change):
     cluster, kv, _, copies = hot
     key = cluster.wait(copies, "there are copies")[0]
     getattr(kv, change)(key, *[0.001] * (change == "expire"))
@@ -163,7 +163,7 @@ def test_a_paused_holder_holds_up_neither_readers_nor_a_delete(hot):
     assert keys[0] not in copies()
 
 
-def test_a_put_after_an_eviction_waits_for_the_copies(etcd):
+def test_a_put_of_an_evicted_key_invalidates_its_hot_copies_before_returning(etcd):
     with lending(etcd, ["a"], 1, memory_limit_bytes=4 * MiB) as (cluster, kv, _, copies):
         [key] = cluster.wait(copies, "there is a copy")
         cluster.wait(lambda: kv.put("all", bytes(4 * MiB - 8 * KiB)), "it is evicted")
@@ -174,7 +174,7 @@ def test_a_put_after_an_eviction_waits_for_the_copies(etcd):
 
 @pytest.mark.long_unless("kill")
 @pytest.mark.parametrize("end", ["kill", "drain"])
-def test_the_next_primary_waits_for_the_copies(etcd, end):
+def test_a_delete_on_a_new_primary_waits_until_old_hot_copies_are_invalid(etcd, end):
     with lending(etcd, ["a", "b"], 1) as (cluster, kv, _, copies):
         [key] = cluster.wait(copies, "there is a copy")
         assert figure(kv, "b", "hot_copies") == 0
@@ -186,7 +186,7 @@ def test_the_next_primary_waits_for_the_copies(etcd, end):
 
 
 @pytest.mark.parametrize("end", ["restart", pytest.param("forget", marks=pytest.mark.long)])
-def test_the_next_boot_waits_for_the_copies_if_the_session_ends_early(etcd, end):
+def test_the_next_boot_waits_for_hot_copy_leases_if_the_session_ends_early(etcd, end):
     with lending(etcd, ["a"], 1) as (cluster, _, _, copies):
         cluster.wait(copies, "there is a copy")
         cluster["a"].kill()
@@ -200,7 +200,7 @@ def test_the_next_boot_waits_for_the_copies_if_the_session_ends_early(etcd, end)
         assert not copies()
 
 
-def test_a_node_asks_none_of_its_own_host_and_leaves_no_copy_behind(etcd):
+def test_hot_copies_avoid_the_primarys_host_and_end_before_it_deregisters(etcd):
     with lending(etcd, ["a"], 1, drain_timeout_s=0.01) as (cluster, kv, _, copies):
         cluster.add_node("near", wait=False, host="a", weight=0)
         cluster.wait(lambda: len(kv.stats()) == 3, "it has joined")

@@ -74,7 +74,7 @@ def test_a_start_that_fails_costs_no_value():
         assert present(kv, values) == values.keys()
 
 
-def test_a_returning_copy_is_sent_only_what_it_has_missed():
+def test_a_restarted_replica_receives_only_the_writes_that_it_missed():
     config = KEEPING | {"replication_factor": 2, "memory_limit_bytes": 16 * MIB}
     with Cluster(2, **config) as cluster, cluster.client(timeout=60) as kv:
         values = fill(kv, 60) | fill(kv, 20, "timed", ttl=3600)
@@ -95,7 +95,7 @@ def test_a_returning_copy_is_sent_only_what_it_has_missed():
 @pytest.mark.long_unless("memory")
 @pytest.mark.timed
 @pytest.mark.parametrize("place", ["memory", "disk"])
-def test_a_late_node_serves_its_write_once_values_unless_they_have_changed(place, tmp_path):
+def test_a_node_that_rejoins_late_serves_only_its_unchanged_write_once_values(place, tmp_path):
     """A third node joins with it, so that the plan wants some of the buckets elsewhere."""
     with Cluster(0, **KEEPING, **SOON_FENCE, restart_timeout_s=1, reset_after_s=2.5) as cluster:
 

@@ -69,7 +69,7 @@ def answer_to(sock, words):
 
 
 @pytest.mark.parametrize(("path", "connections"), [("auto", 2), ("tcp", 1), ("zmq", 0)])
-def test_every_path_serves_who_has_the_key(keyed, path, connections):
+def test_every_transport_serves_a_client_with_the_cluster_key(keyed, path, connections):
     with keyed.client(path=path) as kv:
         for value in b"small", bytes(range(256)) * 8192, b"last":
             kv.put(path, value)
@@ -86,7 +86,9 @@ def test_every_path_serves_who_has_the_key(keyed, path, connections):
         ((OTHER, None), "no key in common"),
     ],
 )
-async def test_a_client_without_the_key_is_told_and_does_not_wait(keyed, tmp_path, keys, said):
+async def test_a_client_without_the_cluster_key_fails_immediately_with_the_reason(
+    keyed, tmp_path, keys, said
+):
     options = {"key_file": key_file(tmp_path / "key", *keys) if keys else "", "timeout": 9999}
     async with keyed.async_client(**options) as akv:
         with keyed.client(**options) as kv:
@@ -98,7 +100,9 @@ async def test_a_client_without_the_key_is_told_and_does_not_wait(keyed, tmp_pat
 
 
 @pytest.mark.parametrize("command", ["status", "top", "advise", "trace k"])
-def test_a_command_without_the_key_says_just_that(keyed, command, tmp_path, monkeypatch):
+def test_a_command_without_the_cluster_key_prints_one_error_and_exits_with_2(
+    keyed, command, tmp_path, monkeypatch
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     where = [f"--cluster={keyed.name}", f"--etcd-endpoints={keyed.etcd.endpoints[0]}"]
     result = CliRunner().invoke(app, [*command.split(), *where])
@@ -113,7 +117,7 @@ async def test_a_node_with_another_key_does_not_join(keyed, tmp_path):
     assert "n9" not in (await asyncio.to_thread(keyed.view)).boots
 
 
-def test_every_port_refuses_who_has_no_key(keyed, session):
+def test_every_port_refuses_peers_without_the_cluster_key(keyed, session):
     (id, welcome), record = session, keyed.view().nodes["n0"]
     kinds = {record.control: zmq.DEALER, record.gossip: zmq.PUSH, record.replication: zmq.PUSH}
     for (endpoint,), kind in kinds.items():
@@ -149,7 +153,7 @@ def test_a_browser_that_has_yet_to_log_in_does_not_count_as_refused(keyed):
         assert get(url, "/", Authorization=f"Bearer {OLD.token}")[0] == 401
 
 
-def test_an_open_page_tells_that_its_token_is_retired(etcd, tmp_path):
+def test_an_open_status_page_reports_that_the_cluster_key_has_changed(etcd, tmp_path):
     file = key_file(tmp_path / "key", OLD)
     with closing(Browser(tmp_path)) as tab, Cluster(1, etcd=etcd, key_file=file) as cluster:
         tab.call("Page.navigate", url=urls(cluster)["n0"].replace("//", f"//any:{OLD.token}@"))
@@ -159,7 +163,7 @@ def test_an_open_page_tells_that_its_token_is_retired(etcd, tmp_path):
         assert (tab.text("#pause"), tab.errors) == ("Resume", [])
 
 
-def test_a_response_opens_only_the_connection_that_it_was_made_for(keyed, session):
+def test_a_challenge_response_cannot_be_replayed_or_reflected(keyed, session):
     id, welcome = session
     sock, preface, prover = stream.open_data(welcome, id, local=False, patient=True)
     with sock:

@@ -97,7 +97,7 @@ class Put(threading.Thread):
 
 
 @pytest.mark.long
-def test_a_value_of_three_messages_has_both_copies_and_no_bucket_is_copied_anew(
+def test_a_value_larger_than_a_message_is_replicated_without_a_bucket_resync(
     etcd: EtcdCluster,
 ) -> None:
     with apart(etcd) as cluster, client(cluster) as kv:
@@ -128,7 +128,7 @@ def test_a_primary_killed_in_the_middle_leaves_nothing_half_written(etcd: EtcdCl
 
 
 @pytest.mark.long
-def test_a_backup_killed_in_the_middle_is_done_without(etcd: EtcdCluster) -> None:
+def test_a_put_succeeds_with_one_copy_if_the_backup_dies_mid_transfer(etcd: EtcdCluster) -> None:
     with apart(etcd, (sys.executable, "-c", DYING_NODE)) as cluster, client(cluster) as kv:
         key = cluster.key_of("n0")
         assert kv.put(key, VALUE) == 1

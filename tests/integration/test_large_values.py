@@ -68,7 +68,7 @@ def metric(kv: Client, name: str) -> float:
 @pytest.mark.long_unless("*-Client", "tcp-Async*")
 @both_clients
 @pytest.mark.parametrize("path", ["auto", UCX, "tcp"])
-def test_even_a_clients_first_put_goes_in_pieces_only_over_tcp(
+def test_a_clients_first_large_put_is_chunked_only_over_tcp(
     cluster: Cluster, other: Client, kind: str, path: str
 ) -> None:
     value, pieces = os.urandom(SIZE), metric(other, "requests_write_total")

@@ -70,7 +70,7 @@ def test_a_killed_process_is_suspected_by_its_connections_and_not_by_a_timeout()
 
 
 @pytest.mark.timed
-def test_a_stopped_process_is_back_when_it_goes_on_and_knows_that_it_was_away(
+def test_a_resumed_node_detects_its_own_pause_and_refutes_its_death(
     cluster: Cluster, eyes: Eyes
 ) -> None:
     blamed_before = eyes.stats("n2").figures["gossip_away_total"]
@@ -85,7 +85,7 @@ def test_a_stopped_process_is_back_when_it_goes_on_and_knows_that_it_was_away(
     assert figures["gossip_refuted_total"] >= 1
 
 
-def test_a_process_that_is_told_to_end_has_left(etcd: EtcdCluster) -> None:
+def test_a_terminated_node_is_seen_as_left_and_not_as_dead(etcd: EtcdCluster) -> None:
     with Cluster(3, etcd=etcd) as cluster:
         eyes = Eyes(cluster)
         eyes.wait("n2", "alive", "n0", "n1")
@@ -96,7 +96,7 @@ def test_a_process_that_is_told_to_end_has_left(etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.timed
-def test_a_process_that_starts_again_is_alive_in_its_next_life(
+def test_a_restarted_node_is_seen_as_alive_with_its_next_boot_number(
     cluster: Cluster, eyes: Eyes
 ) -> None:
     cluster["n2"].kill()
@@ -107,7 +107,7 @@ def test_a_process_that_starts_again_is_alive_in_its_next_life(
 
 
 @pytest.mark.timed
-def test_nodes_that_are_well_ask_nobody_about_etcd_and_say_little(
+def test_healthy_nodes_send_no_fencing_heartbeats_and_little_gossip(
     cluster: Cluster, eyes: Eyes
 ) -> None:
     before = {name: eyes.stats(name).figures for name in eyes.endpoints}

@@ -189,7 +189,7 @@ def test_only_a_trusted_tenant_reads_the_index_and_finds_only_its_own(cluster, e
 @pytest.mark.long_unless("*-windows", "long-*")
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("case", ["long", "handover", "hint", "rate", "tcp", "new"])
-def test_these_lookups_always_search_for_the_rest(engine, model, case):
+def test_lookups_that_cannot_end_at_the_local_index_find_the_remote_tail(engine, model, case):
     a = engine("a", model, **{"rate": {"rate": 0}, "tcp": {"path": "tcp"}}.get(case, {}))
     names = prompt(10 + SHORT_TOKENS // BLOCK + (case == "long"))
     if case != "new":
@@ -211,7 +211,7 @@ def test_searches_resume_once_a_sampled_one_has_found_a_tail(engine):
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_moved_turns_hit_although_most_chats_have_one_turn(engine, model):
+def test_conversations_from_another_host_hit_although_most_searches_find_nothing(engine, model):
     a, b = engine("a", model), engine("b", model)
     for names in prompt(2), prompt(2):
         b.save(names)

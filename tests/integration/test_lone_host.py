@@ -93,7 +93,7 @@ def lone(tmp_path_factory):
         )
 
 
-def test_doctor_says_that_the_node_is_fenced_and_names_the_way_out(lone):
+def test_doctor_reports_the_fenced_node_and_suggests_a_take_over(lone):
     where = [f"--cluster={lone.cluster.name}", f"--seeds={lone.where['seeds'][0]}"]
     said = CliRunner().invoke(app, ["doctor", "--json", f"--key-file={lone.key}", *where]).stdout
     checks = {check["check"]: check for check in json.loads(said)["checks"]}
@@ -102,7 +102,7 @@ def test_doctor_says_that_the_node_is_fenced_and_names_the_way_out(lone):
     assert (said.count("--take-over"), said.count("p2pkv forget")) == (1, 0)
 
 
-def test_a_new_client_finds_write_once_values_and_is_told_nothing_else(lone):
+def test_a_fenced_node_confirms_only_existing_write_once_values_to_a_new_client(lone):
     with Client(**lone.where) as kv:
         assert all(kv.batch_exists(lone.once))
         assert kv.match_prefix(lone.once) == len(lone.once)
@@ -135,7 +135,7 @@ def test_neither_misses_nor_failed_saves_stop_a_caches_hits(lone, caplog):
         assert all(target == bytes([i]) * SIZE for i, target in enumerate(targets))
 
 
-def test_a_fenced_node_that_has_the_key_of_a_failed_save_has_not_recovered(lone, caplog):
+def test_a_probe_of_a_fenced_node_fails_even_if_the_probed_key_exists(lone, caplog):
     caplog.set_level("INFO", "p2pkv")
     config = CacheConfig(open_first_s=0.01, probe_timeout_s=2)  # A probe may have to reconnect.
     with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
@@ -147,7 +147,7 @@ def test_a_fenced_node_that_has_the_key_of_a_failed_save_has_not_recovered(lone,
         assert "responded to a probe" not in caplog.text
 
 
-def test_a_reader_probes_a_stalled_node_and_then_counts_it_as_away(lone):
+def test_a_reader_probes_a_stalled_node_and_then_skips_it_except_for_hits(lone):
     config = CacheConfig(lookup_timeout_s=FOREVER_S, open_first_s=0.01, probe_timeout_s=0.2)
     with Client(**lone.where) as kv, Cache(kv, config, write_once=True) as cache:
         keys = [lone.others[0], lone.once[0]]
@@ -175,7 +175,7 @@ def test_a_restarted_engine_finds_its_hosts_blocks_without_their_entries(lone):
         wait_for(hits_all_without_asking_the_absent, "the engine misses")
 
 
-def test_second_copies_hit_without_their_primary_also_while_records_are_provisional():
+def test_backups_serve_hits_without_their_primary_even_while_records_are_provisional():
     with hosts("ab", replication_factor=2) as cluster, ExitStack() as stack:
         kv = stack.enter_context(cluster.client(path="tcp"))
         cache = stack.enter_context(Cache(kv, CacheConfig(compute_bytes_per_s=0), write_once=True))

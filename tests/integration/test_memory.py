@@ -60,7 +60,7 @@ def test_a_full_node_accepts_every_put(kv: Any) -> None:
     assert kv.get("fill/399") == bytes([399 % 251]) * MiB
 
 
-def test_asking_for_existence_is_no_use(kv: Any) -> None:
+def test_existence_checks_do_not_refresh_recency(kv: Any) -> None:
     fill(kv, 50)
     for _ in range(3):
         assert kv.exists("fill/0")
@@ -69,7 +69,7 @@ def test_asking_for_existence_is_no_use(kv: Any) -> None:
     assert not kv.exists("fill/0")
 
 
-def test_a_get_is_a_use(kv: Any) -> None:
+def test_gets_and_prefetches_refresh_recency(kv: Any) -> None:
     fill(kv, 50)
     assert kv.get("fill/0") == bytes(MiB)
     assert kv.prefetch(["fill/1"]) == 1
@@ -85,25 +85,25 @@ def test_a_batch_larger_than_the_node_is_accepted(kv: Any) -> None:
     assert all(f in (None, v) for f, v in zip(found, values.values(), strict=True))
 
 
-def test_values_of_a_batch_that_are_in_each_others_way_take_turns(kv: Any) -> None:
+def test_a_batch_of_large_values_that_compete_for_memory_succeeds(kv: Any) -> None:
     fill(kv, 30)
     assert kv.batch_put({f"large{i}": bytes(20 << 20) for i in range(3)}) == [1, 1, 1]
 
 
-def test_soft_pinned_objects_go_last(kv: Any) -> None:
+def test_soft_pinned_objects_are_evicted_last(kv: Any) -> None:
     kv.put("soft", b"s" * MiB, soft_pin=True)
     fill(kv, 200)
     assert kv.get("soft") == b"s" * MiB
 
 
-def test_soft_pinned_objects_go_when_nothing_else_is_left(kv: Any) -> None:
+def test_soft_pinned_objects_are_evicted_when_nothing_else_is_left(kv: Any) -> None:
     for i in range(100):
         assert kv.put(f"soft{i}", bytes(MiB), soft_pin=True) == 1
     assert kv.exists("soft99")
     assert not kv.exists("soft0")
 
 
-def test_hard_pinned_objects_never_go(kv: Any) -> None:
+def test_hard_pinned_objects_are_never_evicted(kv: Any) -> None:
     kv.put("hard", b"h" * MiB, hard_pin=True)
     fill(kv, 200)
     assert kv.get("hard") == b"h" * MiB
@@ -121,7 +121,7 @@ def test_hard_pins_stop_at_the_quota_and_change_nothing_beyond(kv: Any) -> None:
     assert kv.put("hard15", bytes(MiB), hard_pin=True) == 1
 
 
-def test_a_pin_keeps_a_key_until_it_is_taken_back(kv: Any) -> None:
+def test_a_pin_prevents_eviction_until_unpin(kv: Any) -> None:
     kv.put("pinned", b"p" * MiB)
     assert kv.pin(["pinned"], ttl=600) == [True]
     fill(kv, 100)
@@ -130,14 +130,14 @@ def test_a_pin_keeps_a_key_until_it_is_taken_back(kv: Any) -> None:
     push_out(kv, "pinned")
 
 
-def test_a_pin_ends_with_its_time(kv: Any) -> None:
+def test_a_pin_expires_after_its_ttl(kv: Any) -> None:
     kv.put("pinned", b"p" * MiB)
     kv.pin(["pinned"], ttl=0.2)
     wait_for(lambda: figure(kv, "pins") == 0, "the pin ends")
     push_out(kv, "pinned")
 
 
-def test_unpin_takes_back_the_pin_of_a_put(kv: Any) -> None:
+def test_unpin_removes_the_hard_pin_of_a_put(kv: Any) -> None:
     kv.put("hard", bytes(MiB), hard_pin=True)
     assert kv.unpin(["hard"]) == [True]
     push_out(kv, "hard")
@@ -154,7 +154,7 @@ def test_pins_beyond_the_quota_fail_for_their_keys_only(kv: Any) -> None:
     kv.unpin(keys)
 
 
-def test_two_clients_pins_of_one_key_are_two(kv: Any, cluster: Cluster) -> None:
+def test_pins_of_two_clients_on_one_key_are_independent(kv: Any, cluster: Cluster) -> None:
     kv.put("pinned", bytes(MiB))
     with cluster.client() as other:
         other.pin(["pinned"])
@@ -206,7 +206,7 @@ def test_metadata_is_bounded_and_small_objects_evict_each_other(etcd: EtcdCluste
         assert kv.exists("k9999")
 
 
-def test_readers_of_what_is_evicted_get_it_whole_or_not_at_all(cluster: Cluster) -> None:
+def test_reads_during_eviction_return_a_whole_value_or_a_miss(cluster: Cluster) -> None:
     wrong: list[str] = []
     reads = [0]
     stop = threading.Event()
@@ -235,7 +235,9 @@ def test_readers_of_what_is_evicted_get_it_whole_or_not_at_all(cluster: Cluster)
 
 @pytest.mark.parametrize("size", [12 * MiB, 20 * MiB], ids=["whole", "in pieces"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_views_in_the_way_of_a_put_are_named(cluster: Cluster, kind: str, size: int) -> None:
+def test_the_out_of_memory_error_names_the_views_that_block_a_put(
+    cluster: Cluster, kind: str, size: int
+) -> None:
     limits = Limits(message_bytes_max=16 * MiB)
     with cluster.client() as viewer, client_of(kind, cluster, limits=limits, path="tcp") as kv:
         viewer.delete_range("")
@@ -251,7 +253,7 @@ def test_views_in_the_way_of_a_put_are_named(cluster: Cluster, kind: str, size: 
         kv.delete_range("")
 
 
-def test_a_full_index_is_named_with_its_own_limit(etcd: EtcdCluster) -> None:
+def test_the_error_for_a_full_index_names_metadata_limit_bytes(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd, metadata_limit_bytes=MiB) as cluster, cluster.client() as kv:
         with pytest.raises(BatchError) as error:
             kv.batch_put({f"{i:0200}": b"" for i in range(4000)}, hard_pin=True)

@@ -112,7 +112,9 @@ def answered(kv: Client, name: str) -> float:
 @pytest.mark.parametrize(
     ("path", "figure"), [("auto", "index_misses_total"), ("tcp", "read_misses_total")]
 )
-def test_keys_that_come_and_go(etcd: EtcdCluster, path: str, figure: str) -> None:
+def test_hits_and_misses_are_linearizable_under_puts_and_deletes(
+    etcd: EtcdCluster, path: str, figure: str
+) -> None:
     seed = new_seed()
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         with Players(cluster, path, seed) as players:
@@ -122,7 +124,9 @@ def test_keys_that_come_and_go(etcd: EtcdCluster, path: str, figure: str) -> Non
 
 
 @pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_keys_that_come_and_go_while_their_buckets_move(etcd: EtcdCluster, copies: int) -> None:
+def test_hits_and_misses_are_linearizable_while_buckets_move(
+    etcd: EtcdCluster, copies: int
+) -> None:
     seed = new_seed()
     with Cluster(2, etcd=etcd, replication_factor=copies) as cluster, cluster.client() as kv:
         with Players(cluster, "auto", seed) as players:

@@ -71,7 +71,7 @@ def scrape(cluster):
     ("path", "transport", "read"),
     [("tcp", "tcp", "get"), ("zmq", "zmq", "get"), ("auto", "shm", "read")],
 )
-def test_keys_and_bytes_are_counted_once_by_their_way(cluster, path, transport, read):
+def test_keys_and_bytes_are_counted_once_under_their_transport(cluster, path, transport, read):
     values = {f"{path}{i}": bytes(1000) for i in range(20)}
     with cluster.client(path=path, read="primary") as kv:
 
@@ -100,7 +100,7 @@ def test_keys_and_bytes_are_counted_once_by_their_way(cluster, path, transport, 
     assert rise("objects_removed_age_seconds_bucket", reason="overwritten", le="256.0") >= 20
 
 
-def test_each_figure_is_a_metric_and_no_series_comes_twice(cluster):
+def test_every_stat_is_exported_to_prometheus_without_duplicate_series(cluster):
     with cluster.client() as kv:
         stats = next(iter(kv.stats().values()))
     time.sleep(0.11)
@@ -156,7 +156,7 @@ def test_an_engines_tokens_count_once_however_many_ranks_it_has(cluster, monkeyp
     assert "hits     60.0% of engines' lookups" in shown
 
 
-def test_what_loads_have_saved_is_in_the_metrics_and_the_status(etcd):
+def test_compute_time_saved_by_loads_appears_in_metrics_and_status(etcd):
     counts = {"loaded_tokens": 1920, "avoided_microseconds": 4_500_000}
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         kv.exists("k")  # A client reports only once it knows the ring.
@@ -201,7 +201,7 @@ def test_the_local_share_is_in_the_metrics_the_status_and_top(etcd):
             assert "75.0% of the bytes that engines loaded" in run(cluster, command).stdout
 
 
-def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_path):
+def test_prometheus_discovers_all_nodes_and_scrapes_all_documented_metrics(cluster, tmp_path):
     url = urls(cluster)["n0"]
     with cluster.client() as kv:
         kv.put("k", b"v")
@@ -236,7 +236,7 @@ def test_prometheus_finds_all_nodes_and_all_that_the_manual_names(cluster, tmp_p
     assert set() < {f"p2pkv_{name}" for name in re.findall(r"\w+", " ".join(cells))} <= names
 
 
-def test_trace_tells_a_keys_way(cluster):
+def test_trace_shows_a_keys_replicas_transport_and_history(cluster):
     def trace():
         result = run(cluster, "trace", "traced")
         return result.exit_code, result.stdout
@@ -264,7 +264,7 @@ def test_trace_tells_a_keys_way(cluster):
     assert "copy_added" in [event["event"] for event in way["events"]]
 
 
-def test_advise_foretells_what_twice_the_memory_finds(etcd):
+def test_advise_predicts_the_hit_rate_with_twice_the_memory(etcd):
     """An engine goes twice through blocks that, with their copies, are 1.5 times the memory."""
     fields = {"replication_factor": 2, "bucket_count": 8, "memory_limit_bytes": 8 << 20}
     with Cluster(2, etcd=etcd, **fields) as cluster, cluster.client() as kv:
@@ -312,7 +312,7 @@ def test_a_node_that_drains_is_live_and_not_ready(cluster):
 
 
 @pytest.mark.timed
-def test_without_etcd_one_node_tells_of_all():
+def test_status_trace_and_doctor_work_without_etcd():
     with Cluster(2, bucket_count=8, **SOON_FENCE) as cluster, cluster.client() as kv:
         kv.put("k", b"v")
         seed = [f"--cluster={cluster.name}", f"--seeds={cluster.endpoint('n1')}"]
@@ -337,7 +337,7 @@ def test_without_etcd_one_node_tells_of_all():
         cluster.wait(lambda: cluster["n0"].said(line), "the event is logged")
 
 
-def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
+def test_the_status_page_shows_a_node_failure_and_the_recovery(etcd, tmp_path):
     fields = {"replication_factor": 2, "rebuild_delay_s": 1, "bucket_count": 16}
     with closing(Browser(tmp_path)) as tab, Cluster(3, etcd=etcd, **fields) as cluster:
 
@@ -391,7 +391,7 @@ def test_the_open_page_tells_of_a_death_and_of_the_healing(etcd, tmp_path):
         assert tab.errors == []
 
 
-def test_a_log_in_json_has_nothing_else(etcd):
+def test_json_log_lines_are_valid_json_with_node_and_cluster_fields(etcd):
     command = [sys.executable, "-m", "p2pkv.cli", "node", "--log-format=json", "--node-id=a"]
     command += ["--cluster=json-log", f"--etcd-endpoints={etcd.endpoints[0]}"]
     command += ["--bucket-count=1", "--memory-limit-bytes=1m"]
@@ -417,7 +417,7 @@ def test_a_log_in_json_says_in_json_why_the_node_ended(option, why):
     assert (done.returncode, last["level"], why in last["message"]) == (2, "error", True)
 
 
-def test_names_that_users_chose_reach_the_terminal_whole_and_harmless(etcd):
+def test_control_characters_in_user_supplied_names_are_escaped_in_command_output(etcd):
     odd, escaped = "two\nlines\t\x1b[31m\x9b", r"two\nlines\t\x1b[31m\x9b"
     with Cluster(1, etcd=etcd, bucket_count=8) as cluster, cluster.client() as kv:
         assert cluster["n0"].terminate() == 0

@@ -133,7 +133,7 @@ def test_unsupported_percentage_size_and_other_bad_fields(fields: dict[str, Any]
     assert store.close() == 0
 
 
-def test_setup_by_place_and_by_name() -> None:
+def test_setup_accepts_positional_and_keyword_arguments() -> None:
     store = MooncakeDistributedStore()
     assert store.setup("localhost", "P2PHANDSHAKE", 0, 0, "tcp", "", "127.0.0.1:50051") == 0
     assert store.close() == 0
@@ -190,7 +190,7 @@ def test_double_tear_down_is_idempotent(store: MooncakeDistributedStore) -> None
     assert MooncakeDistributedStore().close() == 0
 
 
-def test_operations_before_setup_have_codes() -> None:
+def test_operations_before_setup_return_error_codes() -> None:
     store = MooncakeDistributedStore()
     assert store.put("a", b"x") == INVALID
     assert (store.get("a"), store.get_batch(["a", "b"])) == (b"", [b"", b""])
@@ -238,7 +238,7 @@ def test_memory_is_registered_until_the_store_is_closed(store: MooncakeDistribut
     assert store.register_buffer(pool.ptr, 100) == 0
 
 
-def test_setup_needs_no_node_in_particular(cluster: Cluster) -> None:
+def test_setup_succeeds_while_any_one_node_is_paused(cluster: Cluster) -> None:
     for node in cluster:
         store = MooncakeDistributedStore()
         node.pause()
@@ -315,7 +315,7 @@ def test_get_after_remove_and_remove_of_nothing(store: MooncakeDistributedStore)
         (7, b"x", -400),
     ],
 )
-def test_bad_keys_and_values_have_codes(
+def test_bad_keys_and_values_return_error_codes(
     store: MooncakeDistributedStore, key: Any, value: Any, code: int
 ) -> None:
     assert store.put(key, value) == code
@@ -324,7 +324,7 @@ def test_bad_keys_and_values_have_codes(
 
 
 @pytest.mark.parametrize("key", ["a\0b", "new\nline", "ключ", b"bytes", "k" * 1000, "{tag}key"])
-def test_odd_keys_are_taken(store: MooncakeDistributedStore, key: Any) -> None:
+def test_unusual_keys_are_accepted(store: MooncakeDistributedStore, key: Any) -> None:
     assert store.put(key, b"x") == 0
     assert store.batch_is_exist([key]) == [1]
     assert store.remove(key) == 0
@@ -407,7 +407,9 @@ def test_remove_all_leaves_other_tenants_and_other_users_of_the_cluster_alone(
     other.close()
 
 
-def test_exist_scans_do_not_keep_puts_out(store: MooncakeDistributedStore) -> None:
+def test_existence_checks_do_not_block_puts_into_a_full_store(
+    store: MooncakeDistributedStore,
+) -> None:
     """A full store goes on taking puts, also when all its keys were just looked at."""
     block = bytes(1 << 20)
     keys = [f"block{i}" for i in range(200)]
@@ -523,7 +525,7 @@ def test_a_soft_pin_ends_after_its_time(own: Cluster) -> None:
 # -- registered memory
 
 
-def test_a_value_may_lie_across_adjacent_buffers(store: MooncakeDistributedStore) -> None:
+def test_a_value_may_span_adjacent_registered_buffers(store: MooncakeDistributedStore) -> None:
     memory = bytearray(os.urandom(400))
     ptr, value = address_of(memoryview(memory)), bytes(memory[50:250])
     assert [store.register_buffer(ptr + at, 100) for at in (0, 100, 200)] == [0, 0, 0]
@@ -589,7 +591,9 @@ def test_addresses_may_be_integers_of_numpy(store: MooncakeDistributedStore) -> 
     assert store.batch_get_into(["a", "b"], addresses, [50, 50]) == [8, 9]
 
 
-def test_memory_that_is_none_cannot_be_registered(store: MooncakeDistributedStore) -> None:
+def test_unmapped_overlapping_or_empty_memory_cannot_be_registered(
+    store: MooncakeDistributedStore,
+) -> None:
     pool = Pool(store, 1 << 20)
     assert store.register_buffer(4096, 4096) == INVALID
     assert store.register_buffer(pool.ptr, 1 << 40) == INVALID
@@ -897,7 +901,7 @@ def own(etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]
         yield cluster
 
 
-def test_a_store_that_gives_memory_is_a_node_until_it_is_closed(
+def test_a_store_that_contributes_memory_runs_a_node_until_it_is_closed(
     own: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("P2PKV_NODE_ID", "worker")
@@ -921,7 +925,7 @@ def test_a_store_that_gives_memory_is_a_node_until_it_is_closed(
     assert store.close() == 0
 
 
-def test_what_lies_on_a_store_that_is_closed_goes_to_the_others(own: Cluster) -> None:
+def test_closing_a_store_hands_its_values_over_to_other_nodes(own: Cluster) -> None:
     first, second = MooncakeDistributedStore(), MooncakeDistributedStore()
     assert first.setup(config("64MB")) == 0
     assert second.setup(config("32MB")) == 0
@@ -950,7 +954,7 @@ def test_hard_pins_may_fill_the_given_memory_unless_a_quota_is_set(
     assert store.close() == 0
 
 
-def test_segments_are_given_and_taken_back(own: Cluster) -> None:
+def test_mounting_and_unmounting_a_segment_adds_and_removes_a_node(own: Cluster) -> None:
     store = MooncakeDistributedStore()
     assert store.setup(config("32MB")) == 0
     given = store.allocate_and_mount_segment(32 << 20)
@@ -963,7 +967,7 @@ def test_segments_are_given_and_taken_back(own: Cluster) -> None:
     assert store.close() == 0
 
 
-def test_memory_cannot_be_given_without_etcd(
+def test_contributing_memory_requires_etcd(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("P2PKV_ETCD__ENDPOINTS")
@@ -979,7 +983,7 @@ def test_memory_cannot_be_given_without_etcd(
 
 
 @pytest.mark.timed
-def test_stopped_nodes_are_misses_soon_and_their_causes_are_told_once(
+def test_paused_nodes_soon_miss_without_blocking_and_their_errors_do_not_flood_the_log(
     store: MooncakeDistributedStore,
     cluster: Cluster,
     caplog: pytest.LogCaptureFixture,

@@ -19,7 +19,9 @@ from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.waiting import wait_for
 
 
-def test_who_was_idle_while_a_node_left_writes_to_the_new_owners(etcd: EtcdCluster) -> None:
+def test_a_client_that_was_idle_during_a_drain_writes_to_the_new_primaries(
+    etcd: EtcdCluster,
+) -> None:
     ways = [("Client", "auto"), ("Client", "tcp"), ("Client", "zmq"), ("AsyncClient", "auto")]
     with Cluster(2, etcd=etcd) as cluster, ExitStack() as stack:
         clients = [stack.enter_context(client_of(kind, cluster, path=path)) for kind, path in ways]
@@ -80,7 +82,7 @@ def test_nodes_come_and_go_under_traffic(etcd: EtcdCluster) -> None:
 
 
 @pytest.mark.long
-def test_two_nodes_leave_at_once_under_traffic(etcd: EtcdCluster) -> None:
+def test_two_nodes_leave_concurrently_under_traffic(etcd: EtcdCluster) -> None:
     seed = new_seed()
     with Cluster(4, etcd=etcd) as cluster, Traffic(cluster, seed) as traffic:
         for name in ("n0", "n3"):
@@ -97,7 +99,7 @@ def test_the_last_node_ends_on_sigterm_although_nobody_takes_its_buckets(etcd: E
         assert not cluster["n0"].drained
 
 
-def test_what_moves_keeps_its_value_its_ttl_its_pin_and_write_once(etcd: EtcdCluster) -> None:
+def test_moved_values_keep_their_bytes_ttl_pins_and_write_once_flag(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         kv.put("plain", b"plain")
         kv.put("empty", b"")
@@ -157,7 +159,7 @@ def test_a_value_is_read_to_its_end_while_its_bucket_moves(etcd: EtcdCluster) ->
 
 @pytest.mark.parametrize("kind", ["Client", pytest.param("AsyncClient", marks=pytest.mark.long)])
 @pytest.mark.slow
-def test_a_scan_during_moves_sees_what_is_there_throughout_once(
+def test_a_scan_during_rebalancing_returns_each_stable_key_exactly_once(
     etcd: EtcdCluster, kind: str
 ) -> None:
     """Other keys come and go meanwhile, and may or may not be seen."""
@@ -189,7 +191,7 @@ def test_a_scan_during_moves_sees_what_is_there_throughout_once(
         assert figure(kv, "buckets_copied_total") > 0
 
 
-def test_a_node_within_a_process_joins_serves_and_drains(etcd: EtcdCluster) -> None:
+def test_an_embedded_node_joins_serves_and_drains(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
         values = {f"k{i}": b"%d" % i for i in range(500)}
         kv.batch_put(values)

@@ -168,7 +168,7 @@ def attack(cluster: str, view: View, seed: int, count: int) -> None:
 TAKEN = ("allocations", "memory_retiring_bytes", "values_staged")
 
 
-def test_no_message_does_harm(etcd: EtcdCluster) -> None:
+def test_fuzzed_messages_cause_no_crash_leak_or_failed_client_call(etcd: EtcdCluster) -> None:
     seed = new_seed()
     times: dict[str, Any] = {"session_ttl_s": 3.0, "alloc_deadline_s": 1.0, "read_deadline_s": 1.0}
     with Cluster(2, etcd=etcd, replication_factor=2, rebuild_delay_s=0.5, **times) as cluster:

@@ -117,7 +117,7 @@ def test_long_keys_and_empty_values_are_read_among_misses(kv: Client) -> None:
     assert kv.get("empty") == b""
 
 
-def test_a_read_sees_what_was_acknowledged_before(cluster: Cluster, kv: Client) -> None:
+def test_a_read_sees_all_earlier_acknowledged_writes(cluster: Cluster, kv: Client) -> None:
     with cluster.client() as other:
         for i in range(200):
             other.put("k", b"%d" % i)
@@ -126,7 +126,7 @@ def test_a_read_sees_what_was_acknowledged_before(cluster: Cluster, kv: Client) 
         assert kv.get("k") is None
 
 
-def test_a_target_that_is_too_small_is_told_and_the_others_filled(kv: Client) -> None:
+def test_a_buffer_that_is_too_small_fails_only_its_key(kv: Client) -> None:
     kv.batch_put({"a": b"12345", "b": b"678"})
     small, right = bytearray(2), bytearray(3)
     with pytest.raises(BatchError) as error:
@@ -136,7 +136,7 @@ def test_a_target_that_is_too_small_is_told_and_the_others_filled(kv: Client) ->
     assert bytes(small) == bytes(2)
 
 
-def test_threads_that_read_at_once_get_their_own_values(kv: Client) -> None:
+def test_concurrent_reader_threads_get_their_own_values(kv: Client) -> None:
     values = {f"k{i}": bytes([i % 251]) * (i * 331 % 40_000) for i in range(200)}
     kv.batch_put(values)
     before = settled(kv, values)
@@ -179,7 +179,7 @@ def test_reads_alone_keep_a_session_alive(etcd: EtcdCluster) -> None:
         assert loop.run(sessions_left(clock.monotonic())) == 0
 
 
-def test_a_node_without_read_threads_answers_from_its_event_loop(etcd: EtcdCluster) -> None:
+def test_a_node_without_read_threads_serves_gets_from_its_event_loop(etcd: EtcdCluster) -> None:
     with Cluster(1, etcd=etcd, read_threads=0) as cluster, cluster.client(path="tcp") as kv:
         kv.put("k", b"1")
         assert kv.get("k") == b"1"
@@ -218,7 +218,9 @@ def failures(kv: Client, names: list[str], value: bytes) -> set[type]:
 
 
 @pytest.mark.timed
-def test_a_paused_node_that_wakes_serves_nothing_on_its_own(etcd: EtcdCluster) -> None:
+def test_native_threads_refuse_queued_requests_after_a_pause_that_outlasts_a_reset(
+    etcd: EtcdCluster,
+) -> None:
     """Its buckets may have been started anew elsewhere: what it published is worth nothing now."""
     with Cluster(3, etcd=etcd, **SOON_RESET) as cluster, cluster.client(path="tcp") as kv:
         theirs = cluster.key_of("n1")
@@ -271,7 +273,9 @@ def put_elsewhere(kv: Client, key: str) -> bool:
         return False
 
 
-def test_figures_tell_of_read_connections(cluster: Cluster, kv: Client) -> None:
+def test_metrics_count_native_read_connections_requests_and_bytes(
+    cluster: Cluster, kv: Client
+) -> None:
     kv.put("k", b"12345")
     before = settled(kv, ["k"])
     assert kv.get("k") == b"12345"

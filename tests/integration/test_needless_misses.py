@@ -55,7 +55,7 @@ def loss_of_store(kv, sizes, turnovers, shares=None, **how):
     return ideal - real, stats.counters.moved_bytes / stats.counters.put_bytes
 
 
-def test_one_size_loses_and_moves_next_to_nothing(kv):
+def test_uniform_value_sizes_match_ideal_lru_with_almost_no_compaction(kv):
     lost, moved = loss_of_store(kv, [8192], 8)
     assert lost <= 0.5
     assert moved <= 0.001
@@ -73,7 +73,9 @@ def test_one_size_loses_and_moves_next_to_nothing(kv):
     ],
     ids=str,
 )
-def test_mixed_sizes_cost_few_hits_and_moves(kv, sizes, condition, turnovers):
+def test_mixed_value_sizes_stay_near_ideal_lru_with_little_compaction(
+    kv, sizes, condition, turnovers
+):
     lost, moved = loss_of_store(kv, sizes, turnovers, **CONDITIONS[condition])
     assert lost <= LOSS_MAX
     # Interleaved saves mix the sizes so finely that evicting in order hardly merges any holes.
@@ -94,7 +96,7 @@ def test_a_new_model_keeps_its_prompts_after_interleaved_saves(kv, former, new):
     [(SIZES[0], 6), *(pytest.param(sizes, 10, marks=pytest.mark.long) for sizes in SIZES)],
     ids=str,
 )
-def test_mixed_sizes_cost_a_node_few_hits(etcd, path, sizes, turnovers):
+def test_a_real_node_with_mixed_value_sizes_stays_near_ideal_lru(etcd, path, sizes, turnovers):
     workload = Workload(MEMORY, list(map(Model, sizes)), new_seed(), turnovers)
     with (
         Cluster(1, etcd=etcd, memory_limit_bytes=MEMORY, metadata_limit_bytes=MEMORY) as cluster,

@@ -41,7 +41,7 @@ def path_of(kv):
     return kv._driver.path_to(kv.router.table.members[0])
 
 
-def test_connections_without_a_session_make_room_for_new_ones(cluster):
+def test_connections_without_a_session_do_not_lock_out_new_clients(cluster):
     bye = wire.encode(wire.Kind.BYE, 0, 0, wire.Empty())
     with ExitStack() as stack:
         for _ in range(68):
@@ -52,7 +52,9 @@ def test_connections_without_a_session_make_room_for_new_ones(cluster):
                 peer.link.socket.send(bye)
 
 
-def test_so_do_those_that_only_native_code_has_served(etcd, monkeypatch):
+def test_natively_served_connections_without_a_session_do_not_lock_out_new_clients(
+    etcd, monkeypatch
+):
     monkeypatch.setattr(idle_connections, "IDLE_NS", 1 << 62)
     with Cluster(1, etcd=etcd, sessions_max=3, session_ttl_s=1) as cluster, ExitStack() as stack:
         clients = [stack.enter_context(cluster.client(path="tcp")) for _ in range(7)]
@@ -64,7 +66,9 @@ def test_so_do_those_that_only_native_code_has_served(etcd, monkeypatch):
             time.sleep(0.2)
 
 
-def test_other_hosts_do_not_take_the_sessions_of_this_one(cluster, monkeypatch):
+def test_a_local_client_gets_a_session_after_remote_clients_reach_sessions_max(
+    cluster, monkeypatch
+):
     with ExitStack() as stack:
 
         def crowd():

@@ -106,7 +106,7 @@ def test_a_push_is_refused_and_the_connection_goes_on(served: tuple[Cluster, Any
 # -- UCX workers
 
 
-def test_a_worker_that_clients_have_left_is_replaced_and_serves_its_last_client(
+def test_a_ucx_worker_is_replaced_after_many_disconnects_but_serves_its_last_client(
     served: tuple[Cluster, Any],
 ) -> None:
     cluster, node = served
@@ -150,7 +150,7 @@ def page_locking(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("page_locking")
-async def test_a_node_goes_without_rdma_if_it_may_not_have_all_its_memory(
+async def test_a_node_disables_rdma_if_its_cgroup_cannot_hold_all_its_memory(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(one_sided, "headroom", lambda: 16 * MiB)
@@ -165,7 +165,7 @@ async def test_a_node_goes_without_rdma_if_it_may_not_have_all_its_memory(
 
 
 @pytest.mark.usefixtures("page_locking")
-async def test_the_arena_has_its_pages_while_it_is_registered_and_is_unmapped_afterwards() -> None:
+async def test_the_arena_is_fully_allocated_while_registered_and_unmapped_after_close() -> None:
     with Arena.create(32 * MiB) as arena:
         for _ in range(2):  # A region that was left over would overlap the second one.
             fabric = await Fabric.open("auto", (), arena)

@@ -94,7 +94,7 @@ def entries(engine):
     return [key for key, _ in engine.cache.client.scan_keys(ENTRY_PREFIX)]
 
 
-def test_blocks_lie_on_their_writers_host_and_few_entries_find_them(cluster, engine):
+def test_blocks_are_stored_on_the_writers_host_and_found_with_few_directory_reads(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(50))
     assert set(a.nodes([key for key, _ in a.cache.client.scan_keys("kv:")])) == {"a"}
@@ -119,7 +119,7 @@ def test_a_conversation_whose_every_turn_had_another_host_is_found_whole(cluster
     assert peek.call_count <= 5
 
 
-def test_a_short_hit_is_worth_guessing_only_a_few_runs_ahead(cluster, engine):
+def test_a_lookup_with_a_short_hit_queries_only_a_few_runs_ahead(cluster, engine):
     a = engine(cluster, "a", path="tcp")
     a.serve(prompt(RUN))
     with mock.patch.object(a.cache, "present", wraps=a.cache.present) as present:
@@ -128,7 +128,9 @@ def test_a_short_hit_is_worth_guessing_only_a_few_runs_ahead(cluster, engine):
     assert [prompt(64)[run * RUN].hex().encode() in asked for run in (8, 15)] == [True, False]
 
 
-def test_the_entry_of_the_second_run_makes_up_for_both_of_the_first(cluster, engine):
+def test_the_second_runs_entry_finds_a_prompt_after_the_first_runs_entries_are_lost(
+    cluster, engine
+):
     a = engine(cluster, "a")
     a.serve(prompt(RUN))
     first = entries(a)
@@ -241,7 +243,9 @@ def paused(cluster):
 
 
 @pytest.mark.timed
-def test_a_local_hit_waits_for_other_hosts_only_as_long_as_its_rest_takes(cluster, engine, paused):
+def test_a_local_hit_waits_for_other_hosts_no_longer_than_computing_the_rest_takes(
+    cluster, engine, paused
+):
     """A lookup that waited for its deadline would outlast the test."""
     a = engine(cluster, "a", cache={"lookup_timeout_s": 10 * FOREVER_S, "failures_max": 1})
     prompts = [prompt(40, name) for name in "0123"]
@@ -259,7 +263,7 @@ def test_a_local_hit_waits_for_other_hosts_only_as_long_as_its_rest_takes(cluste
 
 
 @pytest.mark.timed
-def test_a_lookup_waits_for_silent_nodes_only_once(cluster, engine, paused):
+def test_a_lookup_waits_for_unresponsive_nodes_only_once(cluster, engine, paused):
     engine(cluster, "a").serve(prompt(40))
     b = engine(cluster, "b", path="tcp", cache={"lookup_timeout_s": 0.5, "failures_max": 99})
     loads(b, prompt(40))
@@ -271,7 +275,9 @@ def test_a_lookup_waits_for_silent_nodes_only_once(cluster, engine, paused):
 
 
 @pytest.mark.timed
-def test_a_remote_hit_is_found_beside_a_silent_node(cluster, engine, paused):
+def test_a_remote_hit_is_found_although_the_node_of_its_first_entry_is_unresponsive(
+    cluster, engine, paused
+):
     a = engine(cluster, "a")
     b = engine(cluster, "b", path="tcp", cache={"lookup_timeout_s": 3, "failures_max": 99})
 
@@ -286,7 +292,9 @@ def test_a_remote_hit_is_found_beside_a_silent_node(cluster, engine, paused):
     assert loads(b, names) == "a" * RUN
 
 
-def test_a_node_that_sends_no_reports_is_not_asked_and_then_probed(cluster, engine, paused):
+def test_a_node_that_fails_status_polls_is_unavailable_until_a_probe_succeeds(
+    cluster, engine, paused
+):
     a = engine(cluster, "a", cache={"probe_timeout_s": 0.2})
     paused("b")
     is_away = lambda: [peer.node for peer in a.cache.calls.health.unavailable] == ["b"]  # noqa: E731
@@ -336,7 +344,7 @@ def test_an_evicted_conversation_that_is_computed_elsewhere_gets_new_entries(clu
 
 
 @pytest.mark.parametrize("length", [2 * RUN, 2 * RUN + 1])
-def test_the_node_of_a_system_prompt_is_not_asked_with_every_request(cluster, engine, length):
+def test_the_node_of_a_system_prompt_is_not_queried_for_every_request(cluster, engine, length):
     a, b, system = engine(cluster, "a"), engine(cluster, "b"), prompt(length, "system")
     shared = set(a.serve(system).saved)
     for name in "123":
@@ -348,7 +356,7 @@ def test_the_node_of_a_system_prompt_is_not_asked_with_every_request(cluster, en
 
 
 @pytest.mark.parametrize("is_saved", [True, False])
-def test_a_next_turn_on_another_host_waits_a_moment_for_the_end_of_the_answer(
+def test_a_next_turn_on_another_host_briefly_waits_for_the_output_to_be_saved(
     cluster, engine, is_saved
 ):
     a, b, turn, tables = engine(cluster, "a"), engine(cluster, "b"), prompt(15), [range(16)]
@@ -367,7 +375,7 @@ def test_a_next_turn_on_another_host_waits_a_moment_for_the_end_of_the_answer(
     assert b._scheduler.matched(following, 0, SECOND_NS) == (15 if is_saved else 5) * BLOCK_TOKENS
 
 
-def test_prompts_may_part_and_change_hosts_within_a_run(cluster, engine):
+def test_prompts_may_diverge_and_change_hosts_within_a_run(cluster, engine):
     a, b, c = (engine(cluster, host) for host in "abc")
     one, other = prompt(4, "one", prompt(5)), prompt(2, "other", prompt(5))
     a.serve(prompt(6))
@@ -380,7 +388,7 @@ def test_prompts_may_part_and_change_hosts_within_a_run(cluster, engine):
         assert loads(reader, prompt(1, "more", other)) == "aaaaacca"
 
 
-def test_two_hosts_may_save_prompts_that_begin_alike_at_once(cluster, engine):
+def test_two_hosts_may_concurrently_save_prompts_with_a_common_prefix(cluster, engine):
     a, b, c = (engine(cluster, host) for host in "abc")
     one, other = prompt(2, "one", prompt(1)), prompt(2, "other", prompt(1))
     (first, _), (second, _) = a.admit(one), b.admit(other)
@@ -423,7 +431,7 @@ def test_a_bad_entry_is_a_miss_until_the_blocks_are_saved_again(cluster, engine,
     assert loads(c, prompt(10)) == "b" * 10
 
 
-def test_blocks_behind_an_evicted_start_are_not_saved_again(cluster, engine):
+def test_blocks_after_an_evicted_prefix_are_not_saved_again(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.cache.client.batch_delete(a.serve(prompt(60)).saved[:20])
     assert len(b.serve(prompt(60)).saved) == 20
@@ -442,7 +450,7 @@ def buckets(engine, keys):
 
 
 @pytest.mark.parametrize("host", ["a", "elsewhere"])
-def test_a_conversation_lies_in_one_bucket_and_not_all_in_that_of_their_system_prompt(
+def test_each_conversation_uses_one_bucket_and_a_shared_system_prompt_still_spreads_them(
     cluster, engine, host
 ):
     one, system, used = engine(cluster, host), prompt(6, "system"), set()
@@ -464,7 +472,7 @@ def test_the_writers_host_finds_a_conversation_behind_a_shared_prefix_without_en
     assert loads(engine(cluster, "a"), prompt(30, "4", system)) == "a" * 38
 
 
-def test_a_hit_goes_on_behind_an_evicted_prefix_which_is_then_saved_again(cluster, engine):
+def test_a_hit_continues_after_an_evicted_prefix_which_is_then_saved_again(cluster, engine):
     a, b, c = (engine(cluster, host) for host in "abc")
     system = prompt(16, "system")
     evicted, conversation = a.serve(system).saved, prompt(12, "turns", system)
@@ -483,7 +491,7 @@ def test_an_engine_uses_all_nodes_of_its_host_or_one_of_another(cluster, engine)
     assert len(loads(without, prompt(64))) == 64
 
 
-def test_the_cluster_is_told_how_many_loaded_bytes_were_local(cluster, engine):
+def test_usage_reports_include_how_many_loaded_bytes_were_local(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     a.serve(prompt(3))
     with mock.patch.object(b.cache.client, "report_usage", return_value=False) as report:
@@ -566,11 +574,11 @@ def test_ranks_fetch_a_shared_part_once_and_each_its_own_part(cluster, engine, m
     assert len(fetched) == len(set(fetched)) == 3 * RUN
 
 
-def test_ranks_do_without_those_that_are_stopped(cluster, engine):
+def test_ranks_fetch_the_parts_of_stopped_ranks_themselves(cluster, engine):
     assert 1 < load_on_ranks(cluster, engine, [0, 5]) <= 3
 
 
-def test_a_copy_that_is_gone_is_read_from_where_it_came(cluster, engine, monkeypatch):
+def test_a_missing_relay_copy_is_read_from_the_original_node(cluster, engine, monkeypatch):
     gone = lambda self, keys, *_: [b"gone" + key for key in keys]  # noqa: E731
     monkeypatch.setattr(relay.RankRelay, "await_parts", gone)
     assert load_on_ranks(cluster, engine, [0]) == 1 + 1 / 8, "the rank has also fetched its part"
@@ -646,7 +654,7 @@ def test_blocks_outlive_a_death_with_two_copies_and_a_drain(etcd, stack, engine)
     cluster.wait(lambda: loads(b, prompt(40)) == "c" * 40, "the last node has all blocks")
 
 
-def test_a_restart_costs_other_hosts_no_hit_and_conversations_come_home(
+def test_other_hosts_hit_during_a_restart_and_conversations_return_to_the_local_node(
     etcd, stack, engine, monkeypatch
 ):
     cluster = on_hosts(stack.enter_context(Cluster(0, etcd=etcd, on_stop="keep")))
@@ -777,7 +785,7 @@ def test_the_copies_of_a_relay_are_not_written_to_disk(etcd, tmp_path):
 
 
 @pytest.mark.long
-def test_the_fleet_compares_placements(tmp_path):
+def test_the_fleet_benchmark_compares_placement_policies(tmp_path):
     turns = [(turn, session) for turn in range(1, 9) for session in range(40)]
     rows = [
         {"timestamp": at, "input_length": 4096 * turn, "hash_ids": [*range(s * 99, s * 99 + 64)]}

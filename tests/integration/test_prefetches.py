@@ -29,7 +29,9 @@ def cache(cluster):
 
 
 @pytest.mark.parametrize("placement", [None, "hash"])
-def test_the_connector_stops_at_a_block_that_lacks_a_shard(cluster, cache, monkeypatch, placement):
+def test_the_connector_prefetches_only_up_to_a_block_that_lacks_a_shard(
+    cluster, cache, monkeypatch, placement
+):
     monkeypatch.setattr("p2pkv.adapters.cache.cache.LOOKUP_KEYS_MAX", 16)
     where = {"etcd_endpoints": cluster.etcd.endpoints, "cluster": cluster.name}
     names, pages = [os.urandom(32) for _ in range(40)], ArrayPages(41, 8192, 2)
@@ -46,7 +48,7 @@ def test_the_connector_stops_at_a_block_that_lacks_a_shard(cluster, cache, monke
 
 
 @pytest.mark.parametrize("way", ["tier", "match", "exists"])
-def test_only_a_lookup_of_single_keys_loads_behind_a_gap(cluster, cache, way):
+def test_only_exists_prefetches_keys_after_the_first_miss(cluster, cache, way):
     keys = [b"kv:%d, group 0" % n for n in range(20)]
     stored = keys[:9] + keys[10:]
     cache.client.batch_put(dict.fromkeys(stored, bytes(4096)))
@@ -62,7 +64,7 @@ def test_only_a_lookup_of_single_keys_loads_behind_a_gap(cluster, cache, way):
     assert blocks_in_memory(cluster, cache) == set(stored if way == "exists" else keys[:9])
 
 
-def test_reads_of_shared_memory_make_room_for_the_rest_of_a_long_hit(cluster, cache):
+def test_shared_memory_reads_let_the_prefetch_of_a_long_hit_continue(cluster, cache):
     keys = [b"kv:{one node}%d" % n for n in range(24)]
     cache.client.batch_put(dict.fromkeys(keys, bytes(MIB // 4)))
     leave_on_disk(cluster)

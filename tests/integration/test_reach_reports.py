@@ -30,7 +30,7 @@ def primary_of(client, key):
     return place and place.member.node
 
 
-def test_an_unused_node_gives_its_part_back_until_it_is_used_and_a_used_one_keeps_it():
+def test_a_node_reported_unreachable_sheds_buckets_only_while_no_client_uses_it():
     with Cluster(3, bucket_count=32) as cluster, cluster.client(path="tcp") as client:
         # An older ring could lead the put to n2. Asking for statistics is no use of a node.
         used = cluster.key_of("n1")

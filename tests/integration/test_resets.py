@@ -38,7 +38,9 @@ def assert_served_without(cluster: Cluster, name: str) -> None:
         assert kv.batch_put(dict.fromkeys(KEYS, b"new")) == [1] * len(KEYS)
 
 
-def test_the_keys_of_a_host_that_stays_away_after_a_power_cut_are_served(etcd: EtcdCluster) -> None:
+def test_buckets_of_a_host_that_stays_down_after_a_power_failure_are_reset(
+    etcd: EtcdCluster,
+) -> None:
     with Cluster(3, etcd=etcd, **SOON) as cluster:
         voters = {"n0", "n1", "n2"}
         cluster.wait(lambda: recorded_voters(cluster, "n0") == voters, "it has recorded its voters")
@@ -50,7 +52,7 @@ def test_the_keys_of_a_host_that_stays_away_after_a_power_cut_are_served(etcd: E
         assert_served_without(cluster, "n0")
 
 
-def test_the_keys_of_a_node_that_dies_while_etcd_loses_its_data_are_served() -> None:
+def test_buckets_of_a_node_that_dies_while_etcd_loses_its_data_are_reset() -> None:
     with Cluster(3, **SOON) as cluster:
         cluster.etcd.members[0].kill()
         cluster["n0"].kill()
@@ -60,7 +62,7 @@ def test_the_keys_of_a_node_that_dies_while_etcd_loses_its_data_are_served() -> 
 
 
 @pytest.mark.long
-def test_a_node_that_has_ratified_its_buckets_but_recorded_no_voters_is_given_up() -> None:
+def test_restored_buckets_of_a_dead_node_without_a_voter_record_are_reset() -> None:
     async def delete_record() -> None:
         async with EtcdAuthority(cluster.etcd_config(), cluster.name) as authority:
             await authority._client.txn([], [delete(authority.voters.prefix + b"n0")])
@@ -81,7 +83,7 @@ def test_a_node_that_has_ratified_its_buckets_but_recorded_no_voters_is_given_up
         assert_served_without(cluster, "n0")
 
 
-def test_a_node_with_another_name_succeeds_the_only_one_if_that_has_stopped_in_order(
+def test_a_new_node_replaces_the_only_node_after_its_graceful_shutdown(
     etcd: EtcdCluster,
 ) -> None:
     with Cluster(1, etcd=etcd, **SOON) as cluster:
@@ -92,7 +94,9 @@ def test_a_node_with_another_name_succeeds_the_only_one_if_that_has_stopped_in_o
 
 
 @pytest.mark.long
-def test_a_node_is_given_up_although_gossip_never_told_of_it(etcd: EtcdCluster) -> None:
+def test_buckets_of_a_dead_node_are_reset_even_if_gossip_never_reported_it(
+    etcd: EtcdCluster,
+) -> None:
     """So it is in a cluster's first second. The node is the planner, and the oldest."""
     rarely = {"probe_interval_s": 600, "gossip_interval_s": 600, "push_pull_interval_s": 600}
     with Cluster(1, etcd=etcd, swim=rarely, **SOON) as cluster:
@@ -106,7 +110,7 @@ def test_a_node_is_given_up_although_gossip_never_told_of_it(etcd: EtcdCluster) 
 
 
 @pytest.mark.long
-def test_the_next_planner_does_not_begin_the_wait_anew(etcd: EtcdCluster) -> None:
+def test_a_planner_failover_does_not_restart_the_reset_timeout(etcd: EtcdCluster) -> None:
     """If it did, it would give up the dead node and the last planner at the same time."""
     with Cluster(4, etcd=etcd, **SOON | {"reset_after_s": 8.0}) as cluster:
         planner = cluster.view().planner.node

@@ -42,7 +42,7 @@ def test_only_a_difference_beyond_its_tolerance_is_a_disagreement():
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_both_methods_count_the_same_in_a_small_fleet(capsys):
+def test_real_and_simulated_peers_give_matching_results_in_a_small_fleet(capsys):
     quick = ["--prompts=1", "--slow-nodes=1", "--seconds=9"]
     scale.main(["--json", "--real=4", "--simulated=4", *quick])
     result = json.loads(capsys.readouterr().out)

@@ -35,7 +35,7 @@ def kv(cluster: Cluster) -> Iterator[Client]:
         yield kv
 
 
-def test_each_value_is_in_its_buffer_and_came_by_several_connections(kv: Client) -> None:
+def test_a_large_batch_is_read_correctly_over_several_connections(kv: Client) -> None:
     def read() -> bool:
         buffers = [bytearray(len(value)) for value in VALUES]
         assert kv.batch_get_into(KEYS, buffers) == [len(value) for value in VALUES]
@@ -45,7 +45,7 @@ def test_each_value_is_in_its_buffer_and_came_by_several_connections(kv: Client)
     wait_for(read, "as many connections as lanes to both nodes")
 
 
-def test_what_is_missing_or_too_large_is_told_in_its_place(kv: Client) -> None:
+def test_misses_and_errors_keep_their_positions_in_the_batch_results(kv: Client) -> None:
     keys = [*KEYS[:7], "none", *KEYS[7:]]
     buffers = [bytearray(2 * MIB) for _ in keys]
     sizes = [len(value) for value in VALUES]
@@ -58,7 +58,7 @@ def test_what_is_missing_or_too_large_is_told_in_its_place(kv: Client) -> None:
     assert isinstance(last, TooLarge)
 
 
-def test_what_is_wrong_with_arguments_is_told_before_anything_is_read(kv: Client) -> None:
+def test_invalid_arguments_raise_before_anything_is_read(kv: Client) -> None:
     buffers: list[Any] = [bytearray(2 * MIB) for _ in KEYS]
     with pytest.raises(InvalidArgument, match="timeout"):
         kv.batch_get_into(KEYS, buffers, timeout=-1)

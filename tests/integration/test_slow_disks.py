@@ -70,9 +70,7 @@ def test_a_declined_hit_is_not_read_and_hits_in_memory_next_time(cluster, engine
     assert sorted(kv.scan_keys("kv:")) == blocks
 
 
-def test_a_slow_link_does_not_overrule_the_node_and_the_disk_is_not_timed_as_a_link(
-    cluster, engine
-):
+def test_a_disk_hit_ignores_the_network_cost_estimate_and_is_not_timed_as_remote(cluster, engine):
     (names,) = cold_prompts(cluster, engine, 1)
     set_prefill_time(engine, 100)
     for _ in range(3):

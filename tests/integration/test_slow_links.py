@@ -76,7 +76,7 @@ def test_a_put_and_a_get_that_outlast_an_attempt_cross_the_link_once(
 @pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["tcp", "zmq"])
-def test_a_node_keeps_what_a_client_has_while_a_message_outlasts_its_deadlines(
+def test_a_session_and_its_allocation_do_not_expire_during_a_slow_transfer(
     etcd: EtcdCluster, path: str
 ) -> None:
     """The value goes in pieces of 2 MiB, each of which takes longer than any deadline."""

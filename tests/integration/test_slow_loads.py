@@ -94,7 +94,7 @@ def stuck_remote_loads(cluster: Cluster, rank: Rank) -> Iterator[None]:
         cluster["there"].resume()
 
 
-def test_a_local_hit_passes_remote_ones(cluster: Cluster, rank: Rank) -> None:
+def test_a_local_load_overtakes_blocked_remote_loads(cluster: Cluster, rank: Rank) -> None:
     local = rank.stored("here")
     with stuck_remote_loads(cluster, rank):
         rank.start(local)
@@ -109,7 +109,7 @@ def joined(transfers: list[Transfer]) -> Transfer:
 
 
 @pytest.mark.parametrize("node", ["here", "there"])
-def test_the_engines_thread_queues_a_long_load_after_few_lookups_with_its_node_stopped(
+def test_queueing_a_long_load_samples_few_keys_and_does_not_wait_for_its_node(
     cluster: Cluster, rank: Rank, monkeypatch: pytest.MonkeyPatch, node: str
 ) -> None:
     load, jobs = joined([rank.stored(node)] * 400), []
@@ -167,7 +167,7 @@ def test_the_wait_for_the_engines_gpu_work_counts_toward_no_deadline(rank: Rank)
     assert "load_seconds" not in rank.tally.take()
 
 
-def test_another_adapters_local_hit_passes_remote_ones(cluster: Cluster, rank: Rank) -> None:
+def test_a_local_submit_load_overtakes_blocked_remote_loads(cluster: Cluster, rank: Rank) -> None:
     keys, done = rank.keys[rank.stored("here").request], SimpleQueue[Any]()
     with stuck_remote_loads(cluster, rank):
         assert rank.cache.submit_load(keys, [bytearray(8) for _ in keys], done.put)
@@ -202,7 +202,7 @@ def test_the_metric_counts_the_queue_and_the_scheduler_learns_only_the_transfer(
     assert rank.tally.take()["load_seconds"] == 3 * 7
 
 
-def test_a_load_that_its_deadline_cuts_short_does_not_pass_for_a_fast_one(
+def test_the_duration_of_a_load_cut_short_by_its_deadline_is_extrapolated(
     cluster: Cluster, rank: Rank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     third, load = rank.stored("there", within_s=1000.0), rank.cache.load
@@ -220,7 +220,7 @@ def test_a_load_that_its_deadline_cuts_short_does_not_pass_for_a_fast_one(
     assert rank.worker.take_finished()[third.request] == third.blocks[2:]
 
 
-def test_a_load_that_misses_a_value_tells_no_time(rank: Rank) -> None:
+def test_a_load_with_a_missing_value_reports_no_timing(rank: Rank) -> None:
     load = rank.stored("there")
     rank.cache.client.delete(rank.keys[load.request][3])
     rank.start(load)

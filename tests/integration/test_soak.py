@@ -20,7 +20,7 @@ def run(script: str, *arguments: str) -> str:
 
 
 @pytest.mark.long
-def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) -> None:
+def test_the_transfer_benchmark_runs_all_parts_and_verifies_the_bytes(tmp_path: Path) -> None:
     file = tmp_path / "out.json"
     stores = "p2pkv-auto,p2pkv-tcp,p2pkv-zmq,memcpy,socket"
     text = run("transfers/peers.py", "--quick", "--stores", stores, "--json", str(file))
@@ -34,7 +34,7 @@ def test_all_parts_of_the_comparison_run_and_bytes_are_compared(tmp_path: Path) 
 
 
 @pytest.mark.long
-def test_what_client_and_node_hold_does_not_grow() -> None:
+def test_client_and_node_resource_usage_stays_flat_in_a_soak_run() -> None:
     counts = [
         "--operations",
         "6000",

@@ -46,7 +46,9 @@ def with_etcd(cluster, call):
 
 
 @pytest.mark.parametrize("is_covered", [True, False])
-async def test_without_etcd_a_node_keeps_what_its_last_receipt_covers(monkeypatch, is_covered):
+async def test_a_node_stopped_without_etcd_keeps_only_values_covered_by_rollback_detection(
+    monkeypatch, is_covered
+):
     monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", 0.1)
     take, covered = RollbackDetector.take, asyncio.Event()
 
@@ -137,7 +139,7 @@ async def test_a_promotion_that_reaches_etcd_after_the_stop_costs_no_block(etcd,
         assert await asyncio.to_thread(promote_and_restart) == VALUES
 
 
-def test_a_node_tells_of_a_cleared_dev_shm_and_keeps_its_values_if_it_was_running(etcd):
+def test_a_node_reports_a_cleared_dev_shm_and_keeps_its_values_if_it_was_running(etcd):
     with Cluster(1, etcd=etcd, **KEEPING) as cluster, cluster.client() as kv:
         node = cluster["n0"]
 
@@ -168,7 +170,7 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
         assert not kept_memory.path_of(cluster.name, "n0").exists()
 
 
-async def test_a_drained_node_tells_etcd_that_it_has_left_no_values(etcd, monkeypatch):
+async def test_a_drained_node_records_in_etcd_that_it_kept_no_values(etcd, monkeypatch):
     monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", TIMEOUT_S)
     monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_TOTAL_S", TIMEOUT_S)
     async with Cluster(1, etcd=etcd, **KEEPING) as cluster:
@@ -182,7 +184,7 @@ async def test_a_drained_node_tells_etcd_that_it_has_left_no_values(etcd, monkey
         assert await asyncio.to_thread(keepers) == []
 
 
-def test_systemd_hears_when_the_node_serves_lives_and_stops(etcd):
+def test_systemd_receives_ready_watchdog_and_stopping_notifications(etcd):
     with Cluster(0, etcd=etcd) as cluster, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as unit:
         unit.bind(f"\0{cluster.name}")
         unit.settimeout(TIMEOUT_S)
@@ -217,7 +219,7 @@ def test_process_1_ends_at_a_sigterm_that_comes_before_the_nodes_handler(tmp_pat
 
 
 @pytest.mark.long
-def test_buckets_of_many_steps_survive_a_restart_and_a_move(etcd, tmp_path):
+def test_buckets_with_many_keys_survive_a_restart_and_a_move(etcd, tmp_path):
     def disk(name):
         return {"disk_path": [str(tmp_path / name)], "disk_limit": "1GiB", "disk_writes_per_day": 0}
 

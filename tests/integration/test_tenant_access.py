@@ -198,13 +198,13 @@ def is_closed(connection):
     return True
 
 
-def test_every_kind_of_message_has_a_rule():
+def test_every_message_kind_has_a_permission_rule():
     assert set(RULES) == set(Kind)
 
 
 @pytest.mark.parametrize("way", ["control", "tcp", "unix"])
 @pytest.mark.parametrize("who", ANSWERED)
-def test_no_request_reaches_what_a_key_does_not_cover(world, who, way):
+def test_every_request_outside_a_tenant_keys_permissions_is_denied(world, who, way):
     with world.attack() as messages, world.caller(who) as caller:
         welcome = caller.greeting().body
         known = msgspec.structs.replace(welcome, data=world.welcome.data)
@@ -230,7 +230,7 @@ def test_no_request_reaches_what_a_key_does_not_cover(world, who, way):
 
 
 @pytest.mark.parametrize("who", ["other", "read-only", "trusted"])
-def test_only_a_trusted_key_that_writes_reaches_the_memory(world, who):
+def test_only_a_trusted_writable_key_may_use_shared_memory(world, who):
     with world.caller(who) as caller:
         welcome, key = caller.greeting().body, caller.file.prefix + NAME
         assert [bool(x) for x in (welcome.arena, welcome.index, welcome.data[1:])] == [
@@ -254,7 +254,7 @@ def test_only_a_trusted_key_that_writes_reaches_the_memory(world, who):
 
 
 @pytest.mark.parametrize("kind", [Kind.GET, Kind.EXISTS, Kind.MATCH, Kind.DELETE])
-def test_one_foreign_key_spoils_a_batch(world, kind):
+def test_a_batch_with_one_foreign_key_is_denied(world, kind):
     with world.caller("other") as caller:
         caller.greeting()
         own, path = caller.file.prefix, caller.connect()
@@ -267,7 +267,7 @@ def test_one_foreign_key_spoils_a_batch(world, kind):
 
 
 @pytest.mark.parametrize("who", ["other", "read-only"])
-def test_a_tenant_passes_for_nobody_else(world, who):
+def test_a_tenant_cannot_impersonate_a_node_or_another_client(world, who):
     with world.attack():
         for client_id in b"n12345678", b"C12345678", world.victim.session.id[:9]:
             with world.caller(who, client_id=client_id) as caller:
@@ -315,7 +315,7 @@ def test_no_port_serves_a_peer_without_a_key(world):
         assert world.guard.refusals["data", Refusal.NO_KEY] == before + len(Kind)
 
 
-def test_a_tenant_has_no_way_to_the_ports_of_nodes(world):
+def test_a_tenant_key_is_refused_on_the_ports_for_nodes(world):
     with world.attack() as messages:
         knock(world, KeyFile(str(world.files["trusted"])).keys[0], messages)
     assert world.guard.denials["trusted", Denial.PORT] >= 2
@@ -337,7 +337,7 @@ def connections_that_hold_memory(caller):
 
 @pytest.mark.parametrize("trusted", [False, True])
 @pytest.mark.parametrize("end", ["rotated", "removed"])
-def test_a_key_that_has_ended_serves_nothing(world, end, trusted):
+def test_a_revoked_tenant_key_is_refused_on_open_and_new_connections(world, end, trusted):
     cluster, name = world.cluster, f"{end}-{trusted}"
     file = cluster.add_tenant(name, trusted=trusted)
     with world.attack() as messages, world.caller(file) as caller:
@@ -393,7 +393,7 @@ def test_a_retired_key_cannot_finish_a_challenge_for_a_session_that_has_the_next
     cluster.change_tenants(lambda t: tenants.without(t, name))
 
 
-def test_a_file_that_was_edited_gives_no_more_rights(world, tmp_path):
+def test_an_edited_key_file_is_refused(world, tmp_path):
     text = world.files["read-only"].read_text()
     other = KeyFile(str(world.files["other"])).prefix.hex()
     for edited in text.replace("= true", "= false"), text.replace(world.key[:14].hex(), other):
@@ -403,14 +403,14 @@ def test_a_file_that_was_edited_gives_no_more_rights(world, tmp_path):
             assert caller.greeting() is None
 
 
-def test_a_client_is_told_that_its_key_is_read_only(world):
+def test_writes_with_a_read_only_key_raise_permission_denied(world):
     with world.cluster.client(key_file=str(world.files["read-only"])) as kv:
         for call in lambda: kv.put("k", b"1"), lambda: kv.delete("k"):
             with pytest.raises(PermissionDenied, match="read-only"):
                 call()
 
 
-def test_a_tenant_that_loses_trust_must_greet_again(world):
+def test_a_tenant_that_loses_trust_needs_a_new_session_without_shared_memory(world):
     file = world.cluster.add_tenant("doubted", trusted=True)
     with world.caller(file) as caller:
         assert caller.greeting().body.arena

@@ -213,7 +213,7 @@ def test_memory_of_a_gpu_is_staged_or_copied_directly(cluster, admin):
     gpu_arena.forget()
 
 
-def test_errors_and_limits_speak_of_the_key_as_it_was_given(a):
+def test_errors_and_limits_refer_to_the_key_without_its_tenant_prefix(a):
     with pytest.raises(Miss, match=r"^key b'none' was not found"):
         a.expire("none", 1)
     assert a.put(b"k" * 1010, b"v")
@@ -236,7 +236,7 @@ def test_the_near_cache_forgets_what_its_tenant_deletes(cluster, admin):
         assert kv.get("near") == PUT
 
 
-def test_ranges_and_removals_have_only_the_callers_keys_also_on_disks_and_copies(
+def test_scans_deletes_and_removals_are_isolated_per_tenant_on_disks_and_backups_too(
     cluster, admin, a, b
 ):
     everybody = {b"admin": admin, b"a": a, b"b": b}
@@ -272,7 +272,7 @@ def test_ranges_and_removals_have_only_the_callers_keys_also_on_disks_and_copies
             cluster.wait_copied()
 
 
-def test_the_clusters_key_names_no_range_of_a_tenant(admin, a):
+def test_the_cluster_key_cannot_scan_or_delete_a_tenants_key_range(admin, a):
     a.put("mine", b"v")
     for prefix in (a.tenant_prefix, a.tenant_prefix[:8]):
         for call in (admin.delete_range, lambda prefix: list(admin.scan_keys(prefix))):
@@ -281,7 +281,7 @@ def test_the_clusters_key_names_no_range_of_a_tenant(admin, a):
     assert a.exists("mine")
 
 
-def test_statistics_have_only_the_tenants_own_figures(cluster, admin, a, b):
+def test_stats_include_no_metrics_of_other_tenants(cluster, admin, a, b):
     before = figure(b, "memory_bytes"), figure(b, "hits_total"), figure(a, "hits_total")
     assert a.put("counted", bytes(100 * KIB))
     assert a.get("counted")
@@ -341,7 +341,9 @@ def test_an_engine_learns_which_of_its_blocks_are_gone(cluster, a, monkeypatch):
     assert cluster.wait(lambda: watcher.look() or watcher.take_removed(), "it is gone") == {keys[1]}
 
 
-def test_the_mooncake_store_gives_no_memory_as_a_tenant(cluster, a, monkeypatch, caplog):
+def test_a_tenants_mooncake_store_works_but_cannot_contribute_memory(
+    cluster, a, monkeypatch, caplog
+):
     monkeypatch.setenv("P2PKV_KEY_FILE", str(cluster.files["a"]))
     monkeypatch.setenv("P2PKV_CLUSTER", cluster.name)
     for name, value in PATIENT_ENVIRON.items():
@@ -363,7 +365,7 @@ def command(cluster, *arguments, tenant="a"):
     return CliRunner().invoke(app, [*arguments, *where])
 
 
-def test_commands_work_for_a_tenant_or_ask_for_the_clusters_key(cluster, b):
+def test_commands_work_for_a_tenant_or_require_the_cluster_key(cluster, b):
     assert command(cluster, "put", "shell", "value").exit_code == 0
     assert command(cluster, "get", "shell").stdout == "value"
     assert command(cluster, "exists", "shell", tenant="b").exit_code == 3

@@ -55,7 +55,7 @@ def cluster(etcd, tmp_path_factory):
         yield cluster
 
 
-def test_a_flood_evicts_on_all_copies_only_its_own_values(cluster):
+def test_a_flooding_tenant_evicts_only_its_own_values_on_all_replicas(cluster):
     assert figures(cluster, "tenant/quiet/evictions_total") == [0, 0]
     assert min(figures(cluster, "tenant/loud/evictions_total")) > 200
 
@@ -72,7 +72,7 @@ def test_a_reservation_counts_against_the_tenant_of_its_client(cluster):
         assert figures(cluster, "tenant/(cluster)/memory_bytes") == [0, 0]
 
 
-def test_a_put_beyond_the_greatest_share_says_what_to_raise(cluster):
+def test_a_put_beyond_the_maximum_share_names_the_option_to_raise(cluster):
     with client_of(cluster, "quiet") as quiet, pytest.raises(OutOfMemory, match="--memory-max"):
         quiet.put("large", bytes(5 * MIB))
 

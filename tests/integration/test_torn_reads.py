@@ -134,7 +134,9 @@ def run_async(results: Any, begin: Any, place: Place) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["auto", "tcp", pytest.param("zmq", marks=pytest.mark.long)])
-def test_readers_of_what_is_overwritten_get_one_version_whole(etcd: EtcdCluster, path: str) -> None:
+def test_reads_during_overwrites_are_never_torn_or_out_of_order(
+    etcd: EtcdCluster, path: str
+) -> None:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["hypothesis", "numpy", "pytest", "p2pkv.testing.cluster"])
     with Cluster(1, etcd=etcd) as cluster:

@@ -40,7 +40,7 @@ def metric(kv, name):
     return sum(node.figures[name] for node in kv.stats().values())
 
 
-def test_a_block_is_found_only_with_all_its_shards_on_whichever_nodes_and_in_many_messages(etcd):
+def test_a_touch_across_nodes_and_messages_finds_only_blocks_with_all_shards(etcd):
     limits = {"batch_keys_max": 16}
     with Cluster(3, etcd=etcd, limits=limits) as cluster, cluster.client() as kv:
         prompts = [names(seed, 40) for seed in range(4)]
@@ -52,7 +52,7 @@ def test_a_block_is_found_only_with_all_its_shards_on_whichever_nodes_and_in_man
         assert [at for at, there in enumerate(found) if not there] == [2 * 40 + 17]
 
 
-def test_a_prompt_of_many_messages_leaves_from_its_end(etcd):
+def test_a_prompt_touched_in_several_messages_is_evicted_tail_first(etcd):
     small = {"limits": {"batch_keys_max": 16}, "memory_limit_bytes": 4 * MIB}
     with Cluster(1, etcd=etcd, **small) as cluster, cluster.client() as kv:
         blocks = names(0, 60)
@@ -68,7 +68,7 @@ def test_a_prompt_of_many_messages_leaves_from_its_end(etcd):
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-def test_memory_is_tight_when_it_is_full_and_under_three_times_the_caches_of_all_engines(
+def test_the_store_state_is_full_only_if_filled_and_under_three_times_the_engine_caches(
     etcd, copies
 ):
     nodes = {"replication_factor": copies, "memory_limit_bytes": 8 * MIB}
@@ -98,7 +98,7 @@ def test_memory_is_tight_when_it_is_full_and_under_three_times_the_caches_of_all
         wait_for(lambda: verdict() is StoreState.LARGE, "an engine that has ended still counts")
 
 
-def test_nothing_is_found_on_a_dead_node_and_its_memory_is_not_tight(etcd):
+def test_a_touch_on_a_dead_node_finds_nothing_and_marks_the_store_unavailable(etcd):
     with Cluster(1, etcd=etcd, memory_limit_bytes=4 * MIB) as cluster, cluster.client() as kv:
         blocks = names(0, 100)
         for key in keys_of(blocks):

@@ -193,7 +193,7 @@ def test_all_clients_and_threads_of_a_process_share_one_route_to_each_node(
 
 
 @pytest.mark.parametrize("trouble", ["interrupt", "close"])
-def test_memory_whose_registration_is_disturbed_does_not_stay_registered(
+def test_an_interrupted_registration_leaves_no_memory_registered(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
     def disturbed(registration: UcxRegistration) -> None:
@@ -212,7 +212,7 @@ def test_memory_whose_registration_is_disturbed_does_not_stay_registered(
     assert not shared.context().regions._all
 
 
-def test_what_would_be_viewed_on_the_nodes_host_comes_as_a_copy(cluster: Cluster) -> None:
+def test_a_zero_copy_get_over_ucx_returns_a_copy(cluster: Cluster) -> None:
     values = some_values(new_seed(), [100, 300 * KiB, MiB])
     with client_of("Client", cluster, path="ucx", timeout_s=20.0) as kv:
         connected(kv, cluster)
@@ -273,7 +273,7 @@ def test_mixed_traffic_of_many_threads_stays_right(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_forced_where_the_node_has_no_ucx_it_says_so_at_once(etcd: EtcdCluster, kind: str) -> None:
+def test_forcing_ucx_fails_immediately_if_the_node_has_none(etcd: EtcdCluster, kind: str) -> None:
     def ask(kv: Any) -> None:
         for _ in range(1000):  # the first goes over the control connection
             kv.get("anything")
@@ -341,7 +341,7 @@ def break_routes(shared: routes.Rdma) -> object:
 
 @pytest.mark.parametrize("call", ["get", "put"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_call_whose_transfer_fails_goes_on_by_tcp_and_rdma_comes_back(
+def test_a_failed_rdma_transfer_falls_back_to_tcp_and_rdma_recovers(
     cluster: Cluster, caplog: pytest.LogCaptureFixture, kind: str, call: str
 ) -> None:
     values = some_values(new_seed(), [200 * KiB] * 30)
@@ -421,7 +421,7 @@ def traffic_until(kv: Any, values: dict[str, bytes], stop: threading.Event) -> l
         pytest.param("paused", "Client", marks=pytest.mark.long),
     ],
 )
-def test_a_node_in_trouble_in_the_middle_of_batches_serves_the_same_client_again(
+def test_ucx_traffic_recovers_after_a_node_is_killed_or_paused_mid_batch(
     etcd: EtcdCluster, kind: str, trouble: str
 ) -> None:
     """Its transfers fail or stand still; endpoints are made anew; no value is ever wrong."""
@@ -464,7 +464,7 @@ def disturb(node: NodeProcess, trouble: str) -> None:
 
 @pytest.mark.timed
 @pytest.mark.parametrize("kind", ["AsyncClient", "Client"])
-def test_a_write_that_is_given_up_is_quarantined_and_lands_in_nobodys_value(
+def test_an_abandoned_rdma_write_is_quarantined_and_corrupts_no_value(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """The node is stopped between ALLOC and the write, and wakes after the client has given up."""
@@ -520,7 +520,7 @@ for i in range(1000):
 """
 
 
-def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
+def test_the_allocation_of_a_killed_client_is_quarantined_and_then_freed(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quarantine, "TICK_MAX_NS", 0)  # Its time stands still until it was seen.
@@ -546,7 +546,7 @@ def test_what_a_killed_client_was_writing_to_is_quarantined_and_then_free(
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
-def test_a_node_that_has_too_much_in_quarantine_takes_puts_over_the_connection(
+def test_puts_fall_back_to_tcp_when_too_much_memory_is_quarantined(
     etcd: EtcdCluster, kind: str
 ) -> None:
     with (

@@ -75,7 +75,9 @@ def test_any_contiguous_buffer_is_a_value(kv: Any, value: Any) -> None:
     ],
     ids=["str", "int", "None", "list", "strided", "transposed", "strided view"],
 )
-def test_what_is_no_contiguous_buffer_is_refused(kv: Any, value: Any, message: str) -> None:
+def test_a_value_that_is_not_a_contiguous_buffer_is_refused(
+    kv: Any, value: Any, message: str
+) -> None:
     kv.delete("refused")
     with pytest.raises(InvalidArgument, match=message):
         kv.put("refused", value)
@@ -94,14 +96,14 @@ def test_what_is_no_contiguous_buffer_is_refused(kv: Any, value: Any, message: s
     ],
     ids=["bytearray", "array", "numpy", "memoryview"],
 )
-def test_any_writable_contiguous_buffer_receives(kv: Any, buffer: Any) -> None:
+def test_get_into_accepts_any_writable_contiguous_buffer(kv: Any, buffer: Any) -> None:
     value = np.arange(4, dtype=np.float32)
     kv.put("into", value)
     assert kv.get_into("into", buffer) == 16
     assert memoryview(buffer).tobytes() == value.tobytes()
 
 
-def test_a_strided_buffer_is_refused_as_a_receiver(kv: Any) -> None:
+def test_get_into_rejects_a_strided_buffer(kv: Any) -> None:
     kv.put("into", b"1234")
     with pytest.raises(InvalidArgument, match="contiguous"):
         kv.get_into("into", np.zeros(8, dtype=np.uint8)[::2])
@@ -132,7 +134,7 @@ def test_a_value_larger_than_a_message_goes_in_pieces(kv: Any) -> None:
     assert kv.delete("pieces")
 
 
-def test_a_batch_larger_than_a_message_goes_as_several(kv: Any) -> None:
+def test_a_batch_larger_than_a_message_is_split(kv: Any) -> None:
     values = {f"{{several}}{i}": bytes([i]) * (15 * MiB) for i in range(6)}
     assert kv.batch_put(values, timeout=30) == [1] * 6
     assert kv.batch_get(list(values), timeout=30) == list(values.values())
@@ -226,7 +228,7 @@ def test_binary_keys(kv: Any, key: bytes) -> None:
     assert kv.delete(key)
 
 
-def test_keys_that_begin_alike_are_told_apart(kv: Any) -> None:
+def test_keys_that_are_prefixes_of_each_other_are_distinct(kv: Any) -> None:
     values = {b"a" * n: b"%d" % n for n in range(1, 1025, 31)}
     kv.batch_put(values)
     assert kv.batch_get(list(values)) == list(values.values())
@@ -273,7 +275,7 @@ def remote(kind: str, cluster: Cluster) -> Iterator[Any]:
         yield kv
 
 
-def test_keys_with_one_tag_lie_on_one_node(remote: Any) -> None:
+def test_keys_with_the_same_tag_are_stored_on_one_node(remote: Any) -> None:
     kv = remote
     keys = [f"{i}{{same}}{i}" for i in range(200)]
     kv.batch_put(dict.fromkeys(keys, b"x"))
@@ -283,7 +285,7 @@ def test_keys_with_one_tag_lie_on_one_node(remote: Any) -> None:
     assert sorted(after[m] - before[m] for m in after) == [0, 1]
 
 
-def test_a_scan_of_a_tag_asks_one_node_once(kv: Any) -> None:
+def test_a_scan_of_a_tag_sends_one_request(kv: Any) -> None:
     kv.batch_put({f"{{run}}{i}": b"" for i in range(100)})
     before = figure(kv, "requests_scan_total")
     assert len(list(kv.scan_keys("{run}"))) == 100
@@ -371,7 +373,9 @@ async def test_an_asyncio_client_with_small_limits(small: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_node_refuses_what_a_client_with_larger_limits_sends(small: Cluster, kind: str) -> None:
+def test_a_node_rejects_keys_and_values_over_its_limits_and_names_the_limit(
+    small: Cluster, kind: str
+) -> None:
     """Soon and by name, not by trying until the deadline."""
     with client_of(kind, small, timeout_s=30.0) as kv:
         kv.put("there", b"1")

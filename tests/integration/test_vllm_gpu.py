@@ -63,7 +63,7 @@ def cache(cluster: Cluster) -> Iterator[Cache]:
 
 @pytest.mark.parametrize("runs_alone", [False, True], ids=["late", "seeded"])
 @pytest.mark.parametrize("way", WAYS)
-def test_each_way_moves_the_right_bytes_and_takes_no_memory_within_a_request(
+def test_each_path_moves_the_right_bytes_and_allocates_no_memory_during_a_request(
     cache: Cache, way: str, runs_alone: bool
 ) -> None:
     gpu = FakeCuda(seed=seeds.RUN_SEED if runs_alone else None)
@@ -78,7 +78,7 @@ def test_each_way_moves_the_right_bytes_and_takes_no_memory_within_a_request(
     assert cache.get(rank.keys[1][:1]) == [rank.computed[:, 0, 1].numpy().tobytes()]
 
 
-def test_a_value_may_lie_in_two_registrations(
+def test_a_value_may_span_two_registered_regions(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpu_arena, "CHUNK_BYTES", 256 << 10)
@@ -91,7 +91,9 @@ def test_a_value_may_lie_in_two_registrations(
 
 @pytest.mark.parametrize("size", [0, 100, BLOCK_BYTES], ids=["missing", "short", "long"])
 @pytest.mark.parametrize("way", WAYS)
-def test_a_load_ends_before_a_value_that_is(cache: Cache, way: str, size: int) -> None:
+def test_a_load_stops_at_a_missing_or_wrongly_sized_value(
+    cache: Cache, way: str, size: int
+) -> None:
     with a_rank(cache, **WAYS[way]) as rank:
         rank.save()
         cache.client.delete(rank.keys[1][5])
@@ -114,7 +116,7 @@ def test_a_load_on_a_lost_gpu_is_reported_as_failed(cache: Cache) -> None:
 
 
 @pytest.mark.parametrize(("way", "values"), [("mirrored", BLOCKS * SHARDS), ("staged", 0)])
-def test_a_batch_takes_one_kernel_and_no_copy_of_a_piece(
+def test_a_batch_needs_one_kernel_and_no_per_layer_copies(
     cache: Cache, way: str, values: int
 ) -> None:
     with a_rank(cache, **WAYS[way]) as rank:
@@ -135,7 +137,7 @@ def test_a_load_waits_neither_for_the_engine_nor_for_saves(cache: Cache, way: st
         assert (rank.load(), ran) == ([], [])
 
 
-def test_a_load_that_must_wait_for_a_step_is_not_charged_with_it(
+def test_waiting_for_an_engine_step_does_not_count_as_load_time(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps, limits, load = list[float](), set[float](), cache.load
@@ -155,7 +157,7 @@ def test_a_new_client_registers_its_hosts_node_without_a_request(cluster: Cluste
         wait_for(lambda: rank.gpu.registered_bytes >= MEMORY, "the node's memory is registered")
 
 
-def test_a_rank_on_a_second_host_registers_its_node_only_once_blocks_lie_there(
+def test_a_rank_on_a_second_host_registers_its_node_only_once_it_stores_blocks(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(registrar, "POLL_S", 0.01)
@@ -215,7 +217,7 @@ def test_only_values_beyond_the_budget_are_staged(cache: Cache) -> None:
         assert rank.staged_bytes() == BLOCK_BYTES
 
 
-def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
+def test_pages_that_a_node_allocates_later_are_registered_in_the_background(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gpu, taken, threads = FakeCuda(), [0], set[str]()
@@ -238,7 +240,7 @@ def test_pages_that_a_node_takes_later_are_registered_outside_of_requests(
 
 
 @pytest.mark.parametrize("lacks", ["NVIDIA's driver", "registration", "shared memory"])
-def test_blocks_are_staged_through_torch_without(
+def test_blocks_are_staged_without_the_driver_registration_or_shared_memory(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, lacks: str
 ) -> None:
     if lacks == "NVIDIA's driver":
@@ -252,7 +254,7 @@ def test_blocks_are_staged_through_torch_without(
         assert rank.staged_bytes() == 2 * PROMPT_BYTES
 
 
-def test_rdma_reaches_the_mirrors_or_the_log_and_the_metrics_say_that_it_does_not(
+def test_rdma_uses_gpu_buffers_directly_or_the_fallback_is_logged_and_counted(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     if not (facts := ucx_library.doctor({"TLS": "tcp"})).usable:

@@ -66,13 +66,13 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """Lists the requests about allocations, each with its number of blocks."""
     sent, transmit = [], DataConnection._transmit
 
-    def metadata_backup(connection: DataConnection, message: Request, at_once: bool) -> None:
+    def recording(connection: DataConnection, message: Request, at_once: bool) -> None:
         if message.kind in (Kind.ALLOC, Kind.COMMIT, Kind.ABORT):
             values = message.body.keys if message.kind == Kind.ALLOC else message.body.ids
             sent.append((message.kind.name, len(values) // SHARDS))
         transmit(connection, message, at_once)
 
-    monkeypatch.setattr(DataConnection, "_transmit", metadata_backup)
+    monkeypatch.setattr(DataConnection, "_transmit", recording)
     return sent
 
 
@@ -103,7 +103,7 @@ def test_a_save_is_one_allocation_and_skips_the_values_that_exist(
         assert all(verifying.batch_get(rank.keys[0]))
 
 
-def test_a_write_back_slices_what_is_lacking_and_keeps_its_deadline(
+def test_a_write_back_saves_only_missing_blocks_and_respects_its_deadline(
     cache: Cache, sent: Sent
 ) -> None:
     with a_rank(cache) as rank:
@@ -137,7 +137,7 @@ def test_with_two_copies_slices_begin_once_the_rate_is_known(etcd: EtcdCluster, 
             assert sent == BATCH * BATCHES
 
 
-def test_blocks_from_a_nan_on_are_not_allocated(cache: Cache, sent: Sent) -> None:
+def test_a_save_allocates_only_the_blocks_before_the_first_nan(cache: Cache, sent: Sent) -> None:
     with a_rank(cache) as rank:
         rank.spoil(ROWS + 1)
         rank.save()
@@ -204,12 +204,12 @@ def test_a_kernel_that_outlasts_the_timeout_fails_a_slice_only_if_the_node_stall
 def test_no_kernel_is_launched_for_the_first_time_after_startup(cache: Cache) -> None:
     launched, dispatch = set[str](), FakeTorchGpu.dispatch
 
-    def metadata_backup(shim: FakeTorchGpu, call: Any, *arguments: Any, **options: Any) -> Any:
+    def recording(shim: FakeTorchGpu, call: Any, *arguments: Any, **options: Any) -> Any:
         launched.add(call.__name__)
         return dispatch(shim, call, *arguments, **options)
 
     with (
-        mock.patch.object(FakeTorchGpu, "dispatch", metadata_backup),
+        mock.patch.object(FakeTorchGpu, "dispatch", recording),
         a_rank(cache, checks=True) as rank,
     ):
         at_startup = launched | _VIEWS

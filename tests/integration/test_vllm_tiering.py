@@ -81,7 +81,7 @@ def test_chunks_come_back_from_the_rows_they_were_stored_from(cache: Cache) -> N
     assert row(memory, 12)[0] == 112
 
 
-def test_lookups_of_a_step_are_asked_together_and_answered_later(cache: Cache) -> None:
+def test_lookups_are_pending_until_their_step_ends(cache: Cache) -> None:
     tiering, _ = tier(cache)
     tiering.store(1, CHUNKS[:2], [0, 1])
     ended(tiering)
@@ -119,7 +119,7 @@ def test_a_waiting_request_is_looked_up_again_and_keeps_its_place(
     assert cache.figures()["hits_total"] + cache.figures()["misses_total"] == 8
 
 
-def test_a_miss_hides_no_hit_of_another_request_from_the_counts(cache: Cache) -> None:
+def test_a_miss_of_one_request_does_not_stop_counting_the_hits_of_another(cache: Cache) -> None:
     tiering, _ = tier(cache)
     tiering.store(1, CHUNKS[1:], range(7))
     ended(tiering)
@@ -141,7 +141,7 @@ def test_a_queued_load_is_declined_once_earlier_ones_have_been_slow(cache: Cache
     assert ended(tiering).good == []
 
 
-def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: Cache) -> None:
+def test_a_load_fails_only_missing_or_wrongly_sized_chunks(cache: Cache) -> None:
     tiering, _ = tier(cache)
     tiering.store(1, CHUNKS[:4], [0, 1, 2, 3])
     ended(tiering)
@@ -159,7 +159,7 @@ def test_a_chunk_that_vanished_or_has_another_size_is_not_among_the_good(cache: 
 
 @pytest.mark.timed
 @with_timeouts(HASTY)
-def test_jobs_end_even_if_nobody_answers(cluster: Cluster, cache: Cache) -> None:
+def test_jobs_finish_as_failed_when_no_node_responds(cluster: Cluster, cache: Cache) -> None:
     tiering, memory = tier(cache)
     before = bytes(memory)
     for node in cluster:

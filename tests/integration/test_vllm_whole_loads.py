@@ -55,7 +55,7 @@ def cache(cluster: Cluster) -> Iterator[Cache]:
 
 @pytest.mark.parametrize("rounds", [1, 2, 4])
 @pytest.mark.parametrize("runs_alone", [False, True], ids=["late", "seeded"])
-def test_mirrors_take_turns_for_values_of_several_nodes(
+def test_gpu_buffers_are_reused_to_load_values_from_several_nodes(
     cache: Cache, monkeypatch: pytest.MonkeyPatch, rounds: int, runs_alone: bool
 ) -> None:
     monkeypatch.setattr(whole_loads, "ROUNDS", rounds)
@@ -67,7 +67,9 @@ def test_mirrors_take_turns_for_values_of_several_nodes(
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
-def test_a_value_that_changes_during_its_copy_is_not_taken(cache: Cache, comes_back: bool) -> None:
+def test_a_value_evicted_during_its_copy_is_reloaded_or_fails(
+    cache: Cache, comes_back: bool
+) -> None:
     with a_rank(cache) as rank:
         rank.save()
         key = rank.keys[1][7]
@@ -87,7 +89,7 @@ def test_a_value_that_changes_during_its_copy_is_not_taken(cache: Cache, comes_b
         assert comes_back or not rank.holds(LOADED[7:8]).any()
 
 
-def test_a_load_that_waits_gets_a_mirror_before_the_long_one_takes_it_again(cache: Cache) -> None:
+def test_a_released_gpu_buffer_goes_to_the_waiting_load_first(cache: Cache) -> None:
     with a_rank(cache) as rank:
         buffers, got = rank.worker._load_buffers, SimpleQueue[Any]()
         held = [buffers.take() for _ in buffers.on_gpu]
@@ -111,7 +113,7 @@ def test_a_load_ends_between_two_slices_when_its_time_is_up(
         assert rank.load() == LOADED[5:]
 
 
-def test_the_copies_of_one_mirror_overlap_the_kernels_of_another(cache: Cache) -> None:
+def test_copies_into_one_gpu_buffer_overlap_the_kernels_of_another(cache: Cache) -> None:
     with a_rank(cache, **ONE_BLOCK_EACH) as rank:
         rank.save()
         rank.gpu.library.costs = costs = GpuCosts(kernel_wait_s=1.0)
@@ -135,7 +137,7 @@ def test_two_page_sizes_take_two_kernels(blocks: int) -> None:
     assert (shim.gpu.library.costs.kernels, shim.gpu.faults) == (2 + 2, [])
 
 
-def test_the_stand_in_sees_a_kernel_that_touches_the_gap_between_layers() -> None:
+def test_the_mock_gpu_detects_a_kernel_that_touches_the_gap_between_layers() -> None:
     with FakeTorchGpu(FakeCuda()).installed() as shim:
         TorchPages(shim.layers(2, 4, 64))._stacks[0].pages[
             torch.tensor([5], device=shim.device)
@@ -165,7 +167,7 @@ def test_a_cpu_finds_the_first_block_with_a_nan_in_any_part(place: int) -> None:
     assert FiniteCheck(pages.unbind(1), torch.bfloat16).leading(blocks[:10], buffer) == place
 
 
-def test_a_gpu_that_cannot_use_the_hosts_addresses_gets_no_batches(cache: Cache) -> None:
+def test_a_gpu_that_cannot_use_host_addresses_still_loads_without_staging(cache: Cache) -> None:
     gpu = FakeCuda()
     gpu.library.uses_host_addresses = False
     with a_rank(cache, gpu) as rank:
@@ -177,7 +179,7 @@ def test_a_gpu_that_cannot_use_the_hosts_addresses_gets_no_batches(cache: Cache)
 # -- registering
 
 
-def test_none_of_our_threads_spoils_the_capture_of_a_graph(
+def test_background_threads_do_not_invalidate_a_cuda_graph_capture(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(registrar, "FIRST_STEPS", 0)
@@ -190,7 +192,7 @@ def test_none_of_our_threads_spoils_the_capture_of_a_graph(
         gpu_arena.forget()
 
 
-def test_a_refusal_keeps_what_is_registered_and_is_not_final(
+def test_a_failed_registration_keeps_earlier_regions_and_is_retried(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpu_arena, "RETRY_FIRST_S", 0.01)
@@ -210,7 +212,7 @@ def test_a_refusal_keeps_what_is_registered_and_is_not_final(
         assert rank.staged_bytes() == 0
 
 
-def test_launches_wait_while_the_stand_in_registers() -> None:
+def test_the_mock_gpu_blocks_kernel_launches_during_a_registration() -> None:
     gpu, launched, seen = FakeCuda(), threading.Event(), list[bool]()
 
     def meanwhile(seconds: float) -> None:
@@ -234,7 +236,7 @@ def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> No
     assert not is_kept()
 
 
-def test_the_reserve_has_our_mirrors_and_outside_of_torch_the_page_tables(
+def test_the_gpu_reserve_holds_buffers_in_torch_and_page_tables_outside_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.tensors._page_tables.REGISTERED_BYTES_MIN", 1)
@@ -261,7 +263,7 @@ def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines
 
 
 @pytest.mark.long
-def test_long_prompts_load_at_most_of_one_large_dma_by_the_stand_ins_costs(
+def test_long_prompts_load_at_nearly_dma_speed_in_the_mock_gpus_cost_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.syspath_prepend(BENCHMARKS)

@@ -186,7 +186,7 @@ def test_old_and_new_workers_find_a_node_that_restarted_on_another_port(etcd):
             assert parent.communicate(b"\n")[0] == b"b'old worker'\n"
 
 
-def test_errors_of_the_helper_name_their_cause(cluster, monkeypatch, tmp_path):
+def test_errors_of_the_discovery_subprocess_name_their_cause(cluster, monkeypatch, tmp_path):
     monkeypatch.setattr(grpc_use, "is_safe", lambda: False)
     endpoint = cluster.etcd.endpoints[0].replace("http:", "https:")
     etcd = EtcdConfig(endpoints=(endpoint,), ca_file=str(tmp_path / "missing.pem"))

@@ -92,7 +92,7 @@ async def leaving() -> AsyncIterator[Leaving]:
     arena.close()
 
 
-async def test_it_ends_when_all_is_given_away(leaving: Leaving) -> None:
+async def test_a_drain_retries_etcd_and_ends_when_all_buckets_have_moved(leaving: Leaving) -> None:
     leaving.outages = 1
     going = asyncio.create_task(leaving.part.drain(20))
     await asyncio.sleep(0.2)
@@ -102,7 +102,7 @@ async def test_it_ends_when_all_is_given_away(leaving: Leaving) -> None:
     assert leaving.draining is True
 
 
-async def test_it_stays_while_a_copy_may_be_on_its_way_here(leaving: Leaving) -> None:
+async def test_a_drain_waits_while_a_bucket_is_still_assigned_to_the_node(leaving: Leaving) -> None:
     coming = replace(bucket(B).record, assigned=(B.node, A.node))
     leaving.change(buckets={BucketId(0): Versioned(coming, Revision(11))})
     going = asyncio.create_task(leaving.part.drain(20))
@@ -112,12 +112,12 @@ async def test_it_stays_while_a_copy_may_be_on_its_way_here(leaving: Leaving) ->
     assert await going is True
 
 
-async def test_nobody_is_waited_for_who_does_not_exist(leaving: Leaving) -> None:
+async def test_a_drain_fails_without_waiting_if_no_other_node_exists(leaving: Leaving) -> None:
     leaving.change(nodes={B.node: None}, buckets={BucketId(1): bucket(A, 11)})
     assert await leaving.part.drain(FOREVER_S) is False
 
 
-async def test_who_lost_its_session_is_waited_for(leaving: Leaving) -> None:
+async def test_a_drain_waits_for_a_peer_that_lost_its_session(leaving: Leaving) -> None:
     leaving.change(nodes={A.node: None, B.node: None})
     going = asyncio.create_task(leaving.part.drain(20))
     await asyncio.sleep(0.3)
@@ -126,7 +126,7 @@ async def test_who_lost_its_session_is_waited_for(leaving: Leaving) -> None:
     assert await going is True
 
 
-async def test_it_waits_no_longer_than_it_may(leaving: Leaving) -> None:
+async def test_a_drain_fails_at_its_timeout(leaving: Leaving) -> None:
     leaving.change(nodes={B.node: None})
     start = time.monotonic()
     assert await leaving.part.drain(0.4) is False
@@ -134,7 +134,9 @@ async def test_it_waits_no_longer_than_it_may(leaving: Leaving) -> None:
 
 
 @pytest.mark.parametrize("how", ["left", "forgotten", "drained", "weightless"])
-async def test_who_does_not_come_back_is_not_waited_for(leaving: Leaving, how: str) -> None:
+async def test_a_drain_does_not_wait_for_a_peer_that_will_not_take_buckets_again(
+    leaving: Leaving, how: str
+) -> None:
     if how == "left":
         for subscriber in leaving.liveness._subscribers:
             subscriber(Left(B))
@@ -147,7 +149,9 @@ async def test_who_does_not_come_back_is_not_waited_for(leaving: Leaving, how: s
     assert await leaving.part.drain(FOREVER_S) is False
 
 
-async def test_disk_blocks_get_only_the_time_that_the_memory_leaves(leaving: Leaving) -> None:
+async def test_disk_blocks_are_drained_only_in_the_time_not_needed_for_memory(
+    leaving: Leaving,
+) -> None:
     store, has_time = leaving.store, leaving.left.has_time_for_disk
     store.open_bucket(0)
     store.commit_batch(store.allocate_batch([0], [b"key"], [10_000], 1), 1)

@@ -9,14 +9,14 @@ def rumor(name: str, status: MemberStatus = MemberStatus.ALIVE, incarnation: int
     return Rumor(Member(NodeId(name), BootId(1)), status, incarnation)
 
 
-def test_a_rumor_is_told_so_often_and_no_more() -> None:
+def test_a_rumor_is_dropped_at_its_retransmit_limit() -> None:
     rumors = Rumors()
     rumors.put(rumor("a"))
     assert [len(rumors.take(5, 3)) for _ in range(5)] == [1, 1, 1, 0, 0]
     assert not rumors
 
 
-def test_the_least_told_come_first_and_no_more_than_asked_for() -> None:
+def test_the_least_transmitted_rumors_are_sent_first_up_to_the_requested_count() -> None:
     rumors = Rumors()
     rumors.put(rumor("a"))
     rumors.take(1, 9)
@@ -37,7 +37,7 @@ def test_a_newer_rumor_of_a_node_takes_the_place_of_the_older() -> None:
     assert rumors.take(5, 2) == []
 
 
-def test_a_node_that_is_forgotten_is_talked_of_no_more() -> None:
+def test_dropping_a_node_removes_its_pending_rumor() -> None:
     rumors = Rumors()
     rumors.put(rumor("a"))
     rumors.drop(NodeId("a"))

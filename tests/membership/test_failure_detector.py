@@ -83,7 +83,7 @@ async def hear_each_other(parties: list[Party]) -> None:
     await until(heard, "digests of all")
 
 
-async def test_those_that_are_registered_are_alive_and_tell_of_themselves(
+async def test_registered_members_are_alive_and_exchange_digests(
     parties: list[Party],
 ) -> None:
     await hear_each_other(parties)
@@ -92,7 +92,7 @@ async def test_those_that_are_registered_are_alive_and_tell_of_themselves(
     await until(lambda: parties[0].liveness.status(B) == MemberStatus.ALIVE)
 
 
-async def test_one_that_is_gone_is_suspected_by_its_connection_and_not_by_a_timeout() -> None:
+async def test_a_broken_connection_raises_a_suspicion_without_a_probe_timeout() -> None:
     with zmq.Context() as context:
         a, c = Party(context, A, NO_TIMEOUTS), Party(context, C, NO_TIMEOUTS)
         a.meet(c)
@@ -103,7 +103,7 @@ async def test_one_that_is_gone_is_suspected_by_its_connection_and_not_by_a_time
             await a.stop()
 
 
-async def test_one_that_is_gone_is_suspected_and_then_dead(parties: list[Party]) -> None:
+async def test_a_stopped_member_is_suspected_and_then_declared_dead(parties: list[Party]) -> None:
     await hear_each_other(parties)
     a, b, c = parties
     await c.stop()
@@ -117,7 +117,9 @@ async def test_one_that_is_gone_is_suspected_and_then_dead(parties: list[Party])
 
 
 @pytest.mark.parametrize("parties", [NO_TIMEOUTS], ids=["no timeouts"], indirect=True)
-async def test_one_that_says_good_bye_has_left(parties: list[Party]) -> None:
+async def test_a_member_that_leaves_gracefully_is_marked_left_and_not_dead(
+    parties: list[Party],
+) -> None:
     a, b, c = parties
     peers = [peer for party in parties for peer in party.gossip._peers.values()]
     await until(lambda: all(peer.up for peer in peers), "all connections")
@@ -128,7 +130,7 @@ async def test_one_that_says_good_bye_has_left(parties: list[Party]) -> None:
     assert Dead(C) not in a.events + b.events
 
 
-async def test_a_member_that_is_only_heard_of_is_connected_too(parties: list[Party]) -> None:
+async def test_a_member_discovered_through_gossip_is_connected_too(parties: list[Party]) -> None:
     await hear_each_other(parties)
     a, b, _ = parties
     newcomer = Party(a.gossip._context, Member(C.node, type(C.boot)(2)))
@@ -148,7 +150,7 @@ async def test_a_member_that_is_only_heard_of_is_connected_too(parties: list[Par
     )
 
 
-async def test_a_subscription_ends_when_it_is_ended(parties: list[Party]) -> None:
+async def test_no_event_is_delivered_after_unsubscribing(parties: list[Party]) -> None:
     await hear_each_other(parties)
     a, b, c = parties
     a.unsubscribe()
@@ -160,6 +162,6 @@ async def test_a_subscription_ends_when_it_is_ended(parties: list[Party]) -> Non
     assert a.events == before
 
 
-async def test_a_frame_that_is_no_packet_is_refused(parties: list[Party]) -> None:
+async def test_a_malformed_frame_raises_a_protocol_error(parties: list[Party]) -> None:
     with pytest.raises(ProtocolError):
         parties[0].liveness.take(b"nonsense")

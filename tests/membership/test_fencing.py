@@ -74,7 +74,9 @@ def exchange(now: float, **contact: tuple[Fencing, float]) -> None:
         ({"fence_after_s": 19.0}, "reset_after_s"),
     ],
 )
-def test_times_that_leave_no_room_are_refused(changes: dict[str, float], field: str) -> None:
+def test_timeouts_without_a_safety_margin_are_rejected(
+    changes: dict[str, float], field: str
+) -> None:
     with pytest.raises(ConfigError, match=f"^{field} = "):
         Fencing(local(**changes), A)
 
@@ -88,7 +90,7 @@ def test_heartbeats_go_to_the_registered_members_and_to_those_that_left_lately()
     assert a.peers() == {B, C, D}
 
 
-def test_a_restarted_node_replaces_its_former_life() -> None:
+def test_a_restarted_node_replaces_its_previous_boot() -> None:
     a = contacts(A, B)
     a.register([A, member("b", 2)], Revision(2))
     assert a.peers() == {member("b", 2)}
@@ -109,7 +111,9 @@ def test_too_many_members_are_refused() -> None:
     assert a.peers() == set()
 
 
-def test_only_so_many_departed_members_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_remembered_departed_members_is_bounded(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(fencing, "DEPARTED_MAX", 2)
     gone = [member(f"n{i}") for i in range(4)]
     a = contacts(A, *gone)
@@ -156,12 +160,12 @@ def test_a_heartbeat_of_more_reports_than_members_is_refused_by_the_decoder() ->
         msgspec.msgpack.encode([["a", 1], 1, 1, [], True, "more"]),
     ],
 )
-def test_what_is_no_heartbeat_is_refused(frame: bytes) -> None:
+def test_a_malformed_heartbeat_is_rejected(frame: bytes) -> None:
     with pytest.raises(ProtocolError, match="heartbeat: "):
         fencing.decode(frame)
 
 
-def test_a_heartbeat_tells_own_and_others_contacts_as_ages() -> None:
+def test_a_heartbeat_reports_own_and_relayed_etcd_contacts_as_ages() -> None:
     a, b = contacts(A, B), contacts(B, A)
     a.heard(say(b, s(7), s(5)), s(100))
     beat = say(a, s(103.0006), s(102))
@@ -171,7 +175,7 @@ def test_a_heartbeat_tells_own_and_others_contacts_as_ages() -> None:
     )
 
 
-def test_a_node_without_contact_says_so() -> None:
+def test_a_node_without_etcd_contact_sends_an_empty_report() -> None:
     assert say(contacts(A, B), s(1), NEVER).reports[0] == MemberReport(A)
 
 
@@ -183,7 +187,9 @@ def test_heartbeats_sent_in_the_same_instant_have_rising_times() -> None:
 @pytest.mark.parametrize(
     "sender", [A, C, member("b", 0)], ids=["oneself", "a stranger", "a former life"]
 )
-def test_a_heartbeat_is_ignored_of(sender: Member) -> None:
+def test_a_heartbeat_from_self_an_unknown_node_or_an_earlier_boot_is_ignored(
+    sender: Member,
+) -> None:
     a = contacts(A, B)
     assert not a.heard(Heartbeat(sender, s(1), 1, (MemberReport(sender, 5, 5),)), s(1))
     assert say(a, s(1), s(1)).reports[1:] == (MemberReport(B),)
@@ -198,7 +204,7 @@ def test_an_overtaken_or_repeated_heartbeat_is_ignored() -> None:
     assert say(a, s(9), s(9)).reports[1] == MemberReport(B, s(2), 7000, s(2))
 
 
-def test_a_new_life_is_heard_before_its_registration_is_known() -> None:
+def test_a_heartbeat_from_a_new_boot_is_accepted_before_its_registration_is_known() -> None:
     a = contacts(A, B)
     restarted = contacts(member("b", 2), A)
     assert a.heard(say(restarted, s(1), s(1)), s(1))
@@ -208,7 +214,7 @@ def test_a_new_life_is_heard_before_its_registration_is_known() -> None:
 # -- asking
 
 
-def test_a_node_with_contact_asks_nothing_and_answers_who_asks() -> None:
+def test_a_node_with_etcd_contact_sends_heartbeats_only_as_responses() -> None:
     a, b = contacts(A, B), contacts(B, A)
     assert not a.beat(s(100), s(98))
     answer = a.answer(ASK, s(100), s(99))
@@ -218,7 +224,7 @@ def test_a_node_with_contact_asks_nothing_and_answers_who_asks() -> None:
     assert b.answer(answer, s(100), s(100)) is None, "an answer wants none"
 
 
-def test_a_node_asks_from_half_of_the_time_that_a_contact_counts_until_it_is_fenced() -> None:
+def test_a_node_polls_its_peers_from_half_of_peer_contact_s_until_it_is_fenced() -> None:
     a = contacts(A, B, C)
     assert not a.beat(s(102.4), s(100))
     for now in (102.5, 110):
@@ -229,12 +235,12 @@ def test_a_node_asks_from_half_of_the_time_that_a_contact_counts_until_it_is_fen
     assert not contacts(A, B, etcd_loss="fence").beat(s(105), s(100))
 
 
-def test_who_asks_answers_by_its_next_heartbeat() -> None:
+def test_a_polling_node_sends_no_separate_heartbeat_response() -> None:
     a = contacts(A, B)
     assert a.answer(ASK, s(105), s(100)) is None
 
 
-def test_a_node_asks_while_it_is_asked_about_an_owner_without_session() -> None:
+def test_a_node_polls_its_peers_while_it_checks_an_owner_without_a_session() -> None:
     a = contacts(A, B, C)
     assert a.lost(s(100), {A, B, C}) == set()
     assert not a.beat(s(100), s(100))
@@ -245,7 +251,7 @@ def test_a_node_asks_while_it_is_asked_about_an_owner_without_session() -> None:
     assert not a.beat(s(103) + 1, s(103))
 
 
-def test_what_is_told_of_sets_of_members_counts_for_this_life_only_and_never_goes_back() -> None:
+def test_a_reported_membership_revision_applies_to_one_boot_and_never_decreases() -> None:
     def reset_with(*told: tuple[Member, int]) -> set[Member]:
         def tell(nodes: dict[str, Fencing]) -> None:
             nodes["a"].register([A, B], Revision(9), gap=True)
@@ -264,7 +270,7 @@ def test_what_is_told_of_sets_of_members_counts_for_this_life_only_and_never_goe
     assert reset_with((member("c", 2), 10), (D, 10)) == set()
 
 
-def test_an_unchanged_set_is_told_by_the_newest_revision() -> None:
+def test_unchanged_membership_is_reported_with_the_newest_revision() -> None:
     a = contacts(A, B)
     a.unchanged(Revision(7))
     a.unchanged(Revision(6))
@@ -274,7 +280,7 @@ def test_an_unchanged_set_is_told_by_the_newest_revision() -> None:
     assert a.reported_revision(s(1)) == 7, "not of a set that it is not in"
 
 
-def test_who_serves_on_the_word_of_a_majority_tells_of_the_set_which_that_was_one_of() -> None:
+def test_a_node_reports_the_old_membership_revision_while_that_majority_vouches_for_it() -> None:
     a, _ = outage(130)
     a.register([A, B, C, D], Revision(5))
     assert a.reported_revision(s(139)) == 1
@@ -298,7 +304,7 @@ def test_a_newer_contact_replaces_an_older_one_and_not_the_other_way_round() -> 
     assert say(a, s(1), s(1)).reports[2] == MemberReport(C, s(51), 100)
 
 
-def test_reports_on_strangers_and_on_other_lives_are_not_relayed() -> None:
+def test_reports_on_unknown_nodes_and_other_boots_are_not_relayed() -> None:
     a = contacts(A, B, C)
     reports = (MemberReport(B), MemberReport(D, 5, 5), MemberReport(member("c", 2), 5, 5))
     a.heard(Heartbeat(B, 1, 1, reports), s(1))
@@ -331,7 +337,7 @@ def test_a_relayed_contact_never_seems_older_than_it_is(hops: list[tuple[int, in
         min_size=10,
     )
 )
-def test_any_reader_finds_as_young_a_contact_as_in_a_report_on_all(news) -> None:
+def test_a_short_heartbeat_relays_as_recent_a_contact_as_a_full_one(news) -> None:
     def youngest_ms(beat: Heartbeat, reader: str) -> int | None:
         others = (r for r in beat.reports if r.contact_name and r.member.node != reader)
         return min((report.contact_age_ms for report in others), default=None)
@@ -350,14 +356,16 @@ def test_any_reader_finds_as_young_a_contact_as_in_a_report_on_all(news) -> None
 
 
 @pytest.mark.parametrize(("heartbeat_s", "per_beat"), [(0.5, 400), (1.25, 1000)])
-def test_many_peers_are_asked_in_turn_if_there_is_time(heartbeat_s: float, per_beat: int) -> None:
+def test_many_peers_are_polled_round_robin_if_the_heartbeat_interval_allows(
+    heartbeat_s: float, per_beat: int
+) -> None:
     a = contacts(A, *(member(f"n{i}") for i in range(1000)), heartbeat_s=heartbeat_s)
     beats = [a.beat(s(104 + i * heartbeat_s), s(100)) for i in range(3)]
     assert set(map(len, beats)) == {per_beat}
     assert set().union(*beats) == a.peers()
 
 
-def test_many_peers_are_asked_more_slowly_only_while_they_vouch() -> None:
+def test_many_peers_are_polled_more_slowly_only_while_they_vouch() -> None:
     a = contacts(A, *(member(f"n{i}") for i in range(1000)))
     a.beat(s(106), s(100))
     for peer in a.peers():
@@ -384,14 +392,14 @@ def outage(until: float, **config: Any) -> tuple[Fencing, Fencing]:
     return a, b
 
 
-def test_a_majority_without_contact_vouches() -> None:
+def test_a_majority_without_etcd_contact_keeps_its_nodes_unfenced() -> None:
     a, b = outage(130)
     assert a.may_serve(s(139), s(100))
     assert b.may_serve(s(139), s(100))
     assert not a.may_serve(s(140), s(100))
 
 
-def test_nobody_vouches_if_losing_etcd_is_to_fence() -> None:
+def test_etcd_loss_fence_fences_a_node_despite_a_majority() -> None:
     a, _ = outage(130, etcd_loss="fence")
     assert not a.may_serve(s(111), s(100))
 
@@ -410,14 +418,14 @@ def test_a_single_node_vouches_for_itself() -> None:
     assert a.may_serve(s(131), s(100))
 
 
-def test_a_majority_that_answers_too_late_does_not_vouch() -> None:
+def test_a_majority_that_responds_after_the_fencing_deadline_does_not_vouch() -> None:
     a, b = outage(100)
     exchange(111, a=(a, 100), b=(b, 100))
     exchange(112, a=(a, 100), b=(b, 100))
     assert not a.may_serve(s(112), s(100))
 
 
-def test_who_has_contact_does_not_vouch_directly_or_relayed() -> None:
+def test_a_peer_that_relays_a_recent_etcd_contact_does_not_vouch() -> None:
     a, b = contacts(A, B, C), contacts(B, A, C)
     for now in range(100, 131):
         b.heard(Heartbeat(C, s(now), 1, (MemberReport(C, s(now), 0),)), s(now))
@@ -425,7 +433,7 @@ def test_who_has_contact_does_not_vouch_directly_or_relayed() -> None:
     assert not a.may_serve(s(111), s(100))
 
 
-def test_one_that_is_seen_and_knows_of_a_contact_outweighs_a_majority() -> None:
+def test_one_reachable_peer_with_etcd_contact_fences_a_node_despite_a_majority() -> None:
     a, b = contacts(A, B, C), contacts(B, A, C)
     for now in range(100, 131):
         a.heard(Heartbeat(C, s(now), 1, (MemberReport(C, s(now), 0),)), s(now))
@@ -433,7 +441,7 @@ def test_one_that_is_seen_and_knows_of_a_contact_outweighs_a_majority() -> None:
     assert not a.may_serve(s(111), s(100))
 
 
-def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
+def test_vouching_counts_from_the_send_time_of_the_echoed_heartbeat() -> None:
     a = contacts(A, B)
     sent = say(a, s(100), s(100)).sent_ns
     for now in (106, 108):
@@ -445,14 +453,14 @@ def test_a_heartbeat_vouches_for_the_time_that_it_answers() -> None:
     assert not a.may_serve(s(116.1), s(100))
 
 
-def test_an_answer_to_a_heartbeat_that_was_never_sent_does_not_count() -> None:
+def test_a_response_to_a_heartbeat_that_was_never_sent_is_ignored() -> None:
     a = contacts(A, B)
     a.beat(s(106), s(100))
     a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(A, heard_sent_ns=s(107)))), s(109))
     assert not a.may_serve(s(111), s(100))
 
 
-def test_those_that_are_forgotten_do_not_vouch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruned_departed_members_do_not_vouch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fencing, "DEPARTED_MAX", 0)
     a = contacts(A, B)
     a.register([], Revision(2))
@@ -515,11 +523,11 @@ def test_a_member_that_was_never_heard_or_never_registered_is_not_lost() -> None
     assert a.lost(s(125), {C, D}) == set()
 
 
-def test_another_life_of_the_node_is_not_lost() -> None:
+def test_another_boot_of_a_lost_node_is_not_declared_lost() -> None:
     assert cluster(125).lost(s(125), {member("c", 2)}) == set()
 
 
-def test_nobody_is_lost_while_a_majority_is_not_known_to_know_of_our_contact() -> None:
+def test_no_member_is_lost_until_a_majority_acknowledges_our_etcd_contact() -> None:
     a = cluster(125, quiet=["b"])
     assert a.lost(s(125), {C}) == set()
 
@@ -528,7 +536,7 @@ def test_nobody_is_lost_after_our_contact_ended() -> None:
     assert cluster(125).lost(s(131), {C}) == set()
 
 
-def test_a_gap_in_our_contact_starts_the_time_again() -> None:
+def test_a_gap_in_etcd_contact_restarts_the_reset_timer() -> None:
     nodes = {"a": contacts(A, B, C), "b": contacts(B, A, C), "c": contacts(C, A, B)}
     exchange(90, **{name: (node, 90) for name, node in nodes.items()})
     for name in "ab":
@@ -556,7 +564,7 @@ def test_one_of_two_decides_alone_after_twenty_seconds_of_unbroken_contact() -> 
     assert lost_at == [132, 133, 134]
 
 
-def test_a_gap_in_the_revisions_forbids_to_declare_lost_what_was_lost_before() -> None:
+def test_a_member_that_left_before_a_revision_gap_is_not_declared_lost() -> None:
     def read_anew(nodes: dict[str, Fencing]) -> None:
         nodes["a"].register([A, B], Revision(9), gap=True)
 
@@ -581,7 +589,7 @@ def test_members_that_joined_since_do_not_count_for_the_majority() -> None:
     assert cluster(150, then={102.0: b_leaves_and_d_joins}).lost(s(150), {C}) == set()
 
 
-def test_what_one_hears_can_be_told_whatever_it_was() -> None:
+def test_the_maximum_contact_age_is_relayed_without_overflow() -> None:
     """Ages grow on their way, and the oldest must still be a number that others take."""
     me = contacts(A, B, C)
     oldest = MemberReport(C, 1, (1 << 63) - 1)
@@ -631,7 +639,9 @@ def test_former_voters_count_until_a_contact_after_their_record_was_replaced(con
 
 
 @pytest.mark.parametrize(("recorded", "proposed"), [("ab", "abcd"), ("abcd", "ab")])
-def test_both_sets_of_voters_count_while_a_write_has_no_answer(recorded: str, proposed: str):
+def test_old_and_proposed_voters_both_count_while_the_etcd_write_is_unconfirmed(
+    recorded: str, proposed: str
+):
     a = contacts(A, B)
     record(a, recorded, 90)
     a.propose_voters(voters(proposed))
@@ -662,7 +672,9 @@ def when_lost(
     ("running", "voters_of_x"),
     [("abcd", "abcdx"), ("ab", "abx"), ("a", "ax"), ("ab", "abcx"), ("abc", "bcx"), ("a", "")],
 )
-def test_after_a_power_cut_half_of_its_voters_give_up_a_member(running: str, voters_of_x: str):
+def test_after_a_power_cut_half_of_its_voters_can_declare_a_member_lost(
+    running: str, voters_of_x: str
+):
     assert when_lost(running, voters_of_x) in (120, 120.5)
 
 
@@ -671,11 +683,11 @@ def test_after_a_power_cut_half_of_its_voters_give_up_a_member(running: str, vot
     [("ab", "abcdx"), ("abcd", "ayx"), ("abcd", "x"), ("abcd", None)],
     ids=["a minority", "newcomers", "it was alone", "it has no record"],
 )
-def test_a_member_for_which_a_majority_may_vouch_is_not_given_up(running, voters_of_x):
+def test_a_member_for_which_a_majority_may_vouch_is_not_declared_lost(running, voters_of_x):
     assert when_lost(running, voters_of_x) is None
 
 
-def test_the_wait_begins_again_when_the_member_was_back_or_may_have_been() -> None:
+def test_the_reset_timer_restarts_if_the_member_may_have_registered_again() -> None:
     others = [member("a", 2), member("b", 2)]
 
     def gap(nodes: dict[str, Fencing]) -> None:
@@ -689,7 +701,7 @@ def test_the_wait_begins_again_when_the_member_was_back_or_may_have_been() -> No
     assert when_lost("ab", "abx", then={110.0: back_and_gone}) == 130
 
 
-def test_the_wait_counts_from_the_answer_with_the_voters() -> None:
+def test_the_reset_timer_starts_when_the_voters_response_arrives() -> None:
     """Until they were written, the member may have been vouched for by others."""
     a = contacts(A)
     a.lost(s(100), {B})
@@ -698,7 +710,7 @@ def test_the_wait_counts_from_the_answer_with_the_voters() -> None:
     assert a.lost(s(135), {B}) == {B}
 
 
-def test_voters_that_were_asked_for_before_the_member_left_are_read_again() -> None:
+def test_voters_requested_before_the_member_left_are_read_again() -> None:
     a = contacts(A)
     a.lost(s(100), {B})
     a.note_voters(B, voters(""), s(99), s(101))
@@ -719,7 +731,7 @@ def test_a_member_is_lost_though_more_have_left_than_are_remembered(monkeypatch)
     assert when_lost("ab", "abx", {100.0: crowd_comes_and_goes, 101.0: x_is_forgotten}) == 121
 
 
-def test_a_member_does_not_count_for_the_half_that_gives_it_up() -> None:
+def test_a_member_does_not_count_toward_the_half_that_declares_it_lost() -> None:
     a, c = contacts(A, B, C), contacts(C, A, B)
     a.register([A], Revision(2))
     for now in range(100, 130):

@@ -771,7 +771,9 @@ def test_lossy_gossip_does_not_fence_during_an_outage_of_etcd() -> None:
     assert serving(sim) == {f"n{i}": {i} for i in range(5)}
 
 
-def test_nodes_that_ask_in_turn_serve_through_an_outage_and_give_up_the_dead(monkeypatch) -> None:
+def test_round_robin_polling_avoids_fencing_in_an_outage_and_resets_a_dead_nodes_bucket(
+    monkeypatch,
+) -> None:
     monkeypatch.setattr("p2pkv.membership.fencing.ASKED_PER_BEAT", 1)
     faults = [(10, "etcd_down", None), (20, "crash", "n10"), (40, "etcd_up", None)]
     sim = run(11, faults, 5)
@@ -798,7 +800,7 @@ def test_a_fenced_node_whose_buckets_were_not_reset_serves_again_after_contact()
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_the_buckets_of_a_dead_node_are_started_again(count: int) -> None:
+def test_the_bucket_of_a_dead_node_is_reset_once(count: int) -> None:
     sim = run(count, [(10, "crash", "n0")], 45)
     assert sim.counts["resets"] == 1
     assert sum(0 in buckets for buckets in serving(sim).values()) == 1
@@ -826,7 +828,7 @@ HISTORIES: dict[str, tuple[int, list[Fault]]] = {
 
 
 @pytest.mark.parametrize("history", HISTORIES)
-def test_the_bucket_of_a_node_that_stays_away_starts_again_in_time(history: str) -> None:
+def test_the_bucket_of_a_node_that_stays_unavailable_is_reset_in_time(history: str) -> None:
     count, faults = HISTORIES[history]
     sim = Sim(count, faults, commit_delays=(0,))
     limit_s = max(at_s for at_s, *_ in faults) + 5 + CONFIG.reset_after_s + 3
@@ -834,6 +836,6 @@ def test_the_bucket_of_a_node_that_stays_away_starts_again_in_time(history: str)
     assert sim.etcd.buckets[0][0].node != "n0"
 
 
-def test_they_are_not_started_again_before_its_session_was_gone_for_twenty_seconds() -> None:
+def test_no_bucket_is_reset_within_twenty_seconds_of_session_expiry() -> None:
     sim = run(3, [(10, "crash", "n0")], 33)
     assert sim.counts["resets"] == 0

@@ -42,7 +42,7 @@ def believe(roster: Roster, who: Member, status: MemberStatus, incarnation: int)
     roster.events.clear()
 
 
-def test_only_etcd_says_where_a_registered_member_is(roster: Roster) -> None:
+def test_a_rumor_cannot_override_the_address_registered_in_etcd(roster: Roster) -> None:
     """With a wrong address, neither node would ever hear the other refute its death."""
     stranger = member("e")
     roster.hear(Rumor(stranger, ALIVE, 0, "tcp://wrong:1"), 0)
@@ -54,7 +54,7 @@ def test_only_etcd_says_where_a_registered_member_is(roster: Roster) -> None:
 @pytest.mark.parametrize("incarnation", [4, 5, 6])
 @pytest.mark.parametrize("told", MemberStatus)
 @pytest.mark.parametrize("held", MemberStatus)
-def test_of_two_rumors_the_later_counts_and_of_one_incarnation_the_worse(
+def test_the_higher_incarnation_wins_and_the_worse_status_breaks_a_tie(
     roster: Roster, held: MemberStatus, told: MemberStatus, incarnation: int
 ) -> None:
     """The whole table: held at incarnation 5, told at 4, 5 and 6."""
@@ -76,7 +76,7 @@ def test_of_two_rumors_the_later_counts_and_of_one_incarnation_the_worse(
     assert (B.node in roster.suspicions) == (entry.status == SUSPECT)
 
 
-def test_who_is_registered_is_alive_until_shown_otherwise(roster: Roster) -> None:
+def test_registration_makes_a_member_alive_but_does_not_revive_a_dead_one(roster: Roster) -> None:
     assert roster.size == 4
     assert {e.member for e in roster.those([ALIVE])} == {B, C, D}
     believe(roster, B, DEAD, 0)
@@ -85,7 +85,7 @@ def test_who_is_registered_is_alive_until_shown_otherwise(roster: Roster) -> Non
     assert roster.events == []
 
 
-def test_a_next_life_takes_the_place_of_the_former(roster: Roster) -> None:
+def test_a_new_boot_replaces_the_previous_member(roster: Roster) -> None:
     roster.register({member("b", 2): "tcp://b:2"}, 5)
     assert roster.events == [Dead(B), Alive(member("b", 2))]
     assert roster.find(B) is None
@@ -93,13 +93,13 @@ def test_a_next_life_takes_the_place_of_the_former(roster: Roster) -> None:
     assert not roster.hear(rumor(B, DEAD, 9), 6), "a rumor of the former life"
 
 
-def test_a_next_life_of_a_dead_one_is_only_alive(roster: Roster) -> None:
+def test_a_new_boot_of_a_dead_member_emits_only_an_alive_event(roster: Roster) -> None:
     believe(roster, B, DEAD, 0)
     roster.hear(rumor(member("b", 2), ALIVE), 5)
     assert roster.events == [Alive(member("b", 2))]
 
 
-def test_a_next_life_may_be_suspected_or_over_when_one_hears_of_it(roster: Roster) -> None:
+def test_the_first_rumor_of_a_new_boot_may_be_suspect_or_left(roster: Roster) -> None:
     roster.hear(rumor(member("b", 2), SUSPECT, 0, "d"), 5)
     assert roster.events == [Dead(B), Alive(member("b", 2)), Suspect(member("b", 2))]
     roster.events.clear()
@@ -108,7 +108,7 @@ def test_a_next_life_may_be_suspected_or_over_when_one_hears_of_it(roster: Roste
     assert roster.size == 3
 
 
-def test_a_stranger_is_met_alive_or_suspected_but_not_dead(roster: Roster) -> None:
+def test_an_unknown_member_is_added_only_by_an_alive_or_suspect_rumor(roster: Roster) -> None:
     assert not roster.hear(rumor(member("x"), DEAD), 0)
     assert not roster.hear(rumor(member("x"), LEFT), 0)
     assert roster.hear(rumor(member("x"), SUSPECT, 0, "b"), 0)
@@ -116,13 +116,15 @@ def test_a_stranger_is_met_alive_or_suspected_but_not_dead(roster: Roster) -> No
     assert roster.size == 6
 
 
-def test_there_is_a_limit_to_strangers(roster: Roster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_roster_rejects_unknown_nodes_but_accepts_new_boots(
+    roster: Roster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(roster_module, "MEMBERS_MAX", 3)
     assert not roster.hear(rumor(member("x"), ALIVE), 0)
     assert roster.hear(rumor(member("b", 2), ALIVE), 0), "a next life needs no more room"
 
 
-def test_accusers_shorten_the_time_and_are_passed_on(roster: Roster) -> None:
+def test_confirmations_shorten_the_suspicion_timeout_and_are_gossiped(roster: Roster) -> None:
     roster.rumors.take(9, 1)
     roster.hear(rumor(B, SUSPECT, 0, "c"), 0)
     suspicion = roster.suspicions[B.node]
@@ -144,7 +146,7 @@ def test_a_suspicion_of_a_later_incarnation_begins_anew(roster: Roster) -> None:
     assert roster.events == [Suspect(B)]
 
 
-def test_who_does_not_refute_in_time_is_dead(roster: Roster) -> None:
+def test_a_suspect_that_does_not_refute_in_time_is_declared_dead(roster: Roster) -> None:
     assert roster.next_due_ns() is None
     roster.suspect(roster.entries[B.node], 0)
     assert roster.next_due_ns() == seconds(2)
@@ -155,14 +157,14 @@ def test_who_does_not_refute_in_time_is_dead(roster: Roster) -> None:
     assert roster.next_due_ns() is None
 
 
-def test_time_that_this_node_was_away_does_not_count(roster: Roster) -> None:
+def test_a_local_pause_extends_the_suspicion_timeout(roster: Roster) -> None:
     roster.suspect(roster.entries[B.node], 0)
     roster.excuse(seconds(60))
     roster.declare_dead(seconds(83))
     assert roster.events == [Suspect(B)]
 
 
-def test_a_suspect_is_called_again_and_again_in_the_second_half_of_its_time(
+def test_a_suspect_is_pinged_periodically_after_half_the_minimum_suspicion_timeout(
     roster: Roster,
 ) -> None:
     roster.suspect(roster.entries[B.node], 0)
@@ -186,7 +188,7 @@ def test_the_dead_are_forgotten_when_they_are_not_registered_any_more(roster: Ro
     assert {e.member for e in roster.those(MemberStatus)} == {C, D}
 
 
-def test_a_digest_is_taken_over_if_it_is_newer_and_of_this_life(roster: Roster) -> None:
+def test_a_digest_is_accepted_only_if_it_is_newer_and_from_the_current_boot(roster: Roster) -> None:
     roster.believe(B, Digest(serial=2, revision=7))
     roster.believe(B, Digest(serial=1, revision=6))
     roster.believe(member("b", 2), Digest(serial=3, revision=8))
@@ -206,13 +208,15 @@ def test_a_digest_is_taken_over_if_it_is_newer_and_of_this_life(roster: Roster) 
         (rumor(ME, SUSPECT, INCARNATION_MAX), None),
     ],
 )
-def test_what_is_said_of_oneself_is_refuted_by_a_higher_incarnation(
+def test_a_rumor_about_the_local_node_is_refuted_with_a_higher_incarnation(
     told: Rumor, answer: int | None
 ) -> None:
     assert refuted(told, 3) == answer
 
 
-def test_a_newer_incarnation_of_an_alive_one_is_news_but_no_event(roster: Roster) -> None:
+def test_a_higher_incarnation_of_an_alive_member_is_accepted_without_an_event(
+    roster: Roster,
+) -> None:
     assert roster.hear(Rumor(B, ALIVE, 1), 0)
     assert roster.events == []
     assert roster.entries[B.node].address == "tcp://b:1", "kept where the rumor has none"

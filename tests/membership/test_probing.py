@@ -36,7 +36,7 @@ def test_each_member_comes_once_in_a_round_in_another_order_each_time(roster: Ro
     assert len(orders) > 5
 
 
-def test_those_that_died_since_the_round_began_are_passed_over(roster: Roster) -> None:
+def test_members_that_die_during_a_probe_round_are_skipped(roster: Roster) -> None:
     probing = Probing(roster, random.Random(1))
     first = probing.next_target()
     assert first is not None
@@ -75,7 +75,7 @@ def test_probes_and_relays_are_due_at_their_times() -> None:
     assert in_flight.next_due_ns() is None
 
 
-def test_only_so_many_probes_are_made_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_relayed_probes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probing, "RELAYS_MAX", 2)
     in_flight = Probing(Roster(SwimConfig().resolved(), ME), random.Random(1))
     numbers = [in_flight.relay(Relay(OTHERS[0], i, 70)) for i in range(3)]

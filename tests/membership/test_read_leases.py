@@ -35,21 +35,21 @@ def test_a_grant_counts_from_the_sending_of_the_beacon(leases: ReadLeases) -> No
 
 
 @pytest.mark.parametrize(("bucket", "epoch"), [(1, 3), (1, 5), (2, 4)])
-def test_a_grant_is_for_what_the_beacon_claimed(
+def test_a_grant_covers_only_the_bucket_and_epoch_in_the_beacon(
     leases: ReadLeases, bucket: int, epoch: int
 ) -> None:
     leases.take_grant(PEER, Grant(leases.beacon(PEER, {1: 4}, NOW).sent_ns))
     assert leases.held_until(PEER, bucket, epoch) < 0
 
 
-def test_what_is_refused_is_not_granted(leases: ReadLeases) -> None:
+def test_a_refused_bucket_gets_no_read_lease(leases: ReadLeases) -> None:
     beacon = leases.beacon(PEER, {1: 4, 2: 4}, NOW)
     leases.take_grant(PEER, Grant(beacon.sent_ns, [2]))
     assert leases.held_until(PEER, 1, 4) > NOW
     assert leases.held_until(PEER, 2, 4) < 0
 
 
-def test_an_answer_counts_once_and_older_ones_after_it_do_not(leases: ReadLeases) -> None:
+def test_duplicate_and_out_of_order_grants_are_ignored(leases: ReadLeases) -> None:
     first = leases.beacon(PEER, {1: 4}, NOW)
     second = leases.beacon(PEER, {1: 4}, NOW + 1)
     assert leases.take_grant(PEER, Grant(second.sent_ns))
@@ -58,7 +58,7 @@ def test_an_answer_counts_once_and_older_ones_after_it_do_not(leases: ReadLeases
     assert leases.held_until(PEER, 1, 4) == NOW + 1 + LEASE_NS
 
 
-def test_a_grant_that_nobody_asked_for_counts_for_nothing(leases: ReadLeases) -> None:
+def test_an_unsolicited_grant_is_ignored(leases: ReadLeases) -> None:
     assert not leases.take_grant(PEER, Grant(NOW))
     leases.beacon(PEER, {1: 4}, NOW)
     assert not leases.take_grant(PEER, Grant(NOW + 1))
@@ -73,7 +73,7 @@ def test_only_the_last_beacons_are_remembered(leases: ReadLeases) -> None:
     assert leases.take_grant(PEER, Grant(NOW + 1))
 
 
-def test_beacons_of_one_moment_are_told_apart_and_never_count_from_later(
+def test_simultaneous_beacons_get_distinct_timestamps_that_are_not_in_the_future(
     leases: ReadLeases,
 ) -> None:
     first = leases.beacon(PEER, {1: 4}, NOW)
@@ -86,7 +86,9 @@ def test_beacons_of_one_moment_are_told_apart_and_never_count_from_later(
 # -- given
 
 
-def test_what_was_granted_lapses_after_the_grace_even_if_clocks_differ(leases: ReadLeases) -> None:
+def test_a_granted_lease_expires_after_a_grace_period_that_covers_clock_drift(
+    leases: ReadLeases,
+) -> None:
     leases.take_beacon(PEER, ReadLeases(LEASE_NS).beacon(OTHER, {1: 4}, 7), yes, NOW)
     grace = grace_ns(LEASE_NS)
     assert grace * (1 - RATE_ERROR) >= LEASE_NS * (1 + RATE_ERROR)
@@ -95,14 +97,14 @@ def test_what_was_granted_lapses_after_the_grace_even_if_clocks_differ(leases: R
     assert leases.lapsed(2, NOW)
 
 
-def test_a_claim_that_is_not_made_again_lapses_from_its_last_grant(leases: ReadLeases) -> None:
+def test_an_unrenewed_lease_keeps_the_time_of_its_last_grant(leases: ReadLeases) -> None:
     theirs = ReadLeases(LEASE_NS)
     leases.take_beacon(PEER, theirs.beacon(OTHER, {1: 4, 2: 4}, 7), yes, NOW)
     leases.take_beacon(PEER, theirs.beacon(OTHER, {2: 4}, 8), yes, NOW + 100)
     assert (leases.granted_ns(1), leases.granted_ns(2)) == (NOW, NOW + 100)
 
 
-def test_what_is_refused_now_was_granted_before(leases: ReadLeases) -> None:
+def test_refusing_a_renewal_does_not_revoke_the_earlier_grant(leases: ReadLeases) -> None:
     theirs = ReadLeases(LEASE_NS)
     leases.take_beacon(PEER, theirs.beacon(OTHER, {1: 4}, 7), yes, NOW)
     grant = leases.take_beacon(PEER, theirs.beacon(OTHER, {1: 4}, 8), lambda b, e: False, NOW + 9)
@@ -110,7 +112,7 @@ def test_what_is_refused_now_was_granted_before(leases: ReadLeases) -> None:
     assert leases.granted_ns(1) == NOW
 
 
-def test_who_is_forgotten_may_still_use_what_it_was_granted(leases: ReadLeases) -> None:
+def test_forgetting_a_peer_does_not_revoke_its_lease(leases: ReadLeases) -> None:
     leases.take_beacon(PEER, ReadLeases(LEASE_NS).beacon(OTHER, {1: 4}, 7), yes, NOW)
     leases.forget(PEER)
     leases.forget(OTHER)

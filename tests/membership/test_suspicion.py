@@ -40,7 +40,9 @@ def test_an_accuser_counts_once_and_a_fourth_does_not_count() -> None:
 
 
 @pytest.mark.parametrize(("members", "further"), [(1, 0), (2, 0), (3, 1), (4, 2), (100, 2)])
-def test_in_a_small_cluster_all_others_are_enough(members: int, further: int) -> None:
+def test_a_small_cluster_needs_fewer_confirmations_to_reach_the_minimum_timeout(
+    members: int, further: int
+) -> None:
     suspicion = Suspicion(A, 0, 1_000, 6_000, members)
     accusers = [B, C][:further]
     for accuser in accusers:
@@ -49,7 +51,7 @@ def test_in_a_small_cluster_all_others_are_enough(members: int, further: int) ->
     assert suspicion.ends_ns == 1_000
 
 
-def test_time_away_does_not_count() -> None:
+def test_extending_a_suspicion_delays_its_deadline_and_its_pings() -> None:
     suspicion = Suspicion(A, 0, 1_000, 6_000, 10)
     assert suspicion.call_ns == 500
     suspicion.extend(300)
@@ -57,7 +59,7 @@ def test_time_away_does_not_count() -> None:
     assert suspicion.call_ns == 800
 
 
-def test_doubt_in_oneself_stretches_time_within_limits() -> None:
+def test_the_awareness_score_scales_timeouts_within_limits() -> None:
     awareness = Awareness(8)
     assert awareness.scale(10) == 10
     awareness.better()

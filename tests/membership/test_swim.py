@@ -95,7 +95,7 @@ class Driven:
 # -- probing
 
 
-def test_each_member_is_pinged_once_in_a_round_and_who_answers_stays_alive() -> None:
+def test_each_member_is_pinged_once_per_round_and_stays_alive_if_it_responds() -> None:
     node = Driven(B, C, D)
     node.run(3.1, {B, C, D})
     assert sorted(to for to, p in node.sent if isinstance(p, Ping)) == [B, C, D]
@@ -104,14 +104,14 @@ def test_each_member_is_pinged_once_in_a_round_and_who_answers_stays_alive() -> 
     assert node.swim.awareness == 0
 
 
-def test_alone_it_sends_nothing() -> None:
+def test_a_node_without_peers_sends_nothing() -> None:
     node = Driven()
     node.run(120)
     assert node.sent == []
     assert node.swim.present == 1
 
 
-def test_who_does_not_answer_is_probed_by_others_then_suspected_then_dead() -> None:
+def test_an_unresponsive_member_is_probed_indirectly_then_suspected_then_dead() -> None:
     node = Driven(B, C, D, E)
     node.run(1, {C, D, E})
     while not node.packets(Ping, B):
@@ -127,7 +127,7 @@ def test_who_does_not_answer_is_probed_by_others_then_suspected_then_dead() -> N
     assert node.swim.present == 4
 
 
-def test_an_answer_by_way_of_others_is_one() -> None:
+def test_an_indirect_ack_keeps_the_target_alive() -> None:
     node = Driven(B, C)
     while not node.packets(PingRequest, C):
         node.run(0.1, {C})
@@ -137,7 +137,7 @@ def test_an_answer_by_way_of_others_is_one() -> None:
     assert node.status(B) == MemberStatus.ALIVE
 
 
-def test_helpers_that_keep_silent_too_make_a_node_doubt_itself() -> None:
+def test_missing_nacks_raise_the_awareness_score() -> None:
     node = Driven(B, C, D)
     while not node.packets(PingRequest):
         node.run(0.1)
@@ -145,7 +145,7 @@ def test_helpers_that_keep_silent_too_make_a_node_doubt_itself() -> None:
     assert node.swim.awareness >= 2
 
 
-def test_helpers_that_say_that_they_have_no_answer_leave_no_doubt() -> None:
+def test_nacks_from_all_helpers_keep_the_awareness_score_at_zero() -> None:
     node = Driven(B, C, D)
     while not node.packets(PingRequest):
         node.run(0.1, {C, D})
@@ -159,7 +159,7 @@ def test_helpers_that_say_that_they_have_no_answer_leave_no_doubt() -> None:
     assert node.swim.awareness == 0
 
 
-def test_a_node_that_doubts_itself_waits_longer() -> None:
+def test_a_raised_awareness_score_slows_probing() -> None:
     node = Driven(B)
     node.run(3)
     assert node.swim.awareness >= 1
@@ -177,13 +177,13 @@ def test_nobody_is_probed_twice_at_the_same_time() -> None:
     assert len({p.seq for p in node.packets(Ping, B) if p.seq}) == 1
 
 
-def test_a_ping_is_answered() -> None:
+def test_a_ping_is_acknowledged() -> None:
     node = Driven(B)
     node.receive(Ping(*header(B), 7, ME))
     assert [p.seq for p in node.packets(Ack, B)] == [7]
 
 
-def test_a_ping_for_a_former_life_is_answered_by_word_of_this_one() -> None:
+def test_a_ping_for_an_earlier_boot_gets_an_alive_rumor_instead_of_an_ack() -> None:
     node = Driven(B)
     node.receive(Ping(*header(B), 7, member("me", 0)))
     assert node.packets(Ack) == []
@@ -191,7 +191,7 @@ def test_a_ping_for_a_former_life_is_answered_by_word_of_this_one() -> None:
     assert gossip.rumors[0] == Rumor(ME, MemberStatus.ALIVE, 0, "tcp://me:1")
 
 
-def test_a_ping_that_was_meant_for_another_node_is_not_answered() -> None:
+def test_a_ping_for_another_node_is_ignored() -> None:
     node = Driven(B)
     node.receive(Ping(*header(B), 7, C))
     assert node.sent == []
@@ -200,7 +200,7 @@ def test_a_ping_that_was_meant_for_another_node_is_not_answered() -> None:
 # -- probing for others
 
 
-def test_who_is_asked_pings_the_target_and_passes_the_answer_on() -> None:
+def test_an_indirect_probe_pings_the_target_and_relays_its_ack() -> None:
     node = Driven(B, C)
     node.receive(PingRequest(*header(B), 7, C))
     (ping,) = node.packets(Ping, C)
@@ -210,20 +210,20 @@ def test_who_is_asked_pings_the_target_and_passes_the_answer_on() -> None:
     assert node.packets(Nack) == []
 
 
-def test_who_is_asked_says_in_time_that_there_is_no_answer() -> None:
+def test_an_indirect_probe_sends_a_timely_nack_if_the_target_does_not_respond() -> None:
     node = Driven(B, C)
     node.receive(PingRequest(*header(B), 7, C))
     node.run(0.41, {B})
     assert [p.seq for p in node.packets(Nack, B)] == [7]
 
 
-def test_a_request_about_a_stranger_is_not_answered() -> None:
+def test_a_ping_request_for_an_unknown_member_is_ignored() -> None:
     node = Driven(B)
     node.receive(PingRequest(*header(B), 7, C))
     assert node.sent == []
 
 
-def test_too_many_requests_are_not_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ping_requests_above_the_relay_limit_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pkv.membership.probing.RELAYS_MAX", 1)
     node = Driven(B, C)
     node.receive(PingRequest(*header(B), 7, C))
@@ -232,7 +232,7 @@ def test_too_many_requests_are_not_answered(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_an_asker_that_is_gone_meanwhile_gets_no_answer(answers: bool) -> None:
+def test_no_ack_or_nack_is_relayed_to_a_requester_that_has_restarted(answers: bool) -> None:
     node = Driven(B, C, D)
     node.receive(PingRequest(*header(B), 7, C))
     (ping,) = node.packets(Ping, C)
@@ -245,7 +245,7 @@ def test_an_asker_that_is_gone_meanwhile_gets_no_answer(answers: bool) -> None:
     assert node.packets(Nack) == []
 
 
-def test_the_answer_of_a_suspect_carries_its_refutation_along() -> None:
+def test_a_relayed_ack_carries_the_refutation_of_the_suspect() -> None:
     node = Driven(B, C)
     suspicion = Rumor(C, MemberStatus.SUSPECT, 0, "tcp://c:1", NodeId("b"))
     node.receive(PingRequest(*header(B, suspicion), 7, C))
@@ -257,7 +257,7 @@ def test_the_answer_of_a_suspect_carries_its_refutation_along() -> None:
     assert node.events == [Suspect(C), Alive(C)]
 
 
-def test_an_answer_that_refutes_nothing_is_passed_on_all_the_same() -> None:
+def test_an_ack_without_a_refutation_is_still_relayed() -> None:
     node = Driven(B, C)
     suspicion = Rumor(C, MemberStatus.SUSPECT, 0, "tcp://c:1", NodeId("b"))
     node.receive(PingRequest(*header(B, suspicion), 7, C))
@@ -270,7 +270,7 @@ def test_an_answer_that_refutes_nothing_is_passed_on_all_the_same() -> None:
 # -- connections that break
 
 
-def test_a_broken_connection_is_a_suspicion_at_once_and_others_are_asked_at_once() -> None:
+def test_a_broken_connection_immediately_causes_suspicion_and_indirect_probes() -> None:
     node = Driven(B, C, D)
     node.broke(B)
     assert node.events == [Suspect(B)]
@@ -289,14 +289,14 @@ def test_a_broken_connection_confirms_what_others_suspect() -> None:
     assert node.events == [Suspect(B), Dead(B)]
 
 
-def test_whose_connection_broke_and_who_answers_is_alive_again() -> None:
+def test_a_refutation_clears_the_suspicion_from_a_broken_connection() -> None:
     node = Driven(B, C, D)
     node.broke(B)
     node.receive(Ack(*header(C, Rumor(B, MemberStatus.ALIVE, 1, "tcp://b:1")), 1))
     assert node.events == [Suspect(B), Alive(B)]
 
 
-def test_a_broken_connection_of_the_dead_or_of_strangers_is_no_news() -> None:
+def test_a_broken_connection_to_a_dead_or_unknown_member_is_ignored() -> None:
     node = Driven(B, C)
     node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.broke(B)
@@ -304,7 +304,7 @@ def test_a_broken_connection_of_the_dead_or_of_strangers_is_no_news() -> None:
     assert node.events == [Dead(B)]
 
 
-def test_a_probe_of_one_that_died_meanwhile_is_over() -> None:
+def test_a_probe_ends_without_penalty_when_its_target_is_declared_dead() -> None:
     node = Driven(B, C)
     node.broke(B)
     node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
@@ -316,7 +316,7 @@ def test_a_probe_of_one_that_died_meanwhile_is_over() -> None:
 # -- rumors
 
 
-def test_news_ride_on_packets_and_are_gossiped_a_few_times() -> None:
+def test_a_new_rumor_is_piggybacked_a_bounded_number_of_times() -> None:
     node = Driven(B, C, D)
     node.run(5, {B, C, D})
     node.sent.clear()
@@ -329,7 +329,7 @@ def test_news_ride_on_packets_and_are_gossiped_a_few_times() -> None:
     assert node.packets(Gossip) == [], "there is nothing left to say"
 
 
-def test_a_suspect_and_a_dead_one_are_told_so() -> None:
+def test_an_ack_notifies_a_suspect_or_dead_member_of_its_status() -> None:
     node = Driven(B, C)
     node.broke(B)
     node.receive(Ping(*header(B), 7, ME))
@@ -340,7 +340,7 @@ def test_a_suspect_and_a_dead_one_are_told_so() -> None:
     assert node.packets(Ack, B)[1].rumors[0].status == MemberStatus.DEAD
 
 
-def test_what_is_said_of_oneself_is_refuted_and_doubted() -> None:
+def test_refuting_a_suspicion_raises_the_incarnation_and_the_awareness_score() -> None:
     node = Driven(B)
     node.receive(Ping(*header(B, Rumor(ME, MemberStatus.SUSPECT, 0, "", B.node)), 7, ME))
     (ack,) = node.packets(Ack, B)
@@ -353,7 +353,7 @@ def test_what_is_said_of_oneself_is_refuted_and_doubted() -> None:
     assert node.swim.refuted_total == 1, "that is old"
 
 
-def test_a_higher_incarnation_of_the_sender_is_as_good_as_its_rumor() -> None:
+def test_a_higher_incarnation_in_the_packet_header_refutes_a_suspicion() -> None:
     node = Driven(B, C)
     node.broke(B)
     node.receive(Ping(*header(B, incarnation=1), 7, ME))
@@ -373,7 +373,7 @@ def test_a_suspect_is_pinged_by_each_that_suspects_it_before_it_counts_as_dead()
     assert len([p for p in node.packets(Ping, B) if not p.seq]) == 2
 
 
-def test_packets_of_strangers_do_no_more_than_introduce_them() -> None:
+def test_an_unknown_sender_is_ignored_until_it_sends_its_alive_rumor() -> None:
     node = Driven(B)
     node.receive(Ping(*header(C), 7, ME))
     assert node.sent == []
@@ -382,7 +382,7 @@ def test_packets_of_strangers_do_no_more_than_introduce_them() -> None:
     assert [p.seq for p in node.packets(Ack, C)] == [8]
 
 
-def test_its_own_packets_and_those_of_who_left_are_not_heard() -> None:
+def test_packets_from_self_and_from_members_that_left_are_ignored() -> None:
     node = Driven(B, C)
     node.receive(Ping(*header(ME), 7, ME))
     node.receive(Gossip(*header(C, Rumor(B, MemberStatus.LEFT, 0))))
@@ -391,7 +391,7 @@ def test_its_own_packets_and_those_of_who_left_are_not_heard() -> None:
     assert node.events == [Left(B)]
 
 
-def test_digests_ride_on_packets() -> None:
+def test_digests_are_piggybacked_on_packets() -> None:
     node = Driven(B)
     node.receive(Ping(B, 0, Digest(serial=1, memory_permille=500), (), 7, ME))
     (entry,) = node.swim.entries()
@@ -404,21 +404,21 @@ def test_digests_ride_on_packets() -> None:
 # -- all states
 
 
-def test_all_states_are_exchanged_now_and_then() -> None:
+def test_a_full_state_sync_runs_periodically() -> None:
     node = Driven(B, C)
     node.run(80, {B, C})
     assert 1 <= len(node.packets(Sync)) <= 4
     assert {s.rumor.member for s in node.packets(Sync)[0].states} == {ME, B, C}
 
 
-def test_all_states_are_exchanged_less_often_in_a_large_cluster() -> None:
+def test_a_full_state_sync_runs_less_often_in_a_large_cluster() -> None:
     crowd = [member(f"n{i}") for i in range(127)]
     node = Driven(*crowd)
     node.run(300, set(crowd))
     assert 2 <= len(node.packets(Sync)) <= 4
 
 
-def test_an_exchange_is_answered_and_brings_news() -> None:
+def test_a_sync_request_is_merged_and_gets_one_response() -> None:
     node = Driven(B)
     states = (
         MemberState(Rumor(C, MemberStatus.ALIVE, 0, "tcp://c:1"), Digest(serial=5, revision=8)),
@@ -432,7 +432,7 @@ def test_an_exchange_is_answered_and_brings_news() -> None:
     assert len(node.packets(Sync)) == 1, "an answer is not answered"
 
 
-def test_who_is_dead_for_another_is_a_suspect_here() -> None:
+def test_a_member_that_a_sync_reports_dead_is_only_suspected() -> None:
     node = Driven(B, C)
     node.receive(
         Sync(*header(B), (MemberState(Rumor(C, MemberStatus.DEAD, 0), Digest()),), answer=True)
@@ -440,7 +440,7 @@ def test_who_is_dead_for_another_is_a_suspect_here() -> None:
     assert node.events == [Suspect(C)]
 
 
-def test_an_exchange_does_not_bring_back_who_is_dead_and_forgotten() -> None:
+def test_a_sync_does_not_add_an_unknown_dead_member() -> None:
     node = Driven(B)
     node.receive(
         Sync(*header(B), (MemberState(Rumor(C, MemberStatus.DEAD, 0), Digest()),), answer=True)
@@ -451,7 +451,7 @@ def test_an_exchange_does_not_bring_back_who_is_dead_and_forgotten() -> None:
 # -- being away
 
 
-def test_who_was_away_blames_no_one_for_the_answers_that_it_missed() -> None:
+def test_a_paused_node_suspects_nobody_for_missed_acks() -> None:
     node = Driven(B, C, D)
     while not node.packets(Ping):
         node.run(0.1)
@@ -464,7 +464,7 @@ def test_who_was_away_blames_no_one_for_the_answers_that_it_missed() -> None:
     assert node.swim.awareness > 0
 
 
-def test_who_was_away_gives_suspects_their_time() -> None:
+def test_a_paused_node_extends_its_suspicion_timeouts() -> None:
     node = Driven(B, C, D)
     node.broke(B)
     node.run(1, {C, D})
@@ -474,7 +474,7 @@ def test_who_was_away_gives_suspects_their_time() -> None:
     assert node.events == [Suspect(B)]
 
 
-def test_being_a_little_late_is_not_being_away() -> None:
+def test_a_slightly_late_tick_does_not_count_as_a_pause() -> None:
     node = Driven(B)
     for _ in range(20):
         node.now = node.swim.due_ns + seconds(0.2)
@@ -482,7 +482,7 @@ def test_being_a_little_late_is_not_being_away() -> None:
     assert node.swim.away_total == 0
 
 
-def test_what_came_before_the_first_tick_was_not_missed() -> None:
+def test_a_delay_before_the_first_tick_does_not_count_as_a_pause() -> None:
     swim = Swim(LAN, ME, "tcp://me:1", random.Random(1), 0)
     swim.register({B: "tcp://b:1"}, seconds(5))
     swim.tick(seconds(9))
@@ -492,7 +492,7 @@ def test_what_came_before_the_first_tick_was_not_missed() -> None:
 # -- the dead, the registered, and leaving
 
 
-def test_those_taken_for_dead_are_pinged_now_and_then_while_they_are_registered() -> None:
+def test_dead_members_are_pinged_periodically_while_they_are_registered() -> None:
     node = Driven(B, C)
     node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.run(2 * RECONNECT_PROBES + 0.5, {C})
@@ -503,7 +503,7 @@ def test_those_taken_for_dead_are_pinged_now_and_then_while_they_are_registered(
     assert node.events == [Dead(B), Alive(B)]
 
 
-def test_those_that_died_and_are_registered_no_more_are_forgotten() -> None:
+def test_dead_unregistered_members_are_removed_from_the_roster() -> None:
     node = Driven(B, C)
     node.receive(Gossip(*header(C, Rumor(B, MemberStatus.DEAD, 0))))
     node.take(node.swim.register({C: "tcp://c:1"}, node.now))
@@ -512,7 +512,7 @@ def test_those_that_died_and_are_registered_no_more_are_forgotten() -> None:
     assert [e.member for e in node.swim.entries()] == [C]
 
 
-def test_who_leaves_tells_everybody_at_once_and_is_silent_then() -> None:
+def test_a_leaving_node_notifies_all_peers_immediately_and_then_sends_nothing() -> None:
     node = Driven(B, C, D)
     node.take(node.swim.leave(node.now))
     assert sorted(to for to, _ in node.sent) == [B, C, D]
@@ -527,13 +527,15 @@ def test_who_leaves_tells_everybody_at_once_and_is_silent_then() -> None:
     assert node.events == []
 
 
-def test_it_is_alive_for_itself() -> None:
+def test_a_node_reports_its_own_boot_as_alive() -> None:
     node = Driven(B)
     assert node.status(ME) == MemberStatus.ALIVE
     assert node.status(member("me", 2)) is None
 
 
-def test_nobody_is_called_dead_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_live_member_recovers_from_a_false_rumor_of_any_incarnation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Whatever is said of B, with whichever incarnation: B refutes it, and is believed."""
     for status in (MemberStatus.SUSPECT, MemberStatus.DEAD, MemberStatus.LEFT):
         for incarnation in (0, 1, 1 << 20, 1 << 30, INCARNATION_MAX - 1, INCARNATION_MAX):
@@ -553,7 +555,7 @@ def test_nobody_is_called_dead_for_good(monkeypatch: pytest.MonkeyPatch) -> None
             assert node.swim.status(B) == MemberStatus.ALIVE, (status, incarnation)
 
 
-def test_who_cannot_be_a_member_is_neither_heard_nor_believed_in() -> None:
+def test_packets_from_and_rumors_about_unaccepted_members_are_ignored() -> None:
     swim = Swim(LAN, ME, "tcp://me:1", random.Random(1), seconds(100), {B, C}.__contains__)
     swim.register({B: "tcp://b:1"}, seconds(100))
     later = member("b", 1 << 61)
@@ -567,7 +569,7 @@ def test_who_cannot_be_a_member_is_neither_heard_nor_believed_in() -> None:
     }
 
 
-def test_a_digest_with_the_highest_number_does_not_stay() -> None:
+def test_a_members_own_digest_replaces_a_relayed_one_with_the_maximum_serial() -> None:
     node = Driven(B, C)
     lie = MemberState(Rumor(B, MemberStatus.ALIVE, 0), Digest(serial=(1 << 62) - 1, revision=7))
     node.receive(Sync(*header(C), (lie,), answer=True))

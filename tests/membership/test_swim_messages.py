@@ -68,7 +68,7 @@ def rumor(**changes: Any) -> bytes:
     return raw(rumors=[list({**fields, **changes}.values())])
 
 
-def test_what_the_tests_below_spoil_is_right_as_it_is() -> None:
+def test_the_unmodified_sample_frames_decode() -> None:
     assert isinstance(decode(raw()), Ping)
     assert isinstance(decode(rumor()), Ping)
 
@@ -100,12 +100,12 @@ def test_what_the_tests_below_spoil_is_right_as_it_is() -> None:
         rumor(extra=1),
     ],
 )
-def test_what_is_no_packet_is_refused(frame: bytes) -> None:
+def test_a_malformed_packet_is_rejected(frame: bytes) -> None:
     with pytest.raises(ProtocolError, match="packet"):
         decode(frame)
 
 
-def test_more_bytes_than_a_packet_may_have_are_not_looked_at() -> None:
+def test_an_oversized_packet_is_rejected() -> None:
     with pytest.raises(ProtocolError, match="over 1048576"):
         decode(bytes(messages.PACKET_BYTES_MAX + 1))
 

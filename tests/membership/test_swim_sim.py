@@ -44,7 +44,7 @@ def test_no_healthy_node_dies_of_lost_packets_and_a_slow_node(seed: int) -> None
     assert found["slow_suspected_total"] > 0, "too little happened"
 
 
-def test_where_nothing_is_lost_nobody_is_suspected() -> None:
+def test_no_node_is_suspected_without_packet_loss() -> None:
     sim = healthy_run(64, 60, loss=0, slow=0, seed=3, config=LAN)
     assert sim.events(Suspect) == []
 
@@ -63,7 +63,9 @@ def test_packets_per_node_do_not_grow_with_the_cluster() -> None:
 
 
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
-def test_a_killed_process_is_suspected_at_once_and_dead_when_its_time_is_over(seed: int) -> None:
+def test_a_killed_process_is_suspected_immediately_and_dead_after_the_suspicion_timeout(
+    seed: int,
+) -> None:
     found = detection(64, notice=True, seed=seed, config=LAN)
     assert found["suspect_everywhere_s"] < 0.001
     assert found["dead_everywhere_s"] < SUSPICION_64_S
@@ -71,7 +73,7 @@ def test_a_killed_process_is_suspected_at_once_and_dead_when_its_time_is_over(se
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [0, 1])
-def test_a_host_that_is_gone_without_a_word_is_known_everywhere_in_a_few_probes(seed: int) -> None:
+def test_a_silent_host_failure_is_detected_everywhere_within_a_few_probes(seed: int) -> None:
     found = detection(64, notice=False, seed=seed, config=LAN)
     assert found["suspect_everywhere_s"] < 4
     assert found["dead_everywhere_s"] < 4 + SUSPICION_64_S
@@ -111,7 +113,7 @@ def test_the_two_sides_of_a_partition_find_each_other_again() -> None:
     assert sim.wrong() == {}
 
 
-def test_who_is_paused_for_long_is_back_at_once_and_blames_no_one() -> None:
+def test_a_node_rejoins_quickly_after_a_long_pause_and_suspects_nobody() -> None:
     sim = GossipSimulation(16, seed=8)
     sim.run(5)
     paused = member(sim, "n3")
@@ -126,7 +128,7 @@ def test_who_is_paused_for_long_is_back_at_once_and_blames_no_one() -> None:
     assert blamed == set()
 
 
-def test_who_is_paused_for_a_moment_refutes() -> None:
+def test_a_briefly_paused_node_refutes_its_suspicion() -> None:
     sim = GossipSimulation(16, seed=9)
     sim.run(5)
     sim.pause("n3")
@@ -152,7 +154,7 @@ def test_a_node_that_starts_anew_is_another_member() -> None:
     assert sim.wrong() == {}
 
 
-def test_who_leaves_has_left_and_is_not_taken_for_dead() -> None:
+def test_a_node_that_leaves_gracefully_is_never_suspected_or_declared_dead() -> None:
     sim = GossipSimulation(16, seed=11)
     sim.run(5)
     gone = sim.leave("n5")
@@ -162,7 +164,7 @@ def test_who_leaves_has_left_and_is_not_taken_for_dead() -> None:
     assert sim.events(Suspect) == []
 
 
-def test_one_that_hears_only_a_few_is_kept_alive_by_them() -> None:
+def test_broken_links_between_pairs_of_nodes_cause_no_false_death() -> None:
     """n0 and n1 cannot reach each other, in one direction or both; others can reach both."""
     sim = GossipSimulation(16, seed=12)
     sim.cut_one_way("n0", "n1")
@@ -172,7 +174,7 @@ def test_one_that_hears_only_a_few_is_kept_alive_by_them() -> None:
     assert dead(sim) == set()
 
 
-def test_one_that_hears_nobody_does_not_convince_the_others() -> None:
+def test_a_node_that_receives_no_packets_cannot_make_others_declare_peers_dead() -> None:
     sim = GossipSimulation(16, seed=13)
     for i in range(1, 16):
         sim.cut_one_way(f"n{i}", "n0")
@@ -184,7 +186,7 @@ def test_one_that_hears_nobody_does_not_convince_the_others() -> None:
     assert set(others) <= {"n0"}
 
 
-def test_many_that_join_at_once_are_known_everywhere_soon() -> None:
+def test_many_concurrent_joins_spread_quickly_by_gossip() -> None:
     """One old node hears of them from etcd; the others only by gossip."""
     sim = GossipSimulation(8, seed=14)
     sim.run(5)
@@ -197,7 +199,7 @@ def test_many_that_join_at_once_are_known_everywhere_soon() -> None:
     assert sim.packet_bytes_max < 16 << 10
 
 
-def test_it_stays_quiet_when_all_is_said() -> None:
+def test_gossip_traffic_returns_to_its_baseline_after_a_death() -> None:
     sim = GossipSimulation(16, seed=15)
     sim.run(5)
     sim.kill("n1")
@@ -209,7 +211,7 @@ def test_it_stays_quiet_when_all_is_said() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_the_figures_can_be_had_from_a_shell() -> None:
+def test_the_simulator_command_prints_its_results_as_json() -> None:
     module = "p2pkv.testing.swim_sim"
     command = [sys.executable, "-m", module, "--nodes=8", "--seconds=5", "--json"]
     done = subprocess.run(command, capture_output=True, check=True, timeout=60)
@@ -219,7 +221,7 @@ def test_the_figures_can_be_had_from_a_shell() -> None:
     assert report["death"][0]["dead_everywhere_s"] < 10
 
 
-def test_time_stands_still_between_runs() -> None:
+def test_simulated_time_advances_by_exactly_the_run_duration() -> None:
     sim = GossipSimulation(4, seed=16)
     assert sim.now == SECOND_NS
     sim.run(2)

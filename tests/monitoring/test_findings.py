@@ -171,7 +171,7 @@ def test_findings(cluster, expected):
         ),
     ],
 )
-def test_the_note_on_restarted_buckets_says_what_has_come_back(figures, ending):
+def test_the_note_on_reset_buckets_counts_the_recovered_values(figures, ending):
     view = a_view()
     view.buckets[0] = record("ab", generation=2)
     (note,) = findings(seen(view, a=figures, b=figures))
@@ -204,7 +204,7 @@ def with_one_copy():
     return replace(a_view(), copies=1, buckets=dict(enumerate(map(record, "abc"))))
 
 
-def test_while_etcd_is_away_the_way_out_leads_and_is_the_only_advice():
+def test_during_an_etcd_outage_its_remedy_comes_first_and_is_the_only_one():
     fenced = LOST | {"serving": "false", "dead": [B], "load_unreported": 1}
     first, *rest = findings(seen(with_one_copy(), a=fenced, b=SILENT, c=fenced))
     assert first.remedy.endswith(f"wait if etcd's host is rebooting; {IF_HOST_IS_LOST}")
@@ -212,7 +212,7 @@ def test_while_etcd_is_away_the_way_out_leads_and_is_the_only_advice():
     assert not any(finding.remedy for finding in rest)
 
 
-def test_the_take_over_is_named_until_etcd_has_dropped_a_silent_node():
+def test_a_take_over_is_advised_until_etcd_drops_an_unresponsive_node():
     view = with_one_copy()
     assert findings(seen(view, b=SILENT))[1].remedy.endswith(IF_HOST_IS_LOST)
     del view.nodes["b"]
@@ -253,7 +253,7 @@ def test_disks_are_summed_where_nodes_have_them():
     assert disk_in_words(shown["totals"]).startswith("60 B of 800 B; 4 values")
 
 
-def test_what_was_done_for_the_load_is_told():
+def test_the_overview_reports_balancing_moves_and_hot_copies():
     holder = {"hot_copies": 2, "hot_copies_bytes": 50}
     shown = overview(seen(a={"hot_keys": 2, "buckets_balanced_total": 1}, b=holder, c=holder))
     assert shown["balance"] == (
@@ -262,18 +262,18 @@ def test_what_was_done_for_the_load_is_told():
     assert overview(seen())["balance"] == ""
 
 
-def test_a_slow_etcd():
+def test_only_a_slow_etcd_produces_a_finding():
     assert [len(list(slow_etcd(s))) for s in (0.005, 0.5)] == [0, 1]
 
 
-def test_the_time_left_goes_by_the_pace():
+def test_the_eta_of_moves_follows_their_completion_rate():
     view = a_view()
     view.buckets |= {0: record("a"), 1: record("bc", "cb")}
     moves = overview(seen(view, a={"settled_per_s": 0.1}, b={"moves_queued": 3}))["moves"]
     assert moves["message"] == "1 to repair, 4 to move; about 50 s left"
 
 
-def test_moves_that_are_not_assigned_yet_are_known():
+def test_the_planner_counts_unassigned_moves_as_queued():
     view, planner = a_view(), Planner(PlannerLimits(settle_s=0))
     view.nodes["b"] = replace(view.nodes["b"], draining=True)
     changes = planner.step(view, registered(view), (), 0)
@@ -314,7 +314,7 @@ def test_a_death_is_one_event_and_the_healing_another(event_log):
     assert event_log.dead == []
 
 
-def test_balancing_pushes_no_event_out(event_log):
+def test_repeated_bucket_moves_merge_into_one_event(event_log):
     for turn in range(50):
         old, new = ("ab", "ba") if turn % 2 == 0 else ("ba", "ab")
         told(event_log, 10 * turn, {0: record(old, new)}, {0: record(new)})
@@ -323,12 +323,12 @@ def test_balancing_pushes_no_event_out(event_log):
     assert kept == ["c joined", "50 bucket moves completed"]
 
 
-def test_nothing_is_healed_while_copies_lack(event_log):
+def test_no_healed_event_is_logged_while_copies_are_missing(event_log):
     told(event_log, 1, Dead(B), {0: record("a"), 1: record("c", epoch=2)})
     assert not event_log.counts["healed"]
 
 
-def test_who_leaves_or_comes_back_is_not_dead(event_log):
+def test_a_node_that_leaves_or_recovers_is_not_listed_as_dead(event_log):
     assert told(event_log, 1, Suspect(B), Alive(B)) == []
     told(event_log, 2, Dead(B))
     assert told(event_log, 62, Alive(B)) == ["b is responding again after 60 s"]
@@ -336,7 +336,7 @@ def test_who_leaves_or_comes_back_is_not_dead(event_log):
     assert event_log.dead == []
 
 
-def test_the_time_of_a_condition_adds_up(event_log):
+def test_time_spent_fenced_accumulates(event_log):
     assert told(event_log, 1, fenced=True) == [
         "c is fenced, so it limits what it serves; restore its access to etcd"
     ]
@@ -364,7 +364,7 @@ def test_the_engines_that_are_busy_now_are_shown():
 
 
 @pytest.mark.parametrize("copies", [1, 2])
-def test_a_restarting_node_is_no_fault(copies):
+def test_a_restarting_node_leaves_the_health_ok(copies):
     view = a_view()
     view.copies, view.boots["b"], view.restarts["b"] = copies, 1, Restart(boot=1, until=1300)
     del view.nodes["b"]
@@ -396,7 +396,7 @@ def test_a_node_reports_which_buckets_it_recovered_even_if_they_were_reset_early
     ]
 
 
-def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
+def test_only_a_bucket_reset_on_another_node_counts_as_lost():
     view = a_view()
     view.boots["b"], view.restarts["b"] = 1, Restart(boot=1)
     event_log = EventLog(Member("c", 1), view)
@@ -410,7 +410,7 @@ def test_only_a_bucket_that_starts_anew_elsewhere_counts_as_lost():
     assert overdue in told(event_log, 3)
 
 
-def test_lost_and_useless_memory_is_shown_with_its_cure():
+def test_removed_stranded_and_unkept_memory_are_reported():
     empty = {"memory_not_kept": "it was killed"}
     nodes = {"a": {"memory_file_removed": 1}, "b": {"memory_stranded_bytes": 1 << 30}, "c": empty}
     removed, stranded, not_kept = findings(seen(**nodes))

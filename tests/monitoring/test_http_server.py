@@ -49,7 +49,9 @@ async def serve():
         pytest.param(b"GET /".ljust(32769, b"a"), 431, 0, id="endless"),
     ],
 )
-async def test_answers(serve, sent, status, bodies):
+async def test_valid_and_invalid_requests_get_the_right_status_and_body(
+    serve, sent, status, bodies
+):
     reader, _ = await serve(600)(sent)
     answer = await reader.read()
     assert (int(answer.split()[1]), answer.count(b"hello")) == (status, bodies)
@@ -73,7 +75,7 @@ async def test_a_request_that_trickles_is_dropped(serve):
         assert await reader.read() == b""
 
 
-async def test_idle_connections_give_way(serve):
+async def test_the_oldest_idle_connection_is_closed_at_the_connection_limit(serve):
     send = serve(600)
     idle = [await send(b"") for _ in range(CONNECTIONS_MAX)]
     reader, _ = await send(b"GET / HTTP/1.0\r\n\r\n")
@@ -90,14 +92,14 @@ def test_a_port_that_is_taken_names_its_field():
 
 
 @pytest.mark.parametrize("address", ["", "80", "host:80", "127.0.0.1:65536", "[x]:1", "0.0.0.0:80"])
-def test_addresses_that_are_refused(address):
+def test_an_invalid_or_insecure_http_address_is_rejected(address):
     with pytest.raises(ConfigError, match="http_address"):
         build(NodeConfig, {"http_address": address})
 
 
 @pytest.mark.processes
 @pytest.mark.isolated  # It listens on all addresses.
-async def test_a_node_on_ipv6_answers_there_when_told_to_listen_everywhere():
+async def test_an_ipv6_node_with_a_wildcard_http_address_serves_ipv4_and_ipv6():
     config = build(NodeConfig, {"bind": "::1", "http_address": "0.0.0.0:0", "insecure": True})
     with closing(HttpServer(config)) as server:
         server.start(respond)

@@ -46,12 +46,12 @@ def test_a_thousand_nodes_fit_a_terminal(how, capsys, monkeypatch):
             assert part in re.sub(r"\s+", " ", text)
 
 
-def test_a_pipe_gets_every_node(capsys):
+def test_piped_status_output_lists_every_node(capsys):
     status._print_status(overview(fleet(40)))
     assert capsys.readouterr().out.count(" serving ") == 40
 
 
-def test_a_slow_node_is_found_by_those_that_report_on_it():
+def test_a_slow_node_is_detected_from_its_peers_round_trip_times():
     seen, slow = fleet(200), f"{name_of(100)}@1"
     for said in seen.answering.values():
         if slow in said.report.round_trips_s:

@@ -21,7 +21,7 @@ def test_a_lifetime_is_the_time_in_which_the_memory_is_filled():
     assert lifetime == pytest.approx((20, 1000, 0.2))
 
 
-def test_memory_that_was_kept_is_no_traffic():
+def test_kept_memory_does_not_count_as_write_traffic():
     assert after(9, lambda s: [account(1000, 1000, 1000)]).memory_lifetime_s == LIFETIME_MAX_S
 
 
@@ -33,14 +33,14 @@ def test_a_lifetime_follows_the_traffic_up_and_down():
     assert after(1400, burst).memory_lifetime_s > 100
 
 
-def test_a_pause_is_forgotten_after_one_filling():
+def test_an_idle_period_stops_counting_once_the_memory_has_refilled():
     def morning(second):
         return [account(1000, 1000, 1000, 100 * (min(40, second) + max(0, second - 1000)))]
 
     assert after(1012, morning).memory_lifetime_s == pytest.approx(10)
 
 
-def test_a_node_that_others_keep_busy_is_not_idle_for_a_tenant_without_a_guarantee():
+def test_other_tenants_traffic_shortens_the_lifetime_only_without_a_guaranteed_share():
     def beside_a_flood(least):
         return lambda s: [NOBODY, account(0, least, 1000), account(1000, 0, 1000, 100 * s)]
 
@@ -48,7 +48,7 @@ def test_a_node_that_others_keep_busy_is_not_idle_for_a_tenant_without_a_guarant
     assert after(50, beside_a_flood(100), slot=1) == (LIFETIME_MAX_S, 550, 0)
 
 
-def test_a_tenant_at_its_greatest_share_has_a_short_lifetime_on_an_empty_node():
+def test_a_tenant_at_its_maximum_share_has_a_short_lifetime_on_an_empty_node():
     lifetime = after(50, lambda s: [NOBODY, account(100, 0, 100, 50 * s)], slot=1)
     assert lifetime == pytest.approx((2, 100, 0))
 

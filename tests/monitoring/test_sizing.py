@@ -57,11 +57,11 @@ def rising(factor):
         (node(None), "No estimate is available"),
     ],
 )
-def test_words(said, words):
+def test_the_sizing_message_matches_the_curve_and_metrics(said, words):
     assert words in told(said).message
 
 
-def test_nodes_count_by_their_traffic_and_the_silent_are_named():
+def test_nodes_are_weighted_by_traffic_and_unresponsive_ones_are_named():
     result = told(node(rising, 900), node(lambda f: 0, 300, "b"), NodeResponse(None))
     assert "(64.0 GiB) 60% instead of 30%" in result.message
     assert "excludes c" in result.message
@@ -82,14 +82,14 @@ def test_nodes_count_by_their_traffic_and_the_silent_are_named():
         (5, 5000, "5 times as much. "),
     ],
 )
-def test_the_cost_of_a_second_copy(copies, asked, words):
+def test_the_advice_states_the_capacity_and_hit_rate_cost_of_replication(copies, asked, words):
     nodes = {name: node(rising, asked, name) for name in "abcde"}
     assert words in sizing(Observation("x", View(copies=copies), nodes)).copies
     assert not sizing(Observation("x", View(copies=copies), {"a": nodes["a"]})).copies
 
 
 @pytest.mark.parametrize(("loaded", "saved"), [(0, 6000), (1000, 4000)])
-def test_drives_are_judged_by_the_new_bytes_and_by_what_the_memory_misses(loaded, saved):
+def test_drive_advice_depends_on_new_bytes_and_memory_misses(loaded, saved):
     day = {"put_bytes_total": saved, "uptime_s": 86400}
     drives = told(*[node(rising, loaded=loaded, **day)] * 2).drives
     assert [drive.bytes_per_day for drive in drives] == [40, 200, 600]

@@ -34,7 +34,7 @@ def test_vllm_and_the_report_each_get_a_count_once():
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if "nonfinite" in name])
-def test_a_nans_age_counts_from_its_last_report(name):
+def test_the_age_of_a_nonfinite_value_counts_from_its_last_report(name):
     counters = VllmCounters()
     for at, counts in {0: {name: 1}, 10: {name: 1}, 20: {"lookups": 1}}.items():
         counters.take(Usage("f", "m", to_report(counts, "p")), seconds(at), "a")

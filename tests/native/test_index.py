@@ -27,7 +27,7 @@ def kv():
 
 
 class TestReading:
-    def test_keys_of_all_lengths_are_told_apart_while_the_table_grows(self, kv):
+    def test_keys_of_all_lengths_stay_distinct_while_the_table_grows(self, kv):
         reader, keys = kv.reader(), [b"x" * n for n in range(1, 1025)]
         kv.put(*keys[::2], size=1)
         assert [*reader.exists(keys)] == [THERE, ABSENT] * 512
@@ -39,7 +39,7 @@ class TestReading:
         assert {*kv.reader().exists(keys)} == {THERE}
 
     @pytest.mark.parametrize("key", [b"", bytes(1025), "\ud800", 7, None, bytearray(b"a")])
-    def test_what_is_no_key_is_left_to_others(self, kv, key):
+    def test_an_invalid_key_falls_back_to_the_slow_path(self, kv, key):
         assert [*kv.reader().exists([key, b"a"])] == [ASK, THERE]
 
     def test_values_are_copied_and_counted(self, kv):
@@ -55,23 +55,23 @@ class TestReading:
     @pytest.mark.parametrize(
         ("key", "target"), [(b"a", bytearray(4)), (b"a", b"read-only"), (b"a", 1), (b"b", None)]
     )
-    def test_what_is_wrong_with_a_target_is_left_to_others(self, kv, key, target):
+    def test_an_invalid_target_falls_back_to_the_slow_path(self, kv, key, target):
         assert kv.reader().get([key], MIB, [target]) == ([None], [0])
 
-    def test_values_beyond_what_is_wanted_together_are_left(self, kv):
+    def test_values_beyond_the_byte_limit_fall_back_to_the_slow_path(self, kv):
         assert kv.reader().get([b"a", b"a"], 9) == ([b"value", None], [1])
 
-    def test_a_value_whose_header_changed_is_not_taken(self, kv):
+    def test_a_value_whose_header_changed_is_discarded_as_torn(self, kv):
         kv.arena.view[:64] = bytes(64)
         assert (kv.reader().get([b"a"], MIB), kv.stats.readers.torn) == (([None], [0]), 1)
         kv.delete(b"a")
 
-    def test_a_place_outside_of_the_arena_is_not_looked_at(self, kv):
+    def test_a_value_outside_the_arena_is_not_read(self, kv):
         kv.reader()
         reader = Reader([mapped(kv.arena.path, 66, *kv.arena.index_place)])
         assert reader.get([b"a"], MIB) == ([None], [0])
 
-    def test_what_was_read_or_located_is_evicted_later(self, kv):
+    def test_reading_or_locating_a_value_delays_its_eviction(self, kv):
         reader, keys = kv.reader(), named(range(258))
         kv.fill(keys[:3])
         [item] = kv.find(b"k1")
@@ -99,7 +99,7 @@ class TestBlocks:
         assert [*states] == ([ABSENT if at % 6 else THERE for at in range(128)] + [ASK]) * repeats
 
     @pytest.mark.parametrize("part", ["text", None, bytes(1025)])
-    def test_what_cannot_be_part_of_a_key_is_rejected(self, kv, part):
+    def test_an_invalid_key_part_is_rejected(self, kv, part):
         with pytest.raises(ValueError, match="part 0"):
             kv.reader().blocks([([part], [b"a"])], False)
 
@@ -119,17 +119,17 @@ class TestBlocks:
 
 
 class TestGates:
-    def test_nothing_is_told_of_a_bucket_whose_gate_is_closed(self, kv):
+    def test_a_bucket_without_a_serving_deadline_needs_a_request(self, kv):
         reader = kv.reader()
         kv.store.clear_serving_deadline(bucket_of(b"a", 16))
         assert [*reader.exists([b"a", b"{a}", b"c"])] == [ASK, ASK, ABSENT]
 
-    def test_nor_when_it_has_lapsed(self, kv):
+    def test_a_bucket_past_its_serving_deadline_needs_a_request(self, kv):
         reader = kv.reader()
         kv.open_gates(monotonic())
         assert [*reader.exists([b"a", b"b"])] == [ASK, ASK]
 
-    def test_an_expired_object_is_no_miss_until_it_is_taken_out(self, kv):
+    def test_an_expired_value_needs_a_request_until_it_is_reaped(self, kv):
         reader = kv.reader()
         kv.store.expire_batch(*kv.at([b"a"]), 1, kv.now)
         assert [*reader.exists([b"a"])] == [ASK]
@@ -137,7 +137,7 @@ class TestGates:
         assert [*reader.exists([b"a"])] == [ABSENT]
 
     @pytest.mark.parametrize("end", [lambda kv: kv.open_gates(1), lambda kv: kv.store.withdraw()])
-    def test_of_several_nodes_the_one_that_serves_the_bucket_tells(self, kv, end):
+    def test_the_reader_uses_the_index_of_the_node_that_serves_the_bucket(self, kv, end):
         with Keyed(buckets=16) as successor:
             successor.put(b"b")
             reader = Reader(kv.reader().maps + successor.reader().maps)
@@ -145,13 +145,13 @@ class TestGates:
             end(kv)
             assert [*reader.exists([b"a", b"b"])] == [ABSENT, THERE]
 
-    def test_a_gate_lapses_by_the_clock_of_its_node(self, kv):
+    def test_a_serving_deadline_expires_by_its_nodes_clock(self, kv):
         kv.reader()
         kv.open_gates(monotonic() + 600 * S)
         told = [Reader([shifted(kv, ahead * S)]).exists([b"a"])[0] for ahead in (-1, 300, 600)]
         assert told == [THERE, THERE, ASK]
 
-    def test_gates_of_nodes_with_different_clocks_are_compared_by_one(self, kv):
+    def test_serving_deadlines_of_different_clocks_are_converted_before_comparison(self, kv):
         with Keyed(buckets=16) as successor:
             successor.put(b"b")
             kv.reader(), successor.reader()
@@ -188,7 +188,7 @@ def node():
 
 
 @pytest.mark.processes
-def test_a_killed_node_is_not_believed_any_more(node):
+def test_the_index_of_a_killed_node_is_ignored(node):
     path, *sizes = node.stdout.readline().split()
     reader = Reader([mapped(path, *map(int, sizes))])
     Path(path).unlink()

@@ -29,7 +29,7 @@ def modes_of(path):
     "part",
     [lambda a: a.view[1:], lambda a: a.is_kept, SharedArena.map_lasting, SharedArena.map_read_only],
 )
-def test_whoever_drops_a_dead_nodes_memory_does_not_unmap_it(part, monkeypatch):
+def test_a_dead_nodes_memory_is_unmapped_on_a_background_thread(part, monkeypatch):
     with Arena.create(100 * MIB, "dropped") as node:
         held = part(SharedArena.open(str(node.path), node.size, node.proof))
     wait_for(lambda: len(modes_of(node.path)) == 1, "only the part is mapped")
@@ -46,7 +46,7 @@ def test_whoever_drops_a_dead_nodes_memory_does_not_unmap_it(part, monkeypatch):
     assert threading.current_thread() not in threads
 
 
-def test_all_steps_of_a_mapping_become_writable(tmp_path):
+def test_allow_writes_makes_a_whole_large_mapping_writable(tmp_path):
     with (path := tmp_path / "file").open("w+b") as file:
         mapping = FileMapping(file.fileno(), file.truncate(100 * MIB + 1), writable=False)
         with pytest.raises(ValueError, match="does not have"):

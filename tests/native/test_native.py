@@ -94,7 +94,7 @@ def beside(work: Callable[[], object]) -> threading.Thread:
 
 
 @given(runs, st.integers(1, 60), st.integers(0, 1 << 32), st.sampled_from([0, 1 << 40]))
-def test_a_copy_is_the_sources_joined_however_the_targets_are_cut(
+def test_a_copy_concatenates_the_sources_however_the_targets_are_split(
     sources: list[bytes], count: int, seed: int, streaming_min: int
 ) -> None:
     target = bytearray(sum(map(len, sources)))
@@ -110,7 +110,7 @@ def source() -> bytes:
 @pytest.mark.long_unless("*-3", "0-64")
 @pytest.mark.parametrize("threads", [1, 2, 3, 64])
 @pytest.mark.parametrize("streaming_min", [0, native.STREAMING_MIN, 1 << 40])
-def test_a_large_copy_by_threads_is_right_at_every_seam(
+def test_a_large_multithreaded_copy_is_exact(
     source: bytes, threads: int, streaming_min: int
 ) -> None:
     target = bytearray(len(source) + 2)
@@ -125,7 +125,7 @@ def test_a_large_copy_by_threads_is_right_at_every_seam(
 
 @pytest.mark.parametrize("shift", [0, 1, 15, 63])
 @pytest.mark.parametrize("length", [2048, 2049, 4095, 65536])
-def test_streaming_writes_not_a_byte_beside_the_target(shift: int, length: int) -> None:
+def test_a_streaming_copy_writes_nothing_outside_the_target(shift: int, length: int) -> None:
     source = random.Random(length).randbytes(length)
     target = bytearray(length + 128)
     native.copy([memoryview(target)[shift : shift + length]], [source], streaming_min=0)
@@ -162,12 +162,12 @@ def test_pieces_know_their_number_and_bytes() -> None:
         (7, "buffers: "),
     ],
 )
-def test_what_cannot_be_a_target_is_named(buffers: list[bytearray], message: str) -> None:
+def test_an_invalid_target_is_named_in_the_error(buffers: list[bytearray], message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         native.Pieces.targets(buffers)
 
 
-def test_refused_buffers_are_let_go() -> None:
+def test_rejected_buffers_are_released() -> None:
     held = bytearray(8)
     with pytest.raises(InvalidArgument):
         native.Pieces.targets([held, b"read-only"])
@@ -208,7 +208,7 @@ def test_read_only_pieces_are_no_targets() -> None:
         ([1 << 63], [1 << 63], "not within"),
     ],
 )
-def test_impossible_places_are_refused(
+def test_invalid_offsets_and_lengths_are_rejected(
     offsets: list[int], lengths: list[int], message: str
 ) -> None:
     everywhere = native.Region(native._ffi.buffer(native._ffi.cast("char *", 0), sys.maxsize))
@@ -232,7 +232,7 @@ def test_a_part_outside_its_region_is_refused(offset: int, length: int) -> None:
         region.pieces([0, offset], [1, length])
 
 
-def test_parts_hold_the_region() -> None:
+def test_pieces_keep_their_regions_buffer_exported() -> None:
     memory = bytearray(10)
     pieces = native.Region(memory).pieces([0], [10])
     with pytest.raises(BufferError):
@@ -272,7 +272,7 @@ def test_making_pieces_leaks_nothing() -> None:
 
 @settings(deadline=None, max_examples=amount(20, 60))
 @given(runs, st.integers(1, 60), st.integers(0, 1 << 32), st.booleans())
-def test_what_is_sent_in_pieces_arrives_in_others(
+def test_bytes_arrive_intact_however_sender_and_receiver_split_them(
     sources: list[bytes], count: int, seed: int, blocking: bool
 ) -> None:
     a, b = connected("unix")
@@ -302,7 +302,7 @@ def test_thousands_of_pieces_pass_through_tiny_buffers(pair: Pair) -> None:
     assert target == source
 
 
-def test_a_transfer_over_one_system_call_s_limit_goes_on() -> None:
+def test_a_transfer_above_the_system_call_size_limit_completes() -> None:
     a, b = connected("tcp", small=False)
     source = random.Random(5).randbytes(MIB) * 150
     target = bytearray(len(source))
@@ -314,7 +314,7 @@ def test_a_transfer_over_one_system_call_s_limit_goes_on() -> None:
     assert target == source
 
 
-def test_the_standard_library_understands_what_is_sent_and_the_other_way_round(
+def test_send_all_and_recv_all_interoperate_with_python_sockets(
     plain: Pair,
 ) -> None:
     a, b = plain
@@ -327,13 +327,13 @@ def test_the_standard_library_understands_what_is_sent_and_the_other_way_round(
     assert (target, answer) == ([b"a", b"bcd"], b"efg")
 
 
-def test_nothing_to_move_needs_no_socket() -> None:
+def test_an_empty_transfer_needs_no_socket() -> None:
     assert native.send_all(-1, [b"", b""], 0) == (0, 0)
     assert native.recv_all(-1, [], 0) == (0, 0)
     assert native.recv_some(-1, [bytearray()]) == 0
 
 
-def test_a_receive_stops_at_its_deadline_and_tells_how_far_it_came(pair: Pair) -> None:
+def test_a_receive_stops_at_its_deadline_and_returns_the_byte_count(pair: Pair) -> None:
     a, b = pair
     a.send(b"12345")
     target = bytearray(100)
@@ -352,7 +352,7 @@ def test_a_send_to_one_that_does_not_read_stops_at_its_deadline(pair: Pair) -> N
     assert time.monotonic() - start > 0.19
 
 
-def test_a_transfer_that_stopped_goes_on_where_it_was(pair: Pair) -> None:
+def test_a_timed_out_receive_resumes_at_its_offset(pair: Pair) -> None:
     a, b = pair
     target = bytearray(6)
     a.send(b"abc")
@@ -381,7 +381,7 @@ def test_a_trickle_does_not_stretch_the_deadline(pair: Pair) -> None:
     assert 0 < got < MIB
 
 
-def test_a_deadline_in_the_past_allows_what_needs_no_waiting(pair: Pair) -> None:
+def test_an_expired_deadline_still_allows_non_blocking_transfers(pair: Pair) -> None:
     a, b = pair
     assert native.send_all(a.fileno(), [b"abc"], 0) == (3, 0)
     until = time.monotonic() + 5
@@ -392,7 +392,7 @@ def test_a_deadline_in_the_past_allows_what_needs_no_waiting(pair: Pair) -> None
     assert native.recv_all(b.fileno(), [target], 0) == (0, ETIMEDOUT)
 
 
-def test_an_orderly_end_is_told_from_an_error(pair: Pair) -> None:
+def test_an_orderly_close_is_distinguished_from_an_error(pair: Pair) -> None:
     a, b = pair
     a.send(b"123")
     a.close()
@@ -424,7 +424,7 @@ sys.stdin.read()
 
 @pytest.mark.processes
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) -> None:
+def test_killing_the_peer_ends_a_receive_immediately(blocking: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         command = [sys.executable, "-c", DYING, str(port), "100000"]
@@ -445,7 +445,7 @@ def test_a_peer_killed_in_the_middle_ends_the_receive_at_once(blocking: bool) ->
 
 @pytest.mark.processes
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_peer_killed_in_the_middle_ends_the_send_at_once(blocking: bool) -> None:
+def test_killing_the_peer_ends_a_send_immediately(blocking: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         command = [sys.executable, "-c", DYING, str(port), "1"]
@@ -534,7 +534,7 @@ def test_signals_do_not_stretch_the_deadline(
     assert time.monotonic() - start > 0.29
 
 
-def test_what_a_handler_raises_ends_the_wait(
+def test_an_exception_from_a_signal_handler_ends_a_receive(
     pair: Pair, signals: Callable[[float], list[int]]
 ) -> None:
     class Interrupted(Exception):
@@ -553,7 +553,7 @@ def test_what_a_handler_raises_ends_the_wait(
 # One system call
 
 
-def test_some_takes_what_fits_and_does_not_wait(pair: Pair) -> None:
+def test_recv_some_reads_the_available_bytes_without_blocking(pair: Pair) -> None:
     a, b = pair
     source = random.Random(9).randbytes(MIB)
     target = bytearray(len(source))
@@ -614,7 +614,7 @@ def test_every_length_up_to_two_blocks_has_its_checksum() -> None:
         assert native.checksums([data[:size]], [size], portable=True) == wanted, size
 
 
-def test_a_copy_around_the_caches_has_the_same_checksum() -> None:
+def test_a_streaming_copy_has_the_same_checksum() -> None:
     data, target = os.urandom(MIB + 77), bytearray(MIB + 77)
     sums = native.copy_checksums([target], [data], [len(data)], streaming_min=1)
     assert target == data
@@ -630,6 +630,6 @@ def test_sizes_that_are_not_those_of_the_pieces_are_refused() -> None:
         native.checksums([b"abc"], [-3])
 
 
-def test_errors_are_put_in_words() -> None:
+def test_describe_turns_error_codes_into_messages() -> None:
     assert native.describe(-native.CLOSED) == "the peer closed the connection"
     assert native.describe(ETIMEDOUT) == "the deadline has passed"

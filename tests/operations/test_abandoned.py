@@ -63,7 +63,7 @@ def abandoned() -> Abandoned:
     return made
 
 
-def test_the_next_write_to_the_node_follows_the_news_at_once(abandoned: Abandoned) -> None:
+def test_the_next_write_to_the_node_is_pipelined_behind_a_cancel(abandoned: Abandoned) -> None:
     operation, sent = begun(abandoned, write(B), write(A))
     assert [(r.to, r.kind) for r in sent] == [(A, Kind.CANCEL), (B, Kind.DELETE), (A, Kind.DELETE)]
     assert sent[0].body == wire.Cancel(SESSION, [7])
@@ -71,7 +71,7 @@ def test_the_next_write_to_the_node_follows_the_news_at_once(abandoned: Abandone
     assert not abandoned
 
 
-def test_reads_and_writes_to_other_nodes_say_nothing(abandoned: Abandoned) -> None:
+def test_reads_and_writes_to_other_nodes_send_no_cancel(abandoned: Abandoned) -> None:
     for request in (write(B), write(kind=Kind.GET)):
         operation, sent = begun(abandoned, request)
         assert sent == [request]
@@ -79,7 +79,7 @@ def test_reads_and_writes_to_other_nodes_say_nothing(abandoned: Abandoned) -> No
     assert list(abandoned) == [(A, SESSION, 7)]
 
 
-def test_nothing_is_kept_of_nodes_that_are_gone() -> None:
+def test_abandoned_writes_to_nodes_that_left_the_ring_are_dropped() -> None:
     """Neither can they run anything, nor will they ever be told."""
     router = Router()
     abandoned = Abandoned(router)
@@ -93,7 +93,9 @@ def test_nothing_is_kept_of_nodes_that_are_gone() -> None:
     assert not abandoned
 
 
-def test_what_got_no_answer_is_told_of_again_along_with_the_new_one(abandoned: Abandoned) -> None:
+def test_a_timed_out_cancel_leaves_both_the_old_and_the_new_write_abandoned(
+    abandoned: Abandoned,
+) -> None:
     request = write()
     operation, _ = begun(abandoned, request)
     request.id, request.sent = 9, True
@@ -101,7 +103,7 @@ def test_what_got_no_answer_is_told_of_again_along_with_the_new_one(abandoned: A
     assert list(abandoned) == [(A, SESSION, 7), (A, SESSION, 9)]
 
 
-def test_a_node_that_would_have_to_be_told_too_much_must_answer_first() -> None:
+def test_above_cancels_max_a_write_waits_until_the_cancels_are_acknowledged() -> None:
     abandoned = Abandoned(Router())
     abandoned.add(Exchange([write(number=n) for n in range(1, CANCELS_MAX + 2)], 0), SESSION)
     operation, sent = begun(abandoned, write(A), write(B))
@@ -114,7 +116,7 @@ def test_a_node_that_would_have_to_be_told_too_much_must_answer_first() -> None:
     assert not abandoned
 
 
-def test_a_write_that_was_repeated_until_it_had_its_answer_is_not_abandoned() -> None:
+def test_a_write_whose_retry_succeeds_is_not_abandoned() -> None:
     abandoned, request = Abandoned(Router()), write(number=3)
 
     def twice() -> Operation[None]:

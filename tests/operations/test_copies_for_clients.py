@@ -56,7 +56,7 @@ def asked(script: Script) -> list[tuple[Any, Any]]:
 
 
 @pytest.mark.parametrize("lost", [BROKEN, LATE], ids=["broken", "late"])
-def test_the_backup_of_an_owner_that_does_not_answer_is_asked_at_once(
+def test_a_read_goes_to_the_backup_immediately_after_the_primary_fails(
     desk: Desk, lost: Any
 ) -> None:
     script = desk.start(desk.ops.batch_get([K0], None))
@@ -68,13 +68,13 @@ def test_the_backup_of_an_owner_that_does_not_answer_is_asked_at_once(
     assert script.result == [b"v"]
 
 
-def test_an_owner_with_copies_has_a_second_to_answer(desk: Desk) -> None:
+def test_a_primary_with_backups_has_one_second_to_respond(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K0], None))
     assert isinstance(script.effect, Exchange)
     assert script.given_up_ns - desk.now == SECOND_NS
 
 
-def test_of_a_short_deadline_the_owner_gets_a_third_so_that_its_backup_has_a_chance(
+def test_the_primary_gets_a_third_of_a_short_timeout_before_the_backup_is_tried(
     desk: Desk,
 ) -> None:
     script = desk.start(desk.ops.batch_get([K0], 0.3))
@@ -87,7 +87,7 @@ def test_of_a_short_deadline_the_owner_gets_a_third_so_that_its_backup_has_a_cha
 
 
 @pytest.mark.parametrize("mode", ["any", "primary"])
-def test_what_only_the_owner_may_answer_has_all_the_time_there_is(mode: str) -> None:
+def test_a_primary_only_read_waits_for_the_whole_timeout(mode: str) -> None:
     desk = Desk(ring(), read=mode)
     read = desk.ops.batch_get([K0], 0.3) if mode == "primary" else desk.ops.batch_exists([K0], 0.3)
     script = desk.start(read)
@@ -95,7 +95,7 @@ def test_what_only_the_owner_may_answer_has_all_the_time_there_is(mode: str) -> 
     assert script.given_up_ns - desk.now == round(0.3 * SECOND_NS)
 
 
-def test_of_a_batch_only_the_keys_of_the_lost_owner_go_to_its_backup(desk: Desk) -> None:
+def test_only_the_failed_primarys_keys_of_a_batch_go_to_its_backup(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K1, K0], None))
     by_owner = dict(asked(script))
     assert by_owner == {A: [K0], C: [K1]}
@@ -106,7 +106,7 @@ def test_of_a_batch_only_the_keys_of_the_lost_owner_go_to_its_backup(desk: Desk)
     assert script.result == [b"1", b"0"]
 
 
-def test_what_the_backup_may_not_tell_waits_for_the_next_primary(desk: Desk) -> None:
+def test_a_read_that_the_backup_cannot_serve_waits_for_the_new_primary(desk: Desk) -> None:
     """A miss is only ever the primary's word."""
     script = desk.start(desk.ops.batch_get([K0], None))
     script.answer(BROKEN).answer(values(NOT_PRIMARY))
@@ -120,7 +120,7 @@ def test_what_the_backup_may_not_tell_waits_for_the_next_primary(desk: Desk) -> 
     assert (script.result, script.error) == ([None], None)
 
 
-def test_an_owner_whose_connection_broke_is_asked_again_if_its_backup_cannot_tell(
+def test_a_disconnected_primary_is_retried_if_the_backup_cannot_serve_the_read(
     desk: Desk,
 ) -> None:
     """It may live: a connection also breaks when another call that uses it is cancelled."""
@@ -133,14 +133,14 @@ def test_an_owner_whose_connection_broke_is_asked_again_if_its_backup_cannot_tel
     assert asked(script) == [(B, [K0])]
 
 
-def test_an_owner_that_is_silent_is_not_waited_for_again_soon(desk: Desk) -> None:
+def test_a_timed_out_primary_is_skipped_in_the_next_retries(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K0], None)).answer(LATE)
     for _ in range(5):
         assert asked(script) == [(B, [K0])]
         script.answer(values(NOT_PRIMARY)).pause().routes()
 
 
-def test_a_backup_that_is_lost_too_leaves_the_owner(desk: Desk) -> None:
+def test_the_primary_is_retried_if_the_backup_fails_too(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get([K0], None))
     script.answer(BROKEN).answer(BROKEN)
     assert asked(script) == [(A, [K0])], "there is nobody else"
@@ -149,7 +149,7 @@ def test_a_backup_that_is_lost_too_leaves_the_owner(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("second", [b"v", NOT_PRIMARY])
-def test_what_one_backup_lacks_is_asked_of_the_next(second: Any) -> None:
+def test_a_key_that_one_backup_lacks_is_requested_from_the_next(second: Any) -> None:
     desk = Desk(table([A] * BUCKETS, members=[A, B, C], backups=[[B, C], [C, B]] * (BUCKETS // 2)))
     script = desk.start(desk.ops.batch_get([K0, K1], None)).answer(LATE)
     assert asked(script) == [(B, [K0]), (C, [K1])]
@@ -163,7 +163,7 @@ def test_what_one_backup_lacks_is_asked_of_the_next(second: Any) -> None:
 
 
 @pytest.mark.parametrize(("newer", "then"), [(ring(A, C, revision=2), C), (None, A)])
-def test_no_backup_stands_in_by_a_ring_older_than_a_delete(
+def test_no_backup_is_read_with_a_ring_older_than_a_delete(
     desk: Desk, newer: Any, then: Any
 ) -> None:
     desk.start(desk.ops.delete(K0)).answer(replace(statuses(), revision=2))
@@ -178,13 +178,13 @@ def test_a_ring_that_changes_during_a_read_does_not_hold_it_up(desk: Desk) -> No
     assert asked(script.answer(BROKEN)) == [(B, [K0])]
 
 
-def test_where_no_bucket_has_copies_the_ring_is_looked_at_first() -> None:
+def test_without_backups_a_failed_read_backs_off_before_retrying() -> None:
     desk = Desk(table([A] * BUCKETS))
     script = desk.start(desk.ops.batch_get([K0], None)).answer(BROKEN)
     assert isinstance(script.effect, Pause)
 
 
-def test_with_read_primary_nobody_else_is_asked() -> None:
+def test_read_primary_never_queries_a_backup() -> None:
     desk = Desk(ring(), read="primary")
     script = desk.start(desk.ops.batch_get([K0], None))
     assert not script.request.body.any_copy
@@ -204,7 +204,7 @@ def written(desk: Desk, sent: bool = True, **options: Any) -> Script:
     return script.routes(table([B] + [C] * 7, members=[B, C], revision=2))
 
 
-def test_a_write_without_an_answer_is_sent_to_its_member_again_and_not_to_a_copy(
+def test_a_write_without_a_response_is_resent_to_the_same_member(
     desk: Desk,
 ) -> None:
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions()))
@@ -216,12 +216,12 @@ def test_a_write_without_an_answer_is_sent_to_its_member_again_and_not_to_a_copy
     assert script.result == 2
 
 
-def test_a_write_whose_member_left_without_an_answer_is_indeterminate(desk: Desk) -> None:
+def test_a_write_whose_member_left_without_a_response_is_indeterminate(desk: Desk) -> None:
     script = written(desk)
     assert isinstance(script.error, Indeterminate)
 
 
-def test_what_is_written_once_is_written_again_at_the_next_owner(desk: Desk) -> None:
+def test_a_write_once_put_is_retried_at_the_new_primary(desk: Desk) -> None:
     """Whoever of the two comes second finds the same value there."""
     script = written(desk, write_once=True)
     assert (script.request.to, script.request.body.keys) == (B, [K0])
@@ -229,12 +229,12 @@ def test_what_is_written_once_is_written_again_at_the_next_owner(desk: Desk) -> 
     assert script.result == 2
 
 
-def test_a_conditional_put_is_not_repeated_since_its_answer_would_be_another(desk: Desk) -> None:
+def test_a_conditional_write_once_put_is_not_retried_at_the_new_primary(desk: Desk) -> None:
     script = written(desk, write_once=True, if_absent=True)
     assert isinstance(script.error, Indeterminate)
 
 
-def test_a_write_that_never_left_goes_to_the_next_owner(desk: Desk) -> None:
+def test_an_unsent_write_goes_to_the_new_primary(desk: Desk) -> None:
     script = written(desk, sent=False)
     assert script.request.to == B
     script.answer(statuses())
@@ -242,9 +242,7 @@ def test_a_write_that_never_left_goes_to_the_next_owner(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("once", [False, True])
-def test_a_write_moves_on_from_a_member_that_cannot_be_reached_and_owns_it_no_more(
-    desk: Desk, once: bool
-) -> None:
+def test_a_write_stops_retrying_an_unreachable_former_primary(desk: Desk, once: bool) -> None:
     """It is in the ring still, as a dead node is until its session ends."""
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(write_once=once)))
     script.answer(BROKEN).pause().routes(ring(B, C, revision=2))
@@ -256,7 +254,7 @@ def test_a_write_moves_on_from_a_member_that_cannot_be_reached_and_owns_it_no_mo
         assert isinstance(script.error, Indeterminate)
 
 
-def test_a_late_member_is_not_taken_for_gone(desk: Desk) -> None:
+def test_a_write_keeps_retrying_a_former_primary_that_is_only_slow(desk: Desk) -> None:
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), 600.0))
     script.answer(LATE).pause().routes(ring(B, C, revision=2))
     for _ in range(3):
@@ -266,14 +264,14 @@ def test_a_late_member_is_not_taken_for_gone(desk: Desk) -> None:
     assert script.result == 1
 
 
-def test_the_copies_of_each_key_of_a_batch_are_told(desk: Desk) -> None:
+def test_a_batch_put_returns_the_copy_count_of_each_key(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_put({K0: b"0", K1: b"1"}, wire.PutOptions()))
     answers = {A: reply(wire.Statuses(b"", bytes([2]))), C: statuses()}
     script.answer(*[answers[r.to] for r in script.requests])
     assert script.result == [2, 1]
 
 
-def test_numbers_of_copies_that_do_not_fit_the_keys_are_an_error(desk: Desk) -> None:
+def test_a_response_with_too_many_copy_counts_is_indeterminate(desk: Desk) -> None:
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions()))
     script.answer(reply(wire.Statuses(b"", bytes([2, 2]))))
     assert isinstance(script.error, Indeterminate)
@@ -286,7 +284,7 @@ PONG = Reply(Kind.PONG, wire.Empty(), ())
 
 
 @pytest.mark.parametrize(("usual_s", "waited_s"), [(0.001, 0.25), (0.1, 0.4), (0.9, 1.0)])
-def test_a_copy_is_asked_after_the_usual_time_and_by_the_next_call_at_once(
+def test_a_backup_is_read_after_an_adaptive_timeout_and_immediately_by_the_next_call(
     desk: Desk, usual_s: float, waited_s: float
 ) -> None:
     desk.start(desk.ops.get(K0)).pass_time(usual_s).answer(values(b"v"))
@@ -300,7 +298,7 @@ def test_a_copy_is_asked_after_the_usual_time_and_by_the_next_call_at_once(
     assert asked(desk.start(desk.ops.get(K0))) == [(A, [K0])]
 
 
-def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -> None:
+def test_a_slow_primary_is_retried_with_a_longer_timeout(desk: Desk) -> None:
     desk.start(desk.ops.get(K0)).pass_time(0.001).answer(values(b"v"))
     script = desk.start(desk.ops.get(K0)).answer(LATE)
     for _ in range(ROUNDS_WITHOUT):
@@ -308,7 +306,7 @@ def test_an_owner_that_was_only_slow_is_asked_again_with_more_time(desk: Desk) -
     assert (script.request.to, script.given_up_ns - desk.now) == (A, SECOND_NS)
 
 
-def test_the_refusal_of_a_copy_does_not_hide_the_silence_of_the_owner(desk: Desk) -> None:
+def test_the_error_names_the_unresponsive_primary_despite_a_backups_rejection(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0)).answer(LATE).pass_time(4).answer(values(NOT_PRIMARY))
     assert "its primary a@1: no answer" in str(script.error)
 
@@ -331,7 +329,7 @@ def put_without_a(desk: Desk, timeout: float, over_s: float = 99) -> tuple[Any, 
     return script.error or script.result, (desk.now - began) / SECOND_NS
 
 
-def test_an_owner_that_is_cut_off_costs_one_timeout_and_is_still_tried(desk: Desk) -> None:
+def test_an_unreachable_primary_costs_one_timeout_and_is_retried_later(desk: Desk) -> None:
     for seconds in (5, 0, 0):
         error, took = put_without_a(desk, 5)
         assert isinstance(error, Unreachable)
@@ -358,13 +356,13 @@ def test_a_write_sees_a_failover_within_a_quarter_of_a_second(desk: Desk) -> Non
     assert (result, round(took, 2)) == (1, 0.25)
 
 
-def test_healthy_owners_keep_their_time_beside_one_that_fails_over(desk: Desk) -> None:
+def test_healthy_primaries_get_the_whole_timeout_while_another_fails_over(desk: Desk) -> None:
     put_without_a(desk, 1)
     script = desk.start(desk.ops.batch_put({K0: b"0", K1: b"1"}, wire.PutOptions(), 5)).routes()
     assert script.given_up_ns - desk.now == 5 * SECOND_NS
 
 
-def test_an_owner_that_was_cut_off_serves_the_first_call_after_it_is_back(desk: Desk) -> None:
+def test_an_unreachable_primary_serves_the_first_call_after_it_recovers(desk: Desk) -> None:
     for _ in range(2):
         put_without_a(desk, 5)
     script = desk.start(desk.ops.put(K0, b"v", wire.PutOptions(), 5)).answer().pause().routes()
@@ -372,7 +370,7 @@ def test_an_owner_that_was_cut_off_serves_the_first_call_after_it_is_back(desk: 
     assert script.answer(PONG).answer(statuses()).result == 1
 
 
-def test_a_read_does_not_fail_at_once_if_the_copy_of_a_cut_off_owner_goes_missing(
+def test_a_read_keeps_retrying_if_the_backup_of_an_unreachable_primary_fails(
     desk: Desk,
 ) -> None:
     for _ in range(2):
@@ -383,7 +381,7 @@ def test_a_read_does_not_fail_at_once_if_the_copy_of_a_cut_off_owner_goes_missin
 
 
 @pytest.mark.parametrize("backup", [B, C], ids=["same backup", "other backup"])
-def test_a_read_goes_on_while_the_bucket_of_a_cut_off_owner_changes_hands(
+def test_a_read_succeeds_while_an_unreachable_primarys_bucket_is_reassigned(
     desk: Desk, backup: Any
 ) -> None:
     for _ in range(2):
@@ -398,7 +396,7 @@ def test_a_read_goes_on_while_the_bucket_of_a_cut_off_owner_changes_hands(
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_a_read_waits_for_the_ring_by_which_it_may_ask_the_copy_of_a_cut_off_owner(
+def test_a_read_waits_for_a_current_ring_to_use_an_unreachable_primarys_backup(
     desk: Desk,
 ) -> None:
     for _ in range(2):
@@ -421,7 +419,7 @@ def test_a_read_waits_for_the_ring_by_which_it_may_ask_the_copy_of_a_cut_off_own
 
 
 @pytest.mark.parametrize("tenant", [b"", prefix_of(1, b"serie")])
-def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seldom(
+def test_reports_of_an_unreachable_node_are_delayed_and_rate_limited(
     desk: Desk, tenant: bytes
 ) -> None:
     desk.ops.router.tenant = tenant
@@ -440,7 +438,7 @@ def test_a_node_without_connections_is_reported_after_a_failover_s_time_and_seld
 
 
 @pytest.mark.parametrize("backups", [[[1]], [[3]] * BUCKETS, [[-1]] * BUCKETS])
-def test_a_ring_whose_backups_make_no_sense_is_refused(backups: list[list[int]]) -> None:
+def test_a_ring_with_invalid_backups_is_rejected(backups: list[list[int]]) -> None:
     body = wire.Table("f", 1, BUCKETS, [A, B, C], [()] * 3, [0] * BUCKETS, [1] * BUCKETS, backups)
     with pytest.raises(ProtocolError, match="backup"):
         RoutingTable(body)

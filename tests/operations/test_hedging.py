@@ -52,18 +52,20 @@ def is_hedged(script: Script) -> bool:
         ([A], [], [], B),
     ],
 )
-def test_which_copy(lost: Any, late: Any, fit: Any, asked: Any) -> None:
+def test_replica_selection_avoids_failed_and_slow_nodes(
+    lost: Any, late: Any, fit: Any, asked: Any
+) -> None:
     assert which_copies([(A, B, C)], lost, late, fit) == [asked]
 
 
-def test_sub_requests_are_levelled_only_around_a_late_node_and_among_those_asked() -> None:
+def test_a_slow_nodes_sub_requests_are_balanced_among_the_batchs_other_nodes() -> None:
     copies, fit = [(0, 1)] * 4 + [(1, 3, 2)] * 6 + [(2, 0)] * 2, {0, 1, 2, 3}
     assert sorted(which_copies(copies, set(), {0}, fit)) == [1] * 6 + [2] * 6
     assert which_copies(copies, set(), {3}, fit) == [nodes[0] for nodes in copies]
 
 
 @pytest.mark.parametrize("mean_ms", [3, 20])
-def test_the_delay_settles_in_the_tail_of_the_silences(mean_ms: int) -> None:
+def test_the_hedge_delay_converges_to_the_tail_latency(mean_ms: int) -> None:
     hedging, chance, overdue = Hedging(), Random(1), 0
     for turn in range(20_000):
         hedging.asked(1)
@@ -74,7 +76,7 @@ def test_the_delay_settles_in_the_tail_of_the_silences(mean_ms: int) -> None:
     assert 2 * mean_ms < hedging.delay_ns / MS < 15 * mean_ms
 
 
-def test_a_node_that_is_always_late_gets_little_to_do_and_does_not_become_usual() -> None:
+def test_an_always_slow_node_is_avoided_and_does_not_raise_the_hedge_delay() -> None:
     hedging, asked = Hedging(), 0
     for now in range(0, 60_000 * MS, 20 * MS):
         if A not in hedging.late(now):
@@ -88,7 +90,9 @@ def test_a_node_that_is_always_late_gets_little_to_do_and_does_not_become_usual(
     ("size", "ms", "lags"),
     [(1000, 30, False), (1000, 40, True), (10, 30, False), (10, 40, True), (9000, 200, False)],
 )
-def test_who_lags_behind_a_batch(size: int, ms: int, lags: bool) -> None:
+def test_a_node_lags_if_it_responds_much_more_slowly_than_the_rest_of_the_batch(
+    size: int, ms: int, lags: bool
+) -> None:
     flows = {
         A: ResponseProgress(size, ms * MS),
         B: ResponseProgress(1000, 10 * MS),
@@ -97,7 +101,7 @@ def test_who_lags_behind_a_batch(size: int, ms: int, lags: bool) -> None:
     assert Hedging().lagging(flows) == ({A} if lags else set())
 
 
-def test_a_node_gets_little_to_do_while_it_sends_slowly_and_few_batches_are_watched_else() -> None:
+def test_a_slow_sender_is_avoided_until_it_recovers_and_then_few_batches_are_sampled() -> None:
     hedging = Hedging()
 
     def minute(number: int, ms: int) -> tuple[int, int]:
@@ -122,7 +126,9 @@ def test_a_node_gets_little_to_do_while_it_sends_slowly_and_few_batches_are_watc
 
 @pytest.mark.parametrize("of_copies", [b"v", Status.NOT_PRIMARY])
 @pytest.mark.parametrize("pause_s", [0.001, 30])
-def test_at_most_two_percent_more_requests(desk: Desk, of_copies: Any, pause_s: float) -> None:
+def test_hedging_adds_at_most_two_percent_more_requests(
+    desk: Desk, of_copies: Any, pause_s: float
+) -> None:
     requests = 0
     for _ in range(2000):
         script = desk.start(desk.ops.batch_get(KEYS))
@@ -137,7 +143,7 @@ def test_at_most_two_percent_more_requests(desk: Desk, of_copies: Any, pause_s: 
     assert not desk.router.failing_nodes, "slow is not dead"
 
 
-def test_no_copy_is_asked_by_a_ring_older_than_a_delete(desk: Desk) -> None:
+def test_no_hedged_read_uses_a_ring_older_than_a_delete(desk: Desk) -> None:
     desk.router.hedging.asked(1000)
     desk.start(desk.ops.delete(KEYS[0])).answer(replace(reply(wire.Statuses(b"")), revision=2))
     script = desk.start(desk.ops.get(KEYS[0]))

@@ -22,7 +22,7 @@ def desk() -> Desk:
     return desk
 
 
-def test_age_counts_from_the_question_and_reads_do_not_renew_it(desk: Desk) -> None:
+def test_age_counts_from_the_request_and_hits_do_not_renew_it(desk: Desk) -> None:
     desk.start(desk.ops.get(b"k")).pass_time(2).answer(ONCE).pass_time(1)
     assert desk.start(desk.ops.get(b"k")).pass_time(0.001).result == b"abcd"
     assert not desk.start(desk.ops.get(b"k")).done
@@ -38,7 +38,7 @@ def test_ranges_come_from_the_whole_value_unless_they_are_beyond_it(desk: Desk) 
 
 @pytest.mark.parametrize("get_ends_first", [False, True])
 @pytest.mark.parametrize("whole", [False, True])
-def test_a_get_beside_an_own_delete_leaves_nothing(
+def test_a_get_concurrent_with_the_clients_own_delete_caches_nothing(
     desk: Desk, get_ends_first: bool, whole: bool
 ) -> None:
     delete = desk.start(desk.ops.delete_range(b"") if whole else desk.ops.delete(b"k"))

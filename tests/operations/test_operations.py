@@ -178,7 +178,7 @@ def test_a_buffer_must_be_writable(desk: Desk) -> None:
     )
 
 
-def test_an_empty_buffer_is_one(desk: Desk) -> None:
+def test_an_empty_buffer_is_a_valid_target(desk: Desk) -> None:
     script = desk.start(desk.ops.get_into(K0, np.zeros(0)))
     script.answer(values(b""))
     assert (script.error, script.result) == (None, 0)
@@ -245,7 +245,7 @@ def test_a_prefix_is_as_long_as_a_key_at_most(desk: Desk) -> None:
     assert desk.start(desk.ops.delete_range("p" * 1024)).request.body.prefix == b"p" * 1024
 
 
-def test_what_is_too_large_is_told_from_what_is_wrong() -> None:
+def test_oversized_keys_and_values_raise_too_large() -> None:
     with pytest.raises(TooLarge):
         encode_key("k" * 1025, LIMITS)
     with pytest.raises(TooLarge):
@@ -267,25 +267,25 @@ def test_a_get_of_a_missing_key_is_none(desk: Desk) -> None:
     assert (script.done, script.result, script.error) == (True, None, None)
 
 
-def test_a_get_of_an_empty_value(desk: Desk) -> None:
+def test_a_get_of_an_empty_value_returns_empty_bytes(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0))
     assert script.answer(values(b"")).result == b""
 
 
 @pytest.mark.parametrize("answer", [values(Status.MOVING), refused(Fault.NOT_READY)])
-def test_a_get_that_is_put_off_asks_again(desk: Desk, answer: Any) -> None:
+def test_a_get_is_retried_after_moving_or_not_ready(desk: Desk, answer: Any) -> None:
     script = desk.start(desk.ops.get(K0)).answer(answer).pause().routes()
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_a_get_without_an_answer_looks_at_the_ring(desk: Desk) -> None:
+def test_a_get_without_a_response_refreshes_the_ring(desk: Desk) -> None:
     script = desk.start(desk.ops.get(K0)).answer(BROKEN).pause()
     script.routes(table([B] * BUCKETS, members=[A, B], revision=2))
     assert script.request.to == B
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_after_a_call_without_an_answer_the_next_one_looks_at_the_ring_first(desk: Desk) -> None:
+def test_after_a_timeout_the_next_call_refreshes_the_ring_first(desk: Desk) -> None:
     """A caller whose deadlines are short would else never learn of an owner's successor."""
     desk.start(desk.ops.get(K0)).answer(LATE).give_up()
     script = desk.start(desk.ops.get(K0))
@@ -294,7 +294,7 @@ def test_after_a_call_without_an_answer_the_next_one_looks_at_the_ring_first(des
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_a_get_has_one_deadline_whatever_way_it_goes(desk: Desk) -> None:
+def test_a_get_has_one_deadline_across_all_retries(desk: Desk) -> None:
     end = desk.now + 5_000_000_000
     script = desk.start(desk.ops.get(K0)).answer(LATE)
     script.give_up()
@@ -303,7 +303,7 @@ def test_a_get_has_one_deadline_whatever_way_it_goes(desk: Desk) -> None:
     assert desk.now == end
 
 
-def test_a_get_without_an_owner_waits_for_one() -> None:
+def test_a_get_waits_until_its_bucket_has_a_primary() -> None:
     desk = Desk(table([None] * BUCKETS, members=[A]))
     script = desk.start(desk.ops.get(K0)).pause().routes(table(revision=2))
     assert script.answer(values(b"v")).result == b"v"
@@ -346,7 +346,7 @@ def test_a_driver_may_receive_values_straight_into_the_buffers(desk: Desk) -> No
     assert buffers == [b"ab\0\0", bytes(4), b"xyz"]
 
 
-def test_a_driver_is_not_told_where_values_go_that_make_no_sense(desk: Desk) -> None:
+def test_the_sink_rejects_a_response_with_the_wrong_number_of_values(desk: Desk) -> None:
     script = desk.start(desk.ops.get_into(K0, bytearray(4)))
     assert script.request.sink is not None
     with pytest.raises(ProtocolError, match="2 values for 1 keys"):
@@ -392,7 +392,7 @@ def ranges(total: int, *contents: bytes | Status) -> Reply:
     return reply(body, *map(bytes, plain.frames))
 
 
-def test_a_get_of_ranges_asks_for_them_and_for_nothing_else(desk: Desk) -> None:
+def test_a_range_get_requests_only_the_given_ranges(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_get_range([K0, K1], [(2, 3), (4, None)]))
     assert script.request.body == wire.Get([K0, K1], False, False, [2, 4], [3, -1])
     assert script.answer(ranges(6, b"abc", b"de")).result == [b"abc", b"de"]
@@ -402,14 +402,14 @@ def test_a_get_of_ranges_asks_for_them_and_for_nothing_else(desk: Desk) -> None:
     ("total", "content"),
     [(6, b"ab"), (6, b"abcd"), (4, b"abc")],
 )
-def test_a_range_of_another_size_than_was_asked_for_is_an_error(
+def test_a_range_response_of_the_wrong_size_is_a_protocol_error(
     desk: Desk, total: int, content: bytes
 ) -> None:
     script = desk.start(desk.ops.get_range(K0, 2, 3)).answer(ranges(total, content))
     assert isinstance(script.error, ProtocolError)
 
 
-def test_a_range_beyond_the_value_tells_how_large_it_is(desk: Desk) -> None:
+def test_a_range_beyond_the_value_raises_out_of_range_with_its_size(desk: Desk) -> None:
     script = desk.start(desk.ops.get_range(K0, 2, 3)).answer(ranges(4, Status.RANGE))
     assert isinstance(script.error, OutOfRange)
     assert script.error.size == 4
@@ -485,7 +485,7 @@ def test_a_call_for_one_key_never_raises_a_batch_error(
         (lambda ops: ops.unpin([K0, K1]), wire.Unpin([K0, K1])),
     ],
 )
-def test_flags_tell_which_keys_were_there(
+def test_exists_delete_pin_and_unpin_return_which_keys_were_present(
     desk: Desk, call: Callable[[Operations], Any], body: wire.Body
 ) -> None:
     script = desk.start(call(desk.ops))
@@ -494,13 +494,13 @@ def test_flags_tell_which_keys_were_there(
     assert desk.start(call(desk.ops)).answer(statuses()).result == [True, True]
 
 
-def test_flags_of_one_key(desk: Desk) -> None:
+def test_single_key_exists_and_delete_return_a_bool(desk: Desk) -> None:
     assert desk.start(desk.ops.exists(K0)).answer(statuses()).result is True
     assert desk.start(desk.ops.exists(K0)).answer(statuses(Status.MISS)).result is False
     assert desk.start(desk.ops.delete(K0)).answer(statuses(Status.MISS)).result is False
 
 
-def test_a_flag_among_statuses_to_ask_again_for(desk: Desk) -> None:
+def test_batch_exists_retries_only_the_keys_with_a_retryable_status(desk: Desk) -> None:
     script = desk.start(desk.ops.batch_exists([K0, K1, K2]))
     script.answer(statuses(0, Status.MOVING, Status.MISS)).pause().routes()
     assert script.request.body.keys == [K1]
@@ -513,7 +513,7 @@ def test_a_miss_beside_an_error_is_a_miss(desk: Desk) -> None:
     assert script.error.results[0] is False
 
 
-def test_expire(desk: Desk) -> None:
+def test_expire_sets_or_clears_the_ttl_and_raises_on_a_miss(desk: Desk) -> None:
     script = desk.start(desk.ops.expire(K0, 2))
     assert script.request.body == wire.Expire([K0], 2000)
     assert script.answer(statuses()).error is None
@@ -535,7 +535,7 @@ def halves() -> Desk:
     return Desk(table([A, B] * 4))
 
 
-def test_a_match_ends_at_the_first_miss_of_any_owner(halves: Desk) -> None:
+def test_a_prefix_match_ends_at_the_first_miss_on_any_primary(halves: Desk) -> None:
     keys = [K0, K1, key_in(2), key_in(3), key_in(4)]
     for from_a, from_b, count in [(3, 2, 5), (0, 2, 0), (3, 0, 1), (2, 1, 3), (1, 1, 2)]:
         script = halves.start(halves.ops.match_prefix(keys)).answer(
@@ -544,7 +544,7 @@ def test_a_match_ends_at_the_first_miss_of_any_owner(halves: Desk) -> None:
         assert script.result == count
 
 
-def test_a_match_asks_again_behind_what_is_known(halves: Desk) -> None:
+def test_a_prefix_match_retries_only_unresolved_keys(halves: Desk) -> None:
     keys = [K0, K1, K2]
     script = halves.start(halves.ops.match_prefix(keys))
     script.answer(matched(1, Status.MOVING), matched(1)).pause().routes()
@@ -552,13 +552,13 @@ def test_a_match_asks_again_behind_what_is_known(halves: Desk) -> None:
     assert script.answer(matched(1)).result == 3
 
 
-def test_a_match_does_not_ask_again_behind_a_known_miss(halves: Desk) -> None:
+def test_a_prefix_match_does_not_retry_keys_after_a_miss(halves: Desk) -> None:
     keys = [K1, K0, K2]
     script = halves.start(halves.ops.match_prefix(keys))
     assert script.answer(matched(0), matched(0, Status.MOVING)).result == 0
 
 
-def test_a_match_raises_the_error_of_a_key_before_the_end_only(halves: Desk) -> None:
+def test_a_prefix_match_ignores_errors_after_the_first_miss(halves: Desk) -> None:
     script = halves.start(halves.ops.match_prefix([K0, K1, K2]))
     script.answer(matched(1, Status.CORRUPT), matched(0))
     assert script.result == 1
@@ -568,12 +568,12 @@ def test_a_match_raises_the_error_of_a_key_before_the_end_only(halves: Desk) -> 
 
 
 @pytest.mark.parametrize("nonsense", [matched(4), matched(1, Status.OK), values(b"")])
-def test_a_match_that_makes_no_sense(desk: Desk, nonsense: Reply) -> None:
+def test_an_invalid_match_response_is_a_protocol_error(desk: Desk, nonsense: Reply) -> None:
     script = desk.start(desk.ops.match_prefix([K0, K1, K2])).answer(nonsense)
     assert isinstance(script.error, ProtocolError)
 
 
-def test_a_match_of_nothing(desk: Desk) -> None:
+def test_a_prefix_match_of_no_keys_is_zero(desk: Desk) -> None:
     assert desk.start(desk.ops.match_prefix([])).result == 0
 
 
@@ -591,7 +591,7 @@ def start_put(desk: Desk, options: PutOptions = PLAIN) -> Script:
     return desk.start(desk.ops.put(K0, BIG, options))
 
 
-def test_a_large_value_is_allocated_written_in_waves_and_committed(small: Desk) -> None:
+def test_a_large_value_is_allocated_written_in_chunks_and_committed(small: Desk) -> None:
     script = start_put(small)
     assert (script.request.to, script.request.body) == (A, wire.Alloc([K0], [55], PLAIN))
     script.answer(allocated())
@@ -609,7 +609,7 @@ def written(script: Script, id: int = 7) -> Script:
     return script.answer(allocated(id)).answer(*[statuses()] * 4).answer(statuses(), statuses())
 
 
-def test_large_and_small_values_of_one_batch(small: Desk) -> None:
+def test_large_and_small_puts_of_one_batch_have_separate_outcomes(small: Desk) -> None:
     script = small.start(small.ops.batch_put({K1: b"s", K0: BIG, K2: b"t"}, PLAIN))
     assert [r.kind for r in script.requests] == [Kind.PUT, Kind.PUT]
     script.answer(statuses(), statuses(Status.OUT_OF_MEMORY))
@@ -630,7 +630,7 @@ def test_a_large_put_that_fails_is_one_keys_failure(small: Desk) -> None:
 @pytest.mark.parametrize(
     ("answer", "result"), [(allocated(0, Status.EXISTS), 0), (allocated(0), 1)]
 )
-def test_nothing_is_written_where_the_object_is_there(
+def test_a_large_put_sends_no_chunks_if_the_value_exists(
     small: Desk, answer: Reply, result: int
 ) -> None:
     assert start_put(small).answer(answer).result == result
@@ -642,7 +642,9 @@ def test_a_large_put_that_finds_the_key_at_the_commit_stored_nothing(small: Desk
 
 
 @pytest.mark.parametrize("answer", [statuses(Status.CONFLICT), BROKEN, refused(Fault.NO_SESSION)])
-def test_a_large_put_whose_writing_fails_begins_again(small: Desk, answer: Any) -> None:
+def test_a_large_put_is_aborted_and_restarted_after_a_failed_chunk(
+    small: Desk, answer: Any
+) -> None:
     script = start_put(small).answer(allocated()).answer(statuses(), answer, statuses(), statuses())
     assert (script.request.to, script.request.body) == (A, wire.Abort([7]))
     assert script.given_up_ns == small.now + 1_000_000_000, "waits for it a second at most"
@@ -660,7 +662,7 @@ def test_a_large_put_whose_writing_fails_begins_again(small: Desk, answer: Any) 
         statuses(Status.STALLED),
     ],
 )
-def test_a_commit_that_did_not_happen_begins_again(small: Desk, answer: Reply) -> None:
+def test_a_rejected_commit_restarts_the_put(small: Desk, answer: Reply) -> None:
     script = written(start_put(small)).answer(answer)
     while isinstance(script.effect, Pause) or script.request.kind == Kind.ROUTES:
         script = script.pause() if isinstance(script.effect, Pause) else script.routes()
@@ -668,7 +670,7 @@ def test_a_commit_that_did_not_happen_begins_again(small: Desk, answer: Reply) -
     assert written(script, 8).answer(statuses()).result == 1
 
 
-def test_a_commit_without_an_answer_is_repeated_at_its_member(small: Desk) -> None:
+def test_a_commit_without_a_response_is_resent_to_the_same_member(small: Desk) -> None:
     script = written(start_put(small))
     first = script.request
     script.answer(BROKEN).pause().routes(table([B] * BUCKETS, members=[A, B], revision=2))
@@ -683,26 +685,26 @@ def test_a_commit_whose_member_left_is_indeterminate(small: Desk) -> None:
     assert repr(K0) in str(script.error)
 
 
-def test_a_commit_whose_bucket_began_anew_begins_again(small: Desk) -> None:
+def test_a_lost_commit_restarts_the_put_after_a_bucket_reset(small: Desk) -> None:
     script = written(start_put(small)).answer(BROKEN).pause()
     script.routes(table([B] * BUCKETS, generations=[2] * BUCKETS, revision=2)).pause().routes()
     assert (script.request.to, script.request.kind) == (B, Kind.ALLOC)
 
 
-def test_a_commit_that_did_not_leave_begins_again(small: Desk) -> None:
+def test_an_unsent_commit_restarts_the_put(small: Desk) -> None:
     script = written(start_put(small)).answer(BROKEN, sent=False).pause().routes()
     assert script.request.kind == Kind.ALLOC
 
 
-def test_a_commit_without_an_answer_until_the_deadline_is_indeterminate(small: Desk) -> None:
+def test_a_timed_out_commit_is_indeterminate(small: Desk) -> None:
     assert isinstance(written(start_put(small)).answer(LATE).error, Indeterminate)
 
 
-def test_a_commit_with_a_nonsensical_answer_is_indeterminate(small: Desk) -> None:
+def test_a_commit_with_an_invalid_response_is_indeterminate(small: Desk) -> None:
     assert isinstance(written(start_put(small)).answer(values(b"")).error, Indeterminate)
 
 
-def test_a_put_without_an_answer_is_indeterminate_whatever_is_heard_of_the_ring(
+def test_a_put_without_a_response_is_indeterminate_if_the_bucket_count_changes(
     desk: Desk,
 ) -> None:
     another = table([A] * 16, generations=[1] * 16, revision=2)
@@ -710,7 +712,7 @@ def test_a_put_without_an_answer_is_indeterminate_whatever_is_heard_of_the_ring(
     assert isinstance(script.error, Indeterminate)
 
 
-def test_a_large_put_is_refused_by_name(small: Desk) -> None:
+def test_a_rejected_large_put_raises_the_matching_error(small: Desk) -> None:
     script = start_put(small).answer(refused(Fault.BAD_REQUEST, "over value_bytes_max"))
     assert isinstance(script.error, ProtocolError)
     script = start_put(small).answer(refused(Fault.CLUSTER))
@@ -726,7 +728,7 @@ def test_a_large_put_is_refused_by_name(small: Desk) -> None:
         (refused(Fault.NOT_READY), Unreachable),
     ],
 )
-def test_a_large_put_that_nobody_takes_changes_nothing(
+def test_a_large_put_whose_allocation_times_out_is_not_indeterminate(
     small: Desk, answer: Any, kind: type[P2PKVError]
 ) -> None:
     script = start_put(small).pass_time(9).answer(answer).give_up()
@@ -734,13 +736,13 @@ def test_a_large_put_that_nobody_takes_changes_nothing(
     assert repr(K0) in str(script.error)
 
 
-def test_a_large_put_waits_for_an_owner() -> None:
+def test_a_large_put_waits_for_a_primary() -> None:
     desk = Desk(table([None] * BUCKETS, members=[A]), SMALL)
     script = start_put(desk).pause().routes(table(revision=2))
     assert script.request.kind == Kind.ALLOC
 
 
-def test_a_large_put_whose_writing_fails_until_the_deadline(small: Desk) -> None:
+def test_a_large_put_whose_chunks_time_out_raises_deadline_exceeded(small: Desk) -> None:
     script = start_put(small).answer(allocated()).answer(*[LATE] * 4).answer(LATE)
     assert isinstance(script.error, DeadlineExceeded)
 
@@ -749,7 +751,7 @@ def test_a_large_put_whose_writing_fails_until_the_deadline(small: Desk) -> None
     "nonsense",
     [reply(wire.Allocated(b"", [], [])), statuses(), reply(wire.Allocated(b"\0\0", [1], [0]))],
 )
-def test_a_large_put_with_a_nonsensical_answer(small: Desk, nonsense: Reply) -> None:
+def test_an_invalid_alloc_response_is_a_protocol_error(small: Desk, nonsense: Reply) -> None:
     assert isinstance(start_put(small).answer(nonsense).error, ProtocolError)
 
 
@@ -780,7 +782,7 @@ def read(script: Script) -> Script:
     return script.answer(*pieces(BIG[40:50], BIG[50:]))
 
 
-def test_a_large_value_is_opened_read_in_waves_and_released(small: Desk) -> None:
+def test_a_large_value_is_opened_read_in_chunks_and_released(small: Desk) -> None:
     script = read(start_get(small).answer(opened()))
     assert script.request.body == wire.Release([9])
     assert script.answer(statuses()).result == BIG
@@ -793,13 +795,15 @@ def test_a_large_value_goes_into_a_buffer(small: Desk) -> None:
     assert buffer == BIG + bytes(5)
 
 
-def test_a_large_value_that_does_not_fit_the_buffer(small: Desk) -> None:
+def test_a_large_value_that_exceeds_the_buffer_is_released_and_raises_too_large(
+    small: Desk,
+) -> None:
     script = start_get(small, bytearray(54)).answer(opened())
     assert script.request.body == wire.Release([9])
     assert isinstance(script.answer(statuses()).error, TooLarge)
 
 
-def test_large_values_among_others(small: Desk) -> None:
+def test_a_large_value_that_vanishes_before_open_is_a_miss_in_its_batch(small: Desk) -> None:
     script = small.start(small.ops.batch_get([K0, K2, K1]))
     script.answer(values(Status.LARGE, b"two"), values(Status.MISS)).answer(
         opened(0, 0, Status.MISS)
@@ -811,7 +815,7 @@ def test_large_values_among_others(small: Desk) -> None:
     "answer",
     [reply(wire.Values(bytes([Status.CONFLICT]), [0], [])), BROKEN, refused(Fault.NO_SESSION)],
 )
-def test_a_large_value_whose_reading_fails_is_read_anew(small: Desk, answer: Any) -> None:
+def test_a_large_get_restarts_after_a_failed_chunk(small: Desk, answer: Any) -> None:
     script = start_get(small).answer(opened()).answer(values(BIG[:10]), answer, BROKEN, BROKEN)
     script.answer(BROKEN).pause().routes(table([B] * BUCKETS, revision=2))
     assert script.request.to == B
@@ -834,7 +838,7 @@ def test_the_size_of_a_large_value_is_not_trusted(small: Desk) -> None:
         refused(Fault.BAD_REQUEST),
     ],
 )
-def test_a_piece_that_makes_no_sense(small: Desk, nonsense: Reply) -> None:
+def test_an_invalid_chunk_is_a_protocol_error(small: Desk, nonsense: Reply) -> None:
     script = start_get(small).answer(opened()).answer(nonsense, *pieces(*[bytes(10)] * 3))
     assert isinstance(script.error, ProtocolError)
 
@@ -847,16 +851,18 @@ def test_a_piece_that_makes_no_sense(small: Desk, nonsense: Reply) -> None:
         (reply(wire.Opened(b"", [], [])), ProtocolError),
     ],
 )
-def test_an_open_that_fails(small: Desk, answer: Reply, kind: type[P2PKVError]) -> None:
+def test_a_failed_or_invalid_open_response_raises(
+    small: Desk, answer: Reply, kind: type[P2PKVError]
+) -> None:
     assert isinstance(start_get(small).answer(answer).error, kind)
 
 
-def test_reading_that_fails_until_the_deadline(small: Desk) -> None:
+def test_a_large_get_whose_chunks_time_out_raises_deadline_exceeded(small: Desk) -> None:
     script = start_get(small).answer(opened()).answer(*[LATE] * 4).answer(LATE)
     assert isinstance(script.error, DeadlineExceeded)
 
 
-def test_the_bound_of_a_message_decides_what_is_large(small: Desk) -> None:
+def test_only_values_above_message_bytes_max_are_chunked(small: Desk) -> None:
     assert small.start(small.ops.put(K0, bytes(40), PLAIN)).request.kind == Kind.PUT
     assert small.start(small.ops.put(K0, bytes(41), PLAIN)).request.kind == Kind.ALLOC
 
@@ -872,7 +878,7 @@ def start_scan(desk: Desk, cursor: ScanCursor) -> Script:
     return desk.start(desk.ops.scan_page(cursor))
 
 
-def test_a_scan_asks_each_owner_for_all_of_its_buckets(halves: Desk) -> None:
+def test_a_scan_queries_each_primary_for_all_its_buckets(halves: Desk) -> None:
     cursor = ScanCursor(b"", 100)
     script = start_scan(halves, cursor)
     assert (script.request.to, script.request.body) == (A, wire.Scan([0, 2, 4, 6], b"", b"", 100))
@@ -884,7 +890,7 @@ def test_a_scan_asks_each_owner_for_all_of_its_buckets(halves: Desk) -> None:
     assert cursor.done
 
 
-def test_a_scan_goes_on_behind_the_last_key_of_a_bucket(halves: Desk) -> None:
+def test_a_scan_resumes_after_the_last_key_of_a_bucket(halves: Desk) -> None:
     cursor = ScanCursor(b"", 2)
     start_scan(halves, cursor).answer(page(K0, finished=0))
     script = start_scan(halves, cursor)
@@ -894,7 +900,7 @@ def test_a_scan_goes_on_behind_the_last_key_of_a_bucket(halves: Desk) -> None:
     assert script.request.body == wire.Scan([1, 3, 5, 7], b"", b"", 2), "from the next bucket on"
 
 
-def test_a_bucket_that_moved_within_a_scan_is_asked_for_at_its_new_owner(halves: Desk) -> None:
+def test_a_scan_resumes_a_moved_bucket_at_its_new_primary(halves: Desk) -> None:
     cursor = ScanCursor(b"", 2)
     start_scan(halves, cursor).answer(page(K0, finished=0))
     halves.router.install(table([B] * BUCKETS, revision=2))
@@ -903,7 +909,7 @@ def test_a_bucket_that_moved_within_a_scan_is_asked_for_at_its_new_owner(halves:
     assert script.request.body.buckets == list(range(8))
 
 
-def test_a_scan_that_gets_on_without_keys_has_time_for_each_step(halves: Desk) -> None:
+def test_an_empty_page_that_makes_progress_renews_the_scans_timeout(halves: Desk) -> None:
     script = start_scan(halves, ScanCursor(b"rare", 9))
     for _ in range(3):
         halves.now = script.given_up_ns - 1
@@ -911,12 +917,12 @@ def test_a_scan_that_gets_on_without_keys_has_time_for_each_step(halves: Desk) -
         assert script.given_up_ns > halves.now + 1
 
 
-def test_a_scan_of_one_tag_asks_for_one_bucket(desk: Desk) -> None:
+def test_a_scan_of_one_tag_queries_one_bucket(desk: Desk) -> None:
     script = start_scan(desk, ScanCursor(b"{tag}x", 9))
     assert script.request.body.buckets == [ring.bucket_of(b"{tag}", BUCKETS)]
 
 
-def test_a_bucket_that_is_not_served_ends_a_page_and_is_asked_for_again(halves: Desk) -> None:
+def test_an_unserved_bucket_ends_the_page_and_is_retried(halves: Desk) -> None:
     cursor = ScanCursor(b"", 9)
     script = start_scan(halves, cursor).answer(page(K0, finished=1, status=Status.MOVING))
     assert script.result == [(K0, 3)]
@@ -926,7 +932,7 @@ def test_a_bucket_that_is_not_served_ends_a_page_and_is_asked_for_again(halves: 
 
 
 @pytest.mark.parametrize("answer", [BROKEN, refused(Fault.NO_SESSION)])
-def test_a_lost_page_is_asked_for_again(desk: Desk, answer: Any) -> None:
+def test_a_lost_page_is_requested_again(desk: Desk, answer: Any) -> None:
     script = start_scan(desk, ScanCursor(b"", 9)).answer(answer).pause().routes()
     assert script.answer(page(K0, finished=8)).result == [(K0, 3)]
 
@@ -941,7 +947,7 @@ def test_a_scan_ends_at_its_deadline(desk: Desk, answer: Any, kind: type[P2PKVEr
     assert "prefix b'pre'" in str(script.error)
 
 
-def test_a_scan_waits_for_an_owner_until_its_deadline() -> None:
+def test_a_scan_waits_for_a_primary_until_its_deadline() -> None:
     desk = Desk(table([None] * BUCKETS, members=[A]))
     script = start_scan(desk, ScanCursor(b"", 9)).pause().routes(table(revision=2))
     assert script.request.kind == Kind.SCAN
@@ -963,12 +969,12 @@ def test_a_scan_waits_for_an_owner_until_its_deadline() -> None:
         reply(wire.Page([K0], [], 1, 0)),
     ],
 )
-def test_a_page_that_makes_no_sense_ends_the_scan(desk: Desk, nonsense: Reply) -> None:
+def test_an_invalid_page_is_a_protocol_error(desk: Desk, nonsense: Reply) -> None:
     script = start_scan(desk, ScanCursor(b"", 9)).answer(nonsense)
     assert isinstance(script.error, ProtocolError)
 
 
-def test_a_finished_scan_asks_nobody(desk: Desk) -> None:
+def test_a_finished_scan_sends_no_request(desk: Desk) -> None:
     cursor = ScanCursor(b"", 9)
     start_scan(desk, cursor).answer(page(finished=8))
     assert start_scan(desk, cursor).result == []
@@ -992,7 +998,7 @@ def start_delete(desk: Desk) -> Script:
     return desk.start(desk.ops.delete_range("pre"))
 
 
-def test_a_range_is_deleted_at_all_owners(halves: Desk) -> None:
+def test_delete_range_reaches_all_primaries(halves: Desk) -> None:
     script = start_delete(halves)
     assert script.request.body == wire.DeleteRange([0, 2, 4, 6], b"pre", 4096)
     script.answer(deleted(4096, 4))
@@ -1002,7 +1008,7 @@ def test_a_range_is_deleted_at_all_owners(halves: Desk) -> None:
     assert script.answer(deleted(0, 3)).result == 4101
 
 
-def test_a_range_goes_on_in_a_bucket_that_is_not_through(desk: Desk) -> None:
+def test_delete_range_continues_in_an_unfinished_bucket(desk: Desk) -> None:
     script = start_delete(desk).answer(deleted(4096, 0))
     assert script.request.body.buckets == list(range(8))
     assert script.answer(deleted(1, 8)).result == 4097
@@ -1016,14 +1022,14 @@ def test_a_lost_delete_is_repeated_as_the_same_request(desk: Desk) -> None:
     assert script.answer(deleted(3, 8)).result == 3
 
 
-def test_a_delete_whose_member_left_goes_to_the_next_owner(desk: Desk) -> None:
+def test_a_delete_range_whose_member_left_goes_to_the_new_primary(desk: Desk) -> None:
     script = start_delete(desk).answer(BROKEN).pause().routes(table([B] * BUCKETS, revision=2))
     script.pause().routes()
     assert script.request.to == B
     assert script.answer(deleted(0, 8)).result == 0
 
 
-def test_a_delete_that_did_not_leave_is_sent_anew(desk: Desk) -> None:
+def test_an_unsent_delete_range_is_retried_as_a_new_request(desk: Desk) -> None:
     script = start_delete(desk)
     first = script.request
     script.answer(BROKEN, sent=False).pause().routes()
@@ -1049,25 +1055,25 @@ def test_a_delete_that_ends_early_is_indeterminate_if_some_may_be_gone(
     assert "prefix b'pre'" in str(script.error) or kind is ProtocolError
 
 
-def test_a_lost_delete_without_an_answer_until_the_deadline(desk: Desk) -> None:
+def test_a_delete_range_without_a_response_by_the_deadline_is_indeterminate(desk: Desk) -> None:
     script = start_delete(desk).answer(BROKEN).pause().pass_time(9).routes()
     assert isinstance(script.error, Indeterminate)
 
 
-def test_a_repeated_delete_to_a_member_that_forgot(desk: Desk) -> None:
+def test_a_delete_range_retry_that_the_node_cannot_deduplicate_is_indeterminate(desk: Desk) -> None:
     script = start_delete(desk).answer(BROKEN).pause().routes().answer(refused(Fault.FORGOTTEN))
     assert isinstance(script.error, Indeterminate)
 
 
 @pytest.mark.parametrize("nonsense", [deleted(0), deleted(0, 9), values(b"")])
-def test_a_nonsensical_answer_to_a_delete(desk: Desk, nonsense: Reply) -> None:
+def test_an_invalid_delete_range_response_is_a_protocol_error(desk: Desk, nonsense: Reply) -> None:
     assert isinstance(start_delete(desk).answer(nonsense).error, ProtocolError)
 
 
 # --- stats
 
 
-def test_stats_are_those_of_the_members_that_answer(halves: Desk) -> None:
+def test_stats_omit_unresponsive_members(halves: Desk) -> None:
     script = halves.start(halves.ops.stats()).routes()
     assert {r.to for r in script.requests} == {A, B}
     figures = wire.NodeStats(A, {}, {"up_s": 1.0})
@@ -1088,7 +1094,7 @@ def test_a_range_is_deleted_for_as_long_as_that_makes_progress(desk: Desk) -> No
 
 
 @pytest.mark.parametrize("left_s", [0.0001, 0.00099])
-def test_no_attempt_is_made_that_has_no_time_for_its_answer(desk: Desk, left_s: float) -> None:
+def test_no_retry_starts_without_time_for_its_response(desk: Desk, left_s: float) -> None:
     for operation, stalled in (
         (desk.ops.put(K0, b"v", wire.PLAIN, 1.0), wire.Statuses(bytes([Status.STALLED]))),
         (desk.ops.delete_range("k", 1.0), wire.Deleted(0, 0, Status.STALLED)),

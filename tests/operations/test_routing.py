@@ -71,7 +71,7 @@ def put(desk: Desk, *keys: bytes) -> Script:
 # --- who is asked
 
 
-def test_one_batch_goes_to_all_owners_at_once() -> None:
+def test_a_batch_goes_to_all_primaries_concurrently() -> None:
     script = put(Desk(table(AB)), K0, K1, K2)
     sent = {r.to: r.body for r in script.requests}
     assert {m: body.keys for m, body in sent.items()} == {A: [K0, K2], B: [K1]}
@@ -112,7 +112,7 @@ def test_more_bytes_than_a_message_may_have_go_out_as_several() -> None:
 # --- the ring
 
 
-def test_the_ring_is_asked_for_at_the_seeds_before_the_first_request() -> None:
+def test_the_ring_is_fetched_from_the_seeds_before_the_first_request() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://seed:1")
     assert script.request.to == "tcp://seed:1"
@@ -122,7 +122,7 @@ def test_the_ring_is_asked_for_at_the_seeds_before_the_first_request() -> None:
     assert script.answer(values(b"v")).result == b"v"
 
 
-def test_the_next_seed_is_asked_when_one_does_not_answer_or_talks_nonsense() -> None:
+def test_the_next_seed_is_tried_after_a_missing_or_invalid_response() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1", "tcp://3:1", "tcp://4:1")
     script.answer(BROKEN).answer(statuses()).answer(reply(table(generations=[1])))
@@ -130,7 +130,7 @@ def test_the_next_seed_is_asked_when_one_does_not_answer_or_talks_nonsense() -> 
     assert script.result == b"v"
 
 
-def test_a_question_for_the_ring_waits_a_second_at_most() -> None:
+def test_a_ring_request_waits_at_most_one_second() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1")
     assert script.given_up_ns == desk.now + SECOND_NS
@@ -154,7 +154,7 @@ def test_no_ring_before_the_deadline_is_unreachable() -> None:
     assert desk.now == 12 * SECOND_NS
 
 
-def test_seeds_of_another_cluster_are_told_at_once() -> None:
+def test_seeds_of_another_cluster_raise_cluster_mismatch_immediately() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1")
     script.answer(refused(Fault.CLUSTER, "this is cluster 'x', not 'y'")).answer(BROKEN)
@@ -162,14 +162,14 @@ def test_seeds_of_another_cluster_are_told_at_once() -> None:
     assert ":1: this is cluster 'x', not 'y'" in str(script.error)
 
 
-def test_no_more_nodes_are_asked_for_the_ring_after_the_deadline() -> None:
+def test_no_ring_request_is_sent_after_the_deadline() -> None:
     desk = Desk()
     script = desk.start(desk.ops.get(K0)).found("tcp://1:1", "tcp://2:1").pass_time(5)
     script.answer(LATE)
     assert isinstance(script.error, Unreachable)
 
 
-def test_who_refused_is_asked_first_for_the_ring_and_who_was_silent_last() -> None:
+def test_a_ring_refresh_tries_the_rejecting_node_first_and_the_failed_one_last() -> None:
     for seed in range(20):
         desk = Desk(table([A, B, C, A, A, A, A, A]))
         desk.ops.random.seed(seed)
@@ -182,7 +182,7 @@ def test_who_refused_is_asked_first_for_the_ring_and_who_was_silent_last() -> No
         assert asked == [B, C, A]
 
 
-def test_three_members_are_asked_for_the_ring_then_the_seeds() -> None:
+def test_a_ring_refresh_tries_three_members_and_then_the_seeds() -> None:
     members = [A, B, C, Member("d", 1), Member("e", 1)]  # type: ignore[arg-type]
     desk = Desk(table(members=members))
     script = desk.start(desk.ops.batch_get([K0])).answer(BROKEN).pause()
@@ -190,13 +190,13 @@ def test_three_members_are_asked_for_the_ring_then_the_seeds() -> None:
     assert (script.request.to, script.request.kind) == (A, Kind.GET)
 
 
-def test_members_without_an_endpoint_are_not_asked_for_the_ring() -> None:
+def test_a_ring_refresh_skips_members_without_an_endpoint() -> None:
     desk = Desk(table(AB, silent=[A]))
     script = desk.start(desk.ops.batch_get([K0])).answer(BROKEN).pause()
     assert script.request.to == B
 
 
-def test_an_older_table_is_not_taken_and_one_of_another_cluster_is() -> None:
+def test_an_older_table_is_ignored_unless_its_cluster_id_differs() -> None:
     router = Router()
     assert router.install(table(revision=5))
     assert not router.install(table(AB, revision=5))
@@ -219,13 +219,13 @@ def test_an_older_table_is_not_taken_and_one_of_another_cluster_is() -> None:
         ({"owners": [0] * 7 + [-2]}, "not in the table"),
     ],
 )
-def test_a_table_that_makes_no_sense_is_refused(change: Any, complaint: str) -> None:
+def test_an_invalid_table_is_rejected(change: Any, complaint: str) -> None:
     good = {f: getattr(table(), f) for f in wire.Table.__struct_fields__}
     with pytest.raises(ProtocolError, match=complaint):
         RoutingTable(wire.Table(**{**good, **change}))
 
 
-def test_a_client_tells_where_keys_lie_and_asks_nobody() -> None:
+def test_locate_uses_the_cached_ring_without_a_request() -> None:
     desk = Desk()
     assert desk.ops.locate([K0, K1]) == [None, None]
     desk.router.install(table([A, None] * 4, generations=[3] * BUCKETS))
@@ -244,7 +244,7 @@ def test_a_cluster_with_another_number_of_buckets_is_followed() -> None:
     assert clear == 1
 
 
-def test_a_cluster_whose_revisions_began_again_is_asked_for_its_whole_ring() -> None:
+def test_the_whole_ring_is_fetched_from_a_recreated_cluster() -> None:
     script = put(Desk(table(revision=900)), K0).answer(statuses(Status.NOT_PRIMARY)).pause()
     script.routes(table([None] * BUCKETS, members=[], cluster_id="new"))
     assert script.request.body == wire.Routes(0)
@@ -254,7 +254,7 @@ def test_a_cluster_whose_revisions_began_again_is_asked_for_its_whole_ring() -> 
 @pytest.mark.parametrize(
     ("timeout", "passing", "waits"), [(None, False, False), (None, True, True), (5, False, True)]
 )
-def test_why_there_is_no_cluster_is_said_within_two_seconds(
+def test_a_discovery_failure_raises_within_two_seconds_or_logs_its_cause(
     timeout: float | None, passing: bool, waits: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     desk = Desk()
@@ -275,7 +275,7 @@ def test_why_there_is_no_cluster_is_said_within_two_seconds(
     assert "the cause" in str(script.error)
 
 
-def test_a_node_that_takes_less_than_it_was_sent_is_named_and_then_kept_to() -> None:
+def test_a_nodes_lower_message_limit_is_reported_and_then_respected() -> None:
     desk = Desk(table())
     items = {K0: bytes(30), K1: bytes(30)}
     script = desk.start(desk.ops.batch_put(items, PLAIN))
@@ -287,7 +287,7 @@ def test_a_node_that_takes_less_than_it_was_sent_is_named_and_then_kept_to() -> 
 # --- a read may be sent again, to anyone
 
 
-def test_a_lost_read_is_sent_to_the_new_owner() -> None:
+def test_a_lost_read_is_sent_to_the_new_primary() -> None:
     desk = Desk(table(AB))
     script = desk.start(desk.ops.batch_get([K0, K1]))
     script.answer(BROKEN, values(b"one")).pause().routes(table([B] * BUCKETS, revision=2))
@@ -306,7 +306,7 @@ def test_a_lost_read_goes_to_the_same_member_if_the_ring_is_the_same() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.NOT_PRIMARY, Status.MOVING, Status.STALLED])
-def test_keys_that_are_not_served_are_asked_for_again_and_only_those(status: Status) -> None:
+def test_only_unserved_keys_are_retried(status: Status) -> None:
     desk = Desk(table())
     script = desk.start(desk.ops.batch_get([K0, K1, K2]))
     script.answer(values(b"zero", status, b"two")).pause()
@@ -315,7 +315,7 @@ def test_keys_that_are_not_served_are_asked_for_again_and_only_those(status: Sta
     assert outcomes(script.answer(values(b"one"))) == [b"zero", b"one", b"two"]
 
 
-def test_values_that_did_not_fit_are_asked_for_at_once() -> None:
+def test_deferred_values_are_requested_again_immediately() -> None:
     desk = Desk(table())
     script = desk.start(desk.ops.batch_get([K0, K1]))
     script.answer(values(b"zero", Status.DEFERRED))
@@ -323,7 +323,7 @@ def test_values_that_did_not_fit_are_asked_for_at_once() -> None:
     assert outcomes(script.answer(values(b"one"))) == [b"zero", b"one"]
 
 
-def test_an_answer_that_defers_everything_is_waited_after() -> None:
+def test_a_response_that_defers_all_keys_causes_a_backoff() -> None:
     desk = Desk(table())
     script = desk.start(desk.ops.batch_get([K0, K1]))
     script.answer(values(Status.DEFERRED, Status.DEFERRED))
@@ -332,7 +332,7 @@ def test_an_answer_that_defers_everything_is_waited_after() -> None:
     assert all(isinstance(o, DeadlineExceeded) for o in outcomes(script))
 
 
-def test_keys_without_an_owner_wait_for_one() -> None:
+def test_keys_without_a_primary_wait_for_one() -> None:
     desk = Desk(table([None, A] * 4))
     script = desk.start(desk.ops.batch_get([K0, K1]))
     assert script.request.body.keys == [K1]
@@ -352,7 +352,7 @@ def test_a_lost_write_is_repeated_as_the_same_request() -> None:
     assert outcomes(script.answer(statuses())) == [1]
 
 
-def test_a_repeated_write_that_did_not_run_goes_to_the_new_owner() -> None:
+def test_a_retried_write_that_did_not_run_goes_to_the_new_primary() -> None:
     desk = Desk(table(AB))
     first = (script := put(desk, K0)).request
     script.answer(BROKEN).pause().routes(table([B] * BUCKETS, revision=2, members=[A, B]))
@@ -362,7 +362,7 @@ def test_a_repeated_write_that_did_not_run_goes_to_the_new_owner() -> None:
     assert outcomes(script.answer(statuses())) == [1]
 
 
-def test_a_write_that_did_not_leave_goes_to_the_new_owner() -> None:
+def test_an_unsent_write_goes_to_the_new_primary() -> None:
     desk = Desk(table(AB))
     script = put(desk, K0).answer(BROKEN, sent=False).pause()
     script.routes(table([B] * BUCKETS, revision=2, members=[A, B]))
@@ -370,7 +370,7 @@ def test_a_write_that_did_not_leave_goes_to_the_new_owner() -> None:
     assert outcomes(script.answer(statuses())) == [1]
 
 
-def test_a_write_stays_unsure_when_its_repeat_does_not_leave() -> None:
+def test_a_write_stays_indeterminate_if_its_retry_is_not_sent() -> None:
     desk = Desk(table(AB))
     script = put(desk, K0).answer(BROKEN).pause().routes()
     script.request.sent = False
@@ -381,7 +381,7 @@ def test_a_write_stays_unsure_when_its_repeat_does_not_leave() -> None:
 
 
 @pytest.mark.parametrize("fault", [Fault.NOT_READY, Fault.SESSIONS_MAX, Fault.NO_SESSION])
-def test_a_write_that_was_refused_as_a_whole_is_sent_anew(fault: Fault) -> None:
+def test_a_temporarily_rejected_write_is_retried_as_a_new_request(fault: Fault) -> None:
     desk = Desk(table())
     first = (script := put(desk, K0)).request
     script.answer(refused(fault)).pause().routes()
@@ -390,7 +390,7 @@ def test_a_write_that_was_refused_as_a_whole_is_sent_anew(fault: Fault) -> None:
 
 
 @pytest.mark.parametrize("fault", [Fault.NOT_READY, Fault.SESSIONS_MAX])
-def test_a_repeat_that_was_refused_for_now_is_repeated(fault: Fault) -> None:
+def test_a_temporarily_rejected_retry_is_resent_as_the_same_request(fault: Fault) -> None:
     desk = Desk(table())
     first = (script := put(desk, K0)).request
     script.answer(BROKEN).pause().routes().answer(refused(fault)).pause().routes()
@@ -399,7 +399,7 @@ def test_a_repeat_that_was_refused_for_now_is_repeated(fault: Fault) -> None:
 
 
 @pytest.mark.parametrize("fault", [Fault.NO_SESSION, Fault.FORGOTTEN])
-def test_a_repeat_to_a_member_that_forgot_is_indeterminate(fault: Fault) -> None:
+def test_a_retry_that_the_node_cannot_deduplicate_is_indeterminate(fault: Fault) -> None:
     desk = Desk(table())
     script = put(desk, K0).answer(BROKEN).pause().routes().answer(refused(fault, "forgot"))
     (outcome,) = outcomes(script)
@@ -411,7 +411,7 @@ def test_a_repeat_to_a_member_that_forgot_is_indeterminate(fault: Fault) -> None
 # --- when its member has left the ring
 
 
-def test_a_write_whose_member_left_is_indeterminate_while_the_bucket_lives() -> None:
+def test_a_write_whose_member_left_is_indeterminate_without_a_bucket_reset() -> None:
     desk = Desk(table(AB))
     script = put(desk, K0, K1).answer(BROKEN, statuses()).pause()
     script.routes(table([B] * BUCKETS, revision=2))
@@ -422,7 +422,7 @@ def test_a_write_whose_member_left_is_indeterminate_while_the_bucket_lives() -> 
     assert stored == 1
 
 
-def test_a_write_whose_member_left_goes_to_the_next_owner_if_the_bucket_began_anew() -> None:
+def test_a_write_whose_member_left_goes_to_the_new_primary_after_a_bucket_reset() -> None:
     desk = Desk(table())
     script = put(desk, K0, K1).answer(BROKEN).pause()
     script.routes(table([B] * BUCKETS, generations=[2] + [1] * 7, revision=2))
@@ -432,7 +432,7 @@ def test_a_write_whose_member_left_goes_to_the_next_owner_if_the_bucket_began_an
     assert isinstance(unsure, Indeterminate)
 
 
-def test_what_counts_is_the_generation_at_the_last_attempt() -> None:
+def test_a_reset_before_the_last_attempt_leaves_a_write_indeterminate() -> None:
     desk = Desk(table(AB))
     script = put(desk, K0).answer(BROKEN).pause()
     script.routes(table(AB, generations=[2] * BUCKETS, revision=2))
@@ -454,7 +454,7 @@ def test_what_counts_is_the_generation_at_the_last_attempt() -> None:
         reply(wire.Matched(1, 0)),
     ],
 )
-def test_nonsense_for_a_write(nonsense: Reply) -> None:
+def test_an_invalid_write_response_is_indeterminate_or_a_protocol_error(nonsense: Reply) -> None:
     desk = Desk(table())
     (outcome,) = outcomes(put(desk, K0).answer(nonsense))
     assert isinstance(outcome, (Indeterminate, ProtocolError))
@@ -474,7 +474,7 @@ def test_nonsense_for_a_write(nonsense: Reply) -> None:
         (reply(wire.Values(bytes([99]), [0], [])), "unexpected status 99"),
     ],
 )
-def test_nonsense_for_a_read_is_an_error_of_its_keys_alone(nonsense: Reply, complaint: str) -> None:
+def test_an_invalid_read_response_fails_only_its_own_keys(nonsense: Reply, complaint: str) -> None:
     desk = Desk(table(AB))
     script = desk.start(desk.ops.batch_get([K0, K1])).answer(nonsense, values(b"one"))
     failed, good = outcomes(script)
@@ -494,7 +494,9 @@ def test_nonsense_for_a_read_is_an_error_of_its_keys_alone(nonsense: Reply, comp
         (Fault.INTERNAL, Indeterminate),
     ],
 )
-def test_a_final_refusal_of_a_write(fault: Fault, kind: type[P2PKVError]) -> None:
+def test_a_permanently_rejected_write_raises_the_matching_error(
+    fault: Fault, kind: type[P2PKVError]
+) -> None:
     (outcome,) = outcomes(put(Desk(table()), K0).answer(refused(fault, "because")))
     assert type(outcome) is kind
     assert "because" in str(outcome)
@@ -547,20 +549,20 @@ def test_the_deadline_of_a_call_is_that_of_its_exchanges() -> None:
     assert script.given_up_ns == desk.now + 5 * SECOND_NS
 
 
-def test_a_read_without_an_answer_exceeds_its_deadline() -> None:
+def test_a_read_without_a_response_raises_deadline_exceeded() -> None:
     desk = Desk(table())
     (outcome,) = outcomes(desk.start(desk.ops.batch_get([K0])).answer(LATE))
     assert isinstance(outcome, DeadlineExceeded)
     assert repr(K0) in str(outcome)
 
 
-def test_a_write_without_an_answer_is_indeterminate() -> None:
+def test_a_write_without_a_response_is_indeterminate() -> None:
     (outcome,) = outcomes(put(Desk(table()), K0).answer(LATE))
     assert isinstance(outcome, Indeterminate)
     assert repr(K0) in str(outcome)
 
 
-def test_a_write_that_waited_for_its_turn_until_the_deadline_exceeds_it() -> None:
+def test_a_write_still_queued_at_the_deadline_raises_deadline_exceeded() -> None:
     (outcome,) = outcomes(put(Desk(table()), K0).answer(LATE, sent=False))
     assert isinstance(outcome, DeadlineExceeded)
 
@@ -583,7 +585,7 @@ def test_no_connection_until_the_deadline_is_unreachable() -> None:
     assert repr(K0) in str(outcome)
 
 
-def test_no_owner_until_the_deadline_is_unreachable() -> None:
+def test_no_primary_until_the_deadline_is_unreachable() -> None:
     desk = Desk(table([None] * BUCKETS, members=[A]))
     script = desk.start(desk.ops.batch_get([K0])).pause().pass_time(9).give_up()
     (outcome,) = outcomes(script)
@@ -608,7 +610,7 @@ def test_outcomes_of_the_others_stay_when_one_key_fails() -> None:
     assert isinstance(full, OutOfMemory)
 
 
-def test_waits_grow_up_to_their_bound_with_jitter() -> None:
+def test_backoff_grows_exponentially_to_its_cap_with_jitter() -> None:
     desk = Desk(table())
     script = desk.start(desk.ops.batch_get([K0], timeout=900))
     waits = []
@@ -630,7 +632,7 @@ def test_a_wait_does_not_pass_the_deadline() -> None:
     assert script.pause().done
 
 
-def test_keyed_is_made_complete_by_its_kinds() -> None:
+def test_batch_operation_leaves_request_and_absorb_to_subclasses() -> None:
     op = BatchOperation([K0], [0])
     with pytest.raises(NotImplementedError):
         op.request(A, [0])
@@ -638,6 +640,6 @@ def test_keyed_is_made_complete_by_its_kinds() -> None:
         op.absorb([0], values(b""))
 
 
-def test_a_request_says_nothing_of_itself_before_it_is_sent() -> None:
+def test_a_new_request_is_unsent_and_has_no_id_or_payload() -> None:
     request = Request(A, Kind.PING, wire.Empty())
     assert (request.id, request.sent, request.payload) == (0, False, ())

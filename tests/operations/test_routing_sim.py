@@ -274,7 +274,7 @@ def run_schedule(seed: int, trouble: Mishaps, calls: int, timeout_s: float = 3.0
     return caller
 
 
-def test_what_was_promised_holds_whatever_goes_wrong(seeds: Sequence[int]) -> None:
+def test_client_guarantees_hold_under_all_faults(seeds: Sequence[int]) -> None:
     endings: set[type] = set()
     for seed in seeds:
         endings |= run_schedule(seed, Mishaps(**EVERYTHING), calls=20).endings
@@ -288,7 +288,7 @@ def test_nothing_is_indeterminate_where_no_message_gets_lost(seeds: Sequence[int
         assert Indeterminate not in caller.endings
 
 
-def test_all_calls_succeed_while_buckets_move_and_members_leave_in_good_order(
+def test_all_calls_succeed_during_bucket_moves_and_graceful_departures(
     seeds: Sequence[int],
 ) -> None:
     for seed in seeds:
@@ -296,7 +296,7 @@ def test_all_calls_succeed_while_buckets_move_and_members_leave_in_good_order(
         assert not caller.endings
 
 
-def test_losses_alone_are_invisible(seeds: Sequence[int]) -> None:
+def test_retries_hide_lost_delayed_and_duplicated_messages(seeds: Sequence[int]) -> None:
     for seed in seeds:
         trouble = Mishaps(refused=0.02, lost=0.02, answer_lost=0.02, late=0.02, twice=0.1)
         caller = run_schedule(seed, trouble, calls=10, timeout_s=60)
@@ -304,7 +304,7 @@ def test_losses_alone_are_invisible(seeds: Sequence[int]) -> None:
 
 
 @pytest.mark.parametrize("only_reads", [False, True])
-def test_a_client_leaves_the_nodes_that_were_left_behind(
+def test_a_client_stops_using_stale_nodes_within_the_documented_bound(
     seeds: Sequence[int], only_reads: bool
 ) -> None:
     """The bound is that of ``docs/guarantees.md``. All nodes that the client knows may be gone."""
@@ -337,7 +337,7 @@ def test_a_client_leaves_the_nodes_that_were_left_behind(
             cluster.now += SECOND_NS // 20
 
 
-def test_a_write_that_was_given_up_undoes_no_later_one(seeds: Sequence[int]) -> None:
+def test_an_abandoned_write_undoes_no_later_one(seeds: Sequence[int]) -> None:
     """Each call's writes to a key take effect before those of the next call to that key, or never,
     whenever they arrive. What a restarted bucket has lost is not looked at."""
     given_up = 0

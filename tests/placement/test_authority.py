@@ -177,7 +177,7 @@ async def test_replication_parameters_are_those_of_the_existing_cluster(
     ("text", "message"),
     [(b"garbage", "cannot be read"), (b'{"format_version":9,"new":1}', "format_version = 9")],
 )
-async def test_a_meta_record_of_another_kind_is_a_mismatch(
+async def test_an_unreadable_or_newer_meta_record_raises_cluster_mismatch(
     authority: EtcdAuthority, etcd: EtcdClient, cluster: str, text: bytes, message: str
 ) -> None:
     await etcd.put(f"/p2pkv/{cluster}/meta".encode(), text)
@@ -319,7 +319,9 @@ async def test_a_bad_update_changes_nothing(
 
 
 @pytest.mark.timed
-async def test_forget_supersedes_a_process_that_follows(config: EtcdConfig, cluster: str) -> None:
+async def test_forget_supersedes_a_running_process_through_its_watch(
+    config: EtcdConfig, cluster: str
+) -> None:
     told: list[str] = []
     async with EtcdAuthority(config, cluster, on_superseded=lambda: told.append("x")) as authority:
         await authority.register(N1, NODE)
@@ -365,7 +367,7 @@ async def test_an_update_notices_that_it_is_superseded(
     assert authority.superseded
 
 
-async def test_a_damaged_boot_number_is_reported(
+async def test_a_corrupt_boot_number_is_reported(
     authority: EtcdAuthority, etcd: EtcdClient, cluster: str
 ) -> None:
     await etcd.put(f"/p2pkv/{cluster}/boots/n1".encode(), b"x")
@@ -407,7 +409,7 @@ async def test_follow_yields_what_load_finds(authority: EtcdAuthority) -> None:
         assert not follower.view.nodes
 
 
-async def test_malformed_records_are_counted_and_passed_over(
+async def test_malformed_records_are_counted_and_skipped(
     authority: EtcdAuthority, etcd: EtcdClient, cluster: str
 ) -> None:
     root = f"/p2pkv/{cluster}/"
@@ -438,7 +440,7 @@ async def test_malformed_records_are_counted_and_passed_over(
         assert authority.malformed_records == 2 * len(garbage)
 
 
-async def test_after_compaction_everything_that_differs_is_told(
+async def test_a_watch_reports_all_differences_in_one_delta_after_compaction(
     authority: EtcdAuthority, etcd: EtcdClient, cluster: str
 ) -> None:
     await authority.ensure_meta(META)
@@ -535,7 +537,9 @@ async def test_of_two_contenders_each_bucket_has_one_winner(
             assert a.current == b.current == view.buckets[a.bucket]
 
 
-async def test_a_change_issued_again_is_won_again(authority: EtcdAuthority) -> None:
+async def test_retrying_a_successful_bucket_change_returns_the_same_outcome(
+    authority: EtcdAuthority,
+) -> None:
     first = await authority.update_buckets([change(0, 0, bucket())])
     again = await authority.update_buckets([change(0, 0, bucket())])
     assert first == again
@@ -626,7 +630,7 @@ async def test_one_member_is_planner_until_it_resigns(config: EtcdConfig, cluste
 
 
 @pytest.mark.timed
-async def test_a_planner_that_loses_its_session_loses_the_office(
+async def test_a_planner_that_loses_its_session_loses_the_leadership(
     config: EtcdConfig, authority: EtcdAuthority, cluster: str, etcd: EtcdClient
 ) -> None:
     planner = Member(N1, await authority.register(N1, NODE))
@@ -650,7 +654,7 @@ async def test_nobody_campaigns_without_a_session(authority: EtcdAuthority) -> N
 
 @pytest.mark.timed
 @needs_sound_etcd
-async def test_following_goes_on_after_etcd_was_killed_and_the_session_is_kept(
+async def test_the_watch_and_the_session_survive_etcd_crashes(
     cluster: str,
 ) -> None:
     with EtcdCluster() as server:
@@ -672,7 +676,7 @@ async def test_following_goes_on_after_etcd_was_killed_and_the_session_is_kept(
 # -- nodes that only etcd reaches
 
 
-async def test_a_report_on_links_stands_until_it_is_taken_back_or_the_session_ends(
+async def test_a_link_report_lasts_until_it_is_withdrawn_or_the_session_ends(
     authority: EtcdAuthority,
 ) -> None:
     boot = await authority.register(N1, NODE)

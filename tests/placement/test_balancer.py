@@ -48,7 +48,7 @@ def test_the_small_scenarios_meet_their_targets():
         assert 1 <= result["moved_over_least"] < 3
 
 
-def test_the_lower_bound_by_hand():
+def test_the_lower_bound_on_moved_bytes_matches_a_manual_calculation():
     busy = Start(10, 10, [(4, 100), (3, 50), (3, 300)])
     assert least_bytes([busy, Start(0, 10, [])], load=0.5) == 50 + 100
     hot = Start(40, 10, [(40, 7)])
@@ -56,7 +56,7 @@ def test_the_lower_bound_by_hand():
 
 
 @pytest.mark.parametrize(("copies", "zones"), [(1, 0), (2, 0), (2, 3), (3, 3)])
-def test_a_slow_node_gets_less_and_then_all_stands_still(copies, zones):
+def test_load_moves_off_a_slow_node_and_then_balancing_converges(copies, zones):
     world = with_slow_node(copies=copies, zones=zones)
     world.run(180)
     assert busiest_over_mean(world) < 1.15
@@ -65,7 +65,7 @@ def test_a_slow_node_gets_less_and_then_all_stands_still(copies, zones):
         assert len({world.view.nodes[n].zone for n in found.record.assigned}) == copies
 
 
-def test_where_a_backup_has_room_nothing_is_copied():
+def test_balancing_onto_existing_backups_copies_no_data():
     world = with_slow_node(nodes=3, copies=3)
     assert moves_in(world, 120)
     assert world.moved_bytes == 0
@@ -82,12 +82,12 @@ def test_the_next_planner_keeps_the_moves(copies):
 
 
 @pytest.mark.parametrize(("load", "writes"), [(0, 0), (0.1, 6)])
-def test_a_light_load_moves_nothing_and_is_told_once(load, writes):
+def test_a_light_load_moves_nothing_and_is_reported_at_most_once_per_node(load, writes):
     world = with_slow_node(load=load)
     assert (moves_in(world, 200), world.writes) == (0, writes)
 
 
-def test_bursts_are_not_chased():
+def test_short_load_bursts_move_no_bucket():
     world = even()
     world.run(60)
     for _ in range(60):
@@ -96,7 +96,7 @@ def test_bursts_are_not_chased():
     assert world.moves == 0
 
 
-def test_a_bucket_that_is_too_much_for_any_node_is_not_passed_around():
+def test_a_bucket_that_overloads_any_node_is_not_moved():
     world = even(load=0.2)
     world.reads[0] = 0.9 * SPEED
     world.run(300)
@@ -114,7 +114,7 @@ def test_ages_of_evicted_blocks_are_evened_out():
     assert moves_in(world, 300) == 0
 
 
-def test_the_two_goals_do_not_fight():
+def test_balancing_by_load_and_by_eviction_age_does_not_oscillate():
     world = with_slow_node()
     world.puts = [2e6] * 256
     world.nodes["n0"].memory *= 4
@@ -123,7 +123,7 @@ def test_the_two_goals_do_not_fight():
     assert moves_in(world, 300) <= 2
 
 
-def test_a_node_that_never_reports_is_tried_once_and_one_that_drains_never():
+def test_a_node_without_load_reports_gains_one_bucket_and_a_draining_node_none():
     world = with_slow_node(load=0.5)
     world.nodes["n1"].reports = False
     world.view.nodes["n2"] = replace(world.view.nodes["n2"], draining=True)
@@ -133,7 +133,7 @@ def test_a_node_that_never_reports_is_tried_once_and_one_that_drains_never():
     assert (len(world.nodes["n1"].led), len(world.nodes["n2"].led)) == (share + 1, 0)
 
 
-def test_reports_that_are_stuck_are_acted_on_once():
+def test_stale_load_reports_trigger_moves_only_once():
     world = with_slow_node()
     world.run(15)
     for node in world.nodes.values():
@@ -186,7 +186,7 @@ def test_bytes_on_disk_count_as_the_cost_of_a_move():
     assert [(offer.bucket, offer.size) for offer in meter.report().offers] == [(0, 100), (1, 9000)]
 
 
-def test_a_node_that_writers_choose_offers_no_bucket_until_other_values_replace_theirs():
+def test_a_node_offers_no_bucket_to_the_balancer_while_placed_writes_dominate():
     meter, offers = Meter(5, 1000), []
     for put, placed in ((100, 90), (100, 90), (0, 0), (300, 0)):
         row = Carried(size=100, read_bytes=1000, put_bytes=put, placed_bytes=placed)

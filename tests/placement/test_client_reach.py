@@ -12,7 +12,7 @@ def view_of(weights, buckets):
     return View(meta=Meta(bucket_count=buckets, hash_scheme="", cluster_id=""), nodes=nodes)
 
 
-def test_only_a_recent_report_hides_and_only_a_node_that_nobody_has_used():
+def test_only_an_unused_node_with_a_recent_unreachability_report_is_hidden():
     assert is_hidden(0, REPORT_LASTS_NS - 1, used=False)
     assert not is_hidden(0, REPORT_LASTS_NS, used=False)
     assert not is_hidden(None, 0, used=False)
@@ -32,5 +32,5 @@ def test_a_hidden_node_stays_primary_of_one_or_two_buckets(nodes, buckets, copie
 @pytest.mark.parametrize(
     ("own", "other", "buckets"), [(1, 0, 64), (0, 1, 64), (1, 1, 1), (1, 9, 2)]
 )
-def test_no_weight_rises_and_the_only_taker_keeps_its_own(own, other, buckets):
+def test_hiding_never_raises_a_weight_or_lowers_that_of_the_only_weighted_node(own, other, buckets):
     assert hidden_weight(view_of({"a": own, "b": other}, buckets), "a", own) == own

@@ -74,19 +74,19 @@ def owner() -> Host:
 # -- news
 
 
-def test_the_first_view_is_told_as_news(owner: Host) -> None:
+def test_the_initial_view_is_published_to_subscribers(owner: Host) -> None:
     owner.cluster_view.begin()
     assert (owner.news, owner.changes) == ([{K: at(9, record(B))}], 1)
 
 
-def test_what_the_watch_tells_is_news(owner: Host) -> None:
+def test_a_watch_event_is_applied_and_published(owner: Host) -> None:
     new = at(11, record(A, epoch=2))
     owner.delta(11, {K: new})
     assert (owner.news, owner.changes) == ([{K: new}], 1)
     assert (owner.cluster_view.revision, owner.cluster_view.owned) == (11, 0)
 
 
-def test_older_news_than_our_own_transaction_do_not_bring_the_old_record_back(
+def test_a_stale_watch_event_does_not_undo_the_nodes_own_transaction(
     owner: Host,
 ) -> None:
     ours = at(20, record(A, epoch=2))
@@ -97,7 +97,7 @@ def test_older_news_than_our_own_transaction_do_not_bring_the_old_record_back(
     assert owner.cluster_view.table().revision == 15
 
 
-def test_answers_tell_of_our_own_transaction_before_the_watch_does(owner: Host) -> None:
+def test_the_nodes_own_transaction_advances_the_revision_before_the_watch_does(owner: Host) -> None:
     """Else who deletes after a backup has left would go on reading from that."""
     view, told = owner.cluster_view, []
     view._on_news = lambda _: told.append(view.revision)
@@ -108,7 +108,7 @@ def test_answers_tell_of_our_own_transaction_before_the_watch_does(owner: Host) 
     assert told == [20, 20, 25]
 
 
-def test_the_result_of_a_transaction_that_is_older_than_the_news_is_passed_over(
+def test_a_transaction_result_older_than_the_view_is_ignored(
     owner: Host,
 ) -> None:
     owner.delta(20, {K: at(20, record(B, epoch=3))})
@@ -118,7 +118,7 @@ def test_the_result_of_a_transaction_that_is_older_than_the_news_is_passed_over(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_in_any_order_of_news_the_newest_record_wins_and_none_before_it_comes_back(
+def test_the_newest_record_wins_in_any_order_of_updates(
     seed: int,
 ) -> None:
     print("seed", seed)
@@ -147,7 +147,7 @@ def test_in_any_order_of_news_the_newest_record_wins_and_none_before_it_comes_ba
 # -- what follows
 
 
-def test_what_it_owns_and_what_it_holds_a_copy_of_are_counted() -> None:
+def test_primary_and_replica_buckets_are_counted() -> None:
     host = Host(
         {
             BucketId(0): at(9, record(B, A)),
@@ -158,7 +158,7 @@ def test_what_it_owns_and_what_it_holds_a_copy_of_are_counted() -> None:
     assert (host.cluster_view.owned, host.cluster_view.held) == (1, 2)
 
 
-def test_affirmations_are_the_records_of_what_it_has_a_copy_of_as_they_are() -> None:
+def test_affirmations_rewrite_the_unchanged_records_of_all_local_replicas() -> None:
     mine, shared, other = K, BucketId(1), BucketId(2)
     host = Host(
         {
@@ -180,7 +180,7 @@ def test_affirmations_are_the_records_of_what_it_has_a_copy_of_as_they_are() -> 
     assert host.cluster_view.affirmations() == []
 
 
-def test_the_registered_life_of_a_node_is_its_newest_one(owner: Host) -> None:
+def test_member_of_returns_the_currently_registered_boot(owner: Host) -> None:
     again = Member(NodeId("a"), BootId(7))
     assert owner.cluster_view.member_of(A.node) == A
     owner.delta(11, nodes={again.node: node(again)})
@@ -233,7 +233,7 @@ def test_a_change_makes_a_new_table(owner: Host) -> None:
     assert owner.cluster_view.table() != before
 
 
-def test_only_the_newest_life_that_etcd_knows_has_a_say() -> None:
+def test_only_the_latest_boot_known_to_etcd_counts_as_newest() -> None:
     host = Host()
     cluster_view = host.cluster_view
     assert cluster_view.is_newest(A)

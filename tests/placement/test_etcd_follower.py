@@ -82,7 +82,7 @@ def delete_all(server: EtcdCluster) -> None:
 
 
 @pytest.mark.parametrize("lose", [empty, delete_all])
-async def test_what_an_emptied_etcd_lost_is_known_and_can_be_written_again(
+async def test_a_node_detects_an_emptied_etcd_and_restores_its_records(
     server: EtcdCluster, lose: Callable[[EtcdCluster], None]
 ) -> None:
     async with living(server, N1) as node:
@@ -138,9 +138,7 @@ async def test_a_guard_from_before_the_data_were_replaced_does_not_hold(
         assert node.cluster_view.view.buckets[K].record.epoch == 2
 
 
-async def test_a_restored_etcd_gives_no_number_of_a_life_again(
-    server: EtcdCluster, tmp_path: Path
-) -> None:
+async def test_a_restored_etcd_reuses_no_boot_number(server: EtcdCluster, tmp_path: Path) -> None:
     """Neither while nobody has written back what it forgot, nor after that."""
     async with living(server, N1) as first:
         for epoch in range(1, 20):
@@ -160,7 +158,7 @@ async def test_a_restored_etcd_gives_no_number_of_a_life_again(
         assert third.cluster_view.me.boot == CALENDAR
 
 
-async def test_a_restart_of_etcd_is_no_loss(server: EtcdCluster) -> None:
+async def test_an_etcd_restart_is_not_treated_as_data_loss(server: EtcdCluster) -> None:
     async with living(server, N1) as node:
         await node.change(1)
         await asyncio.to_thread(server.members[0].restart)

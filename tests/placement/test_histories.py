@@ -85,11 +85,11 @@ KNOWN = view(50, buckets={K: at(40, record(A, epoch=3))}, boots={A.node: BootId(
     ],
     ids=["revision", "record", "no record", "boot", "no boot", "no meta", "declared"],
 )
-def test_what_never_happens_by_itself_tells_that_data_were_replaced(found: View) -> None:
+def test_regressed_or_missing_metadata_reveals_an_etcd_rollback(found: View) -> None:
     assert not continues(KNOWN, found)
 
 
-def test_changes_nodes_that_left_and_new_ones_are_no_sign_of_it() -> None:
+def test_ordinary_changes_are_not_mistaken_for_an_etcd_rollback() -> None:
     later = view(
         60,
         buckets={K: at(55, record(B, epoch=4)), L: at(56, record(B))},
@@ -103,7 +103,7 @@ def test_changes_nodes_that_left_and_new_ones_are_no_sign_of_it() -> None:
     assert is_undone(Delta(revision=Revision(1), meta=None))
 
 
-def test_a_declared_history_counts_from_above_all_that_was_seen() -> None:
+def test_a_new_history_starts_above_every_observed_revision() -> None:
     history = following(KNOWN, "m")
     assert history.base == 50 + MARGIN
     assert not is_ahead(KNOWN, view(history.base + 5, history=history))
@@ -115,7 +115,7 @@ def test_a_declared_history_counts_from_above_all_that_was_seen() -> None:
 # -- whose memory wins
 
 
-def test_the_newest_memory_wins_whoever_comes_first() -> None:
+def test_the_newest_local_record_wins_in_any_restore_order() -> None:
     """A was superseded by B while it was cut off; both take themselves for the primary."""
     history = declared(view(1000), raw=20)
     of_a, of_b = at(700, record(A, B, epoch=5)), at(900, record(B, epoch=6))
@@ -131,7 +131,7 @@ def test_the_newest_memory_wins_whoever_comes_first() -> None:
         assert stands.record.epoch > 6
 
 
-def test_what_the_backup_brought_back_counts_for_nobody_who_remembers() -> None:
+def test_a_record_from_an_etcd_snapshot_does_not_replace_a_local_record() -> None:
     history = declared(view(1000), raw=20)
     remembered = at(700, record(A, epoch=5))
     old = at(history.base + 15, record(C, epoch=4))
@@ -139,7 +139,7 @@ def test_what_the_backup_brought_back_counts_for_nobody_who_remembers() -> None:
     assert not replaces(old, remembered, history)
 
 
-def test_a_bucket_starts_anew_above_every_memory_of_it() -> None:
+def test_a_reset_record_outranks_every_local_record_of_the_bucket() -> None:
     history = declared(view(1000), raw=20)
     old = at(history.base + 15, record(C, epoch=4))
     anew = at(history.since + 9, record(A, epoch=next_epoch(old, history), generation=2))
@@ -150,7 +150,7 @@ def test_a_bucket_starts_anew_above_every_memory_of_it() -> None:
     assert next_epoch(at(7, record(C, epoch=3)), EtcdHistory()) == 4
 
 
-def test_of_a_backup_only_what_is_newer_than_our_knowledge_is_taken() -> None:
+def test_only_records_newer_than_the_local_view_are_taken_from_an_etcd_snapshot() -> None:
     known = view(50, buckets={K: at(40, record(A, epoch=3)), L: at(10, record(A))})
     truth, later = at(45, record(B, epoch=2)), at(60, record(C, epoch=2))
     found = view(61, buckets={K: at(30, record(A, epoch=2)), L: truth})
@@ -160,7 +160,7 @@ def test_of_a_backup_only_what_is_newer_than_our_knowledge_is_taken() -> None:
     assert brought_back(known, found, 48) == {}
 
 
-def test_what_was_written_in_ignorance_of_a_lost_history_ranks_as_before_it() -> None:
+def test_a_record_written_on_a_stale_history_branch_is_ranked_by_its_epoch() -> None:
     slept = view(50)
     branch = declared(slept, raw=20, mark="branch")
     lost = declared(slept, raw=20, mark="lost")
@@ -200,7 +200,7 @@ def write(etcd: View, change: BucketChange) -> Versioned:
     return stands
 
 
-def test_each_node_writes_its_own_buckets_back_first_and_skips_what_others_have_written() -> None:
+def test_a_node_restores_its_own_buckets_first_and_skips_those_already_restored() -> None:
     before = view(1000, buckets={K: at(700, record(A)), L: at(800, record(B))})
     a, b, history = Node(A, before), Node(B, before), declared(before, raw=5)
     etcd = view(history.since, history=history)
@@ -212,7 +212,7 @@ def test_each_node_writes_its_own_buckets_back_first_and_skips_what_others_have_
     assert [change.bucket for change in a.cluster_view.memories([K, L])] == [K]
 
 
-def test_nodes_write_back_what_etcd_lost_and_agree_on_the_newest() -> None:
+def test_nodes_restore_lost_records_and_converge_on_the_newest() -> None:
     before = view(1000, buckets={K: at(700, record(A, B, epoch=5)), L: at(800, record(B, epoch=2))})
     newer = msgspec.convert(msgspec.to_builtins(before), View)
     apply(newer, Delta(revision=Revision(1010), buckets={K: at(1010, record(B, epoch=6))}))
@@ -235,9 +235,7 @@ def test_nodes_write_back_what_etcd_lost_and_agree_on_the_newest() -> None:
     assert etcd.buckets[K].record.primary == B
 
 
-def test_a_member_stays_in_sync_whose_joining_etcd_did_not_confirm_before_it_lost_its_data() -> (
-    None
-):
+def test_a_restored_record_includes_an_unconfirmed_in_sync_member() -> None:
     """Others may have heard that C counts; then A must not have written without it."""
     known = view(30, buckets={K: at(28, record(A, epoch=2))})
     a = Node(A, known)
@@ -254,7 +252,7 @@ def test_a_member_stays_in_sync_whose_joining_etcd_did_not_confirm_before_it_los
     assert a.changes()[K].expected == from_others.mod_revision
 
 
-def test_a_newcomer_writes_nothing_back_and_takes_what_others_do() -> None:
+def test_a_new_node_restores_nothing_and_adopts_the_restored_records() -> None:
     restored = view(20, buckets={K: at(12, record(A, epoch=4))})
     newcomer = Node(C, restored)
     history = declared(view(1000), raw=21)
@@ -266,7 +264,7 @@ def test_a_newcomer_writes_nothing_back_and_takes_what_others_do() -> None:
     assert newcomer.cluster_view.view.buckets[K] == back
 
 
-def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
+def test_a_node_restores_nothing_into_an_etcd_with_another_cluster_id() -> None:
     node = Node(A, view(50, buckets={K: at(40, record(A))}))
     history = declared(view(1000), raw=5)
     etcd = view(history.since, history=history)
@@ -276,7 +274,7 @@ def test_a_cluster_that_lost_its_place_writes_nothing_back() -> None:
     assert not node.changes()
 
 
-def test_a_leap_of_the_revisions_repeats_no_stamp() -> None:
+def test_a_revision_jump_repeats_no_stamp() -> None:
     known, least = View(revision=Revision(500)), 1 << 34
     base = following(known, "a", least).base
     assert base >= least

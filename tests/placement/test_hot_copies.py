@@ -10,7 +10,7 @@ from p2pkv.placement.hot_copies import COOLING, HeavyHitters, HotBlock, HotCopie
 from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 
 
-def test_the_sketch_is_bounded_and_finds_what_is_frequent():
+def test_the_sketch_is_bounded_and_finds_the_most_frequent_key():
     sketch, chance = HeavyHitters(32), Random(0)
     for hot in (HotBlock(b"first", 1), HotBlock(b"then", 1)):
         for _ in range(20):
@@ -22,14 +22,14 @@ def test_the_sketch_is_bounded_and_finds_what_is_frequent():
         assert 0.2 - 1 / 32 <= sketch.parts()[hot] <= 0.2
 
 
-def test_readers_take_their_own_host_or_go_by_the_fractions():
+def test_readers_prefer_a_local_copy_and_otherwise_choose_by_weight():
     fractions, chance = [("a", 0.75), ("b", 0.25)], Random(0)
     assert {choose(fractions, {"b"}, chance) for _ in range(20)} == {"b"}
     assert 700 < Counter(choose(fractions, {"c"}, chance) for _ in range(1000))["a"] < 800
 
 
 @pytest.mark.parametrize("blocks", [1, 16, 200])
-def test_a_prompt_for_four_links_is_spread_and_its_copies_go_when_it_cools(blocks):
+def test_hot_copies_spread_an_overloading_prompt_and_are_dropped_when_it_cools(blocks):
     world = LoadWorld(8, 64, seed=0)
     world.keys = {0: {b"%d" % i: 4 * SPEED / blocks for i in range(blocks)}}
     world.reads[0] = 4 * SPEED

@@ -23,7 +23,7 @@ def test_defaults_that_differ_from_the_cluster_are_no_reason_to_warn():
     assert warnings({}) == []
 
 
-def test_copies_that_were_set_are_compared_with_those_in_force():
+def test_a_replication_factor_that_differs_from_the_clusters_causes_a_warning():
     environ = {"P2PKV_REPLICATION_FACTOR": "3"}
     assert warnings(environ) == []
     assert warnings(environ, copies=2) == [
@@ -40,12 +40,12 @@ def test_copies_that_were_set_are_compared_with_those_in_force():
         ({"P2PKV_ADVERTISE": "192.0.2.1"}, "listens on 127.0.0.1 only"),
     ],
 )
-def test_a_setting_that_cannot_work_is_told(environ, words):
+def test_a_setting_that_cannot_work_causes_a_warning(environ, words):
     (warning,) = warnings(environ)
     assert words in warning
 
 
-def test_loopback_is_told_where_each_host_has_an_etcd_of_its_own():
+def test_a_loopback_address_with_a_node_on_another_host_causes_a_warning():
     nodes = {"b": NodeRecord(boot=1, control=("tcp://127.0.0.1:7400",), host="another-host")}
     (warning,) = warnings({}, nodes=nodes)
     assert "node b seems to be on another host" in warning

@@ -39,7 +39,7 @@ def networks() -> Iterator[tuple[Pair, ...]]:
 # -- the rule
 
 
-def test_exactly_one_end_of_a_broken_link_goes_on_and_never_the_worse_connected() -> None:
+def test_exactly_one_end_of_a_broken_link_serves_and_never_the_worse_connected() -> None:
     for broken in networks():
         links = Links(view_of(NODES, broken))
         assert links.broken == list(broken)
@@ -50,7 +50,7 @@ def test_exactly_one_end_of_a_broken_link_goes_on_and_never_the_worse_connected(
             assert takes == (sum(backup in p for p in broken) < sum(primary in p for p in broken))
 
 
-def test_reports_of_and_about_other_lives_do_not_count() -> None:
+def test_link_reports_from_or_about_other_boots_are_ignored() -> None:
     view = view_of("abc", [(A, B), (C, A), (C, D), (B, B)])
     view.nodes[A] = NodeRecord(boot=BootId(BOOT + 1), control=())
     assert not Links(view).broken
@@ -123,7 +123,9 @@ def test_etcd_has_reports_only_while_links_fail() -> None:
 
 @pytest.mark.parametrize("refused", [False, True])
 @pytest.mark.parametrize(("together", "winner"), [("bc", "b"), ("ac", "a")])
-def test_who_is_cut_off_gives_way(together: str, winner: str, refused: bool) -> None:
+def test_an_isolated_node_yields_to_its_better_connected_peer(
+    together: str, winner: str, refused: bool
+) -> None:
     ears = Ears()
     ears.together = together
     if refused:
@@ -135,14 +137,16 @@ def test_who_is_cut_off_gives_way(together: str, winner: str, refused: bool) -> 
 
 
 @pytest.mark.parametrize(("clients", "winner"), [("", "a"), ("ab", "a"), ("b", "b")])
-def test_of_two_nodes_who_hears_clients_goes_on_else_the_primary(clients: str, winner: str) -> None:
+def test_of_two_partitioned_nodes_the_one_with_clients_wins_else_the_primary(
+    clients: str, winner: str
+) -> None:
     ears = Ears("ab")
     ears.together, ears.with_clients = "", clients
     ears.run(5)
     assert ears.proposers == winner
 
 
-def test_who_gave_way_goes_on_when_the_other_answers_no_more() -> None:
+def test_a_node_that_yielded_proceeds_when_its_peer_stops_responding() -> None:
     ears = Ears()
     ears.together = "bc"
     ears.run(1.5)
@@ -151,7 +155,7 @@ def test_who_gave_way_goes_on_when_the_other_answers_no_more() -> None:
     assert ears.proposers == "a"
 
 
-def test_who_is_cut_off_leaves_the_first_move_to_nodes_that_write_no_reports() -> None:
+def test_an_isolated_node_delays_its_proposal_if_its_peers_write_no_link_reports() -> None:
     ears = Ears()
     ears.together, ears.with_etcd = "bc", "a"
     ears.run(2.6)
@@ -160,7 +164,7 @@ def test_who_is_cut_off_leaves_the_first_move_to_nodes_that_write_no_reports() -
     assert ears.proposers == "a"
 
 
-def test_a_killed_backup_is_left_behind_once_it_had_its_time_to_answer() -> None:
+def test_a_killed_backup_is_removed_after_its_response_timeout() -> None:
     ears = Ears()
     ears.together = "ac"
     del ears.of["b"]
@@ -171,7 +175,7 @@ def test_a_killed_backup_is_left_behind_once_it_had_its_time_to_answer() -> None
     assert ears.proposers == "a"
 
 
-def test_a_node_that_hears_nobody_does_not_drop_a_backup_that_is_slow_to_answer_in_etcd() -> None:
+def test_an_isolated_primary_does_not_remove_a_backup_whose_link_report_is_late() -> None:
     """Its own links may be the broken ones, and it would be left with the only copy."""
     ears = Ears()
     ears.together, ears.with_etcd = "bc", "ac"
@@ -211,7 +215,7 @@ def test_a_node_that_misses_its_neighbours_finds_that_it_is_cut_off(crowd: Ears)
     assert not crowd.view.links
 
 
-def test_a_large_cluster_is_probed_in_turn_at_the_start_in_a_stall_and_after_it() -> None:
+def test_a_large_cluster_is_probed_at_a_bounded_rate_before_during_and_after_a_stall() -> None:
     replicas, now = Cluster("a")["a"].replicas, 0
     timeouts = LinkTimeouts.within(2 * SECOND_NS, 125 * MILLISECOND_NS)
     monitor = LinkMonitor(replicas, timeouts, lambda: 0, now)
@@ -229,7 +233,7 @@ def test_a_large_cluster_is_probed_in_turn_at_the_start_in_a_stall_and_after_it(
         assert len(monitor.report.unheard if monitor.report else ()) == (0 if answering else 300)
 
 
-def test_who_wakes_up_cut_off_blames_no_one() -> None:
+def test_a_primary_that_resumes_isolated_does_not_remove_its_backup() -> None:
     ears = Ears()
     ears.cluster.now += 60 * SECOND_NS
     ears.together = "bc"
@@ -264,7 +268,9 @@ def detours_of(view: View, after_ns: int) -> PartitionAvoidance:
 
 
 @pytest.mark.parametrize(("after_ns", "wanted"), [(9, (A, B)), (10, (A, D))])
-def test_a_copy_is_waited_for_and_then_made_on_another_host(after_ns: int, wanted: Pair) -> None:
+def test_a_replica_behind_a_broken_link_moves_to_another_host_after_a_delay(
+    after_ns: int, wanted: Pair
+) -> None:
     view = view_of(NODES, [(B, A)])
     view.nodes[A] = view.nodes[C] = NodeRecord(boot=BOOT, control=(), host="one")
     avoidance, record = detours_of(view, after_ns), record_on((A,), (A, B))
@@ -277,7 +283,9 @@ def test_no_bucket_starts_on_a_node_that_is_cut_off() -> None:
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
-def test_each_detour_comes_to_rest_with_all_copies_and_crosses_no_broken_link(copies: int) -> None:
+def test_partition_avoidance_converges_with_all_replicas_and_crosses_no_broken_link(
+    copies: int,
+) -> None:
     for broken in networks():
         avoidance = detours_of(view_of(NODES, broken), 10)
         for planned in permutations(NODES, copies):

@@ -151,7 +151,7 @@ def test_a_limit_that_makes_no_sense_is_refused(field: str, value: int) -> None:
 # -- the table
 
 
-def test_who_is_registered() -> None:
+def test_registered_returns_the_members_in_the_view() -> None:
     c, _ = cluster("a", bucket_count=4)
     a = Member(NodeId("a"), BootId(1))
     assert planner.registered(c.view) == {a}
@@ -208,7 +208,7 @@ def test_the_plan_waits_while_nodes_keep_joining_but_not_for_ever() -> None:
         assert bool(c.step(plan)) == (second == planner.RUSH_SETTLES_MAX)
 
 
-def test_a_change_that_is_taken_back_in_time_changes_nothing() -> None:
+def test_a_node_that_joins_and_leaves_within_settle_s_changes_no_plan() -> None:
     c, plan = Cluster(), Planner(PlannerLimits(settle_s=0.5))
     c.start("a")
     c.step(plan)
@@ -223,7 +223,7 @@ def test_a_change_that_is_taken_back_in_time_changes_nothing() -> None:
     assert plan.target == target
 
 
-def test_no_bucket_is_made_on_a_node_that_is_not_heard_or_drains_or_has_no_weight() -> None:
+def test_no_bucket_is_created_on_an_unresponsive_draining_or_zero_weight_node() -> None:
     c, plan = Cluster(), Planner(AT_ONCE)
     c.start("deaf")
     c.kill_process("deaf")
@@ -235,7 +235,7 @@ def test_no_bucket_is_made_on_a_node_that_is_not_heard_or_drains_or_has_no_weigh
     assert c.counts() == {"a": 16}
 
 
-def test_a_bucket_waits_if_its_node_went_after_the_plan() -> None:
+def test_no_bucket_is_created_on_a_node_that_died_after_planning() -> None:
     c, plan = Cluster(), Planner(PlannerLimits(settle_s=0.5))
     c.start("a")
     plan.step(c.view, c.live, c.lost, 0)
@@ -248,14 +248,14 @@ def test_a_bucket_waits_if_its_node_went_after_the_plan() -> None:
 # -- moving buckets
 
 
-def test_a_node_that_joins_is_given_its_part() -> None:
+def test_a_joining_node_gets_an_equal_share_of_the_buckets() -> None:
     c, plan = cluster("a", "b", bucket_count=96)
     c.start("c")
     assert c.settle(plan) == pytest.approx(32, abs=3)
     assert c.counts()["c"] == pytest.approx(32, abs=3)
 
 
-def test_a_move_is_proposed_by_assigned_alone() -> None:
+def test_a_move_changes_only_the_assigned_field() -> None:
     c, plan = cluster("a")
     before = {b: v.record for b, v in c.view.buckets.items()}
     c.start("b")
@@ -294,14 +294,14 @@ def test_a_new_planner_goes_on_where_the_last_one_stopped() -> None:
     assert moves + c.settle(Planner(AT_ONCE)) == pytest.approx(32, abs=4)
 
 
-def test_a_draining_node_gives_all_away() -> None:
+def test_a_draining_node_hands_over_all_its_buckets() -> None:
     c, plan = cluster("a", "b", "c")
     c.set("a", draining=True)
     c.settle(plan)
     assert c.counts() == {"b": 8, "c": 8}
 
 
-def test_after_etcd_lost_its_data_the_nodes_have_time_to_write_it_back() -> None:
+def test_the_planner_waits_for_the_metadata_restore_after_etcd_loses_data() -> None:
     c, plan = Cluster(bucket_count=4), Planner(AT_ONCE)
     c.start("a")
     c.settle(plan)
@@ -360,7 +360,7 @@ def test_a_move_whose_target_dies_goes_elsewhere() -> None:
     assert {c.record(bucket).assigned for bucket in moving} == {("d",)}
 
 
-def test_a_move_whose_target_dies_is_called_off_if_there_is_no_other() -> None:
+def test_a_move_whose_target_dies_is_cancelled_if_there_is_no_other_target() -> None:
     c, plan = cluster("a")
     c.start("b")
     c.step(plan)
@@ -370,7 +370,7 @@ def test_a_move_whose_target_dies_is_called_off_if_there_is_no_other() -> None:
     assert c.moving() == []
 
 
-def test_a_move_whose_target_dies_is_called_off_if_the_others_are_busy() -> None:
+def test_a_move_whose_target_dies_is_cancelled_if_the_other_targets_are_busy() -> None:
     c, plan = cluster("a", "b", bucket_count=8)
     c.set("a", draining=True)
     c.set("b", draining=True)
@@ -398,7 +398,7 @@ def test_a_move_goes_on_while_a_new_plan_has_another_target() -> None:
     assert {c.record(bucket).assigned for bucket in moving} == {("b",)}
 
 
-def test_a_move_to_a_node_that_drains_goes_elsewhere() -> None:
+def test_a_move_to_a_node_that_starts_draining_is_cancelled() -> None:
     c, plan = cluster("a")
     c.start("b")
     c.step(plan)
@@ -407,7 +407,7 @@ def test_a_move_to_a_node_that_drains_goes_elsewhere() -> None:
     assert c.moving() == []
 
 
-def test_no_move_starts_to_a_node_that_is_not_heard_any_more() -> None:
+def test_no_move_starts_to_an_unresponsive_node() -> None:
     c, plan = Cluster(), Planner(PlannerLimits(settle_s=0.5))
     c.start("a")
     for c.now in (0, SECOND_NS):
@@ -468,7 +468,7 @@ def test_the_buckets_of_a_dead_node_are_left_alone() -> None:
     assert c.step(plan) == []
 
 
-def test_the_buckets_of_a_restarted_node_start_again_empty() -> None:
+def test_the_buckets_of_a_restarted_node_are_reset() -> None:
     c, plan = cluster("a", "b")
     old = {b: v.record for b, v in c.view.buckets.items() if v.record.primary.node == "a"}
     c.kill("a")
@@ -515,7 +515,7 @@ def test_the_buckets_of_a_member_declared_lost_go_to_those_that_live() -> None:
     assert c.counts() == {"b": 8, "c": 8}
 
 
-def test_a_member_declared_lost_loses_its_buckets_although_it_is_heard() -> None:
+def test_a_member_declared_lost_loses_its_buckets_although_gossip_sees_it_alive() -> None:
     """Cut off from etcd alone: it has fenced itself."""
     c, plan = cluster("a", "b")
     del c.view.nodes[NodeId("a")]
@@ -540,7 +540,7 @@ def test_a_bucket_is_not_lost_while_one_copy_may_come_back(role: str) -> None:
 # -- many buckets
 
 
-def test_work_that_is_spread_over_steps_comes_to_the_same() -> None:
+def test_planning_in_time_slices_gives_the_same_placement() -> None:
     whole, _ = cluster("a", "b", "c", bucket_count=4096)
     ticks = itertools.count(step=planner.SLICE_NS // 100)
     c, plan = Cluster(4096), Planner(AT_ONCE, lambda: next(ticks))
@@ -557,7 +557,7 @@ def test_work_that_is_spread_over_steps_comes_to_the_same() -> None:
     assert owners_of(c.view) == owners_of(whole.view)
 
 
-def test_a_node_that_joins_costs_work_for_its_part_alone() -> None:
+def test_planning_work_for_a_join_is_proportional_to_the_moved_buckets() -> None:
     looks = itertools.count()  # the planner looks at the clock after each piece of work
     c, plan = Cluster(4096), Planner(PlannerLimits(settle_s=0), lambda: 0 * next(looks))
     for number in range(127):
@@ -569,7 +569,7 @@ def test_a_node_that_joins_costs_work_for_its_part_alone() -> None:
     assert next(looks) - before < 10 * 32
 
 
-def test_a_wish_is_carried_out_if_it_is_legal() -> None:
+def test_a_requested_placement_is_applied_only_if_it_is_valid() -> None:
     c, plan = cluster("a", "b")
     a, b = NodeId("a"), NodeId("b")
     bucket = min(plan.placement.led[a])
@@ -599,7 +599,7 @@ def test_a_broken_plan_is_noticed(target: Any, story: str) -> None:
         plan.validate()
 
 
-def test_a_plan_from_nowhere_is_noticed() -> None:
+def test_validate_rejects_a_plan_without_nodes() -> None:
     plan = Planner()
     plan.placement.table = [(NodeId("a"),)]
     with pytest.raises(AssertionError, match="without nodes"):

@@ -33,7 +33,9 @@ def unserved(world: Cluster) -> list[int]:
 
 
 @pytest.mark.parametrize("elected_anew", [False, True])
-def test_the_buckets_of_a_node_that_died_with_etcds_data_start_again(elected_anew: bool) -> None:
+def test_the_buckets_of_a_node_that_died_when_etcd_lost_its_data_are_reset(
+    elected_anew: bool,
+) -> None:
     world, _ = cluster("a", "b", "c")
     world.kill("c")
     lose_data(world)
@@ -74,7 +76,7 @@ def test_a_ratified_record_is_not_reset_merely_because_its_holder_is_absent() ->
     assert "c" in nodes_of(world)
 
 
-def test_records_that_nobody_remembers_wait_no_longer_than_a_reset() -> None:
+def test_unrestored_bucket_records_are_recreated_after_reset_after_s() -> None:
     world, _ = cluster("a")
     lose_data(world)
     world.view.buckets.clear()
@@ -93,7 +95,7 @@ def test_a_bucket_that_has_lost_both_copies_does_not_wait_for_a_rebuild() -> Non
     assert unserved(world) == []
 
 
-def test_a_bucket_whose_holders_have_restarted_waits_no_longer_than_a_reset_for_others() -> None:
+def test_a_bucket_whose_replicas_all_restarted_is_reset_without_the_rebuild_delay() -> None:
     world, _ = with_two_copies("abcd")
     restarted = world.record(0).assigned
     world.kill(next(name for name in "abcd" if name not in restarted))
@@ -120,7 +122,7 @@ def test_an_election_does_not_prolong_the_wait_of_a_bucket_without_copies() -> N
         assert (0 in unserved(world)) == (seconds < 20)
 
 
-def test_only_former_voters_stand_in_for_a_record_that_etcd_has_lost() -> None:
+def test_only_earlier_members_fall_back_to_the_former_voters_after_etcd_loses_data() -> None:
     world, planner = cluster("a", "b", "c")
     provisional = planner.provisional
     assert provisional.former_voters(Member("c", 1)) is None

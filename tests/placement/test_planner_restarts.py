@@ -46,7 +46,9 @@ def leave_to_backups(world: Cluster, name: str) -> list[int]:
 
 
 @pytest.mark.parametrize("elected_anew", [False, True])
-def test_sole_copies_wait_and_start_anew_on_their_node_in_the_next_epoch(elected_anew):
+def test_unreplicated_buckets_wait_for_their_restarting_node_and_return_in_the_next_epoch(
+    elected_anew,
+):
     world, planner = cluster("a", "b", "c")
     buckets = stop(world, "c")
     assert world.step(Planner(AT_ONCE) if elected_anew else planner) == []
@@ -60,7 +62,7 @@ def test_sole_copies_wait_and_start_anew_on_their_node_in_the_next_epoch(elected
 
 
 @pytest.mark.parametrize("how", ["expired", "forgotten"])
-def test_the_wait_ends(how):
+def test_buckets_are_reassigned_when_a_restart_expires_or_the_node_is_forgotten(how):
     world, planner = cluster("a", "b", "c")
     stop(world, "c")
     world.step(planner)
@@ -81,7 +83,7 @@ def test_buckets_wait_for_a_node_that_stops_again_before_it_got_them():
 
 
 @pytest.mark.parametrize("how", ["dies", "drains"])
-def test_present_nodes_stand_in_for_the_absent_one(how):
+def test_running_nodes_absorb_other_buckets_while_a_restarting_node_keeps_its_own(how):
     world, planner = cluster("a", "b", "c", bucket_count=32)
     kept = len(stop(world, "c"))
     if how == "dies":
@@ -96,7 +98,7 @@ def test_present_nodes_stand_in_for_the_absent_one(how):
     assert min(world.counts().values()) >= 14
 
 
-def test_a_move_to_a_node_is_called_off_when_it_restarts():
+def test_a_move_is_cancelled_when_its_target_announces_a_restart():
     world, planner = cluster("a")
     world.start("b")
     assert world.step(planner)
@@ -105,7 +107,7 @@ def test_a_move_to_a_node_is_called_off_when_it_restarts():
     assert {world.record(bucket).assigned for bucket in range(16)} == {("a",)}
 
 
-def test_copies_are_rebuilt_only_after_the_wait():
+def test_replicas_of_a_restarting_node_are_rebuilt_only_after_the_restart_timeout():
     world, planner = with_two_copies("abc")
     shared = leave_to_backups(world, "c")
     silent = ((announce(world, "c"), 1),)
@@ -120,7 +122,7 @@ def test_copies_are_rebuilt_only_after_the_wait():
     assert {change.bucket for change in changes} <= set(shared)
 
 
-def test_a_holder_drains_and_the_absent_node_keeps_its_place():
+def test_a_restarting_node_stays_assigned_while_the_other_replica_drains():
     world, planner = with_two_copies("abcd")
     shared = [b for b in leave_to_backups(world, "d") if "a" in world.record(b).assigned]
     stop(world, "d")
@@ -148,7 +150,7 @@ def test_a_restarting_backup_does_not_hold_up_the_reset_of_its_lost_primary():
     assert {world.record(bucket).primary for bucket in orphans} == {back}
 
 
-def test_the_plan_follows_a_late_node_that_asks_for_its_buckets_only_after_planning():
+def test_the_plan_adopts_buckets_that_a_rejoining_node_reclaims_after_planning():
     world, planner = cluster("a", "b")
     world.start("c")
     planner.step(world.view, world.live, world.lost, world.now)  # No move has begun yet.

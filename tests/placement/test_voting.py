@@ -83,7 +83,9 @@ async def nodes(server: EtcdCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
         yield nodes
 
 
-async def test_all_share_one_list_by_which_the_former_version_gives_up_nobody(nodes: Nodes) -> None:
+async def test_nodes_share_one_voter_list_that_version_0_5_reads_as_unknown_voters(
+    nodes: Nodes,
+) -> None:
     assert len(await nodes.lists()) == 1
     assert await nodes.board.read(Member("c", 1)) == set("abcde")
     (voter,) = await nodes.spelled_out("c")
@@ -91,7 +93,9 @@ async def test_all_share_one_list_by_which_the_former_version_gives_up_nobody(no
 
 
 @pytest.mark.parametrize("name", ["e", "f"], ids=["rolled back", "joined"])
-async def test_voters_are_spelled_out_while_a_node_is_not_upgraded(nodes: Nodes, name: str) -> None:
+async def test_voters_are_stored_inline_while_a_node_is_not_upgraded(
+    nodes: Nodes, name: str
+) -> None:
     await nodes.start(name, boot=2, upgraded=False)
     await nodes.settle()
     assert await nodes.spelled_out("c") == {*"abcde", name}
@@ -100,7 +104,9 @@ async def test_voters_are_spelled_out_while_a_node_is_not_upgraded(nodes: Nodes,
     assert await nodes.spelled_out("c") == set(UNKNOWN_VOTERS)
 
 
-async def test_an_absent_holder_that_is_not_upgraded_may_come_back(nodes: Nodes) -> None:
+async def test_voters_are_stored_inline_while_an_absent_replica_is_not_upgraded(
+    nodes: Nodes,
+) -> None:
     old = Member("f", 1)
     record = BucketRecord(epoch=1, generation=1, primary=old, in_sync=(old,), assigned=("f",))
     nodes.view.buckets[0] = Versioned(record, 1)
@@ -132,7 +138,9 @@ async def test_a_node_whose_view_lags_keeps_the_lists_of_later_records(nodes: No
     assert await nodes.lists()
 
 
-async def test_a_list_that_is_named_while_it_is_dropped_stays(nodes: Nodes, monkeypatch) -> None:
+async def test_a_voter_list_that_is_referenced_during_cleanup_is_kept(
+    nodes: Nodes, monkeypatch
+) -> None:
     txn = nodes.etcd.txn
 
     async def overtaken(*arguments):
@@ -145,6 +153,6 @@ async def test_a_list_that_is_named_while_it_is_dropped_stays(nodes: Nodes, monk
     assert await nodes.lists()
 
 
-async def test_a_damaged_list_gives_up_nobody(nodes: Nodes) -> None:
+async def test_a_corrupt_voter_list_reads_as_unknown_voters(nodes: Nodes) -> None:
     await nodes.etcd.put((await nodes.lists())[0], b'["a"]')
     assert await nodes.board.read(Member("c", 1)) == set(UNKNOWN_VOTERS)

@@ -66,7 +66,7 @@ class Either(ctypes.Union):
     ],
     ids=lambda value: getattr(getattr(value, "dtype", None), "str", type(value).__name__),
 )
-def test_all_plain_values_have_bytes(value: Any) -> None:
+def test_pointer_free_buffers_convert_to_a_flat_byte_view(value: Any) -> None:
     view = bytes_of(value, "value")
     assert (view.format, view.ndim, view.itemsize) == ("B", 1, 1)
     assert view == (value.tobytes() if hasattr(value, "tobytes") else bytes(value))
@@ -99,7 +99,9 @@ def test_all_plain_values_have_bytes(value: Any) -> None:
         ("text", "must support the buffer protocol, which str does not"),
     ],
 )
-def test_references_and_pointers_are_no_bytes(value: Any, says: str) -> None:
+def test_pointers_object_references_and_non_contiguous_buffers_are_rejected(
+    value: Any, says: str
+) -> None:
     with pytest.raises(InvalidArgument, match=f"value: .*{says}"):
         bytes_of(value, "value")
 

@@ -45,7 +45,7 @@ def test_a_value_in_parts_has_the_checksum_of_its_bytes() -> None:
     assert checksums_of(values) == wanted
 
 
-def test_copies_from_and_to_shared_memory_tell_checksums() -> None:
+def test_copies_from_and_to_shared_memory_return_checksums() -> None:
     with Arena.create(MIB, "sums") as made:
         arena = SharedArena.open(str(made.path), made.size, made.proof)
         assert arena is not None
@@ -69,7 +69,7 @@ def test_copies_from_and_to_shared_memory_tell_checksums() -> None:
         ("never", Checksums.NONE),
     ],
 )
-def test_reads_ask_for_the_checksums_that_their_policy_compares(policy: str, asked: int) -> None:
+def test_reads_request_the_checksums_that_their_policy_verifies(policy: str, asked: int) -> None:
     desk = Desk(table(), checksums=policy)
     for operation in (
         desk.ops.get(K0),
@@ -121,13 +121,13 @@ def outcomes(script: Script) -> list[Any]:
     return script.error.results
 
 
-def test_what_agrees_is_returned_and_nobody_asked_again() -> None:
+def test_a_value_with_a_matching_checksum_is_returned_without_another_request() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0, K1])).answer(sent(b"zero", None))
     assert script.result == [b"zero", None]
 
 
-def test_the_owner_is_asked_about_a_value_that_differs_and_one_that_it_dropped_is_corrupt() -> None:
+def test_a_mismatch_that_the_primarys_check_confirms_raises_corrupt_value() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0, K1])).answer(sent(b"zero", b"one", wrong=[1]))
     assert (script.request.kind, script.request.body) == (Kind.CHECK, wire.Check([K1]))
@@ -139,7 +139,7 @@ def test_the_owner_is_asked_about_a_value_that_differs_and_one_that_it_dropped_i
     assert not error.may_have_taken_effect
 
 
-def test_a_value_that_its_owner_has_is_read_once_more() -> None:
+def test_a_mismatching_value_is_read_again_if_the_primarys_copy_is_intact() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0, K1])).answer(sent(b"zero", b"one", wrong=[0]))
     script.answer(checked(Status.OK))
@@ -147,7 +147,7 @@ def test_a_value_that_its_owner_has_is_read_once_more() -> None:
     assert script.answer(sent(b"zero")).result == [b"zero", b"one"]
 
 
-def test_one_that_differs_twice_was_corrupted_on_the_way() -> None:
+def test_a_second_mismatch_is_reported_as_corruption_in_transit() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0, K1])).answer(sent(b"zero", b"one", wrong=[0]))
     script.answer(checked(Status.OK)).answer(sent(b"zero", wrong=[0]))
@@ -157,14 +157,14 @@ def test_one_that_differs_twice_was_corrupted_on_the_way() -> None:
     assert (error.key, error.place) == (K0, f"wire from {A}, bucket 0")
 
 
-def test_one_that_left_meanwhile_is_a_miss() -> None:
+def test_a_mismatching_value_that_was_removed_meanwhile_is_a_miss() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0])).answer(sent(b"zero", wrong=[0]))
     script.answer(checked(Status.MISS, offset=0))
     assert script.answer(sent(None)).result == [None]
 
 
-def test_an_owner_that_does_not_answer_the_question_is_no_reason_to_trust_the_value() -> None:
+def test_a_mismatching_value_is_not_returned_if_the_check_times_out() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0])).answer(sent(b"zero", wrong=[0]))
     assert script.request.kind == Kind.CHECK
@@ -172,14 +172,14 @@ def test_an_owner_that_does_not_answer_the_question_is_no_reason_to_trust_the_va
     assert isinstance(error, P2PKVError)
 
 
-def test_a_check_that_is_refused_ends_with_another_reading() -> None:
+def test_a_rejected_check_causes_another_read() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0])).answer(sent(b"zero", wrong=[0]))
     script.answer(reply(wire.Error(wire.Fault.BAD_REQUEST, "what?")))
     assert script.answer(sent(b"zero")).result == [b"zero"]
 
 
-def test_a_check_with_a_status_that_it_cannot_have_ends_with_another_reading() -> None:
+def test_a_check_with_an_invalid_status_causes_another_read() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get([K0])).answer(sent(b"zero", wrong=[0]))
     script.answer(checked(Status.QUOTA))
@@ -193,7 +193,7 @@ def test_a_value_without_a_checksum_is_taken_as_it_is() -> None:
     assert desk.start(desk.ops.batch_get([K0])).answer(answer).result == [b"zero"]
 
 
-def test_delivered_values_are_summed_where_they_are_unless_there_was_no_room() -> None:
+def test_delivered_values_are_verified_in_place_unless_the_buffer_is_too_small() -> None:
     desk = careful()
     target, small = bytearray(b"zero...."), bytearray(2)
     script = desk.start(desk.ops.batch_get_into([K0, K1], [target, small]))
@@ -205,7 +205,7 @@ def test_delivered_values_are_summed_where_they_are_unless_there_was_no_room() -
     assert "does not fit" in str(error)
 
 
-def test_checksums_that_the_driver_found_are_not_made_again() -> None:
+def test_checksums_from_the_driver_are_not_recomputed() -> None:
     desk = careful()
     body = wire.Values(b"", [4], [], checksums=[7])
     found = Reply(Kind.VALUES, body, [b"zero"], 0, [b"zero"], False, [7])
@@ -215,7 +215,7 @@ def test_checksums_that_the_driver_found_are_not_made_again() -> None:
 
 
 @pytest.mark.parametrize("how", ["frames", "delivered"])
-def test_fresh_memory_is_compared_as_well(how: str) -> None:
+def test_batch_get_fresh_verifies_checksums(how: str) -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_get_fresh([K0], lambda n: memoryview(bytearray(n))))
     for wrong in ([0], []):
@@ -232,14 +232,14 @@ def test_fresh_memory_is_compared_as_well(how: str) -> None:
     assert script.result == [b"zero"]
 
 
-def test_an_answer_with_another_number_of_checksums_is_refused() -> None:
+def test_a_response_with_the_wrong_number_of_checksums_is_rejected() -> None:
     desk = careful()
     answer = reply(wire.Values(b"", [4], [], checksums=[1, 2]), b"zero")
     script = desk.start(desk.ops.batch_get([K0])).answer(answer)
     assert isinstance(outcomes(script)[0], ProtocolError)
 
 
-def test_a_put_that_arrived_damaged_is_sent_once_more_and_no_oftener() -> None:
+def test_a_put_corrupted_in_transit_is_resent_only_once() -> None:
     desk = careful()
     script = desk.start(desk.ops.batch_put({K0: b"zero", K1: b"one"}, PutOptions()))
     script.answer(statuses(0, Status.CORRUPT))
@@ -291,7 +291,7 @@ def test_a_large_value_is_compared_when_it_is_whole_and_read_twice_at_most() -> 
     assert error.place.startswith("wire from")
 
 
-def test_a_large_value_that_its_owner_dropped_is_corrupt() -> None:
+def test_a_large_value_that_fails_the_primarys_check_raises_corrupt_value() -> None:
     desk = careful(limits=SMALL)
     script = read_whole(large_get(desk).answer(opened(1))).answer(checked(Status.CORRUPT))
     (error,) = outcomes(script)
@@ -299,7 +299,7 @@ def test_a_large_value_that_its_owner_dropped_is_corrupt() -> None:
     assert error.place.endswith("arena offset 4096")
 
 
-def test_a_large_value_is_not_compared_without_need() -> None:
+def test_a_large_value_is_not_verified_under_the_default_policy() -> None:
     desk = Desk(table(), limits=SMALL)
     assert read_whole(large_get(desk).answer(opened(1))).result == [BIG]
 
@@ -357,7 +357,7 @@ def rot(host: Host, key: bytes) -> None:
 
 @pytest.mark.parametrize("locate", [False, True])
 @pytest.mark.parametrize("keys", [[b"small"], [b"small", b"large"], [b"large", b"none", b"other"]])
-def test_a_node_tells_the_checksums_that_are_asked_for(
+def test_a_node_returns_the_requested_checksums(
     host: Host, keys: list[bytes], locate: bool
 ) -> None:
     put_all(host)
@@ -370,7 +370,7 @@ def test_a_node_tells_the_checksums_that_are_asked_for(
 
 
 @pytest.mark.parametrize("arriving", list(Checksums))
-def test_a_put_that_is_not_what_its_checksum_says_is_not_stored_where_the_policy_looks(
+def test_a_put_with_a_wrong_checksum_is_rejected_if_the_policy_verifies_it(
     host: Host, arriving: Checksums
 ) -> None:
     host.compare(arriving)
@@ -382,7 +382,7 @@ def test_a_put_that_is_not_what_its_checksum_says_is_not_stored_where_the_policy
     host.store.validate()
 
 
-def test_a_damaged_put_among_refused_ones_gets_its_own_status(host: Host) -> None:
+def test_a_corrupt_put_among_rejected_ones_gets_its_own_status(host: Host) -> None:
     host.compare(Checksums.SENT)
     put_all(host)
     host.replicas.served.discard(host.find(b"small").bucket)
@@ -396,9 +396,7 @@ def test_a_damaged_put_among_refused_ones_gets_its_own_status(host: Host) -> Non
 
 
 @pytest.mark.parametrize("arriving", list(Checksums))
-def test_a_value_that_came_in_pieces_is_compared_at_its_commit(
-    host: Host, arriving: Checksums
-) -> None:
+def test_a_chunked_value_is_verified_at_commit(host: Host, arriving: Checksums) -> None:
     host.compare(arriving)
     made = answered(host.ask(Kind.ALLOC, wire.Alloc([b"k"], [3], PLAIN)), Kind.ALLOCATED)
     host.ask(Kind.WRITE, wire.Write(made.ids[0], 0), [b"abc"])
@@ -421,7 +419,7 @@ def test_checksums_must_be_as_many_as_values(host: Host, kind: Kind, body: Any) 
     assert "2 checksums for 1 keys" in answered(host.ask(kind, body), Kind.ERROR).message
 
 
-def test_a_check_drops_what_rotted_and_tells_where_it_lay(host: Host) -> None:
+def test_a_check_drops_a_corrupt_value_and_returns_its_offset(host: Host) -> None:
     put_all(host)
     place = host.find(b"large").offset
     rot(host, b"large")
@@ -434,7 +432,7 @@ def test_a_check_drops_what_rotted_and_tells_where_it_lay(host: Host) -> None:
     host.store.validate()
 
 
-def test_a_check_looks_at_no_more_than_a_message_holds(host: Host) -> None:
+def test_a_check_defers_values_beyond_the_message_size_limit(host: Host) -> None:
     size = 700_000
     for key in (b"a", b"b"):
         host.put({key: bytes(size)})
@@ -453,7 +451,7 @@ def test_a_checksum_that_is_given_later_is_in_the_header_as_well(host: Host) -> 
     assert host.find(b"k").checksum == 77
 
 
-def test_an_object_that_has_left_is_given_no_checksum(host: Host) -> None:
+def test_a_deleted_value_is_given_no_checksum(host: Host) -> None:
     host.put({b"k": b"abc"})
     item = host.find(b"k")
     host.statuses(Kind.DELETE, wire.Delete([b"k"]))
@@ -484,7 +482,7 @@ def piece(seq: int, *entries: wire.Entry) -> wire.Snapshot:
 
 
 @pytest.mark.parametrize("check", [True, False])
-def test_a_learner_that_checks_takes_nothing_of_a_piece_with_a_damaged_value(
+def test_a_verifying_learner_rejects_a_whole_snapshot_chunk_with_a_corrupt_value(
     store: Store, check: bool
 ) -> None:
     learned, checksum = learner(store, check), xxh3_64_intdigest(b"abc")
@@ -497,7 +495,7 @@ def test_a_learner_that_checks_takes_nothing_of_a_piece_with_a_damaged_value(
 
 
 @pytest.mark.parametrize("check", [True, False])
-def test_a_value_in_pieces_is_compared_when_the_last_is_here(store: Store, check: bool) -> None:
+def test_a_learner_verifies_a_chunked_value_at_its_last_chunk(store: Store, check: bool) -> None:
     learned = learner(store, check)
     entry = wire.Entry(b"k", 4, checksum=xxh3_64_intdigest(b"abcd"), piece=2)
     assert learned.take(piece(0, entry), [b"ab"], 1) is Status.OK
@@ -507,7 +505,7 @@ def test_a_value_in_pieces_is_compared_when_the_last_is_here(store: Store, check
     store.validate()
 
 
-def test_an_owner_whose_value_arrives_damaged_looks_at_its_own_and_begins_again(
+def test_a_corrupt_snapshot_ack_fails_the_snapshot_and_drops_the_corrupt_value(
     store: Store,
 ) -> None:
     stored(store, b"stays", b"def", xxh3_64_intdigest(b"def"))

@@ -45,7 +45,7 @@ def test_packed_values(frames: list[bytes], sizes: list[int], values: list[bytes
         ([b"", b"ab"], [2], "a payload frame of 0 bytes for a value of 2"),
     ],
 )
-def test_packed_values_that_do_not_match_the_payload(
+def test_sizes_that_do_not_match_the_payload_are_rejected(
     frames: list[bytes], sizes: list[int], complaint: str
 ) -> None:
     with pytest.raises(ProtocolError, match=complaint):

@@ -56,7 +56,7 @@ def test_a_value_is_gathered_from_parts_and_scattered_into_others(kv: Any, size:
 
 
 @pytest.mark.processes
-def test_parts_larger_than_what_is_joined_into_one_frame_arrive_as_they_are(kv: Any) -> None:
+def test_parts_too_large_to_join_into_one_frame_arrive_intact(kv: Any) -> None:
     values = [os.urandom(n * 100 * KIB) for n in (3, 1, 4, 2)]
     parts = [pieces(v, 290 * KIB if len(v) > 290 * KIB else 7) for v in values]
     keys = [f"large{i}" for i in range(4)]
@@ -85,7 +85,7 @@ def test_parts_may_be_any_contiguous_buffers(kv: Any) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 300 * KIB, 2 * MIB])
-def test_a_value_that_finds_no_room_in_all_parts_leaves_them_alone(kv: Any, size: int) -> None:
+def test_a_value_larger_than_its_target_parts_leaves_them_unchanged(kv: Any, size: int) -> None:
     kv.put("wide", os.urandom(size))
     target = pieces(bytes(size - 1), size // 2)
     with pytest.raises(TooLarge, match=f"{size} bytes does not fit the buffer of {size - 1}"):
@@ -124,7 +124,7 @@ def test_bad_parts_are_refused_by_name(kv: Any, parts: Any, says: str) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [object, [("a", "i4"), ("b", "O")]])
-def test_nothing_is_read_into_references(kv: Any, kind: Any) -> None:
+def test_arrays_of_object_references_are_rejected_by_every_call(kv: Any, kind: Any) -> None:
     """Else the next look at them ends the process."""
     np = pytest.importorskip("numpy")
     target = np.zeros(3, kind)
@@ -147,7 +147,7 @@ def test_nothing_is_read_into_references(kv: Any, kind: Any) -> None:
 
 
 @pytest.mark.processes
-def test_times_are_values_as_others(kv: Any) -> None:
+def test_datetime_arrays_round_trip(kv: Any) -> None:
     np = pytest.importorskip("numpy")
     times = np.array(["2026-01-01", "2026-01-02"], "M8[s]")
     kv.put("times", times)
@@ -173,7 +173,7 @@ def test_numbers_of_keys_values_and_targets_must_agree(kv: Any) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [1, 5000, 200 * KIB, 3 * MIB + 1])
-def test_a_range_is_the_bytes_that_stand_there(kv: Any, size: int) -> None:
+def test_a_range_read_returns_that_slice_of_the_value(kv: Any, size: int) -> None:
     value = os.urandom(size)
     kv.put("r", value)
     third = size // 3
@@ -203,7 +203,7 @@ def test_a_batch_has_a_range_for_each_key_and_several_of_one(kv: Any) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [10, 300 * KIB, 2 * MIB])
-def test_a_range_beyond_the_value_is_an_error_that_tells_its_size(kv: Any, size: int) -> None:
+def test_a_range_beyond_the_value_raises_out_of_range_with_its_size(kv: Any, size: int) -> None:
     kv.put("short", bytes(size))
     target = bytearray(b"x" * (size + 1))
     for offset, length in [(0, size + 1), (size + 1, 0), (size + 1, None), (size - 1, 2)]:
@@ -218,7 +218,7 @@ def test_a_range_beyond_the_value_is_an_error_that_tells_its_size(kv: Any, size:
 
 
 @pytest.mark.processes
-def test_a_range_that_finds_no_room_is_too_large(kv: Any) -> None:
+def test_a_range_larger_than_the_buffer_raises_too_large(kv: Any) -> None:
     kv.put("room", bytes(100))
     with pytest.raises(TooLarge, match="buffer of 10"):
         kv.get_into("room", bytearray(10), offset=50)
@@ -246,7 +246,7 @@ def test_bad_ranges_are_refused_by_name(kv: Any, offset: Any, length: Any, says:
 
 
 @pytest.mark.processes
-def test_ranges_see_one_version_of_a_value_that_is_overwritten(kv: Any, node: NodeThread) -> None:
+def test_a_range_read_after_an_overwrite_returns_the_new_version(kv: Any, node: NodeThread) -> None:
     other = node.client(timeout=20.0)
     for turn in range(50):
         other.put("turns", bytes([turn]) * (64 * KIB + turn))
@@ -394,7 +394,7 @@ def test_memory_is_registered_by_buffer_or_address_and_never_twice() -> None:
     assert memory.register(at + 2, 4) == at + 2
 
 
-def test_a_registered_buffer_is_kept_in_place_until_it_is_let_go() -> None:
+def test_a_registered_buffer_cannot_be_resized_until_it_is_unregistered() -> None:
     memory = RegisteredMemory()
     buffer = bytearray(10)
     memory.register(buffer)
@@ -418,7 +418,7 @@ def test_a_registered_buffer_is_kept_in_place_until_it_is_let_go() -> None:
         ((1 << 64) - 5, 10, "not a valid address"),
     ],
 )
-def test_what_is_no_memory_is_not_registered(given: Any, length: int | None, says: str) -> None:
+def test_registering_invalid_memory_is_rejected(given: Any, length: int | None, says: str) -> None:
     with pytest.raises(InvalidArgument, match=says):
         RegisteredMemory().register(given, length)
 

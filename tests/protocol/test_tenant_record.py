@@ -55,7 +55,7 @@ def test_a_tenant_gets_the_slot_that_has_been_free_the_longest():
         add(record, "more")
 
 
-def test_guarantees_may_add_up_to_all_despite_rounding():
+def test_guaranteed_shares_may_total_100_percent_despite_rounding():
     record = Tenants()
     for n, percent in enumerate((33, 56, 11)):
         record = add(record, f"t{n}", disk_min=percent / 100)
@@ -187,13 +187,13 @@ def test_the_previous_release_finds_only_the_new_key_in_a_rotation():
         ({"disk_max": 0}, {"memory_min": 0.2}, (0, 0)),
     ],
 )
-def test_shares_of_the_disk_follow_the_memorys_unless_they_are_their_own(before, change, disk):
+def test_disk_shares_follow_memory_shares_unless_set_separately(before, change, disk):
     tenant = tenants.with_shares(add(Tenants(), "a", **before), "a", **change).named("a")
     assert (tenant.disk_min, tenant.disk_max) == disk
 
 
 @given(EDITS)
-def test_a_damaged_record_is_refused_or_sound(edits):
+def test_a_corrupt_record_is_rejected_or_still_valid(edits):
     stored = KeyValue(key=KEYS.tenants, value=edited(RECORD, edits))
     record = Decoder(KEYS, quiet=True).view(1, [stored], View()).tenants
     assert sum(tenant.memory_min for tenant in record.present) <= 1.001
@@ -204,7 +204,7 @@ def test_a_damaged_record_is_refused_or_sound(edits):
 
 
 @given(EDITS)
-def test_a_damaged_key_file_is_refused_without_being_quoted(edits):
+def test_the_error_for_a_corrupt_key_file_reveals_no_secret(edits):
     keys, complaint = (), ""
     try:
         keys = parse(edited(FILE, edits))
@@ -215,13 +215,13 @@ def test_a_damaged_key_file_is_refused_without_being_quoted(edits):
         assert (len(key.secret), len(key.nodes), tenants.is_prefix(key.prefix)) == (32, 32, True)
 
 
-def test_no_part_of_a_key_file_is_one():
+def test_a_truncated_key_file_is_rejected():
     for end in range(len(FILE) - 1):
         with pytest.raises(ValueError, match=r"again|upgrade"):
             parse(FILE[:end])
 
 
-def test_each_key_has_a_secret_of_its_own_and_none_of_the_nodes():
+def test_tenant_keys_are_distinct_and_their_file_holds_no_cluster_secret():
     keys = [k for t in TWO.present for only in (0, 1) for k in tenant_keys((NEW, OLD), t, only)]
     assert len({key.secret for key in keys}) == len(keys) == 12
     assert keys[0].id == "d1553413"  # Other versions derive the same.

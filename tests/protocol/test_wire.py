@@ -81,7 +81,7 @@ MESSAGE = st.sampled_from(KINDS).flatmap(lambda kind: st.tuples(st.just(kind), B
 @pytest.mark.parametrize("kind", KINDS, ids=lambda k: k.name)
 @settings(max_examples=amount(4, 60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
-def test_a_message_comes_back_as_it_was(kind: Kind, data: st.DataObject) -> None:
+def test_every_message_round_trips(kind: Kind, data: st.DataObject) -> None:
     body = data.draw(BODY[kind])
     request, revision = data.draw(st.tuples(*[st.integers(0, (1 << 64) - 1)] * 2))
     head = decode(encode(kind, request, revision, body), HEAD_MAX)
@@ -98,7 +98,7 @@ def numbers_in_c(enum: str, prefix: str) -> dict[str, int]:
     return {name.removeprefix(f"P2PKV_{prefix}"): number for name, number in named.items()}
 
 
-def test_c_has_the_same_numbers() -> None:
+def test_c_and_python_have_the_same_protocol_constants() -> None:
     assert numbers_in_c("kind", "KIND_").items() <= Kind.__members__.items()
     assert numbers_in_c("status", "") == wire.Status.__members__
     assert numbers_in_c("sums", "SUMS_") == wire.Checksums.__members__
@@ -119,7 +119,7 @@ def test_any_buffer_is_decoded(buffer: Callable[[bytes], Any]) -> None:
     assert decode(buffer(frame), HEAD_MAX).body == wire.Get([b"k"])
 
 
-def test_what_was_decoded_does_not_share_the_frames_memory() -> None:
+def test_a_decoded_body_does_not_share_the_frames_memory() -> None:
     frame = bytearray(encode(Kind.GET, 1, 2, wire.Get([b"key"])))
     body = decode(frame, HEAD_MAX).body
     frame[:] = bytes(len(frame))
@@ -140,7 +140,7 @@ def refused(frame: bytes, head_max: int = HEAD_MAX) -> str:
 
 
 @pytest.mark.parametrize("version", [0, 2, 255])
-def test_another_version_is_refused_but_its_number_is_known(version: int) -> None:
+def test_another_version_is_rejected_but_peek_reads_its_request_id(version: int) -> None:
     frame = raw(Kind.GET, "whatever that version says", version)
     assert refused(frame) == f"protocol version {version}; this is version 1"
     assert peek(frame) == (version, Kind.GET, 7)
@@ -297,7 +297,7 @@ def mutated(frame: bytes, chance: random.Random) -> bytes:
     max_examples=amount(100, 300), deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 @given(message=MESSAGE, seed=st.integers(0, 1 << 32))
-def test_a_damaged_frame_is_decoded_to_its_type_or_refused(
+def test_a_corrupt_frame_is_decoded_to_its_type_or_rejected(
     message: tuple[Kind, wire.Body], seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -328,7 +328,7 @@ def test_noise_is_refused_or_decoded_but_never_raises_anything_else(frame: bytes
 # --- kinds and limits
 
 
-def test_what_must_not_run_twice_are_requests_that_change_something() -> None:
+def test_the_mutating_kinds_are_exactly_the_write_requests() -> None:
     assert {
         Kind.PUT,
         Kind.FILLED,
@@ -341,7 +341,7 @@ def test_what_must_not_run_twice_are_requests_that_change_something() -> None:
     } == wire.MUTATING
 
 
-def test_the_members_of_a_hello_go_through() -> None:
+def test_a_hello_with_a_member_round_trips() -> None:
     hello = wire.Hello("c", Member("n", 3))  # type: ignore[arg-type]
     assert decode(encode(Kind.HELLO, 0, 0, hello), HEAD_MAX).body == hello
 
@@ -360,14 +360,14 @@ NESTED = b"\x91" * 100_000
     ids=["wire", "replicated", "swim", "membership"],
 )
 @pytest.mark.parametrize("before", [b"", b"\x98\x92\xa1a\x01"], ids=["all", "a later field"])
-def test_arrays_in_arrays_are_refused_by_every_decoder(
+def test_every_decoder_rejects_deeply_nested_arrays(
     decoder: Callable[[bytes], Any], before: bytes
 ) -> None:
     with pytest.raises(ProtocolError):
         decoder(before + NESTED)
 
 
-def test_limits_are_those_of_the_clients() -> None:
+def test_wire_limits_on_ttls_and_members_match_the_clients_limits() -> None:
     most = milliseconds("ttl", TTL_S_MAX * 0.999_999_999)
     options = [False, False, False, False]
     for kind, body in {

@@ -38,7 +38,7 @@ def is_served(engine: Engine, key: str = "key", value: bytes = VALUE) -> bool:
 
 
 @pytest.mark.short
-def test_a_get_whose_link_fails_goes_on_by_tcp_and_rdma_comes_back(lab: Lab) -> None:
+def test_a_get_whose_link_fails_falls_back_to_tcp_and_rdma_recovers(lab: Lab) -> None:
     lab.start_nodes()
     engine = Engine(lab).wait_for_rdma()
     engine.put("key", VALUE)
@@ -65,7 +65,7 @@ def test_a_get_whose_link_fails_goes_on_by_tcp_and_rdma_comes_back(lab: Lab) -> 
         assert is_served(engine)
 
 
-def test_a_get_that_times_out_leaves_its_buffer_alone(lab: Lab) -> None:
+def test_rdma_does_not_write_to_the_buffer_after_a_get_times_out(lab: Lab) -> None:
     lab.start_nodes()
     engine = Engine(lab).wait_for_rdma()
     engine.put("key", VALUE)
@@ -84,7 +84,7 @@ def test_a_get_that_times_out_leaves_its_buffer_alone(lab: Lab) -> None:
     assert is_served(engine)
 
 
-def test_a_get_of_more_pieces_than_a_send_queue_holds_is_stopped_too(lab: Lab) -> None:
+def test_a_stalled_get_larger_than_the_send_queue_writes_nothing_after_it_returns(lab: Lab) -> None:
     lab.start_nodes()
     engine = Engine(lab).wait_for_rdma()
     engine.put("key", VALUE)
@@ -101,7 +101,7 @@ def test_a_get_of_more_pieces_than_a_send_queue_holds_is_stopped_too(lab: Lab) -
         assert is_served(engine)
 
 
-def test_a_cancelled_get_leaves_its_buffer_alone(lab: Lab) -> None:
+def test_rdma_does_not_write_to_the_buffer_after_a_get_is_cancelled(lab: Lab) -> None:
     async def run() -> None:
         buffer = memoryview(mmap.mmap(-1, len(POISON), flags=mmap.MAP_PRIVATE))
         async with lab.async_client() as kv, asyncio.timeout(120):
@@ -128,7 +128,7 @@ def test_a_cancelled_get_leaves_its_buffer_alone(lab: Lab) -> None:
     asyncio.run(run())
 
 
-def test_the_asyncio_client_goes_on_by_tcp_too(lab: Lab) -> None:
+def test_the_asyncio_client_falls_back_to_tcp_and_rdma_recovers(lab: Lab) -> None:
     async def is_read(kv) -> bool:
         return await kv.get("key") == VALUE
 
@@ -191,7 +191,9 @@ def give_a_write_up(lab: Lab) -> None:
 @pytest.mark.parametrize(
     "abandon", [pytest.param(kill_a_writer, marks=pytest.mark.short), give_a_write_up]
 )
-def test_a_late_write_meets_the_quarantine(lab: Lab, abandon: Callable[[Lab], None]) -> None:
+def test_a_late_write_lands_in_quarantined_memory_and_corrupts_no_value(
+    lab: Lab, abandon: Callable[[Lab], None]
+) -> None:
     """The node fills all its other memory before the rest of an abandoned write arrives."""
     lab.start_nodes(memory_limit_bytes=12 * MiB, ucx_quarantine_s=600)
     abandon(lab)
@@ -227,7 +229,9 @@ def test_a_dead_rail_leaves_the_other_in_use(
     assert fabric.socket_bytes() - by_socket < PART_BYTES
 
 
-def test_copies_go_on_by_tcp_while_the_link_between_nodes_is_cut(lab: Lab) -> None:
+def test_replication_falls_back_to_tcp_while_the_rdma_link_between_nodes_is_stalled(
+    lab: Lab,
+) -> None:
     lab.start_nodes(("node0",), ("node1",), replication_factor=2)
     key = lab.key_of("n0")
     with lab.client(path="tcp") as kv:
@@ -249,7 +253,7 @@ def test_copies_go_on_by_tcp_while_the_link_between_nodes_is_cut(lab: Lab) -> No
         assert is_right
 
 
-def test_hosts_whose_rdma_does_not_meet_use_tcp(lab: Lab) -> None:
+def test_hosts_without_rdma_connectivity_use_tcp(lab: Lab) -> None:
     """UCX 1.13 can abort a process whose connection does not come about."""
     os.environ["UCX_UD_TIMEOUT"] = f"{UD_TIMEOUT_S}s"
     fabric.cut("node0")
@@ -286,7 +290,7 @@ unreachable = read("client1", lambda _: True)
 """
 
 
-def test_a_program_exits_in_order_with_sound_and_unfinished_connections(lab: Lab) -> None:
+def test_a_program_exits_cleanly_with_established_and_pending_connections(lab: Lab) -> None:
     lab.start_nodes()
     with lab.client(path="tcp") as kv:
         kv.put("key", VALUE)

@@ -47,7 +47,7 @@ def test_locked_memory_does_not_grow_with_the_threads_of_a_client(lab: Lab) -> N
     assert usage_after(32) == few
 
 
-def test_a_node_keeps_nothing_of_clients_that_come_and_go(lab: Lab) -> None:
+def test_client_churn_leaks_no_rdma_resources_on_the_node(lab: Lab) -> None:
     """Every other client ends without closing. The node frees queue pairs in batches, so the test
     compares the peaks of the first and the last third of the clients."""
     lab.start_nodes(session_ttl_s=2)  # The node notices a silent departure only after this long.

@@ -50,7 +50,7 @@ def test_registered_buffers_travel_by_rdma_without_a_copy(lab: Lab) -> None:
         assert fabric.socket_bytes() - by_socket < BLOCK_BYTES
 
 
-def test_other_buffers_travel_by_rdma_through_slots(lab: Lab) -> None:
+def test_unregistered_buffers_use_rdma_through_bounce_buffers(lab: Lab) -> None:
     """The value is larger than both slots together."""
     lab.start_nodes(memory_limit_bytes=48 * MiB)
     engine = Engine(lab).wait_for_rdma()
@@ -63,7 +63,7 @@ def test_other_buffers_travel_by_rdma_through_slots(lab: Lab) -> None:
     assert fabric.socket_bytes() - by_socket < MiB
 
 
-def test_the_asyncio_client_copies_nothing_either(lab: Lab) -> None:
+def test_the_asyncio_client_transfers_registered_buffers_without_a_copy(lab: Lab) -> None:
     async def run() -> None:
         buffer = memoryview(mmap.mmap(-1, BATCH_BYTES, flags=mmap.MAP_PRIVATE))
         async with lab.async_client() as kv:
@@ -116,7 +116,9 @@ def test_a_value_larger_than_a_message_reaches_two_copies_by_rdma(lab: Lab) -> N
         )
 
 
-def test_a_client_that_dies_in_a_value_larger_than_a_message_leaves_nothing(lab: Lab) -> None:
+def test_a_client_killed_during_a_large_put_leaks_no_memory_and_leaves_the_old_value(
+    lab: Lab,
+) -> None:
     def put_half() -> None:
         write = RemoteArena.write
 
@@ -141,7 +143,7 @@ def several_rails(ucx: str) -> None:
 
 
 @pytest.mark.usefixtures("several_rails")
-def test_both_of_two_adapters_carry_values(lab: Lab) -> None:
+def test_transfers_are_spread_over_both_nics(lab: Lab) -> None:
     lab.start_nodes(("node0", "node1"))
     engine = Engine(lab, ("client0", "client1")).wait_for_rdma()
     for transfer in (put_batch, get_batch):
@@ -181,7 +183,7 @@ def test_no_value_is_torn_by_overwrites_and_eviction(lab: Lab) -> None:
         assert not writer.exists("filler 1")
 
 
-def test_a_read_whose_value_is_replaced_under_it_returns_no_mixture(lab: Lab) -> None:
+def test_a_read_whose_value_is_deleted_and_overwritten_in_flight_is_a_miss(lab: Lab) -> None:
     """The switch keeps the read's requests back until the value's memory has been used again."""
     lab.start_nodes(memory_limit_bytes=4 * MiB)
     engine = Engine(lab).wait_for_rdma()

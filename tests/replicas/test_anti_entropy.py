@@ -153,13 +153,13 @@ def same(cluster: Cluster, *members: Member) -> bool:
     return all(one == found[0] for one in found)
 
 
-def test_copies_that_are_the_same_are_found_to_be(cluster: Compared) -> None:
+def test_identical_replicas_compare_as_equal(cluster: Compared) -> None:
     side = cluster.compare()
     assert (side.compared_total, side.differing_total, side.missing) == (1, 0, 0)
     assert same(cluster)
 
 
-def test_a_copy_that_lost_objects_is_found_counted_and_mended(cluster: Compared) -> None:
+def test_missing_values_on_a_backup_are_counted_and_repaired(cluster: Compared) -> None:
     lose(cluster[B], K, L)
     assert not same(cluster)
     side = cluster.compare()
@@ -171,7 +171,7 @@ def test_a_copy_that_lost_objects_is_found_counted_and_mended(cluster: Compared)
     assert cluster[B].content()[K][0] == VALUE
 
 
-def test_a_copy_of_another_write_is_replaced(cluster: Compared) -> None:
+def test_a_stale_value_on_a_backup_is_replaced(cluster: Compared) -> None:
     b = cluster[B]
     plant(b.store, 0, K, b"an old one", stamp=7)
     side = cluster.compare(rounds=2)
@@ -180,7 +180,7 @@ def test_a_copy_of_another_write_is_replaced(cluster: Compared) -> None:
 
 
 @pytest.mark.parametrize("disks", [[], [C]])
-def test_what_only_a_copy_has_is_given_up(cluster: Compared, disks: list[Member]) -> None:
+def test_a_value_that_only_a_backup_has_is_dropped(cluster: Compared, disks: list[Member]) -> None:
     cluster.disks.update(disks)
     plant(cluster[C].store, 0, b"{k}extra", b"1")
     side = cluster.compare(rounds=2)
@@ -188,7 +188,7 @@ def test_what_only_a_copy_has_is_given_up(cluster: Compared, disks: list[Member]
     assert same(cluster)
 
 
-def test_what_was_corrupt_at_the_primary_comes_back_from_a_copy(cluster: Compared) -> None:
+def test_a_corrupt_value_on_the_primary_is_restored_from_a_backup(cluster: Compared) -> None:
     a = cluster[A]
     for node in cluster.nodes.values():
         give_checksum(node, K)
@@ -201,7 +201,7 @@ def test_what_was_corrupt_at_the_primary_comes_back_from_a_copy(cluster: Compare
     assert same(cluster)
 
 
-def test_what_is_corrupt_everywhere_is_not_put_back(cluster: Compared) -> None:
+def test_a_value_that_is_corrupt_on_all_replicas_is_dropped(cluster: Compared) -> None:
     for node in cluster.nodes.values():
         give_checksum(node, K)
         damage(node, K)
@@ -222,7 +222,7 @@ def test_one_good_copy_is_enough(cluster: Compared, bad: Member) -> None:
     assert same(cluster)
 
 
-def test_what_is_corrupt_here_is_not_written_over_good_copies(cluster: Compared) -> None:
+def test_a_corrupt_value_on_the_primary_does_not_overwrite_good_copies(cluster: Compared) -> None:
     for node in cluster.nodes.values():
         give_checksum(node, K)
     damage(cluster[A], K)
@@ -232,7 +232,7 @@ def test_what_is_corrupt_here_is_not_written_over_good_copies(cluster: Compared)
     assert same(cluster)
 
 
-def test_what_was_corrupt_and_was_written_anew_is_not_overwritten(cluster: Compared) -> None:
+def test_a_repair_does_not_overwrite_a_newer_put_of_a_corrupt_key(cluster: Compared) -> None:
     a = cluster[A]
     find_corrupt(a, K)
     a.put(K, value=b"newer")
@@ -299,7 +299,9 @@ def take_over(cluster: Compared) -> None:
 
 
 @pytest.mark.parametrize("size", [200 * KIB, LARGE])
-def test_a_new_primary_gets_back_what_it_had_no_room_for(roomy: Compared, size: int) -> None:
+def test_a_new_primary_restores_a_value_that_it_dropped_for_lack_of_memory(
+    roomy: Compared, size: int
+) -> None:
     a, b = roomy[A], roomy[B]
     memory = hog(b, 16 * MIB - 600 * KIB if size == LARGE else 15 * MIB + 900 * KIB)
     value = random.Random(size).randbytes(size)
@@ -315,7 +317,7 @@ def test_a_new_primary_gets_back_what_it_had_no_room_for(roomy: Compared, size: 
     assert not b.journal.given_up
 
 
-def test_what_there_is_no_room_for_is_not_got_back(roomy: Compared) -> None:
+def test_a_dropped_value_is_not_restored_without_free_memory(roomy: Compared) -> None:
     b = roomy[B]
     hog(b, 15 * MIB + 900 * KIB)
     roomy[A].put(K, value=bytes(200 * KIB))
@@ -326,7 +328,7 @@ def test_what_there_is_no_room_for_is_not_got_back(roomy: Compared) -> None:
     assert K not in roomy[C].content()
 
 
-def test_a_new_primary_gets_nothing_back_of_another_write(cluster: Compared) -> None:
+def test_a_new_primary_does_not_restore_a_value_with_a_different_stamp(cluster: Compared) -> None:
     b = cluster[B]
     find_corrupt(b, K)
     (place,) = b.journal.given_up
@@ -337,7 +339,7 @@ def test_a_new_primary_gets_nothing_back_of_another_write(cluster: Compared) -> 
     assert K not in cluster[C].content()
 
 
-def test_what_changes_while_it_is_got_back_is_left_alone(roomy: Compared) -> None:
+def test_a_value_that_changes_during_its_fetch_is_not_restored(roomy: Compared) -> None:
     b, c = roomy[B], roomy[C]
     roomy[A].put(K, value=bytes(LARGE))
     roomy.settle()
@@ -356,7 +358,7 @@ def test_what_changes_while_it_is_got_back_is_left_alone(roomy: Compared) -> Non
     assert not b.store.stats().allocated
 
 
-def test_part_of_several_values_is_refused(cluster: Compared) -> None:
+def test_a_partial_fetch_of_several_values_is_rejected(cluster: Compared) -> None:
     body = wire.Fetch(BUCKET, [1, 2], True, 5)
     kind, told, _ = cast(
         tuple[Any, Any, Any], cluster[B].ask(Kind.FETCH, body, [], cluster._links[B, A])
@@ -365,7 +367,7 @@ def test_part_of_several_values_is_refused(cluster: Compared) -> None:
     assert "one value, not 2" in told.message
 
 
-def test_no_more_is_remembered_of_what_was_given_up_than_so_much(
+def test_the_record_of_dropped_values_is_bounded(
     cluster: Compared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state_machine, "GIVEN_UP_MAX", 2)
@@ -374,7 +376,7 @@ def test_no_more_is_remembered_of_what_was_given_up_than_so_much(
     assert list(b.journal.given_up) == [(0, key_hash(L)), (0, key_hash(M))]
 
 
-def test_what_was_corrupt_at_a_copy_is_told_and_mended(cluster: Compared) -> None:
+def test_a_corrupt_value_on_a_backup_is_reported_and_repaired(cluster: Compared) -> None:
     b = cluster[B]
     find_corrupt(b, K)
     cluster.report_dropped()
@@ -384,7 +386,7 @@ def test_what_was_corrupt_at_a_copy_is_told_and_mended(cluster: Compared) -> Non
     assert same(cluster)
 
 
-def test_copies_differ_by_no_write_that_is_under_way(cluster: Compared) -> None:
+def test_in_flight_writes_are_not_reported_as_differences(cluster: Compared) -> None:
     a = cluster[A]
     writing = [a.put(key, value=b"2") for key in KEYS[:9]]
     deleting = a.delete(*KEYS[9:12])
@@ -394,7 +396,7 @@ def test_copies_differ_by_no_write_that_is_under_way(cluster: Compared) -> None:
     assert same(cluster)
 
 
-def test_what_the_primary_evicted_and_has_not_told_is_no_difference(cluster: Compared) -> None:
+def test_an_unreplicated_eviction_causes_no_repair(cluster: Compared) -> None:
     a = cluster[A]
     a.evict(K, L)
     side = cluster.compare(rounds=2)
@@ -403,7 +405,7 @@ def test_what_the_primary_evicted_and_has_not_told_is_no_difference(cluster: Com
     assert K not in cluster[B].content()
 
 
-def test_what_expires_at_other_times_is_no_difference(cluster: Compared) -> None:
+def test_values_with_a_ttl_are_not_compared(cluster: Compared) -> None:
     a = cluster[A]
     a.put(K, value=b"1", ttl_ms=10_000)
     cluster.settle()
@@ -411,7 +413,7 @@ def test_what_expires_at_other_times_is_no_difference(cluster: Compared) -> None
     assert cluster.compare().differing_total == 0
 
 
-def test_a_copy_that_does_not_answer_is_left_for_another_time(cluster: Compared) -> None:
+def test_an_unresponsive_backup_is_repaired_in_a_later_round(cluster: Compared) -> None:
     lose(cluster[B], K)
     cluster.peers[A].lost = {Kind.COMPARE}
     side = cluster.compare()
@@ -420,7 +422,7 @@ def test_a_copy_that_does_not_answer_is_left_for_another_time(cluster: Compared)
     assert cluster.compare().resent_total == 1
 
 
-def test_an_object_keeps_its_time_to_live_when_it_is_written_again(cluster: Compared) -> None:
+def test_a_repaired_value_keeps_its_ttl(cluster: Compared) -> None:
     a = cluster[A]
     a.put(K, value=b"1", ttl_ms=60_000)
     cluster.settle()
@@ -432,7 +434,7 @@ def test_an_object_keeps_its_time_to_live_when_it_is_written_again(cluster: Comp
     assert abs(item_of(cluster[B], K).expires_at - before) < 1_000_000_000
 
 
-def test_an_object_stays_pinned_on_all_copies_when_it_is_written_again(cluster: Compared) -> None:
+def test_a_repaired_value_stays_pinned_on_all_replicas(cluster: Compared) -> None:
     cluster[A].ask(Kind.PIN, wire.Pin([K], 600_000))
     cluster.settle()
     lose(cluster[B], K)
@@ -442,7 +444,7 @@ def test_an_object_stays_pinned_on_all_copies_when_it_is_written_again(cluster: 
         assert K in node.content()
 
 
-def test_an_object_that_is_written_again_is_evicted_only_afterwards(
+def test_a_value_is_not_evicted_while_its_repair_is_in_flight(
     cluster: Compared,
 ) -> None:
     a = cluster[A]
@@ -468,7 +470,7 @@ def tight() -> Iterator[Compared]:
         yield cluster
 
 
-def test_copies_that_are_given_up_are_counted_at_the_primary(tight: Compared) -> None:
+def test_values_that_a_backup_drops_are_counted_at_the_primary(tight: Compared) -> None:
     a, b = tight[A], tight[B]
     for key in KEYS:
         a.put(key, value=b"v" * 3000)
@@ -484,9 +486,9 @@ def test_copies_that_are_given_up_are_counted_at_the_primary(tight: Compared) ->
     assert (side.stale_total, side.extra_total) == (0, 0)
 
 
-def test_copies_are_made_again_when_there_is_room(tight: Compared) -> None:
+def test_dropped_copies_are_resent_when_the_backup_has_free_memory(tight: Compared) -> None:
     a = tight[A]
-    test_copies_that_are_given_up_are_counted_at_the_primary(tight)
+    test_values_that_a_backup_drops_are_counted_at_the_primary(tight)
     a.delete(*KEYS[12:])
     tight.settle()
     side = tight.compare(rounds=6)
@@ -495,7 +497,7 @@ def test_copies_are_made_again_when_there_is_room(tight: Compared) -> None:
     assert same(tight, A, B)
 
 
-def test_a_put_that_the_copy_had_no_room_for_has_one_copy(tight: Compared) -> None:
+def test_a_put_that_does_not_fit_on_the_backup_reports_one_copy(tight: Compared) -> None:
     a = tight[A]
     put = a.put(K, value=b"v" * 3000)
     tight.replicate()
@@ -508,7 +510,7 @@ def test_a_put_that_the_copy_had_no_room_for_has_one_copy(tight: Compared) -> No
     assert demanding.statuses == [wire.Status.NOT_ENOUGH_REPLICAS]
 
 
-def test_nobody_else_than_a_node_may_compare(cluster: Compared) -> None:
+def test_anti_entropy_requests_from_clients_are_rejected(cluster: Compared) -> None:
     for kind, body in [
         (Kind.COMPARE, wire.Compare(0, 1)),
         (Kind.FETCH, wire.Fetch(0, [1])),
@@ -547,7 +549,7 @@ def at_fetch(cluster: Compared, then: Callable[[], Lost | None]) -> None:
         (Kind.DELETE, wire.Delete([L]), True),
     ],
 )
-def test_what_is_deleted_while_it_is_fetched_does_not_come_back(
+def test_a_value_deleted_during_its_fetch_is_not_restored(
     cluster: Compared, kind: Kind, body: wire.Body, restored: bool
 ) -> None:
     def delete() -> None:
@@ -560,7 +562,9 @@ def test_what_is_deleted_while_it_is_fetched_does_not_come_back(
 
 
 @pytest.mark.parametrize("trouble", ["no answer", "another range is deleted"])
-def test_what_cannot_be_got_back_now_is_kept_for_later(cluster: Compared, trouble: str) -> None:
+def test_an_interrupted_restore_is_retried_in_the_next_round(
+    cluster: Compared, trouble: str
+) -> None:
     def disturb() -> Lost | None:
         if trouble == "no answer":
             return Lost("no answer", deadline=True)
@@ -576,7 +580,7 @@ def test_what_cannot_be_got_back_now_is_kept_for_later(cluster: Compared, troubl
     assert cluster[A].content()[K][0] == VALUE
 
 
-def test_what_another_primary_deleted_meanwhile_does_not_come_back(cluster: Compared) -> None:
+def test_a_value_deleted_by_an_interim_primary_is_not_restored(cluster: Compared) -> None:
     def delete_at_b() -> None:
         cluster.write(0, assigned=(B.node, A.node, C.node))
         cluster.settle()

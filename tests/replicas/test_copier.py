@@ -104,7 +104,7 @@ def refusal(body: wire.Snapshot, status: Status) -> Answer:
     return Kind.SNAPSHOT_ACK, wire.SnapshotAck(body.bucket, body.nonce, body.seq, status), ()
 
 
-async def test_all_copies_that_are_asked_for_are_made_side_by_side(setting: Setting) -> None:
+async def test_requested_snapshots_are_sent_concurrently(setting: Setting) -> None:
     copies = setting.wanted()
     assert [copy.bucket for copy in copies] == list(range(BUCKETS))
     most = 0
@@ -122,7 +122,7 @@ async def test_all_copies_that_are_asked_for_are_made_side_by_side(setting: Sett
     setting.check()
 
 
-async def test_a_learner_that_does_not_know_of_it_yet_is_asked_again_at_once(
+async def test_a_snapshot_is_retried_until_the_learner_knows_its_assignment(
     setting: Setting,
 ) -> None:
     asked: dict[int, int] = {}
@@ -139,7 +139,7 @@ async def test_a_learner_that_does_not_know_of_it_yet_is_asked_again_at_once(
     setting.check()
 
 
-async def test_a_learner_that_never_knows_of_it_is_given_up(
+async def test_a_snapshot_fails_after_bounded_retries_if_the_learner_is_never_ready(
     setting: Setting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(copier, "EARLY_MAX", 3)
@@ -156,7 +156,7 @@ async def test_a_learner_that_never_knows_of_it_is_given_up(
     assert setting.source.replicas.served == set(range(BUCKETS))
 
 
-async def test_a_copy_that_fails_is_asked_for_again(setting: Setting) -> None:
+async def test_a_failed_snapshot_is_requested_again_in_a_new_session(setting: Setting) -> None:
     setting.before = lambda body: refusal(body, Status.CONFLICT)
     first = setting.wanted()
     await setting.make(first)
@@ -171,7 +171,7 @@ async def test_a_copy_that_fails_is_asked_for_again(setting: Setting) -> None:
     setting.check()
 
 
-async def test_a_bucket_that_is_taken_away_under_way_ends_its_copy(setting: Setting) -> None:
+async def test_losing_the_bucket_aborts_its_in_flight_snapshot(setting: Setting) -> None:
     """Whoever owns it now; and that is not counted as a copy."""
     loop = asyncio.get_running_loop()
     asked, go_on = asyncio.Event(), asyncio.Event()

@@ -282,7 +282,7 @@ def run(seed, mutant=None):
         return schedule.verdict().violation, schedule.counts
 
 
-def test_no_copy_outlives_a_write():
+def test_no_hot_copy_serves_a_replaced_or_deleted_value():
     total = Counter()
     for seed in range(12):
         violation, counts = run(seed)

@@ -54,7 +54,7 @@ def test_every_message_survives_its_encoding() -> None:
         msgspec.msgpack.decode(msgspec.msgpack.encode(Op(len(OpKind), b"k")), type=Op)
 
 
-def test_a_talk_for_another_life_is_passed_over(pair: Cluster) -> None:
+def test_a_control_message_for_another_boot_is_ignored(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.replicas.tick(pair.now + BEACON_NS)
     [control_message] = pair.control_messages(a)
@@ -65,7 +65,7 @@ def test_a_talk_for_another_life_is_passed_over(pair: Cluster) -> None:
     assert not pair.control_messages(b)
 
 
-def test_a_commit_is_told_again_until_a_beacon_is_answered(pair: Cluster) -> None:
+def test_a_commit_notice_is_resent_until_a_beacon_is_acknowledged(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     pair.replicate(a)
@@ -79,7 +79,7 @@ def test_a_commit_is_told_again_until_a_beacon_is_answered(pair: Cluster) -> Non
     assert all(not t.commits for t in pair.control_messages(a)), "it goes on telling what is known"
 
 
-def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
+def test_an_undelivered_batch_is_resent(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     [lost] = a.batches()
@@ -93,14 +93,14 @@ def test_what_was_not_delivered_is_sent_again(pair: Cluster) -> None:
 # -- who is gone
 
 
-def test_a_report_of_death_ends_when_the_member_is_heard_of(pair: Cluster) -> None:
+def test_a_message_from_a_member_clears_its_suspicion(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.replicas.suspect(b.me)
     a.replicas.take_control_message(ControlMessage(b.me, a.me), pair.now)
     assert not a.replicas.dead
 
 
-def test_a_report_of_death_lapses_where_nobody_is_talked_to() -> None:
+def test_the_suspicion_of_a_member_without_shared_buckets_expires() -> None:
     cluster = Cluster("ab")
     a = cluster["a"]
     a.replicas.suspect(cluster["b"].me)
@@ -111,14 +111,14 @@ def test_a_report_of_death_lapses_where_nobody_is_talked_to() -> None:
     assert not a.replicas.dead
 
 
-def test_a_member_that_falls_silent_is_put_out_though_nothing_is_written(pair: Cluster) -> None:
+def test_an_unresponsive_backup_is_removed_even_without_writes(pair: Cluster) -> None:
     a = pair["a"]
     for _ in range(SLOW_NS // BEACON_NS + 2):
         pair.tick("a")
     assert a.proposal().record.in_sync == (a.me,)
 
 
-def test_a_member_that_talks_but_grants_nothing_is_put_out(pair: Cluster) -> None:
+def test_a_backup_that_responds_but_grants_no_lease_is_removed(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     b.fenced = True
     for n in range(SLOW_NS // BEACON_NS + 2):
@@ -129,7 +129,7 @@ def test_a_member_that_talks_but_grants_nothing_is_put_out(pair: Cluster) -> Non
     assert a.proposal().record.in_sync == (a.me,)
 
 
-def test_a_member_is_not_put_out_for_what_it_has_not_been_sent_yet(pair: Cluster) -> None:
+def test_a_backup_is_not_removed_for_entries_that_were_not_sent_yet(pair: Cluster) -> None:
     """It may be busy with other buckets when one that was quiet is written again."""
     a = pair["a"]
     for _ in range(4 * SLOW_NS // BEACON_NS):
@@ -156,7 +156,7 @@ def test_a_node_that_was_fenced_waits_before_it_takes_over(pair: Cluster) -> Non
     assert b.replica.may_promote(pair.now + 2 * SLOW_NS, ())
 
 
-def test_of_two_that_are_cut_off_from_each_other_the_primary_is_first(pair: Cluster) -> None:
+def test_in_a_partition_the_primary_proposes_before_the_backup(pair: Cluster) -> None:
     first_ns: dict[str, int] = {}
     for _ in range(2 * SLOW_NS // TICK_NS):
         pair.now += TICK_NS
@@ -168,7 +168,7 @@ def test_of_two_that_are_cut_off_from_each_other_the_primary_is_first(pair: Clus
     assert first_ns["b"] - first_ns["a"] >= 150 * MILLISECOND_NS
 
 
-def test_those_who_do_not_come_back_are_forgotten_but_not_what_they_were_granted(
+def test_forgetting_a_member_clears_its_suspicion_but_not_its_lease(
     pair: Cluster,
 ) -> None:
     a, b = pair["a"], pair["b"]
@@ -181,7 +181,7 @@ def test_those_who_do_not_come_back_are_forgotten_but_not_what_they_were_granted
 # -- reads
 
 
-def test_reads_stop_when_the_newest_rival_has_not_granted_even_if_others_have() -> None:
+def test_reads_stop_when_the_lease_from_a_proposed_member_expires() -> None:
     cluster = Cluster("abc")
     a, b = cluster.start("a", "b", assigned="abc"), cluster["b"]
     cluster.tick("")
@@ -204,7 +204,7 @@ def test_reads_stop_when_the_newest_rival_has_not_granted_even_if_others_have() 
     assert not a.serves
 
 
-def test_two_beacons_of_one_moment_have_two_names(pair: Cluster) -> None:
+def test_simultaneous_beacons_get_distinct_timestamps(pair: Cluster) -> None:
     leases = pair["a"].replicas.leases
     first = leases.beacon(pair["b"].me, {1: 1}, pair.now)
     second = leases.beacon(pair["b"].me, {1: 1, 2: 1}, pair.now)
@@ -223,7 +223,7 @@ def test_one_of_a_pair_is_primary_and_the_other_its_backup(pair: Cluster) -> Non
 # -- asking
 
 
-def test_a_status_says_whether_to_ask_elsewhere_again_or_to_wait(pair: Cluster) -> None:
+def test_the_bucket_status_distinguishes_stalled_not_primary_and_moving(pair: Cluster) -> None:
     a, b = pair["a"].replicas, pair["b"].replicas
     assert a.status(BUCKET, pair.now) == Status.OK
     assert a.status(BUCKET, pair.now + 2 * LEASE_NS) == Status.STALLED
@@ -235,7 +235,7 @@ def test_a_status_says_whether_to_ask_elsewhere_again_or_to_wait(pair: Cluster) 
     assert a.get(BUCKET) is pair["a"].replica
 
 
-def test_what_may_be_read_without_asking_ends_with_grants_or_with_the_fence() -> None:
+def test_the_serving_deadline_is_the_lease_expiry_or_without_backups_the_fencing_deadline() -> None:
     alone, pair = Cluster("ab"), Cluster("ab")
     fence_ns = alone.now + 7
     first = alone.start("a").replicas
@@ -248,7 +248,7 @@ def test_what_may_be_read_without_asking_ends_with_grants_or_with_the_fence() ->
     assert second.served_until(fence_ns, 8)[0] == 0
 
 
-def test_silent_are_those_that_matter_and_are_not_known_to_be_gone(pair: Cluster) -> None:
+def test_silent_lists_overdue_peers_that_are_not_suspected_yet(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     later = pair.now + BEACON_NS
     assert a.replicas.silent(later, BEACON_NS) == []

@@ -86,7 +86,9 @@ def outage(cluster: Cluster) -> Outage:
     return Outage(cluster)
 
 
-def test_a_backup_answers_only_with_what_is_settled(cluster: Cluster, outage: Outage) -> None:
+def test_a_backup_serves_only_keys_without_uncommitted_writes(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.wait(AWAY_NS + TERM_NS // 2)
     put = cluster[A].put(L, value=b"2")
     cluster.replicate()
@@ -97,7 +99,9 @@ def test_a_backup_answers_only_with_what_is_settled(cluster: Cluster, outage: Ou
     assert cluster[B].get(K) == [REFUSED]
 
 
-def test_a_primary_answers_all_reads_and_takes_no_write(cluster: Cluster, outage: Outage) -> None:
+def test_a_primary_under_a_quorum_lease_serves_reads_and_rejects_writes(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.lose(B)
     assert cluster[A].get(K, ABSENT) == [b"1", Status.MISS]
     opened = answered(cluster[A].ask(Kind.OPEN, wire.Open([K])), Kind.OPENED)
@@ -105,7 +109,9 @@ def test_a_primary_answers_all_reads_and_takes_no_write(cluster: Cluster, outage
     assert cluster[A].put(K).statuses == [STALLED]
 
 
-def test_a_bucket_is_read_whose_hand_over_is_unanswered(cluster: Cluster, outage: Outage) -> None:
+def test_a_bucket_stays_readable_while_its_handover_is_unconfirmed(
+    cluster: Cluster, outage: Outage
+) -> None:
     cluster.write(0, assigned=(C.node, B.node))
     cluster.run_until(lambda: cluster[A].replicas.by_bucket[0].followers.get(C))
     outage.lose(B)
@@ -123,13 +129,15 @@ def test_reads_end_without_a_majority(cluster: Cluster, outage: Outage) -> None:
     assert cluster[B].get(K, any_copy=True) == [b"1"]
 
 
-def test_reads_end_with_the_fence(cluster: Cluster, outage: Outage) -> None:
+def test_a_fenced_node_serves_no_reads_under_a_quorum_lease(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.lose(A)
     cluster[B].fenced = True
     assert cluster[B].get(K, any_copy=True) == [REFUSED]
 
 
-def test_nobody_is_bound_beside_a_node_that_sends_no_lease_messages(
+def test_no_quorum_lease_forms_if_one_node_sends_no_lease_messages(
     cluster: Cluster, outage: Outage
 ) -> None:
     outage.silent.add(C)
@@ -138,13 +146,17 @@ def test_nobody_is_bound_beside_a_node_that_sends_no_lease_messages(
     assert cluster[B].replicas.proposals
 
 
-def test_nobody_is_bound_while_one_node_has_etcd(cluster: Cluster, outage: Outage) -> None:
+def test_no_quorum_lease_forms_while_one_node_reaches_etcd(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.with_etcd.add(C)
     outage.lose(A)
     assert cluster[B].replicas.proposals
 
 
-def test_all_are_free_at_once_if_none_is_missing(cluster: Cluster, outage: Outage) -> None:
+def test_quorum_leases_end_immediately_when_all_nodes_reach_etcd_again(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.lose()
     assert all(node.quorum_leases.bound for node in cluster.nodes.values())
     outage.with_etcd.update(cluster.members)
@@ -152,7 +164,9 @@ def test_all_are_free_at_once_if_none_is_missing(cluster: Cluster, outage: Outag
     assert not any(node.quorum_leases.bound for node in cluster.nodes.values())
 
 
-def test_a_backup_takes_over_a_term_after_etcd_is_back(cluster: Cluster, outage: Outage) -> None:
+def test_a_backup_takes_over_one_lease_period_after_etcd_returns(
+    cluster: Cluster, outage: Outage
+) -> None:
     outage.lose(A)
     outage.with_etcd.add(B)
     outage.wait(TERM_NS)
@@ -161,7 +175,7 @@ def test_a_backup_takes_over_a_term_after_etcd_is_back(cluster: Cluster, outage:
     assert cluster[B].replicas.proposals
 
 
-def test_a_lone_survivor_waits_until_one_is_forgotten(
+def test_a_sole_survivor_takes_over_only_after_a_missing_node_is_forgotten(
     cluster: Cluster, outage: Outage, caplog: pytest.LogCaptureFixture
 ) -> None:
     outage.lose(A, C)
@@ -174,12 +188,12 @@ def test_a_lone_survivor_waits_until_one_is_forgotten(
     assert cluster[B].replicas.proposals
 
 
-def test_what_is_no_word_is_refused() -> None:
+def test_a_malformed_lease_message_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         decode_lease_message(encode(ControlMessage(A, B)))
 
 
-def test_neither_a_message_nor_a_read_looks_at_all_witnesses(outage: Outage) -> None:
+def test_lease_messages_and_reads_do_not_scan_all_nodes(outage: Outage) -> None:
     view, leases = outage.view, outage.cluster[A].quorum_leases
     view.nodes.update((f"w{i}", NodeRecord(boot=BootId(1), control=())) for i in range(497))
     now = outage.cluster.now + 2 * AWAY_NS
@@ -204,7 +218,7 @@ def test_lease_messages_per_second_are_bounded(outage: Outage, nodes: int) -> No
     assert 990 < sent < 1000
 
 
-def test_a_longer_term_is_waited_for_although_the_cluster_has_shrunk(
+def test_a_longer_lease_period_is_honored_after_the_cluster_shrinks(
     cluster: Cluster, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.replicas.quorum_leases.WITNESSES_PER_TERM", 1)

@@ -86,9 +86,7 @@ def pair() -> Iterator[Pair]:
 
 
 @pytest.mark.parametrize("suspected", [True, False], ids=["suspected", "only silent"])
-def test_a_bucket_without_writes_lets_go_of_a_backup_that_is_gone(
-    pair: Pair, suspected: bool
-) -> None:
+def test_an_idle_bucket_removes_an_unresponsive_backup(pair: Pair, suspected: bool) -> None:
     if suspected:
         pair.nodes[A].suspect(B)
     pair.run(4.0, alive=(A,))
@@ -97,7 +95,7 @@ def test_a_bucket_without_writes_lets_go_of_a_backup_that_is_gone(
     assert change.record.in_sync == (A,)
 
 
-def test_a_backup_that_is_there_is_kept_however_little_happens(pair: Pair) -> None:
+def test_an_idle_bucket_keeps_a_responsive_backup(pair: Pair) -> None:
     pair.run(60.0)
     assert not pair.nodes[A].proposals
     assert pair.nodes[A].status(BUCKET, pair.now) == Status.OK

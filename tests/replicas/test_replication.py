@@ -42,7 +42,7 @@ def alone() -> Cluster:
 # -- alone
 
 
-def test_a_bucket_with_one_copy_is_read_for_ever_and_written_at_once(alone: Cluster) -> None:
+def test_a_bucket_without_backups_needs_no_lease_and_commits_immediately(alone: Cluster) -> None:
     a = alone["a"]
     assert a.replicas.serve_until(BUCKET) > alone.now + 10**18
     a.write("k")
@@ -50,7 +50,7 @@ def test_a_bucket_with_one_copy_is_read_for_ever_and_written_at_once(alone: Clus
     assert BUCKET not in a.replicas.shared
 
 
-def test_a_bucket_begins_empty_where_it_is_made(alone: Cluster) -> None:
+def test_a_new_generation_empties_the_bucket(alone: Cluster) -> None:
     a = alone["a"]
     a.write("k")
     alone.set_record(epoch=2, generation=2)
@@ -68,7 +68,7 @@ def test_a_primary_without_the_data_that_others_have_does_not_lead(pair: Cluster
     assert not c.replica.primary_epoch
 
 
-def test_older_news_are_passed_over(alone: Cluster) -> None:
+def test_older_and_missing_records_are_ignored(alone: Cluster) -> None:
     a, before = alone["a"], alone.etcd
     alone.set_record(epoch=2)
     a.learns_record()
@@ -77,7 +77,7 @@ def test_older_news_are_passed_over(alone: Cluster) -> None:
     assert a.replica.primary_epoch == 2
 
 
-def test_a_record_that_wants_no_copies_does_no_harm(pair: Cluster) -> None:
+def test_a_primary_stays_active_with_an_empty_assignment(pair: Cluster) -> None:
     a = pair["a"]
     pair.set_record(assigned=())
     a.learns_record()
@@ -88,14 +88,14 @@ def test_a_record_that_wants_no_copies_does_no_harm(pair: Cluster) -> None:
 # -- the log
 
 
-def test_nothing_is_sent_to_who_does_not_follow_or_has_all(pair: Cluster) -> None:
+def test_no_batch_is_sent_to_an_unknown_or_up_to_date_member(pair: Cluster) -> None:
     a, b = pair["a"].replicas.logs, pair["b"]
     assert a.next_batch(member("x"), pair.now) is None
     assert a.next_batch(b.me, pair.now) is None
     a.not_delivered(member("x"))
 
 
-def test_what_is_not_acknowledged_in_time_is_sent_again(pair: Cluster) -> None:
+def test_an_unacknowledged_batch_is_resent_after_a_timeout(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     assert len(a.batches()) == 1
@@ -106,7 +106,7 @@ def test_what_is_not_acknowledged_in_time_is_sent_again(pair: Cluster) -> None:
 
 
 @pytest.mark.parametrize("field", ["epoch", "session"])
-def test_an_acknowledgement_of_another_time_counts_for_nothing(pair: Cluster, field: str) -> None:
+def test_an_ack_from_another_epoch_or_session_is_ignored(pair: Cluster, field: str) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     [batch] = a.batches()
@@ -119,7 +119,7 @@ def test_an_acknowledgement_of_another_time_counts_for_nothing(pair: Cluster, fi
     assert a.objects.applied == ["k"]
 
 
-def test_a_gap_is_not_taken(pair: Cluster) -> None:
+def test_a_backup_rejects_entries_after_a_gap_in_the_log(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k1")
     a.batches()
@@ -130,7 +130,7 @@ def test_a_gap_is_not_taken(pair: Cluster) -> None:
     assert b.objects.allocated == 0
 
 
-def test_what_was_lost_is_sent_again_though_writes_go_on(pair: Cluster) -> None:
+def test_a_lost_batch_is_resent_while_writes_continue(pair: Cluster) -> None:
     a = pair["a"]
     a.write("lost")
     a.batches()
@@ -174,21 +174,23 @@ def test_a_new_epoch_is_confirmed_once_its_record_is_known(pair: Cluster) -> Non
     assert offer(pair, b, epoch=1) == []
 
 
-def test_who_lacks_what_is_committed_confirms_nothing(pair: Cluster) -> None:
+def test_a_backup_that_lacks_committed_entries_does_not_confirm_a_new_epoch(pair: Cluster) -> None:
     b = pair["b"]
     pair.set_record(epoch=2)
     b.learns_record()
     assert offer(pair, b, base=5) == []
 
 
-def test_who_is_not_in_step_confirms_nothing(pair: Cluster) -> None:
+def test_an_out_of_sync_member_does_not_confirm_a_new_epoch(pair: Cluster) -> None:
     c = Node(pair, "c", 1)
     pair.set_record(epoch=2)
     c.learns_record()
     assert offer(pair, c) == []
 
 
-def test_of_a_suffix_is_kept_what_is_the_same_by_number_and_origin(pair: Cluster) -> None:
+def test_a_new_epoch_keeps_only_entries_with_the_same_sequence_number_and_origin(
+    pair: Cluster,
+) -> None:
     a, b = pair["a"], pair["b"]
     for key in ("k1", "k2", "k3"):
         a.write(key)
@@ -201,7 +203,7 @@ def test_of_a_suffix_is_kept_what_is_the_same_by_number_and_origin(pair: Cluster
     assert (b.objects.applied, b.objects.discarded) == (["k1"], ["k3"])
 
 
-def test_what_a_backup_has_applied_is_not_compared_again(pair: Cluster) -> None:
+def test_a_new_epoch_keeps_the_entries_that_a_backup_has_applied(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k1")
     pair.replicate(a)
@@ -216,7 +218,7 @@ def test_what_a_backup_has_applied_is_not_compared_again(pair: Cluster) -> None:
 # -- a new epoch, on the side of the primary
 
 
-def test_a_confirmation_from_elsewhere_counts_for_nothing(pair: Cluster) -> None:
+def test_an_epoch_ack_from_an_unknown_member_or_an_old_epoch_is_ignored(pair: Cluster) -> None:
     a = pair["a"]
     pair.set_record(epoch=2)
     a.learns_record()
@@ -231,7 +233,7 @@ def test_a_confirmation_from_elsewhere_counts_for_nothing(pair: Cluster) -> None
     assert a.replicas.copy_cut(BUCKET, SyncSession(2, 1), pair.now) is None
 
 
-def test_the_word_of_the_predecessor_may_come_before_the_record(pair: Cluster) -> None:
+def test_a_step_down_notice_may_arrive_before_the_new_record(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     b.replica.take_stepped_down(a.me, SteppedDown(BUCKET, 1), pair.now)
     b.replica.take_stepped_down(a.me, SteppedDown(BUCKET, 0), pair.now)
@@ -241,7 +243,9 @@ def test_the_word_of_the_predecessor_may_come_before_the_record(pair: Cluster) -
 
 
 @pytest.mark.parametrize("epoch", [0, 1, 2, (1 << 62) - 1])
-def test_a_claim_that_etcd_does_not_allow_changes_nothing(pair: Cluster, epoch: int) -> None:
+def test_control_messages_from_a_node_that_is_not_the_primary_change_nothing(
+    pair: Cluster, epoch: int
+) -> None:
     """Neither that of a stranger, nor that of a backup; nor one of the primary to another epoch."""
     a, b = pair["a"], pair["b"]
     for node, senders in ((a, (member("x"), b.me)), (b, (member("x"), b.me))):
@@ -264,7 +268,7 @@ def test_a_claim_that_etcd_does_not_allow_changes_nothing(pair: Cluster, epoch: 
         assert a.serves
 
 
-def test_a_claim_counts_once_its_record_is_here(pair: Cluster) -> None:
+def test_a_new_primary_gets_a_lease_only_once_its_record_is_known(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     pair.set_record(epoch=2, primary=b.me)
     claim = ControlMessage(b.me, a.me, Beacon(1, {BUCKET: 2}))
@@ -274,7 +278,7 @@ def test_a_claim_counts_once_its_record_is_here(pair: Cluster) -> None:
         a.learns_record()
 
 
-def test_a_primary_that_etcd_has_replaced_waits_for_the_news(pair: Cluster) -> None:
+def test_a_primary_with_an_outdated_epoch_proposes_and_sends_nothing(pair: Cluster) -> None:
     a = pair["a"]
     a.replica.record = msgspec.structs.replace(pair.etcd.record, epoch=2)  # type: ignore[union-attr]
     a.replica.tick(pair.now, [pair["b"].me])
@@ -285,7 +289,7 @@ def test_a_primary_that_etcd_has_replaced_waits_for_the_news(pair: Cluster) -> N
 # -- the ack set
 
 
-def test_a_copy_to_somebody_thought_dead_is_given_up() -> None:
+def test_a_snapshot_to_a_suspected_learner_is_aborted() -> None:
     cluster = Cluster("ab")
     a, b = cluster.start("a", assigned="ab"), cluster["b"]
     cluster.now += BEACON_NS
@@ -313,7 +317,7 @@ def test_a_learner_that_acknowledges_nothing_holds_up_writes_for_a_while_only() 
     assert a.objects.applied == ["k"]
 
 
-def test_a_member_that_makes_no_progress_is_put_out(pair: Cluster) -> None:
+def test_a_backup_that_makes_no_progress_is_removed(pair: Cluster) -> None:
     a = pair["a"]
     a.write("k")
     for _ in range(2 * SLOW_NS // BEACON_NS + 2):
@@ -322,7 +326,7 @@ def test_a_member_that_makes_no_progress_is_put_out(pair: Cluster) -> None:
     assert a.proposal().record.in_sync == (a.me,)
 
 
-def test_who_is_no_longer_wanted_leaves_once_the_others_are_there() -> None:
+def test_an_unassigned_backup_is_removed_when_the_assigned_ones_are_in_sync() -> None:
     cluster = Cluster("abc")
     a = cluster.start("a", "b", "c")
     cluster.set_record(assigned=("a", "b"))
@@ -334,7 +338,7 @@ def test_who_is_no_longer_wanted_leaves_once_the_others_are_there() -> None:
     assert cluster["c"].has_dropped
 
 
-def test_a_hand_over_waits_for_what_is_not_committed(pair: Cluster) -> None:
+def test_a_handover_waits_for_uncommitted_writes(pair: Cluster) -> None:
     a = pair["a"]
     a.write("k")
     pair.set_record(assigned=("b", "a"))
@@ -373,7 +377,7 @@ def test_a_hand_over_waits_for_the_last_piece_of_a_new_backup(arrives: bool) -> 
     assert (cluster.etcd.record.primary, cluster.etcd.record.in_sync) == (b.me, (b.me, c.me))
 
 
-def test_a_hand_over_that_somebody_was_faster_than_is_called_off(pair: Cluster) -> None:
+def test_a_handover_that_loses_the_compare_and_swap_is_cancelled(pair: Cluster) -> None:
     a = pair["a"]
     pair.set_record(assigned=("b", "a"))
     a.learns_record()
@@ -395,7 +399,7 @@ def test_without_etcd_nothing_is_handed_over(pair: Cluster) -> None:
 # -- taking over
 
 
-def test_only_who_is_named_and_in_step_tries_to_take_over(pair: Cluster) -> None:
+def test_only_an_in_sync_backup_may_be_promoted(pair: Cluster) -> None:
     late = pair.now + 10 * SLOW_NS
     a, b = pair["a"], pair["b"]
     assert b.replica.may_promote(late, ())
@@ -405,7 +409,7 @@ def test_only_who_is_named_and_in_step_tries_to_take_over(pair: Cluster) -> None
     assert not b.replica.may_promote(late, ())
 
 
-def test_who_takes_over_below_min_in_sync_leaves_the_old_primary_eligible() -> None:
+def test_a_failover_below_min_in_sync_leaves_the_old_primary_eligible() -> None:
     cluster = Cluster("ab", min_in_sync=2)
     a, b = cluster.start("a", "b"), cluster["b"]
     b.replicas.suspect(a.me)
@@ -416,7 +420,7 @@ def test_who_takes_over_below_min_in_sync_leaves_the_old_primary_eligible() -> N
     assert (record.in_sync, record.eligible) == ((b.me,), (a.me,))
 
 
-def test_what_is_void_is_dropped(pair: Cluster) -> None:
+def test_a_removed_backup_drops_its_bucket_and_prepared_entries(pair: Cluster) -> None:
     a, b = pair["a"], pair["b"]
     a.write("k")
     [batch] = a.batches()
@@ -430,7 +434,7 @@ def test_what_is_void_is_dropped(pair: Cluster) -> None:
 # -- checking
 
 
-def test_a_state_that_contradicts_itself_is_noticed(pair: Cluster) -> None:
+def test_validate_detects_an_in_sync_member_missing_from_the_ack_set(pair: Cluster) -> None:
     a = pair["a"].replica
     a.followers.clear()
     with pytest.raises(AssertionError, match="I3"):

@@ -205,34 +205,34 @@ def test_no_race_violates_an_invariant(pool: Pool, seeds: range) -> None:
 
 @pytest.mark.slow
 @with_seeds(3, 40)
-def test_no_promise_is_broken(pool: Pool, seeds: range) -> None:
+def test_quorum_leases_violate_no_invariant_during_etcd_outages(pool: Pool, seeds: range) -> None:
     assert sum(v.quorum_leased for v in passed(pool, "outages", seeds)) > len(seeds)
 
 
 @pytest.mark.slow
 @with_seeds(3, 40)
-def test_no_disk_tells_an_old_value(pool: Pool, seeds: range) -> None:
+def test_no_stale_value_is_served_from_disk(pool: Pool, seeds: range) -> None:
     assert any(v.recovered for v in passed(pool, "disks", seeds))
 
 
 @pytest.mark.slow
 @with_seeds(6, 40)
-def test_no_kept_value_is_an_old_one(pool: Pool, seeds: range) -> None:
+def test_no_stale_value_is_served_after_a_warm_restart(pool: Pool, seeds: range) -> None:
     assert any(v.recovered for v in passed(pool, "kept", seeds))
 
 
 @pytest.mark.slow
-def test_a_primary_that_is_cut_off_may_end_with_an_unanswered_write(pool: Pool) -> None:
+def test_an_isolated_primary_may_stop_with_an_unacknowledged_write(pool: Pool) -> None:
     passed(pool, "kept", [598097010, 29, 49, 57])
 
 
 @pytest.mark.slow
-def test_a_reset_may_keep_the_value_of_an_unanswered_put(pool: Pool) -> None:
+def test_a_reset_may_keep_the_value_of_an_unacknowledged_put(pool: Pool) -> None:
     passed(pool, "kept", [761000330])
 
 
 @pytest.mark.slow
-def test_a_late_heir_may_bring_an_evicted_value_back(pool: Pool) -> None:
+def test_a_late_rejoin_may_restore_an_evicted_value(pool: Pool) -> None:
     passed(pool, "kept", [761000568])
 
 
@@ -293,14 +293,14 @@ def test_a_schedule_fails_if_its_events_multiply() -> None:
 
 @pytest.mark.slow
 @with_seeds(25, 300)
-def test_what_is_promised_for_failing_links_holds(pool: Pool, seeds: range) -> None:
+def test_no_link_failure_violates_an_invariant(pool: Pool, seeds: range) -> None:
     assert sum(v.promotions for v in passed(pool, "links", seeds)) > len(seeds) / 4
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)  # for the search, when a change has given the seeds another meaning
 @pytest.mark.parametrize("mutant", sorted({*MUTANTS, *SWITCHES} - EQUIVALENT))
-def test_a_mistake_is_found(switched: Pool, mutant: str) -> None:
+def test_the_simulator_detects_each_mutant(switched: Pool, mutant: str) -> None:
     [(kind, first)] = ((kind, seeds[mutant]) for kind, seeds in FOUND_BY.items() if mutant in seeds)
     for seed in range(first, first + SEARCHED_MAX):
         if switched.apply(run, [Order(seed, mutant, kind)]).violation:
@@ -365,12 +365,12 @@ class DeathWithoutVoters(UsualFaults):
         self.await_service()
 
 
-def test_a_holder_that_dies_before_it_records_its_voters_again_is_given_up() -> None:
+def test_a_replica_that_dies_before_it_records_its_voters_again_is_declared_lost() -> None:
     assert not DeathWithoutVoters(schedules(1)[0]).verdict().violation
 
 
 @pytest.mark.long
-def test_a_seed_means_the_same_in_each_process() -> None:
+def test_a_seed_gives_the_same_trace_in_each_process() -> None:
     command = [sys.executable, "-m", "p2pkv.testing.sim", "--first", "709", "--trace"]
     told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(2)]
     assert told[0] == told[1]
@@ -378,16 +378,18 @@ def test_a_seed_means_the_same_in_each_process() -> None:
 
 
 @pytest.mark.long
-def test_the_command_tells_what_it_found(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_simulator_command_reports_its_violation_count(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["--seeds", "2", "--processes", "1", "--json"]) == 0
     assert '"violations": 0' in capsys.readouterr().out
 
 
-def test_a_founder_that_was_alone_with_the_former_etcd_is_no_majority(pool: Pool) -> None:
+def test_a_take_over_survivor_that_alone_reached_the_old_etcd_is_not_a_majority(pool: Pool) -> None:
     passed(pool, "takeovers", [7700901])
 
 
-def test_a_founder_may_hear_late_of_a_commit_under_the_former_etcd(pool: Pool) -> None:
+def test_a_take_over_survivor_may_learn_late_of_a_commit_under_the_old_etcd(pool: Pool) -> None:
     passed(pool, "takeovers", [5217885])
 
 

@@ -36,7 +36,7 @@ from p2pkv.types import BootId
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_batches_keep_to_their_limits_and_make_the_whole_in_its_order(seed: int) -> None:
+def test_batches_respect_their_limits_and_deliver_all_entries_in_order(seed: int) -> None:
     rand = random.Random(seed)
     log = LogOptions(entries_max=5, batch_bytes=60, head_bytes_max=rand.randint(300, 2000))
     with ExitStack() as stack, Cluster(stack, log=log) as cluster:
@@ -57,14 +57,14 @@ def test_batches_keep_to_their_limits_and_make_the_whole_in_its_order(seed: int)
         assert sent == keys
 
 
-def test_a_bucket_with_much_to_send_takes_turns_with_the_others() -> None:
+def test_buckets_are_batched_round_robin() -> None:
     with ExitStack() as stack, Cluster(stack, log=LogOptions(batch_bytes=1)) as cluster:
         node = cluster.start(A, B, buckets=(0, 1))
         node.put(*keys_in(0, 3), *keys_in(1, 1))
         assert [b.body.prepares[0].bucket for [b] in iter(node.batches, [])] == [0, 1, 0, 0]
 
 
-def test_what_replicas_say_survives_its_encoding() -> None:
+def test_a_control_message_survives_encoding_and_decoding() -> None:
     control_message = ControlMessage(A, B, Beacon(7, {3: 4}), Grant(5, [1, 2]))
     assert decode(encode(control_message)) == control_message
 
@@ -81,7 +81,7 @@ def test_what_replicas_say_survives_its_encoding() -> None:
     ],
     ids=["nothing", "garbage", "cut off", "too long", "no such bucket", "negative"],
 )
-def test_what_is_no_message_between_replicas_is_refused(frame: bytes) -> None:
+def test_a_malformed_control_message_is_rejected(frame: bytes) -> None:
     with pytest.raises(ProtocolError, match="between replicas"):
         decode(frame)
 
@@ -120,7 +120,7 @@ def replicator_of(node: Node, view: View) -> Iterator[Replicator]:
     context.term()
 
 
-async def test_what_comes_up_while_the_node_stops_begins_nothing() -> None:
+async def test_a_stopping_replicator_starts_no_new_work() -> None:
     with ExitStack() as stack, Cluster(stack) as cluster:
         cluster.now = clock.monotonic()
         node = cluster.start(A, B)
@@ -139,7 +139,7 @@ async def test_what_comes_up_while_the_node_stops_begins_nothing() -> None:
             assert node.replicas.due == [B]
 
 
-async def test_nothing_is_kept_of_a_life_that_a_newer_one_followed() -> None:
+async def test_the_state_of_a_superseded_boot_is_discarded() -> None:
     with ExitStack() as stack, Cluster(stack) as cluster:
         node = cluster.start(A, B)
         cluster.tick()

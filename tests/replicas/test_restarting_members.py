@@ -23,7 +23,7 @@ def decide(cluster: Cluster, name: str) -> None:
 
 
 @pytest.mark.parametrize("min_in_sync", [1, 2])
-def test_a_backup_is_dropped_at_once_and_gets_no_copy(min_in_sync):
+def test_a_restarting_backup_is_removed_immediately_and_gets_no_snapshot(min_in_sync):
     cluster = Cluster("ab", min_in_sync)
     primary = cluster.start("a", "b")
     announce(cluster, "b")
@@ -49,7 +49,7 @@ def test_a_primary_hands_over_to_a_backup_that_stays():
     assert not cluster["a"].replicas.are_needed
 
 
-def test_a_primary_keeps_the_bucket_if_all_stop_and_then_refuses_for_now():
+def test_a_primary_serves_until_it_closes_if_all_replicas_restart():
     cluster = Cluster("ab")
     primary = cluster.start("a", "b")
     announce(cluster, "a", "b")

@@ -169,7 +169,9 @@ async def running(feed: bool, pulls: int | None = None) -> AsyncIterator[Primary
 
 
 @pytest.mark.parametrize("feed", [False, True])
-async def test_a_few_writes_leave_at_once_and_the_rest_together(feed: bool) -> None:
+async def test_writes_above_the_in_flight_batch_limit_are_combined_into_one_batch(
+    feed: bool,
+) -> None:
     async with running(feed) as primary:
         came = []
         for i in range(BATCHES_MAX):
@@ -187,7 +189,7 @@ async def test_a_few_writes_leave_at_once_and_the_rest_together(feed: bool) -> N
         assert leaked_bytes(primary.node.store) == 0
 
 
-async def test_a_new_feed_does_not_overtake_what_is_under_way() -> None:
+async def test_a_new_stream_does_not_overtake_in_flight_batches() -> None:
     async with running(feed=False) as primary:
         await primary.put(b"first")
         first = await primary.batch()
@@ -201,7 +203,9 @@ async def test_a_new_feed_does_not_overtake_what_is_under_way() -> None:
 
 
 @pytest.mark.parametrize("fault", ["closed", "refused", "another number", "nonsense", "silent"])
-async def test_what_a_feed_fails_to_deliver_goes_by_the_event_loop(fault: str) -> None:
+async def test_a_batch_that_a_stream_fails_to_deliver_is_resent_by_the_event_loop(
+    fault: str,
+) -> None:
     async with running(feed=True) as primary:
         await primary.put(b"k")
         way, _, head = await primary.batch()
@@ -225,7 +229,7 @@ async def test_what_a_feed_fails_to_deliver_goes_by_the_event_loop(fault: str) -
 
 @pytest.mark.parametrize("feed", [False, True])
 @pytest.mark.parametrize("size", [LONG, MIB])
-async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(
+async def test_a_slow_batch_times_out_only_when_it_stops_making_progress(
     feed: bool, size: int
 ) -> None:
     async with running(feed) as primary:
@@ -248,7 +252,7 @@ async def test_a_batch_on_a_slow_way_is_given_up_when_it_stands_still(
         assert replicas.logs.counters().batches_lost == 1
 
 
-async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
+async def test_rdma_addresses_are_sent_only_while_the_backups_route_is_up() -> None:
     async with running(feed=True, pulls=1) as primary:
         backup, server = primary.backup, primary.node.server
         await primary.tick_until(lambda: backup.asked > 1, "the backup is asked again")
@@ -272,7 +276,7 @@ async def test_places_are_sent_only_once_the_backups_route_is_up() -> None:
         assert leaked_bytes(primary.node.store) == 0
 
 
-async def test_a_backup_that_does_not_announce_pulls_is_not_asked() -> None:
+async def test_a_backup_without_rdma_support_is_not_polled_for_its_route() -> None:
     async with running(feed=True, pulls=0) as primary:
         await primary.put(b"k")
         batch, later = await primary.batch(), primary._now + 5 * WATCH_NS

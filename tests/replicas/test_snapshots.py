@@ -115,7 +115,7 @@ def _little_rest(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the usual way
 
 
-def test_a_learner_that_is_sent_more_than_it_holds_keeps_what_was_used_or_written_lately() -> None:
+def test_a_learner_with_too_little_memory_keeps_recently_used_and_written_values() -> None:
     with ExitStack() as stack:
         peers = Peers(stack, target_bytes=640 * KIB)
         for key in KEYS:
@@ -129,7 +129,7 @@ def test_a_learner_that_is_sent_more_than_it_holds_keeps_what_was_used_or_writte
         assert not lost & {*used, *young}
 
 
-def test_old_values_that_a_learner_is_sent_push_out_none_of_its_own_young_ones() -> None:
+def test_old_snapshot_values_do_not_evict_the_learners_recent_values() -> None:
     with ExitStack() as stack:
         peers = Peers(stack, target_bytes=640 * KIB)
         for key in KEYS:
@@ -169,7 +169,7 @@ def test_unread_blocks_that_leave_their_host_evict_nothing(
     assert outgoing.dropped == 0
 
 
-def test_everything_arrives_as_it_was(peers: Peers) -> None:
+def test_a_snapshot_preserves_values_and_their_metadata(peers: Peers) -> None:
     peers.put(KEYS[0], b"1", checksum=123)
     peers.put(KEYS[1], b"")
     peers.put(KEYS[2], b"2", PutOptions(write_once=True))
@@ -183,7 +183,7 @@ def test_everything_arrives_as_it_was(peers: Peers) -> None:
     peers.copied()
 
 
-def test_a_bucket_that_belongs_elsewhere_goes_there_with_all_it_has(peers: Peers) -> None:
+def test_a_reassigned_bucket_moves_with_all_its_values(peers: Peers) -> None:
     for key in KEYS:
         peers.put(key, key * 20)
     was = peers.source.content()
@@ -210,7 +210,7 @@ def test_an_empty_bucket_is_copied_with_one_message(peers: Peers) -> None:
     assert outgoing.sent_bytes == 0
 
 
-def test_what_is_written_while_it_is_copied_arrives_too(peers: Peers) -> None:
+def test_writes_during_a_snapshot_reach_the_learner(peers: Peers) -> None:
     """Before the cut with the objects, behind it as operations."""
     rand = random.Random(1)
 
@@ -225,7 +225,7 @@ def test_what_is_written_while_it_is_copied_arrives_too(peers: Peers) -> None:
     assert peers.target.content() != peers.at_cut
 
 
-def test_from_the_cut_on_nothing_is_committed_without_the_learner(peers: Peers) -> None:
+def test_commits_wait_for_the_learner_after_the_cutover(peers: Peers) -> None:
     peers.put(KEYS[0], b"1")
     answers: list[Any] = []
 
@@ -242,7 +242,7 @@ def test_from_the_cut_on_nothing_is_committed_without_the_learner(peers: Peers) 
     peers.copied()
 
 
-def test_a_learner_that_vanishes_behind_the_cut_holds_writes_up_only_for_a_while(
+def test_a_learner_that_fails_after_the_cutover_stops_blocking_writes(
     peers: Peers,
 ) -> None:
     peers.put(KEYS[0], b"1")
@@ -268,7 +268,7 @@ def test_a_value_that_ends_the_bucket_is_followed_by_the_last_message(
     peers.copied()
 
 
-def test_passes_keep_to_the_rate_and_the_rest_does_not_wait(peers: Peers) -> None:
+def test_snapshot_passes_are_rate_limited_but_the_last_message_is_not(peers: Peers) -> None:
     for key in KEYS[:8]:
         peers.put(key, b"x" * 256)
     copy = peers.wanted()
@@ -308,7 +308,7 @@ def test_a_large_value_is_not_throttled_while_commits_wait_for_it(
     peers.copied()
 
 
-def test_a_bucket_that_changes_faster_than_it_is_sent_is_cut_after_a_few_passes(
+def test_a_bucket_that_changes_faster_than_it_is_sent_cuts_over_after_bounded_passes(
     peers: Peers,
 ) -> None:
     for key in KEYS:
@@ -331,7 +331,7 @@ def test_a_bucket_that_changes_faster_than_it_is_sent_is_cut_after_a_few_passes(
 # -- large values
 
 
-def test_a_large_value_that_changes_under_way_arrives_as_it_is_at_the_end(peers: Peers) -> None:
+def test_a_large_value_overwritten_in_flight_arrives_in_its_final_version(peers: Peers) -> None:
     peers.put(LARGE, b"a" * 5 * PIECE_BYTES)
     seen = 0
 
@@ -362,7 +362,7 @@ def test_the_time_to_live_of_a_large_value_does_not_grow_by_the_time_it_travels(
     peers.copied()
 
 
-def test_a_large_value_that_expires_under_way_does_not_arrive(peers: Peers) -> None:
+def test_a_large_value_that_expires_in_flight_is_discarded(peers: Peers) -> None:
     peers.put(LARGE, b"a" * 5 * PIECE_BYTES, PutOptions(ttl_ms=3_000))
     peers.put(OTHER_KEY, b"1")
     peers.drive(rate=1000)
@@ -371,7 +371,7 @@ def test_a_large_value_that_expires_under_way_does_not_arrive(peers: Peers) -> N
     assert peers.target.store.stats().allocated == 0
 
 
-def test_a_large_value_that_expires_and_is_cleared_away_behind_the_cut_is_gone(
+def test_a_large_value_that_expires_after_the_cutover_is_freed_on_the_learner(
     peers: Peers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "REST_BYTES", MIB)
@@ -389,7 +389,7 @@ def test_a_large_value_that_expires_and_is_cleared_away_behind_the_cut_is_gone(
     assert peers.target.store.stats().used_bytes == 0
 
 
-def test_what_finds_no_room_is_counted_and_the_rest_is_right() -> None:
+def test_values_that_do_not_fit_on_the_learner_are_counted_and_the_rest_arrive_intact() -> None:
     with ExitStack() as stack:
         peers = Peers(stack, target_bytes=32 * KIB)
         for i, key in enumerate(KEYS[:30]):
@@ -406,7 +406,7 @@ def test_what_finds_no_room_is_counted_and_the_rest_is_right() -> None:
 # -- failures
 
 
-def test_a_learner_that_does_not_answer_ends_the_attempt_and_the_primary_serves_on(
+def test_an_unresponsive_learner_fails_the_snapshot_and_the_primary_keeps_serving(
     peers: Peers,
 ) -> None:
     for key in KEYS[:20]:
@@ -460,7 +460,7 @@ def test_an_acknowledgement_that_does_not_fit_ends_the_attempt(
 
 
 @pytest.mark.parametrize("status", [Status.MOVING, Status.NOT_PRIMARY])
-def test_a_learner_that_does_not_know_of_it_yet_may_be_asked_again_soon(
+def test_a_learner_that_is_not_ready_causes_a_retryable_failure(
     peers: Peers, status: Status
 ) -> None:
     with pytest.raises(NotYet):
@@ -476,7 +476,7 @@ def test_a_refusal_of_the_whole_request_ends_the_attempt(peers: Peers) -> None:
         copying.send([error])
 
 
-def test_a_copy_that_is_not_wanted_any_more_ends_at_the_cut(peers: Peers) -> None:
+def test_a_cancelled_snapshot_ends_at_the_cutover(peers: Peers) -> None:
     peers.put(KEYS[0], b"1")
     copy = peers.wanted()
     peers.cluster.write(BUCKET, assigned=(A.node,), primary=A, epoch=2)
@@ -486,7 +486,7 @@ def test_a_copy_that_is_not_wanted_any_more_ends_at_the_cut(peers: Peers) -> Non
     assert peers.source.get(KEYS[0]) == [b"1"]
 
 
-def test_an_attempt_that_is_given_up_lets_go_of_everything(peers: Peers) -> None:
+def test_an_aborted_snapshot_releases_its_values_and_stops_tracking_changes(peers: Peers) -> None:
     peers.put(LARGE, b"a" * 5 * PIECE_BYTES)
     copying = peers.cluster.outgoing(peers.source, peers.wanted()).run(lambda: 1)
     assert isinstance(next(copying), Exchange)
@@ -497,7 +497,7 @@ def test_an_attempt_that_is_given_up_lets_go_of_everything(peers: Peers) -> None
     assert not peers.is_watched()
 
 
-def test_an_attempt_that_was_given_up_takes_no_changes_from_the_next(peers: Peers) -> None:
+def test_an_aborted_snapshot_does_not_consume_the_changes_of_the_next_attempt(peers: Peers) -> None:
     peers.put(LARGE, b"a" * 5 * PIECE_BYTES)
     first = peers.wanted()
     old = peers.cluster.outgoing(peers.source, first).run(lambda: 1)
@@ -535,7 +535,7 @@ def test_the_learner_starts_over_with_a_new_attempt(peers: Peers) -> None:
     assert peers.target.keys() == set(KEYS[1:20:2])
 
 
-def test_a_learner_that_forgot_ends_the_attempt(peers: Peers) -> None:
+def test_a_snapshot_fails_if_the_learner_loses_its_transfer_state(peers: Peers) -> None:
     for key in KEYS[:20]:
         peers.put(key, b"v" * 300)
     count = 0
@@ -595,7 +595,7 @@ def test_a_repeated_piece_is_acknowledged_again_and_not_applied(learner: Learner
     assert learner.values == {b"k": b"2"}
 
 
-def test_a_gap_and_a_piece_behind_the_last_are_conflicts(learner: Learner) -> None:
+def test_a_chunk_after_a_gap_or_after_the_last_chunk_is_a_conflict(learner: Learner) -> None:
     assert learner.take(1, Entry(b"k", 1), frames=(b"1",)) is Status.CONFLICT
     assert learner.take(0, last=True) is Status.OK
     assert learner.take(1, Entry(b"k", 1), frames=(b"1",)) is Status.CONFLICT
@@ -603,7 +603,7 @@ def test_a_gap_and_a_piece_behind_the_last_are_conflicts(learner: Learner) -> No
     assert learner.values == {}
 
 
-def test_what_left_meanwhile_leaves_here_too(learner: Learner) -> None:
+def test_a_removal_entry_deletes_the_value_on_the_learner(learner: Learner) -> None:
     learner.take(0, Entry(b"k", 1), Entry(b"l", 1), frames=(b"1", b"2"))
     learner.take(1, Entry(b"k", -1), last=True)
     assert learner.values == {b"l": b"2"}
@@ -639,7 +639,7 @@ def test_parts_out_of_order_or_behind_the_end_are_refused(learner: Learner, seco
     assert learner.values == {}
 
 
-def test_parts_of_a_value_that_found_no_room_or_was_given_up_are_passed_over(
+def test_chunks_of_a_dropped_or_abandoned_value_are_skipped(
     learner: Learner,
 ) -> None:
     learner.take(0, Entry(b"k", 2 * MIB, start=0, piece=3), frames=(b"123",))
@@ -654,7 +654,7 @@ def test_parts_of_a_value_that_found_no_room_or_was_given_up_are_passed_over(
 
 
 @pytest.mark.parametrize("entry", ["ttl_ms", "flags", "checksum", "start"])
-def test_negative_figures_do_not_pass_the_wire(entry: str) -> None:
+def test_negative_entry_fields_are_rejected_by_the_decoder(entry: str) -> None:
     bad = Snapshot(BUCKET, 1, 1, 0, [Entry(b"k", 1, **{entry: -1})], False)
     with pytest.raises(ProtocolError, match=">= 0"):
         wire.decode(wire.encode(Kind.SNAPSHOT, 1, 0, bad), MIB)
@@ -749,7 +749,7 @@ class Schedule:
 
 @pytest.mark.long_unless("?")
 @pytest.mark.parametrize("seed", range(50))
-def test_in_any_schedule_both_have_the_same_in_the_end(seed: int) -> None:
+def test_primary_and_learner_converge_in_random_schedules(seed: int) -> None:
     print("seed", seed)
     with ExitStack() as stack:
         peers = Peers(stack)

@@ -79,7 +79,7 @@ def test_nothing_is_acknowledged_by_being_staged(cluster: Cluster) -> None:
     assert cluster.prepare(cluster[A], batch) is not None
 
 
-def test_a_copy_that_has_no_room_is_done_without_and_told(cluster: Cluster) -> None:
+def test_a_put_succeeds_with_one_copy_if_the_backup_lacks_memory(cluster: Cluster) -> None:
     with ExitStack() as stack, Cluster(stack, sizes={A: 16 * MIB, B: MIB}) as small:
         node = small.start(A, B)
         written = node.put(KEY, value=VALUE)
@@ -89,7 +89,7 @@ def test_a_copy_that_has_no_room_is_done_without_and_told(cluster: Cluster) -> N
         assert node.content()[KEY][0] == VALUE
 
 
-def test_a_new_primary_sends_on_what_it_had_prepared(cluster: Cluster) -> None:
+def test_a_new_primary_replicates_its_prepared_large_value(cluster: Cluster) -> None:
     with ExitStack() as stack, Cluster(stack, arena_bytes=16 * MIB) as three:
         node = three.start(A, B, C)
         node.put(KEY, value=VALUE)
@@ -105,7 +105,7 @@ def test_a_new_primary_sends_on_what_it_had_prepared(cluster: Cluster) -> None:
 # -- interruptions
 
 
-def test_after_a_loss_it_goes_on_where_the_backup_is(cluster: Cluster) -> None:
+def test_staging_resumes_at_the_backups_offset_after_lost_chunks(cluster: Cluster) -> None:
     node = cluster[A]
     written, batch = put_of(node)
     sent: list[int] = []
@@ -122,7 +122,7 @@ def test_after_a_loss_it_goes_on_where_the_backup_is(cluster: Cluster) -> None:
     assert written.pending  # the acknowledgement was not looked at
 
 
-def test_answers_that_are_lost_cost_no_bytes(cluster: Cluster) -> None:
+def test_a_lost_response_causes_no_chunk_to_be_resent(cluster: Cluster) -> None:
     node = cluster[A]
     _, batch = put_of(node)
     sent = 0
@@ -143,7 +143,7 @@ def test_answers_that_are_lost_cost_no_bytes(cluster: Cluster) -> None:
     assert sent == SIZE
 
 
-def test_a_peer_that_takes_nothing_ends_the_attempt(cluster: Cluster) -> None:
+def test_staging_is_aborted_if_the_backup_makes_no_progress(cluster: Cluster) -> None:
     node = cluster[A]
     _, batch = put_of(node)
     asked = 0
@@ -157,7 +157,7 @@ def test_a_peer_that_takes_nothing_ends_the_attempt(cluster: Cluster) -> None:
     assert asked == 1 + 2 * staged_values.WAVE
 
 
-def test_a_primary_stops_when_the_operation_is_decided_otherwise(cluster: Cluster) -> None:
+def test_a_deposed_primary_stops_staging(cluster: Cluster) -> None:
     node = cluster[A]
     _, batch = put_of(node)
     asked = 0
@@ -188,7 +188,7 @@ def half_staged(cluster: Cluster) -> Batch:
     return batch
 
 
-def test_nothing_is_left_of_it_in_the_next_epoch(cluster: Cluster) -> None:
+def test_a_partly_staged_value_is_freed_in_the_next_epoch(cluster: Cluster) -> None:
     half_staged(cluster)
     cluster.cut_off = {A}
     cluster.run_until(lambda: 0 in cluster[B].replicas.served)
@@ -198,7 +198,7 @@ def test_nothing_is_left_of_it_in_the_next_epoch(cluster: Cluster) -> None:
     assert KEY not in cluster[B].content()
 
 
-def test_it_is_freed_when_the_primary_falls_silent_and_nobody_follows_it(cluster: Cluster) -> None:
+def test_a_partly_staged_value_is_freed_after_the_idle_timeout(cluster: Cluster) -> None:
     half_staged(cluster)
     oversized_of_b = cluster[B].journal.oversized
     cluster[B].journal.reap(cluster.now + staged_values.IDLE_NS)
@@ -207,7 +207,7 @@ def test_it_is_freed_when_the_primary_falls_silent_and_nobody_follows_it(cluster
     assert (len(oversized_of_b), staged_here(cluster)) == (0, 0)
 
 
-def test_it_goes_with_its_bucket(cluster: Cluster) -> None:
+def test_a_partly_staged_value_is_freed_with_its_bucket(cluster: Cluster) -> None:
     half_staged(cluster)
     cluster[B].store.drop_bucket(BucketId(0))
     cluster[B].store.open_bucket(BucketId(0))
@@ -248,7 +248,7 @@ def test_the_same_bytes_again_are_no_progress(cluster: Cluster) -> None:
         assert follower.arrival_ns == cluster.now + progress
 
 
-def test_what_follows_in_its_bucket_waits_and_other_buckets_do_not(cluster: Cluster) -> None:
+def test_a_large_value_delays_later_writes_only_in_its_own_bucket(cluster: Cluster) -> None:
     node = cluster[A]
     (elsewhere,) = keys_in(1, 1)
     _, large = put_of(node)
@@ -260,7 +260,9 @@ def test_what_follows_in_its_bucket_waits_and_other_buckets_do_not(cluster: Clus
     assert [op.key for p in batch.body.prepares for op in p.ops] == [OTHER]
 
 
-def test_such_a_value_goes_alone_and_when_all_before_it_has_arrived(cluster: Cluster) -> None:
+def test_a_large_value_is_sent_alone_after_earlier_writes_are_acknowledged(
+    cluster: Cluster,
+) -> None:
     node = cluster[A]
     node.put(OTHER)
     node.put(KEY, value=VALUE)
@@ -295,12 +297,14 @@ def test_pieces_are_taken_in_order_and_repeats_change_nothing(cluster: Cluster) 
     ],
     ids=["past epoch", "unknown epoch", "unknown bucket", "far ahead", "bucket of another"],
 )
-def test_what_is_not_in_step_gets_no_memory(cluster: Cluster, fields: dict[str, int]) -> None:
+def test_a_chunk_with_a_wrong_epoch_bucket_or_sequence_number_allocates_nothing(
+    cluster: Cluster, fields: dict[str, int]
+) -> None:
     assert take(cluster, piece(0, **fields)).status == CONFLICT
     assert staged_here(cluster) == 0
 
 
-def test_what_is_prepared_already_gets_no_memory(cluster: Cluster) -> None:
+def test_a_chunk_of_an_already_prepared_entry_is_rejected(cluster: Cluster) -> None:
     cluster[A].put(KEY)
     cluster.settle()
     assert take(cluster, piece(0, seq=1)).status == CONFLICT
@@ -328,7 +332,7 @@ def test_pieces_that_make_no_sense_are_refused(
     assert staged_here(cluster) == 0
 
 
-def test_an_operation_has_one_size(cluster: Cluster) -> None:
+def test_a_chunk_that_changes_the_value_size_is_rejected(cluster: Cluster) -> None:
     take(cluster, piece(0))
     with pytest.raises(ProtocolError, match="had 3145728 bytes"):
         take(cluster, piece(0, size=SIZE - 1))
@@ -340,7 +344,7 @@ def test_a_bucket_stages_one_value(cluster: Cluster) -> None:
     assert staged_here(cluster) == 1
 
 
-def test_a_primary_stages_no_more_than_so_many(
+def test_the_number_of_staged_values_per_primary_is_bounded(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staged_values, "VALUES_MAX", 1)
@@ -352,7 +356,7 @@ def test_a_primary_stages_no_more_than_so_many(
 
 
 @pytest.mark.parametrize("filled", [-1, 0, SIZE - 1])
-def test_what_is_not_there_as_a_whole_is_not_prepared(cluster: Cluster, filled: int) -> None:
+def test_an_incompletely_staged_value_is_not_prepared(cluster: Cluster, filled: int) -> None:
     node = cluster[A]
     _, batch = put_of(node)
     seq = batch.body.prepares[0].first
@@ -367,7 +371,7 @@ def test_what_is_not_there_as_a_whole_is_not_prepared(cluster: Cluster, filled: 
     assert staged_here(cluster) == (filled >= 0)
 
 
-def test_what_was_staged_is_prepared_by_itself(cluster: Cluster) -> None:
+def test_a_staged_value_must_be_prepared_in_its_own_batch(cluster: Cluster) -> None:
     _, batch = put_of(cluster[A])
     several = [batch.body.prepares[0], batch.body.prepares[0]]
     with pytest.raises(ProtocolError, match="prepared alone"):

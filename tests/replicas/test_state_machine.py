@@ -43,7 +43,7 @@ def b(cluster: Cluster) -> Node:
 # -- when a write is told, and what is read meanwhile
 
 
-def test_a_put_is_told_when_the_copy_has_it_and_is_read_from_then_on(
+def test_a_put_is_acknowledged_and_readable_once_the_backup_has_it(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     put = a.put(K, value=b"1")
@@ -56,13 +56,13 @@ def test_a_put_is_told_when_the_copy_has_it_and_is_read_from_then_on(
     assert b.content()[K][0] == b"1"
 
 
-def test_a_put_of_a_bucket_with_one_copy_is_told_at_once(a: Node) -> None:
+def test_a_put_without_backups_is_acknowledged_immediately(a: Node) -> None:
     put = a.put(ALONE)
     assert (put.statuses, put.copies) == ([], [])
     assert a.get(ALONE) == [b"v"]
 
 
-def test_a_batch_over_both_kinds_of_buckets_is_told_when_the_last_is_there(
+def test_a_batch_over_replicated_and_unreplicated_buckets_waits_for_all_its_keys(
     cluster: Cluster, a: Node
 ) -> None:
     put = a.put(K, ALONE, L)
@@ -84,7 +84,7 @@ def test_an_overwrite_shows_the_old_value_until_it_is_committed(cluster: Cluster
     assert a.get(K) == [b"new"]
 
 
-def test_a_repeat_of_a_pending_write_waits_for_the_same_answer(cluster: Cluster, a: Node) -> None:
+def test_a_retry_of_a_pending_write_waits_for_the_same_response(cluster: Cluster, a: Node) -> None:
     body = wire.Put([K], [1], wire.PutOptions(if_absent=True))
     first = a.ask(Kind.PUT, body, [b"1"], request=77)
     assert a.ask(Kind.PUT, body, [b"1"], request=77) is first
@@ -97,7 +97,9 @@ def test_a_repeat_of_a_pending_write_waits_for_the_same_answer(cluster: Cluster,
 # -- decided by what is prepared, too
 
 
-def test_of_two_conditional_puts_under_way_one_stores(cluster: Cluster, a: Node) -> None:
+def test_only_the_first_of_two_in_flight_conditional_puts_is_stored(
+    cluster: Cluster, a: Node
+) -> None:
     first, second = a.put(K, value=b"1", if_absent=True), a.put(K, value=b"2", if_absent=True)
     assert second.pending, "what it was decided by is not committed"
     cluster.replicate()
@@ -105,7 +107,7 @@ def test_of_two_conditional_puts_under_way_one_stores(cluster: Cluster, a: Node)
     assert a.get(K) == [b"1"]
 
 
-def test_a_conditional_put_behind_a_delete_under_way_stores(
+def test_a_conditional_put_after_an_in_flight_delete_is_stored(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     a.put(K, value=b"old")
@@ -120,7 +122,7 @@ def test_a_conditional_put_behind_a_delete_under_way_stores(
     assert b.content()[K][0] == b"new"
 
 
-def test_what_is_written_once_is_not_written_again(cluster: Cluster, a: Node, b: Node) -> None:
+def test_a_write_once_value_is_never_overwritten(cluster: Cluster, a: Node, b: Node) -> None:
     first = a.put(K, value=b"1", write_once=True)
     during = a.put(K, value=b"2")
     assert during.pending
@@ -137,9 +139,7 @@ def test_what_is_written_once_is_not_written_again(cluster: Cluster, a: Node, b:
     assert a.store.stats().allocated == b.store.stats().allocated == 0
 
 
-def test_what_is_written_once_stays_so_while_its_time_to_live_changes(
-    cluster: Cluster, a: Node, b: Node
-) -> None:
+def test_a_value_stays_write_once_while_its_ttl_changes(cluster: Cluster, a: Node, b: Node) -> None:
     a.put(K, value=b"1", write_once=True)
     a.expire(K, ttl_ms=60_000)
     a.expire(K, ttl_ms=90_000)
@@ -151,7 +151,9 @@ def test_what_is_written_once_stays_so_while_its_time_to_live_changes(
     assert b.content()[K][0] == b"1"
 
 
-def test_a_put_that_exists_among_others_counts_its_copies(cluster: Cluster, a: Node) -> None:
+def test_a_batch_reports_the_copies_of_an_existing_write_once_value(
+    cluster: Cluster, a: Node
+) -> None:
     a.put(K, write_once=True)
     cluster.replicate()
     put = a.put(K, L, write_once=True)
@@ -159,7 +161,7 @@ def test_a_put_that_exists_among_others_counts_its_copies(cluster: Cluster, a: N
     assert put.copies == [2, 2]
 
 
-def test_a_delete_tells_whether_the_key_was_there_when_it_was_decided(
+def test_the_status_of_a_delete_reflects_earlier_in_flight_writes(
     cluster: Cluster, a: Node
 ) -> None:
     put, first, second = a.put(K), a.delete(K), a.delete(K)
@@ -169,7 +171,7 @@ def test_a_delete_tells_whether_the_key_was_there_when_it_was_decided(
     assert second.statuses == [MISS]
 
 
-def test_a_delete_of_what_was_evicted_here_reaches_the_copy_that_kept_it(
+def test_a_delete_of_a_key_evicted_on_the_primary_reaches_the_backup(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     a.put(K)
@@ -183,7 +185,9 @@ def test_a_delete_of_what_was_evicted_here_reaches_the_copy_that_kept_it(
     assert b.keys() == set()
 
 
-def test_expiry_counts_for_what_is_there_or_on_its_way(cluster: Cluster, a: Node, b: Node) -> None:
+def test_expire_applies_to_an_in_flight_put_and_misses_an_absent_key(
+    cluster: Cluster, a: Node, b: Node
+) -> None:
     a.put(K)
     there, missing = a.expire(K, ttl_ms=1000), a.expire(L, ttl_ms=1000)
     assert missing.statuses == [MISS]
@@ -197,7 +201,7 @@ def test_expiry_counts_for_what_is_there_or_on_its_way(cluster: Cluster, a: Node
     assert b.keys() == set()
 
 
-def test_a_time_to_live_that_is_prolonged_in_time_is_prolonged_on_the_copy_that_hears_of_it_late(
+def test_a_ttl_extension_applies_on_a_backup_that_learns_of_the_commit_late(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     a.put(K, ttl_ms=200)
@@ -241,7 +245,7 @@ def test_a_time_to_live_that_ends_before_it_is_prolonged_is_a_miss_for_all_copie
 
 
 @pytest.mark.parametrize("committed", [False, True])
-def test_a_value_is_held_while_its_expiry_is_under_way(
+def test_a_value_is_held_while_its_expire_is_in_flight(
     cluster: Cluster, a: Node, committed: bool
 ) -> None:
     """Else it could leave for the disk, where no end is changed."""
@@ -258,7 +262,7 @@ def test_a_value_is_held_while_its_expiry_is_under_way(
     assert (prolonged.statuses, holds_of(a.store, item)) == ([], 0)
 
 
-def test_a_miss_that_rests_on_a_delete_under_way_is_told_after_it(
+def test_a_miss_caused_by_an_in_flight_delete_is_returned_after_that_commits(
     cluster: Cluster, a: Node
 ) -> None:
     a.put(K)
@@ -279,7 +283,7 @@ def delete_range(node: Node, prefix: bytes, limit: int = 100, buckets: tuple[int
     return Writing(node.ask(Kind.DELETE_RANGE, wire.DeleteRange(list(buckets), prefix, limit)))
 
 
-def test_a_range_takes_along_what_is_on_its_way_and_nothing_that_comes_later(
+def test_a_range_delete_includes_in_flight_puts_but_not_later_ones(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     there, coming, later = keys_in(0, 3, "range")
@@ -297,7 +301,9 @@ def test_a_range_takes_along_what_is_on_its_way_and_nothing_that_comes_later(
     assert a.keys() == b.keys() == {there, later}
 
 
-def test_a_range_ends_at_its_limit_for_all_copies(cluster: Cluster, a: Node, b: Node) -> None:
+def test_a_range_delete_stops_at_its_limit_on_all_replicas(
+    cluster: Cluster, a: Node, b: Node
+) -> None:
     for key in keys_in(0, 6, "range"):
         a.put(key)
     cluster.replicate()
@@ -311,7 +317,7 @@ def test_a_range_ends_at_its_limit_for_all_copies(cluster: Cluster, a: Node, b: 
 
 
 @pytest.mark.parametrize("scanned", [False, True])
-def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_has(
+def test_a_paged_range_delete_counts_each_key_once_and_removes_backup_only_keys(
     cluster: Cluster, a: Node, b: Node, scanned: bool
 ) -> None:
     others, (evicted, *keys) = keys_in(0, 300, "other"), keys_in(0, 11, "range")
@@ -330,7 +336,7 @@ def test_the_turns_of_a_range_count_each_key_once_and_end_with_what_only_a_copy_
 
 
 @pytest.mark.parametrize("sent", [False, True])
-def test_a_range_goes_on_with_the_next_primary(
+def test_a_range_delete_continues_after_a_failover(
     cluster: Cluster, a: Node, b: Node, sent: bool
 ) -> None:
     """One turn is answered, and the next is under way as the primary is lost."""
@@ -354,7 +360,7 @@ def test_a_range_goes_on_with_the_next_primary(
 
 
 @pytest.mark.parametrize("bucket", [0, 1])
-def test_a_range_ends_though_it_is_written_as_fast_as_its_turns_delete(
+def test_a_range_delete_finishes_despite_continuous_writes(
     cluster: Cluster, a: Node, bucket: int
 ) -> None:
     finished = []
@@ -368,7 +374,7 @@ def test_a_range_ends_though_it_is_written_as_fast_as_its_turns_delete(
     assert finished == [(4, 0), (4, 0), (4, 0), (10, 1)]
 
 
-def test_a_range_over_buckets_of_which_one_is_lost_under_way_is_indeterminate(
+def test_a_range_delete_is_indeterminate_if_one_bucket_is_lost_in_flight(
     cluster: Cluster, a: Node
 ) -> None:
     """Though the other one was done, and later."""
@@ -465,7 +471,9 @@ def test_options_and_checksums_reach_the_copies(cluster: Cluster, a: Node, b: No
     assert expires > cluster.now
 
 
-def test_what_the_primary_evicts_the_copies_evict(cluster: Cluster, a: Node, b: Node) -> None:
+def test_evictions_on_the_primary_are_replicated_to_backups(
+    cluster: Cluster, a: Node, b: Node
+) -> None:
     a.put(K, L)
     cluster.replicate()
     cluster.tick()
@@ -478,7 +486,7 @@ def test_what_the_primary_evicts_the_copies_evict(cluster: Cluster, a: Node, b: 
     assert not b.journal.given_up
 
 
-def test_what_the_primary_gave_up_makes_room_for_what_it_was_given_up_for(
+def test_a_replicated_eviction_frees_backup_memory_for_the_put_that_caused_it(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     """Both are full: without that the copy would lose something else, and be compared for it."""
@@ -492,7 +500,7 @@ def test_what_the_primary_gave_up_makes_room_for_what_it_was_given_up_for(
     assert b.journal.copies_dropped == 0
 
 
-def test_what_came_back_before_its_eviction_was_told_stays(
+def test_a_key_rewritten_before_its_eviction_is_replicated_is_kept(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     a.put(K, value=b"1")
@@ -505,7 +513,7 @@ def test_what_came_back_before_its_eviction_was_told_stays(
     assert b.content()[K][0] == b"2"
 
 
-def test_a_copy_without_room_goes_on_without_the_value_and_is_not_counted() -> None:
+def test_a_backup_without_memory_drops_the_value_and_does_not_count_as_a_copy() -> None:
     sizes = {A: MIB, B: 32 * KIB}
     with ExitStack() as stack, Cluster(stack, sizes=sizes) as cluster:
         a = cluster.start(A, B)
@@ -519,7 +527,7 @@ def test_a_copy_without_room_goes_on_without_the_value_and_is_not_counted() -> N
         assert cluster[B].journal.copies_dropped == 1
 
 
-def test_an_old_value_does_not_stay_on_a_copy_without_room_for_the_new_one() -> None:
+def test_a_backup_without_memory_for_an_overwrite_drops_the_old_value() -> None:
     sizes = {A: MIB, B: 32 * KIB}
     with ExitStack() as stack, Cluster(stack, sizes=sizes) as cluster:
         a = cluster.start(A, B)
@@ -534,7 +542,7 @@ def test_an_old_value_does_not_stay_on_a_copy_without_room_for_the_new_one() -> 
 # -- when copies or the primary are lost
 
 
-def test_a_write_under_way_when_the_copy_is_lost_is_told_with_one_copy(
+def test_an_in_flight_write_reports_one_copy_when_the_backup_is_lost(
     cluster: Cluster, a: Node
 ) -> None:
     put = a.put(K)
@@ -564,9 +572,7 @@ def test_a_write_of_a_primary_that_was_replaced_is_indeterminate(
     assert a.store.stats().allocated == 0
 
 
-def test_what_the_copy_had_prepared_is_committed_by_it_when_it_takes_over(
-    cluster: Cluster, a: Node, b: Node
-) -> None:
+def test_a_promoted_backup_commits_its_prepared_entries(cluster: Cluster, a: Node, b: Node) -> None:
     """The acknowledgement was lost, so nobody was told."""
     put = a.put(K)
     send = cluster.send
@@ -583,9 +589,7 @@ def test_what_the_copy_had_prepared_is_committed_by_it_when_it_takes_over(
     assert b.get(K) == [b"v"]
 
 
-def test_while_the_bucket_is_handed_over_writers_are_asked_to_wait(
-    cluster: Cluster, a: Node
-) -> None:
+def test_new_writes_get_moving_during_a_handover(cluster: Cluster, a: Node) -> None:
     put = a.put(K)
     cluster.write(0, assigned=(B.node, A.node))
     a.replicas.tick(cluster.now + 1)
@@ -608,7 +612,7 @@ def test_min_replicas_is_refused_where_there_are_fewer_copies(cluster: Cluster, 
     assert a.store.stats().allocated == 0
 
 
-def test_min_replicas_that_got_lost_under_way_is_told_though_it_is_written(
+def test_a_put_that_falls_below_min_replicas_in_flight_is_stored_but_reports_an_error(
     cluster: Cluster, a: Node
 ) -> None:
     put = a.put(K, min_replicas=2)
@@ -618,7 +622,7 @@ def test_min_replicas_that_got_lost_under_way_is_told_though_it_is_written(
     assert a.get(K) == [b"v"]
 
 
-def test_below_min_in_sync_writes_are_refused_and_those_under_way_are_told_so() -> None:
+def test_new_and_in_flight_writes_report_not_enough_replicas_below_min_in_sync() -> None:
     with ExitStack() as stack, Cluster(stack, min_in_sync=2) as cluster:
         a = cluster.start(A, B)
         put = a.put(K, value=b"1")
@@ -639,7 +643,7 @@ def test_below_min_in_sync_writes_are_refused_and_those_under_way_are_told_so() 
         assert again.copies == [2]
 
 
-def test_a_bucket_with_too_much_under_way_takes_no_more_and_tells_evictions_later() -> None:
+def test_a_full_log_stalls_writes_and_defers_the_replication_of_evictions() -> None:
     with ExitStack() as stack, Cluster(stack, log=LOG._replace(in_flight_max=3)) as cluster:
         a, old = cluster.start(A, B), keys_in(0, 10, "old")
         for key in old:
@@ -673,7 +677,7 @@ def test_nothing_stays_allocated_on_either_side(cluster: Cluster, a: Node, b: No
 # -- a put without room
 
 
-def test_a_put_that_only_what_is_under_way_keeps_from_its_room_is_to_be_asked_again(
+def test_a_put_stalls_while_in_flight_writes_hold_the_memory_it_needs(
     cluster: Cluster, a: Node
 ) -> None:
     size = a.store.arena.size

@@ -7,7 +7,7 @@ from p2pkv.protocol import wire
 from p2pkv.server.frontend import abilities_of
 
 
-def test_version_0_3_finds_the_names_and_integers_that_it_looks_for() -> None:
+def test_the_welcome_keeps_the_field_names_and_integer_types_of_version_0_3() -> None:
     config = NodeConfig(hot_copies=True)
     sent = msgspec.msgpack.encode(abilities_of(config, has_rdma=True, has_dormant=False))
     found = msgspec.msgpack.decode(sent, type=dict[str, int])

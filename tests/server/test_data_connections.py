@@ -86,7 +86,7 @@ async def stalls(node: DataNode) -> None:
 
 
 @pytest.mark.parametrize("clients", [1, 2])
-async def test_the_loop_lingers_after_its_work_unless_clients_need_the_processors(
+async def test_the_loop_busy_polls_after_its_work_unless_clients_need_the_cpus(
     monkeypatch: pytest.MonkeyPatch, clients: int
 ) -> None:
     steps: list[str] = []
@@ -117,7 +117,9 @@ async def test_the_loop_lingers_after_its_work_unless_clients_need_the_processor
     ],
     ids=["http", "zero", "zeros", "magic", "version", "stranger"],
 )
-async def test_who_does_not_begin_rightly_is_dropped_at_once(node: DataNode, data: bytes) -> None:
+async def test_a_connection_with_an_invalid_preface_is_dropped_immediately(
+    node: DataNode, data: bytes
+) -> None:
     async with Raw(node) as raw:
         await raw.send(data)
         assert await raw.closed()
@@ -205,7 +207,7 @@ async def test_an_announced_size_within_the_limits_takes_no_memory_before_it_com
     ],
     ids=["no head", "zeros"],
 )
-async def test_a_head_of_nonsense_ends_the_connection(node: DataNode, data: bytes) -> None:
+async def test_a_malformed_message_head_closes_the_connection(node: DataNode, data: bytes) -> None:
     async with Greeted(node) as raw:
         assert (await raw.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG
         await raw.send(data)
@@ -265,7 +267,7 @@ async def test_options_of_a_later_version_are_skipped(node: DataNode, kind: Kind
     assert node.natively(kind) == 1, "the request was not left to Python"
 
 
-async def test_many_requests_are_answered_in_their_order(node: DataNode) -> None:
+async def test_pipelined_requests_get_their_responses_in_order(node: DataNode) -> None:
     node.host.put({b"k": b"value"})
     async with Greeted(node) as raw:
         kinds = [(Kind.GET, GET), (Kind.STATS, wire.Empty()), (Kind.EXISTS, wire.Exists([b"k"]))]
@@ -278,7 +280,7 @@ async def test_many_requests_are_answered_in_their_order(node: DataNode) -> None
             assert head.revision == 7
 
 
-async def test_a_small_answer_gives_the_tokens_of_its_values_back(node: DataNode) -> None:
+async def test_a_small_response_releases_its_values(node: DataNode) -> None:
     values = {b"a": os.urandom(3 * KIB), b"b": os.urandom(3 * KIB)}
     node.host.put(values)
     async with Greeted(node) as raw:
@@ -289,7 +291,7 @@ async def test_a_small_answer_gives_the_tokens_of_its_values_back(node: DataNode
     assert node.store.stats().retiring == 0
 
 
-async def test_small_answers_to_who_does_not_read_yet_arrive_whole_later(node: DataNode) -> None:
+async def test_small_responses_to_a_client_that_reads_late_arrive_intact(node: DataNode) -> None:
     value = os.urandom(7 * KIB)
     node.host.put({b"k": value})
     async with Greeted(node, receive_buffer=4 * KIB) as raw:
@@ -311,7 +313,7 @@ async def test_a_put_of_many_pieces_goes_into_the_arena_and_out_again(node: Data
         assert (await raw.receive())[1] == b"".join(values.values())
 
 
-async def test_what_cannot_be_stored_is_received_and_refused_by_key(node: DataNode) -> None:
+async def test_a_partly_rejected_put_reports_a_status_per_key(node: DataNode) -> None:
     node.host.put({b"a": b"old"})
     async with Greeted(node) as raw:
         body = wire.Put([b"a", b"b"], [3, 3], PutOptions(if_absent=True))
@@ -345,7 +347,9 @@ async def test_requests_of_a_session_that_is_gone_are_refused(node: DataNode) ->
 
 
 @pytest.mark.parametrize("reset", [False, True])
-async def test_a_put_whose_client_goes_in_the_middle_never_was(node: DataNode, reset: bool) -> None:
+async def test_a_put_is_discarded_if_its_client_disconnects_midway(
+    node: DataNode, reset: bool
+) -> None:
     node.host.put({b"k": b"old"})
     used = node.store.stats().used_bytes
     whole = put_of(b"k", os.urandom(900 * KIB))
@@ -361,7 +365,7 @@ async def test_a_put_whose_client_goes_in_the_middle_never_was(node: DataNode, r
     assert node.host.get(b"k") == [b"old"]
 
 
-async def test_who_stops_in_the_middle_of_a_put_is_dropped_after_the_deadline(
+async def test_a_client_that_stalls_during_a_put_is_dropped_after_the_deadline(
     node: DataNode,
 ) -> None:
     whole = put_of(b"k", bytes(900 * KIB))
@@ -373,14 +377,16 @@ async def test_who_stops_in_the_middle_of_a_put_is_dropped_after_the_deadline(
     assert (node.store.stats().allocated, node.server.dropped) == (0, 1)
 
 
-async def test_an_idle_connection_is_left_in_peace(node: DataNode) -> None:
+async def test_an_idle_connection_is_not_dropped(node: DataNode) -> None:
     async with Greeted(node) as raw:
         assert (await raw.ask(Kind.PING, 1, wire.Empty())).kind == Kind.PONG
         node.server.drop_stalled(monotonic() + 3600 * S)
         assert (await raw.ask(Kind.PING, 2, wire.Empty())).kind == Kind.PONG
 
 
-async def test_who_shares_memory_is_never_dropped_for_standing_still(node: DataNode) -> None:
+async def test_a_stalled_connection_with_a_shared_allocation_is_never_dropped(
+    node: DataNode,
+) -> None:
     """Its client may be paused in the middle of writing there."""
     async with Greeted(node) as raw:
         head = await raw.ask(Kind.ALLOC, 1, wire.Alloc([b"k"], [MIB], PLAIN, True))
@@ -419,7 +425,9 @@ async def test_shared_extents_outlive_allocation_and_session_and_go_with_the_con
     await until(lambda: node.store.stats().retiring == 0, "the extent is free")
 
 
-async def test_memory_is_not_shared_with_a_repeat_of_what_was_given_back(node: DataNode) -> None:
+async def test_an_aborted_shared_allocation_is_freed_and_cannot_be_committed(
+    node: DataNode,
+) -> None:
     async with Greeted(node) as raw:
         head = await raw.ask(Kind.ALLOC, 1, wire.Alloc([b"k"], [MIB], PLAIN, True))
         commit = wire.Commit(head.body.ids, True)
@@ -431,7 +439,7 @@ async def test_memory_is_not_shared_with_a_repeat_of_what_was_given_back(node: D
 # -- repeated puts
 
 
-async def test_a_repeated_put_is_answered_again_and_not_run_again(node: DataNode) -> None:
+async def test_a_retried_put_gets_its_cached_response_and_is_not_run_again(node: DataNode) -> None:
     async with Greeted(node) as raw:
         await raw.send(put_of(b"k", b"first", 5))
         assert (await raw.receive())[0].body == wire.Statuses(b"")
@@ -497,7 +505,7 @@ def acked(head: wire.Head) -> list[int]:
     return [ack.last for ack in head.body.acks]
 
 
-async def test_values_of_a_primary_land_where_they_are_kept(backup: DataNode) -> None:
+async def test_replicated_values_are_received_natively_into_the_store(backup: DataNode) -> None:
     async with Primary(backup) as raw:
         whole = replicate_of(1, b"1" * 50_000, b"", b"3" * 9)
         for part in (whole[:30], whole[30:20_000], whole[20_000:]):
@@ -521,7 +529,7 @@ async def test_values_of_a_primary_land_where_they_are_kept(backup: DataNode) ->
     backup.store.validate()
 
 
-async def test_a_primary_that_goes_in_the_middle_leaves_nothing(backup: DataNode) -> None:
+async def test_a_primary_that_disconnects_during_a_batch_leaks_no_memory(backup: DataNode) -> None:
     async with Primary(backup) as raw:
         await raw.send(replicate_of(1, b"1" * 50_000)[:-1])
         await begun(backup)
@@ -546,7 +554,9 @@ async def test_an_epoch_that_ends_while_values_arrive_is_not_acknowledged(
 
 
 @pytest.mark.parametrize("peer", [Greeted, Primary], ids=["by Python", "by a thread"])
-async def test_a_value_that_arrives_damaged_is_no_copy(arena: Arena, peer: type[Greeted]) -> None:
+async def test_a_replicated_value_with_a_wrong_checksum_is_dropped_and_reported(
+    arena: Arena, peer: type[Greeted]
+) -> None:
     ops = [Op(int(OpKind.PUT), key, 3, checksum=xxh3_64_intdigest(b"abc")) for key in (b"k", b"l")]
     body = wire.Replicate([Prepare(0, 2, 0, 1, ops)])
     async with DataNode(arena, arriving=Checksums.SENT) as node, peer(as_backup(node)) as raw:
@@ -568,7 +578,9 @@ async def test_operations_with_too_many_origins_leave_nothing(backup: DataNode) 
 
 
 @pytest.mark.parametrize("member", [Member(NodeId("stranger"), BootId(1)), C])
-async def test_who_is_not_the_primary_changes_nothing(backup: DataNode, member: Member) -> None:
+async def test_a_batch_from_a_node_that_is_not_the_primary_changes_nothing(
+    backup: DataNode, member: Member
+) -> None:
     """It only says that it is a node, and names the right epoch."""
     async with Primary(backup) as raw:
         await raw.send(replicate_of(1, b"1" * 100))
@@ -582,7 +594,7 @@ async def test_who_is_not_the_primary_changes_nothing(backup: DataNode, member: 
     assert backup.host.journal.copies_dropped == 0
 
 
-async def test_what_fails_in_the_middle_is_answered_and_leaves_nothing(
+async def test_an_exception_during_a_put_returns_an_internal_error_and_leaks_no_memory(
     node: DataNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever it is; other connections go on."""
@@ -620,7 +632,7 @@ def acknowledge(node: DataNode) -> None:
     node.session.answer_repeats()
 
 
-async def test_a_put_under_way_when_the_bucket_is_lost_is_indeterminate(shared: DataNode) -> None:
+async def test_an_in_flight_put_is_indeterminate_when_its_bucket_is_lost(shared: DataNode) -> None:
     async with Greeted(shared) as raw:
         await raw.send(put_of(b"k", b"1", 5))
         await until(lambda: shared.host.in_flight, "the put is under way")
@@ -631,7 +643,7 @@ async def test_a_put_under_way_when_the_bucket_is_lost_is_indeterminate(shared: 
     assert shared.store.stats().used_bytes == 0
 
 
-async def test_a_late_answer_leaves_when_it_is_there_and_earlier_ones_do_not_wait_for_it(
+async def test_a_deferred_response_does_not_block_other_responses(
     shared: DataNode,
 ) -> None:
     async with Greeted(shared) as raw:
@@ -651,7 +663,7 @@ def puts_timed(node: DataNode) -> int:
     )
 
 
-async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(
+async def test_a_retry_on_another_connection_joins_the_in_flight_write(
     shared: DataNode,
 ) -> None:
     async with Greeted(shared) as first, Greeted(shared) as second:
@@ -668,7 +680,7 @@ async def test_a_repeat_on_another_connection_joins_a_write_that_is_under_way(
 
 
 @pytest.mark.parametrize("reset", [False, True])
-async def test_a_connection_that_is_gone_before_the_answer_does_no_harm(
+async def test_a_put_completes_if_its_connection_closes_before_the_response(
     shared: DataNode, reset: bool
 ) -> None:
     async with Greeted(shared) as raw:
@@ -685,7 +697,7 @@ async def test_a_connection_that_is_gone_before_the_answer_does_no_harm(
         assert (await raw.ask(Kind.GET, 7, GET)).body.sizes == [1]
 
 
-async def test_a_late_answer_to_who_does_not_read_waits_in_its_turn(shared: DataNode) -> None:
+async def test_a_deferred_response_reaches_a_client_with_unread_responses(shared: DataNode) -> None:
     async with Greeted(shared, receive_buffer=64 * KIB) as raw:
         await raw.send(put_of(b"large", bytes(512 * KIB), 4))
         await until(lambda: shared.host.in_flight, "the put is under way")
@@ -703,7 +715,9 @@ async def test_a_late_answer_to_who_does_not_read_waits_in_its_turn(shared: Data
 # -- those who are slow, and the others
 
 
-async def test_who_does_not_read_is_not_read_from_and_then_dropped(node: DataNode) -> None:
+async def test_a_client_that_does_not_read_gets_backpressure_and_is_then_dropped(
+    node: DataNode,
+) -> None:
     node.host.put({b"k": bytes(MIB)})
     async with Greeted(node, receive_buffer=64 * KIB) as raw, Greeted(node) as other:
         await raw.send(b"".join(message(Kind.GET, i, 0, GET, 0) for i in range(1, 1000)))
@@ -714,7 +728,7 @@ async def test_who_does_not_read_is_not_read_from_and_then_dropped(node: DataNod
         assert (len(node.server), leaked_bytes(node.store)) == (1, 0)
 
 
-async def test_who_reads_slowly_gets_everything(node: DataNode) -> None:
+async def test_a_slow_reader_gets_all_responses(node: DataNode) -> None:
     value = os.urandom(MIB)
     node.host.put({b"k": value})
     async with Greeted(node, receive_buffer=256 * KIB) as raw:
@@ -726,7 +740,7 @@ async def test_who_reads_slowly_gets_everything(node: DataNode) -> None:
 
 
 @pytest.mark.parametrize("by_python", [False, True])
-async def test_an_overwritten_value_that_is_on_its_way_arrives_whole(
+async def test_a_value_overwritten_while_it_is_being_sent_arrives_intact(
     node: DataNode, by_python: bool
 ) -> None:
     if by_python:
@@ -851,7 +865,9 @@ async def test_threads_put_with_every_option(node: DataNode, option: str, flag: 
 
 
 @pytest.mark.parametrize("arriving", list(Checksums))
-async def test_a_put_is_compared_where_it_has_arrived(arena: Arena, arriving: Checksums) -> None:
+async def test_put_checksums_are_verified_on_arrival_if_configured(
+    arena: Arena, arriving: Checksums
+) -> None:
     right = xxh3_64_intdigest(b"abc")
     async with DataNode(arena, arriving=arriving) as node, Greeted(node) as raw:
         put = wire.Put([b"a", b"b", b"c"], [3] * 3, PLAIN, [right, right, 0])
@@ -860,7 +876,7 @@ async def test_a_put_is_compared_where_it_has_arrived(arena: Arena, arriving: Ch
         assert node.host.get(*put.keys) == [b"abc", None if arriving else b"abd", b"xyz"]
 
 
-async def test_heads_and_batches_larger_than_one_system_call_takes(arena: Arena) -> None:
+async def test_a_batch_too_large_for_one_system_call_is_served_natively(arena: Arena) -> None:
     values = {b"%040d" % i: b"%d" % i * (i % 50) for i in range(3000)}
     put = wire.Put(list(values), list(map(len, values.values())), PutOptions(if_absent=True))
     async with DataNode(arena, Limits()) as node, Greeted(node) as raw:
@@ -871,7 +887,7 @@ async def test_heads_and_batches_larger_than_one_system_call_takes(arena: Arena)
         assert node.natively(Kind.PUT) == node.natively(Kind.GET) == 1
 
 
-async def test_threads_send_ranges_and_tell_places(node: DataNode) -> None:
+async def test_server_threads_serve_byte_ranges_and_value_locations(node: DataNode) -> None:
     node.host.put({b"k": bytes(range(256)) * 100})
     get = wire.Get([b"k", b"no", b"k", b"k"], False, True, [3, 0, 1, 25_599], [2, -1, -1, -1])
     async with Greeted(node) as raw:
@@ -881,7 +897,7 @@ async def test_threads_send_ranges_and_tell_places(node: DataNode) -> None:
     assert node.natively(Kind.GET) == 1
 
 
-async def test_behind_a_gate_whose_time_is_over_python_says_why(node: DataNode) -> None:
+async def test_a_fenced_node_responds_stalled_after_its_serving_deadline(node: DataNode) -> None:
     node.host.put({b"k": b"old"})
     node.set_serving_deadlines(monotonic())
     node.host.fenced = True
@@ -892,7 +908,7 @@ async def test_behind_a_gate_whose_time_is_over_python_says_why(node: DataNode) 
     assert node.host.find(b"k").size == 3
 
 
-async def test_that_a_value_has_expired_is_for_python_to_say(node: DataNode) -> None:
+async def test_a_get_of_an_expired_value_is_passed_to_python_and_misses(node: DataNode) -> None:
     node.host.put({b"k": b"old"}, PutOptions(ttl_ms=1))
     async with Greeted(node) as raw:
         assert list((await raw.ask(Kind.GET, 1, GET)).body.statuses) == [Status.MISS]
@@ -900,7 +916,7 @@ async def test_that_a_value_has_expired_is_for_python_to_say(node: DataNode) -> 
 
 
 @pytest.mark.parametrize("fate", ["cancelled", "session ended", "fenced", "gone and back"])
-async def test_a_put_is_looked_at_again_when_its_last_byte_is_there(
+async def test_a_put_is_validated_again_when_its_last_byte_arrives(
     node: DataNode, fate: str
 ) -> None:
     (key,), (other,) = node.host.keys_in(0, 1), node.host.keys_in(1, 1)
@@ -943,7 +959,7 @@ async def test_a_batch_larger_than_the_arena_evicts_its_own_beginning() -> None:
             assert node.store.stats().counters.refused_memory == 0
 
 
-async def test_the_last_descriptors_are_for_nodes(
+async def test_the_last_file_descriptors_are_reserved_for_nodes(
     node: DataNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(descriptors, "place", lambda fd: descriptors.DescriptorUse.NODES)

@@ -112,7 +112,7 @@ async def test_a_bounded_get_reports_the_sizes_of_the_values_that_it_leaves_out(
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "range"])
-async def test_a_change_wins_against_a_block_that_was_read_before(host, change):
+async def test_a_write_wins_against_an_in_flight_disk_read(host, change):
     host.stow({b"k": b"old"})
     get = host.begin(Kind.GET, wire.Get([b"k"]))
     host.disk.work(host.now)
@@ -127,7 +127,7 @@ async def test_a_change_wins_against_a_block_that_was_read_before(host, change):
     assert value_of(get.response) == host.read(b"k") == (b"new" if change == "put" else MISS)
 
 
-async def test_conditions_know_of_the_disk_without_reading_it(host):
+async def test_conditional_puts_see_values_on_disk_without_reading_them(host):
     host.stow({b"plain": b"1"})
     host.stow({b"once": b"1"}, wire.ONCE)
     for key, options in (b"plain", PutOptions(if_absent=True)), (b"once", wire.PLAIN):
@@ -136,7 +136,7 @@ async def test_conditions_know_of_the_disk_without_reading_it(host):
     assert host.store.stats().objects == host.disk.metrics().read_blocks == 0
 
 
-async def test_pin_and_expire_load_the_value_and_its_end_goes_to_disk(host):
+async def test_pin_and_expire_load_the_value_and_the_ttl_is_persisted(host):
     host.stow({b"pinned": b"1", b"timed": b"2"})
     assert host.done(Kind.EXPIRE, wire.Expire([b"timed"], 3_600_000))[1].statuses == b""
     host.evict()
@@ -147,7 +147,7 @@ async def test_pin_and_expire_load_the_value_and_its_end_goes_to_disk(host):
     assert not host.has(b"timed")
 
 
-async def test_a_scan_sees_a_key_whose_end_changes_while_the_disk_is_listed(host, monkeypatch):
+async def test_a_scan_sees_a_key_whose_ttl_changes_while_the_disk_is_listed(host, monkeypatch):
     host.stow({b"k": b"value"})
     listing = Future()
     monkeypatch.setattr(host.store.tier.threads, "submit", lambda job: listing)
@@ -169,7 +169,7 @@ async def test_a_write_that_waits_for_the_disk_can_be_cancelled(host):
     assert host.find(b"k").expires_at == 0
 
 
-async def test_what_would_be_late_is_a_miss_at_once(host, monkeypatch):
+async def test_a_disk_read_that_would_exceed_its_deadline_misses_immediately(host, monkeypatch):
     keys = [b"a", b"b"]
     host.stow(dict.fromkeys(keys, bytes(10)))
     monkeypatch.setattr(host.disk, "estimate_ns", lambda size: size * 10**6)
@@ -191,7 +191,7 @@ async def test_a_disk_that_hangs_makes_a_miss(host):
     assert value_of(await answer) == MISS
 
 
-async def test_a_get_passes_prefetches_and_gets_that_were_given_up(host):
+async def test_a_get_has_priority_over_prefetches_and_timed_out_gets(host):
     keys = [b"%d" % n for n in range(5)]
     for key in keys:
         host.stow({key: bytes(MEMORY // 4)})
@@ -253,7 +253,7 @@ async def test_prefetches_fill_a_quarter_of_the_memory_and_go_on_as_they_are_rea
     assert host.disk.metrics().read_blocks == len(keys)
 
 
-async def test_prefetches_outlast_puts_until_their_reader_is_given_up(host):
+async def test_prefetched_values_are_not_evicted_until_the_prefetch_times_out(host):
     keys = stowed(host, 2 * QUARTER)
     prefetch(host, keys)
     assert look_up_in_index(host, keys) == [THERE] * QUARTER + [NOT_IN_MEMORY] * QUARTER
@@ -266,7 +266,7 @@ async def test_prefetches_outlast_puts_until_their_reader_is_given_up(host):
         assert not host.store.tier.loads.prefetches.pending
 
 
-async def test_a_hit_that_is_read_out_of_turn_is_read_ahead(host):
+async def test_a_get_of_a_queued_prefetch_triggers_read_ahead(host):
     keys = stowed(host, 3 * QUARTER)
     prefetch(host, keys)
     host.read(keys[32])
@@ -279,7 +279,7 @@ async def test_the_queue_of_prefetches_is_bounded(host, monkeypatch):
     assert [prefetch(host, keys), prefetch(host, keys)] == [keys[:5], keys[:10]]
 
 
-async def test_a_lookup_that_defers_loads_only_tells_what_is_on_disk(host):
+async def test_a_lookup_with_deferred_loads_reports_on_disk_without_loading(host):
     host.stow({b"cold": b""})
     host.put({b"warm": b"1"})
     lookup = wire.Exists([b"warm", b"none", b"cold"], True, True, defers_loads=True)
@@ -298,7 +298,7 @@ async def test_a_failing_disk_fails_no_request_and_says_so_once(host, caplog):
     assert [r.levelname for r in caplog.records if r.name.startswith("p2pkv")] == ["ERROR"]
 
 
-async def test_a_block_without_room_is_a_miss_and_stays(host):
+async def test_a_block_that_does_not_fit_in_memory_misses_and_stays_on_disk(host):
     host.stow({b"k": bytes(MEMORY - KIB)})
     host.put({b"pinned": bytes(2 * KIB)}, PutOptions(hard_pin=True))
     assert host.read(b"k") == MISS
@@ -309,7 +309,7 @@ async def test_a_block_without_room_is_a_miss_and_stays(host):
 
 
 @pytest.mark.parametrize("host", ["second_use"], indirect=True)
-async def test_a_second_use_is_a_read_or_a_put_of_what_was_evicted(host):
+async def test_second_use_admits_values_that_are_read_or_put_again_after_eviction(host):
     host.put({b"read": b"1", b"again": b"1", b"once": b"1"})
     host.read(b"read")
     host.store.reap(host.now)
@@ -366,7 +366,7 @@ async def test_native_code_too_syncs_before_it_acknowledges():
         node.store.close()
 
 
-async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host):
+async def test_the_batch_flag_is_replicated_but_evictions_to_disk_are_not(host):
     host.put({b"k": b"1"})
     host.share(*range(host.BUCKETS), now=host.now)
     host.evict()
@@ -375,13 +375,13 @@ async def test_backups_hear_of_the_batch_pool_but_not_of_what_goes_to_disk(host)
     assert [(op.key, op.flags) for p in batch.body.prepares for op in p.ops] == [(b"job", BATCH)]
 
 
-async def test_a_primary_that_never_served_leaves_no_heir(host):
+async def test_disk_blocks_are_not_recoverable_after_an_epoch_that_the_primary_never_served(host):
     assert [recovery.is_heir(host.disk.note(0), epoch) for epoch in (1, 2, 3)] == [0, 1, 0]
     host.replicas.adopt({0: owned(A, B, epoch=3, revision=3)}, host.now)
     assert not recovery.is_heir(host.disk.note(0), 4)
 
 
-async def test_a_learner_keeps_only_what_is_offered_with_its_stamp(host):
+async def test_a_learner_keeps_only_disk_blocks_offered_with_a_matching_stamp(host):
     same, changed, unnamed = keys = host.keys_in(0, 3)
     host.stow(dict.fromkeys(keys, b"1"))
     stamp, session = host.disk.find(0, same, host.now).stamp, SyncSession(2, 1)
@@ -406,7 +406,7 @@ async def test_a_sole_copy_has_its_epoch_in_its_stamps(host):
 @pytest.mark.parametrize(
     ("now", "counts"), [(Lineage("a", 4), True), (Lineage("a", 6), False), (Lineage("b", 5), False)]
 )
-def test_a_note_counts_only_in_its_lineage(now, counts):
+def test_bucket_metadata_on_disk_is_valid_only_in_its_lineage(now, counts):
     assert recovery.is_comparable(recovery.note_of(Lineage("a", 5), 1), now) is counts
     assert not recovery.is_comparable(bytes(64), now)
 

@@ -147,7 +147,7 @@ def test_a_get_of_one_small_value_obeys_the_fence_and_the_bucket(host: Host) -> 
     assert host.get(key) == [b"v"]
 
 
-def test_a_get_tells_the_refused_from_the_missing(mixed: Mixed) -> None:
+def test_a_get_distinguishes_rejected_keys_from_misses(mixed: Mixed) -> None:
     keys = [*mixed.keys, b"missing-key"]
     mixed.host.replicas.served.add(ring.bucket_of(b"missing-key", Host.BUCKETS))
     response = mixed.host.ask(Kind.GET, wire.Get(keys, tell_once=True))
@@ -283,7 +283,7 @@ def ranged(
     return body, [bytes(v) for v in payloads.packed(flat(response[2]), inline)]
 
 
-def test_a_range_is_answered_with_the_size_of_the_whole_value(host: Host) -> None:
+def test_a_ranged_get_reports_the_size_of_the_whole_value(host: Host) -> None:
     host.put({b"a": b"0123456789", b"b": b"xyz"})
     body, values = ranged(
         host, [b"a", b"b", b"none", b"a", b"b"], [3, 1, 0, 8, 3], [4, -1, 1, 3, 0]
@@ -304,7 +304,7 @@ def test_a_large_range_is_located_and_a_small_one_of_a_large_value_sent(host: Ho
     assert host.store.arena.view[place + 100 : place + 50_100] == value[100:50_100]
 
 
-def test_ranges_of_large_values_go_by_the_size_of_the_range(host: Host) -> None:
+def test_the_message_limit_applies_to_the_range_and_not_the_whole_value(host: Host) -> None:
     bound = LIMITS.message_bytes_max
     host.put({b"a": bytes(bound)})
     ids = host.ask(Kind.ALLOC, wire.Alloc([b"big"], [2 * bound], PLAIN))[1].ids
@@ -323,25 +323,25 @@ def test_ranges_must_be_as_many_as_keys(host: Host, starts: list[int], lengths: 
     assert "for 2 keys" in refused(host, Kind.GET, body)
 
 
-def test_an_empty_batch_is_answered(host: Host) -> None:
+def test_an_empty_batch_is_accepted(host: Host) -> None:
     for kind, make in KEYS_ONLY.items():
         assert host.ask(kind, make([]))[0] != Kind.ERROR
 
 
 @pytest.mark.parametrize("kind", [Kind.VALUES, Kind.ERROR, Kind.HELLO, Kind.SNAPSHOT])
-def test_what_is_no_request_is_refused(host: Host, kind: Kind) -> None:
+def test_a_message_kind_that_is_not_a_request_is_rejected(host: Host, kind: Kind) -> None:
     error = answered(host.ask(kind, wire.Empty()), Kind.ERROR)
     assert error.fault == Fault.BAD_REQUEST
     assert f"{kind.name} is not a request" in error.message
     assert host.handlers.admission.refused == 1
 
 
-def test_a_long_refusal_is_cut_to_what_a_message_may_hold(host: Host) -> None:
+def test_a_long_error_message_is_truncated(host: Host) -> None:
     _, body, _ = host.handlers.refuse(Fault.INTERNAL, "x" * 5000)
     assert len(body.message) == 1024
 
 
-def test_extra_kinds_and_pings_are_answered_and_requests_counted(host: Host) -> None:
+def test_extra_kinds_and_pings_are_handled_and_counted(host: Host) -> None:
     assert answered(host.ask(Kind.STATS, wire.Empty()), Kind.NODE_STATS).figures == {"x": 1.0}
     answered(host.ask(Kind.PING, wire.Empty()), Kind.PONG)
     answered(host.ask(Kind.PING, wire.Empty()), Kind.PONG)
@@ -358,7 +358,7 @@ def test_every_request_keeps_its_session_alive(host: Host) -> None:
 # -- reading
 
 
-def test_get_tells_what_is_write_once_only_when_asked(host: Host) -> None:
+def test_a_get_reports_write_once_flags_only_on_request(host: Host) -> None:
     host.put({b"once": b"1"}, ONCE)
     host.put({b"many": b"2"})
     keys = [b"many", b"once", b"none"]
@@ -367,7 +367,7 @@ def test_get_tells_what_is_write_once_only_when_asked(host: Host) -> None:
     assert answered(host.ask(Kind.GET, wire.Get(keys[:2], True)), Kind.VALUES).once == b"\0\1"
 
 
-def test_a_get_defers_what_goes_over_a_message_and_points_at_what_never_fits(host: Host) -> None:
+def test_a_get_marks_values_beyond_the_message_limit_as_deferred_or_large(host: Host) -> None:
     limit = LIMITS.message_bytes_max
     sizes = {b"half": limit // 2, b"big": limit + 1, b"rest": limit // 2, b"more": 1, b"nil": 0}
     for key, size in sizes.items():
@@ -390,7 +390,7 @@ def test_a_message_that_is_full_to_the_byte_defers_nothing(host: Host) -> None:
 
 
 @pytest.mark.parametrize("touch", [False, True])
-def test_exists_touches_only_when_asked(host: Host, touch: bool) -> None:
+def test_exists_refreshes_recency_only_on_request(host: Host, touch: bool) -> None:
     host.put({b"old": b"1"})
     host.put({b"new": b"2"})
     assert host.statuses(Kind.EXISTS, wire.Exists([b"old", b"no"], touch)) == [OK, MISS]
@@ -463,7 +463,7 @@ def test_an_open_value_is_read_unchanged_whatever_becomes_of_its_key(
     assert host.store.stats().retiring == 0
 
 
-def test_reading_on_while_a_frame_is_on_its_way_keeps_the_bytes_until_the_last_is_gone(
+def test_an_in_flight_read_keeps_the_bytes_of_a_deleted_and_released_value(
     host: Host,
 ) -> None:
     host.put({b"k": LARGE})
@@ -513,7 +513,7 @@ def test_open_reports_misses_and_its_limit(host: Host) -> None:
     assert f"{TOKENS_MAX} open objects" in refused(host, Kind.OPEN, wire.Open([b"k"]))
 
 
-def test_a_token_that_is_not_used_is_taken_back_and_use_prolongs_it(host: Host) -> None:
+def test_an_idle_read_token_expires_and_reads_renew_it(host: Host) -> None:
     host.put({b"k": b"abc", b"l": b"def"})
     used, idle = opened(host, b"k", b"l")
     host.now += 6 * S
@@ -639,7 +639,7 @@ def test_ids_that_are_unknown_foreign_or_used_up_are_conflicts(host: Host) -> No
     assert host.get(b"k") == [b"abc"]
 
 
-def test_abort_gives_the_room_back(host: Host) -> None:
+def test_abort_frees_the_allocation(host: Host) -> None:
     used = host.store.stats().used_bytes
     id = allocated(host, b"k", 1000)
     assert host.statuses(Kind.ABORT, wire.Abort([id, id])) == [OK, CONFLICT]
@@ -705,7 +705,7 @@ def test_an_allocation_whose_bucket_is_gone_takes_no_more_bytes(host: Host) -> N
     assert write(host, id, 0, b"abc") == [CONFLICT]
 
 
-def test_an_allocation_that_is_left_alone_is_taken_back_and_writes_prolong_it(host: Host) -> None:
+def test_an_idle_allocation_expires_and_writes_renew_it(host: Host) -> None:
     used, idle = allocated(host, b"a", 2), allocated(host, b"b", 2)
     host.now += 6 * S
     assert write(host, used, 0, b"a") == []
@@ -720,7 +720,7 @@ def test_an_allocation_that_is_left_alone_is_taken_back_and_writes_prolong_it(ho
 # -- repeated writes
 
 
-def test_a_repeated_write_is_answered_from_memory_and_not_run_again(host: Host) -> None:
+def test_a_retried_write_gets_its_cached_response_and_is_not_run_again(host: Host) -> None:
     body = wire.Put([b"k"], [1], IF_ABSENT)
     first = host.ask(Kind.PUT, body, [b"1"], request=5)
     host.statuses(Kind.DELETE, wire.Delete([b"k"]))
@@ -728,7 +728,7 @@ def test_a_repeated_write_is_answered_from_memory_and_not_run_again(host: Host) 
     assert host.get(b"k") == [None]
 
 
-def test_each_kind_of_write_is_remembered(host: Host) -> None:
+def test_the_response_to_each_kind_of_write_is_cached(host: Host) -> None:
     host.put({b"k": b"1"})
     bodies: dict[Kind, Any] = {
         **{kind: make([b"k"]) for kind, make in KEYED.items() if kind in wire.MUTATING},
@@ -767,7 +767,7 @@ def test_reads_are_not_remembered(host: Host) -> None:
     assert host.session.claim(5) is None
 
 
-def test_answers_are_bounded_and_a_write_from_before_is_not_run_twice(host: Host) -> None:
+def test_the_response_cache_is_bounded_and_an_older_retry_is_rejected(host: Host) -> None:
     host.put({b"k": b"1"})
     for i in range(101, 110):
         host.ask(Kind.DELETE, wire.Delete([b"%d" % i]), request=i)
@@ -783,7 +783,7 @@ def test_answers_are_bounded_and_a_write_from_before_is_not_run_twice(host: Host
     assert host.get(b"k") == [b"1"]
 
 
-def test_answers_belong_to_their_session(host: Host) -> None:
+def test_cached_responses_are_per_session(host: Host) -> None:
     other = host.open_session(b"c", b"2")
     host.ask(Kind.PUT, wire.Put([b"a"], [1], PLAIN), [b"1"], request=5)
     host.ask(Kind.PUT, wire.Put([b"b"], [1], PLAIN), [b"2"], session=other, request=5)
@@ -838,7 +838,7 @@ def test_a_page_has_sizes_and_no_more_than_the_node_allows(host: Host) -> None:
     assert (rest.keys, rest.finished) == (sorted(keys)[8:], 1)
 
 
-def test_after_concerns_the_first_bucket_only(host: Host) -> None:
+def test_the_scan_cursor_applies_only_to_the_first_bucket(host: Host) -> None:
     low, high = sorted(host.keys_in(0, 2))
     others = sorted(host.keys_in(1, 2))
     host.put(dict.fromkeys([low, high, *others], b""))
@@ -879,7 +879,7 @@ def test_delete_range_goes_on_bucket_by_bucket_within_its_limit(host: Host) -> N
     assert host.get(*names, b"b") == [None] * 20 + [b""]
 
 
-def test_delete_range_deletes_nothing_of_what_may_not_be_served(host: Host) -> None:
+def test_delete_range_stops_at_a_bucket_that_may_not_be_served(host: Host) -> None:
     keys = [host.keys_in(bucket, 1)[0] for bucket in range(4)]
     host.put(dict.fromkeys(keys, b""))
     host.replicas.served -= {1}
@@ -993,7 +993,7 @@ def test_expire_counts_from_now_and_zero_means_for_ever(host: Host) -> None:
     assert host.get(b"a", b"b") == [None, b"2"]
 
 
-def test_a_failure_in_a_handler_is_not_an_answer(host: Host) -> None:
+def test_an_exception_in_a_handler_propagates(host: Host) -> None:
     def fails(*_: Any) -> Any:
         raise OSError("broken")
 
@@ -1012,7 +1012,9 @@ def test_a_failure_in_a_handler_is_not_an_answer(host: Host) -> None:
 # -- for clients that have mapped the arena
 
 
-def test_a_get_that_locates_tells_where_large_values_lie_and_sends_the_small(host: Host) -> None:
+def test_a_locating_get_returns_offsets_for_large_values_and_sends_small_ones_inline(
+    host: Host,
+) -> None:
     large = bytes(range(256)) * (LOCATE_MIN // 256)
     host.put({b"small": b"s" * (LOCATE_MIN - 1), b"large": large, b"huge": bytes(2 * MIB)})
     host.put({b"once": large}, ONCE)
@@ -1032,7 +1034,7 @@ def test_a_get_that_locates_tells_where_large_values_lie_and_sends_the_small(hos
     assert b"".join(flat(response[2])) == b"s" * (LOCATE_MIN - 1)
 
 
-def test_locating_leaves_what_is_refused_refused_and_says_nothing_if_all_are_there(
+def test_a_locating_get_reports_statuses_only_if_some_key_is_rejected(
     mixed: Mixed,
 ) -> None:
     host = mixed.host
@@ -1048,7 +1050,7 @@ def test_memory_is_shared_over_data_connections_only(host: Host) -> None:
     assert "data connections only" in message
 
 
-def test_what_is_not_shared_counts_as_filled_only_by_its_bytes(host: Host) -> None:
+def test_an_unshared_allocation_cannot_be_declared_filled(host: Host) -> None:
     host.session.shared = Shared()
     id = allocated(host, b"k", 3)
     assert host.statuses(Kind.COMMIT, wire.Commit([id], True)) == [Status.INVALID]
@@ -1058,14 +1060,14 @@ def test_what_is_not_shared_counts_as_filled_only_by_its_bytes(host: Host) -> No
 
 
 @pytest.mark.parametrize("hold", [False, True])
-def test_a_reader_that_relies_on_a_hold_is_told_no_place(host: Host, hold: bool) -> None:
+def test_a_get_that_requests_a_hold_gets_no_offsets(host: Host, hold: bool) -> None:
     host.put({b"a": bytes(LOCATE_MIN)})
     body = answered(host.ask(Kind.GET, wire.Get([b"a"], locate=True, hold=hold)), Kind.VALUES)
     assert any(body.offsets) != hold
     assert not host.session.tokens
 
 
-def test_room_for_a_remote_writer_must_be_shared(host: Host) -> None:
+def test_an_allocation_for_an_rdma_writer_must_be_shared(host: Host) -> None:
     host.session.shared = Shared()
     assert "must be shared" in refused(
         host, Kind.ALLOC, wire.Alloc([b"k"], [1], PLAIN, False, True)
@@ -1088,7 +1090,9 @@ def short_host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
         yield Host(arena)
 
 
-def test_allocations_that_find_no_room_beside_others_are_asked_for_again(short_host: Host) -> None:
+def test_an_alloc_batch_larger_than_the_available_memory_completes_through_retries(
+    short_host: Host,
+) -> None:
     """Clients go by the whole arena, so a batch may be more than there is."""
     host, left = short_host, [b"%d" % i for i in range(12)]
     for _ in range(12):
@@ -1116,7 +1120,9 @@ def test_a_batch_larger_than_the_memory_evicts_its_own_beginning(short_host: Hos
     assert [key for key in keys if short_host.find(key)] == keys[-4:]
 
 
-def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(short_host: Host) -> None:
+def test_a_replicated_batch_stalls_the_values_that_do_not_fit_until_they_are_resent(
+    short_host: Host,
+) -> None:
     host, keys = short_host, short_host.keys_in(1, 6)
     host.share(1)
     host.now = S
@@ -1127,7 +1133,7 @@ def test_what_a_batch_with_copies_finds_no_memory_for_is_to_be_sent_again(short_
         assert list(waiting.response[1].statuses) == statuses
 
 
-def test_what_clients_may_hold_is_a_part_of_the_memory_that_is_there(short_host: Host) -> None:
+def test_the_quota_of_held_memory_follows_the_available_memory(short_host: Host) -> None:
     host, keys = short_host, [b"%d" % i for i in range(6)]
     host.put(dict.fromkeys(keys, bytes(900_000)))
     shared = host.session.shared = Shared()
@@ -1137,7 +1143,7 @@ def test_what_clients_may_hold_is_a_part_of_the_memory_that_is_there(short_host:
     assert host.handlers.sharing.quarantine.full
 
 
-def test_memory_that_is_being_taken_is_to_be_asked_for_again() -> None:
+def test_an_alloc_gets_not_ready_while_pages_are_being_allocated() -> None:
     """The event loop does not stand still for it."""
     with Arena.create(144 * MIB, "taking") as arena:
         host = Host(arena, limits=Limits(value_bytes_max=144 * MIB))
@@ -1147,7 +1153,7 @@ def test_memory_that_is_being_taken_is_to_be_asked_for_again() -> None:
         wait_for(lambda: host.ask(Kind.ALLOC, body)[0] == Kind.ALLOCATED, "there is room")
 
 
-def test_room_for_a_remote_writer_is_refused_where_nobody_can_write(host: Host) -> None:
+def test_an_rdma_allocation_is_rejected_without_ucx(host: Host) -> None:
     """Else it would wait in quarantine, for nothing, until the node ends."""
     host.handlers = Handlers(
         host.journal, host.sessions, LIMITS, 4, lambda now: True, {}, one_sided=False
@@ -1160,7 +1166,7 @@ def test_room_for_a_remote_writer_is_refused_where_nobody_can_write(host: Host) 
 # -- messages that no sane peer sends
 
 
-def test_who_gives_a_view_back_twice_leaves_nothing_taken(host: Host) -> None:
+def test_releasing_a_view_twice_leaks_nothing(host: Host) -> None:
     host.put({b"a": b"1", b"b": b"2"})
     host.session.shared = Shared()
     opened = answered(host.ask(Kind.OPEN, wire.Open([b"a", b"b"], view=True)), Kind.OPENED)
@@ -1177,13 +1183,15 @@ def test_who_gives_a_view_back_twice_leaves_nothing_taken(host: Host) -> None:
         (Kind.DELETE_RANGE, wire.DeleteRange([1, 0, 1], b"", 9)),
     ],
 )
-def test_a_bucket_is_gone_through_once(host: Host, kind: Kind, body: Any) -> None:
+def test_a_range_request_with_a_duplicate_bucket_is_rejected(
+    host: Host, kind: Kind, body: Any
+) -> None:
     host.put({b"%d" % i: b"" for i in range(9)})
     assert "more than once" in refused(host, kind, body)
 
 
 @pytest.mark.parametrize("kind", [Kind.SCAN, Kind.DELETE_RANGE])
-def test_many_buckets_are_gone_through_in_turns(
+def test_a_range_request_over_many_buckets_is_processed_in_chunks(
     host: Host, monkeypatch: pytest.MonkeyPatch, kind: Kind
 ) -> None:
     monkeypatch.setattr("p2pkv.server.ranges.BUCKETS_PER_CHUNK", 3)
@@ -1200,7 +1208,7 @@ def test_many_buckets_are_gone_through_in_turns(
     assert rounds == [3, 1]
 
 
-async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
+async def test_a_large_bucket_is_sorted_incrementally_and_gets_its_own_page(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.server.ranges.KEYS_PER_CHUNK", 2)
@@ -1216,7 +1224,7 @@ async def test_a_large_bucket_is_sorted_in_turns_and_is_a_page_of_its_own(
 
 @pytest.mark.parametrize("options", [PutOptions(write_once=True), PutOptions(if_absent=True)])
 @pytest.mark.parametrize("by_range", [False, True])
-def test_a_put_does_not_rest_on_a_value_whose_delete_is_under_way(
+def test_a_conditional_put_ignores_a_value_whose_delete_is_in_flight(
     host: Host, options: PutOptions, by_range: bool
 ) -> None:
     """Its client may have given up waiting for that delete."""

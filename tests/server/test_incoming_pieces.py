@@ -35,7 +35,7 @@ async def write_half(node: DataNode, raw: Greeted, id: int) -> None:
     await until(lambda: HALF in bytes(node.store.arena.view), "the bytes are in the arena")
 
 
-async def test_a_piece_needs_no_buffer(node: DataNode) -> None:
+async def test_a_chunk_is_received_directly_into_its_allocation(node: DataNode) -> None:
     async with Greeted(node) as raw:
         await write_half(node, raw, id := await allocate(raw))
         await raw.send(HALF)

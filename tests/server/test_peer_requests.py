@@ -58,7 +58,9 @@ def test_values_are_taken_from_the_senders_memory(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["version", "place", "header", "proof"])
-def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: str) -> None:
+def test_a_batch_with_a_stale_or_invalid_location_is_rejected_entirely(
+    cluster: Cluster, wrong: str
+) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)
     body = located(cluster)
     assert body.source is not None
@@ -77,7 +79,7 @@ def test_what_is_not_there_any_more_is_refused_whole(cluster: Cluster, wrong: st
     acknowledge(cluster, send(cluster, body))
 
 
-def test_a_payload_that_is_missing_is_no_value_in_memory(cluster: Cluster) -> None:
+def test_a_value_with_neither_payload_nor_location_is_rejected(cluster: Cluster) -> None:
     put(cluster[A], *keys_in(0, 2), size=9000)
     body = located(cluster)
     response = send(cluster, msgspec.structs.replace(body, offsets=[body.offsets[0], 0]))

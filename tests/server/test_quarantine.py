@@ -37,7 +37,7 @@ def run(quarantine: Quarantine, start_ns: int, for_ns: int) -> int:
     return sum(quarantine.reap(t) for t in range(start_ns, start_ns + for_ns + 1, SECOND // 10))
 
 
-def test_an_extent_is_used_again_when_its_time_is_over_and_not_before(store: Store) -> None:
+def test_an_extent_is_freed_only_after_the_quarantine_period(store: Store) -> None:
     quarantine = Quarantine(store, WAIT_NS)
     quarantine.reap(SECOND)
     quarantine.add([given_up(store)], proven=True)
@@ -57,14 +57,14 @@ def test_time_in_which_the_node_was_stopped_does_not_count(store: Store) -> None
     assert run(quarantine, 3600 * SECOND + WAIT_NS - TICK_MAX_NS, SECOND) > 0
 
 
-def test_without_proof_it_waits_for_the_end_of_the_node(store: Store) -> None:
+def test_an_extent_whose_writer_may_still_be_active_is_never_freed(store: Store) -> None:
     quarantine = Quarantine(store, WAIT_NS)
     quarantine.add([given_up(store)], proven=False)
     assert run(quarantine, SECOND, 100 * WAIT_NS) == 0
     assert quarantine.unproven_bytes == quarantine.held_bytes == extent_bytes(1000)
 
 
-def test_it_is_full_from_its_part_of_the_arena_on(store: Store) -> None:
+def test_the_quarantine_is_full_at_its_fraction_of_the_arena(store: Store) -> None:
     quarantine = Quarantine(store, WAIT_NS)
     quarantine.add([given_up(store, 8 * MiB // ARENA_DIVISOR // 2)], proven=True)
     assert not quarantine.full

@@ -38,24 +38,24 @@ def b(cluster: Cluster) -> Node:
     return cluster[B]
 
 
-def test_the_primary_answers_anybody(a: Node) -> None:
+def test_the_primary_serves_reads_with_and_without_any_copy(a: Node) -> None:
     assert a.get(ONCE, PLAIN, GONE) == [b"once", b"plain", MISS]
     assert a.get(ONCE, PLAIN, GONE, any_copy=True) == [b"once", b"plain", MISS]
 
 
-def test_a_backup_answers_with_what_was_written_once_and_only_who_asks_for_any_copy(
+def test_a_backup_serves_only_write_once_values_and_only_with_any_copy(
     b: Node,
 ) -> None:
     assert b.get(ONCE, PLAIN, GONE) == [NOT_PRIMARY] * 3
     assert b.get(ONCE, PLAIN, GONE, any_copy=True) == [b"once", NOT_PRIMARY, NOT_PRIMARY]
 
 
-def test_a_node_without_the_bucket_has_nothing_to_say(cluster: Cluster) -> None:
+def test_a_node_without_the_bucket_responds_not_primary(cluster: Cluster) -> None:
     assert cluster[C].get(ONCE, any_copy=True) == [NOT_PRIMARY]
     assert cluster[C].get(*keys_in(3, 1), any_copy=True) == [NOT_PRIMARY]
 
 
-def test_a_backup_does_not_tell_what_is_not_committed(cluster: Cluster, a: Node, b: Node) -> None:
+def test_a_backup_does_not_serve_an_uncommitted_value(cluster: Cluster, a: Node, b: Node) -> None:
     a.put(GONE, value=b"prepared", write_once=True)
     cluster.replicate()
     assert a.get(GONE) == [b"prepared"]
@@ -64,9 +64,7 @@ def test_a_backup_does_not_tell_what_is_not_committed(cluster: Cluster, a: Node,
     assert b.get(GONE, any_copy=True) == [b"prepared"]
 
 
-def test_a_backup_does_not_tell_what_it_knows_to_be_deleted(
-    cluster: Cluster, a: Node, b: Node
-) -> None:
+def test_a_backup_does_not_serve_a_deleted_value(cluster: Cluster, a: Node, b: Node) -> None:
     a.delete(ONCE)
     cluster.replicate()
     cluster.tick()
@@ -82,7 +80,9 @@ def test_ranges_are_read_from_copies_too(b: Node) -> None:
     assert b"".join(flat(response[2])) == b"nc"
 
 
-def test_a_primary_without_grants_answers_as_a_copy_does(cluster: Cluster, a: Node) -> None:
+def test_a_primary_without_read_leases_serves_only_what_a_backup_would(
+    cluster: Cluster, a: Node
+) -> None:
     cluster.cut_off = {B}
     cluster.now += LEASE_NS
     assert a.get(ONCE, PLAIN, GONE) == [STALLED] * 3
@@ -102,7 +102,9 @@ def test_a_primary_that_wakes_up_late_serves_nothing_stale(
     assert a.put(PLAIN).statuses == [STALLED]
 
 
-def test_one_copy_is_served_without_anybodys_grant(cluster: Cluster, a: Node) -> None:
+def test_a_bucket_without_backups_is_served_without_leases_until_the_node_is_fenced(
+    cluster: Cluster, a: Node
+) -> None:
     cluster.start(A, buckets=[1])
     [key] = keys_in(1, 1)
     a.put(key, value=b"1")
@@ -113,9 +115,7 @@ def test_one_copy_is_served_without_anybodys_grant(cluster: Cluster, a: Node) ->
     assert a.get(key) == [STALLED]
 
 
-def test_a_fenced_primary_serves_what_a_living_copy_lets_it_serve(
-    cluster: Cluster, a: Node
-) -> None:
+def test_a_fenced_primary_serves_while_its_backup_grants_leases(cluster: Cluster, a: Node) -> None:
     a.fenced = True
     assert a.get(PLAIN) == [b"plain"]
     put = a.put(PLAIN, value=b"2")
@@ -130,7 +130,7 @@ def test_a_fenced_node_grants_nothing(cluster: Cluster, a: Node, b: Node) -> Non
     assert a.get(PLAIN) == [b"plain"]
 
 
-def test_a_learner_tells_nothing_of_a_snapshot_that_deletes_may_have_passed(
+def test_a_learner_serves_nothing_from_an_incomplete_snapshot(
     cluster: Cluster, a: Node, b: Node
 ) -> None:
     for key in keys_in(0, 40, "more"):

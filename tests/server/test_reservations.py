@@ -122,7 +122,7 @@ def used(host: Host) -> int:
 # -- putting
 
 
-def test_values_in_the_room_become_objects_by_one_message(client: Client, host: Host) -> None:
+def test_one_message_commits_the_values_in_a_reservation(client: Client, host: Host) -> None:
     client.lease()
     values = {b"a": b"1" * 1000, b"b": b"", b"c": b"3" * 5000}
     assert client.put(values) == []
@@ -130,7 +130,7 @@ def test_values_in_the_room_become_objects_by_one_message(client: Client, host: 
     assert host.store.stats().allocated == 0
 
 
-def test_what_is_left_of_the_room_is_filled_next(client: Client, host: Host) -> None:
+def test_the_next_put_uses_the_rest_of_the_reservation(client: Client, host: Host) -> None:
     client.lease(ROOM)
     start = client.start
     client.put({b"a": b"1" * 1000}, next=1000)
@@ -140,28 +140,30 @@ def test_what_is_left_of_the_room_is_filled_next(client: Client, host: Host) -> 
     assert host.get(b"a", b"b") == [b"1" * 1000, b"2" * 70]
 
 
-def test_a_room_that_is_too_small_for_what_may_come_is_replaced(client: Client, host: Host) -> None:
+def test_a_reservation_too_small_for_the_next_put_is_replaced(client: Client, host: Host) -> None:
     client.lease(ROOM)
     client.put({b"a": b"1" * 1000}, next=ROOM)
     assert client.size == ROOM
     assert used(host) == extent_bytes(1000) + ROOM
 
 
-def test_who_wants_no_more_room_has_none(client: Client, host: Host) -> None:
+def test_a_put_with_next_zero_releases_the_reservation(client: Client, host: Host) -> None:
     client.lease()
     client.put({b"a": b"1" * 1000}, next=0)
     assert (client.start, client.size) == (0, 0)
     assert used(host) == extent_bytes(1000)
 
 
-def test_a_put_that_fills_the_room_to_its_end_leaves_none(client: Client, host: Host) -> None:
+def test_a_put_that_fills_the_reservation_leaves_no_reserved_bytes(
+    client: Client, host: Host
+) -> None:
     client.lease(ROOM)
     client.put({b"a": bytes(ROOM - HEADER_BYTES)}, next=0)
     assert used(host) == ROOM
     assert host.store.stats().reserved_bytes == 0
 
 
-def test_each_key_has_its_own_outcome_and_what_is_refused_is_free(
+def test_each_key_gets_its_own_status_and_rejected_values_are_freed(
     client: Client, host: Host
 ) -> None:
     host.put({b"a": b"old"})
@@ -172,7 +174,9 @@ def test_each_key_has_its_own_outcome_and_what_is_refused_is_free(
     assert used(host) == extent_bytes(3) + extent_bytes(100)
 
 
-def test_what_is_written_once_stays_and_counts_as_put(client: Client, host: Host) -> None:
+def test_a_second_write_once_put_succeeds_and_keeps_the_first_value(
+    client: Client, host: Host
+) -> None:
     host.put({b"a": b"first"}, ONCE)
     client.lease()
     assert client.put({b"a": b"again"}, ONCE) == []
@@ -190,7 +194,7 @@ def test_a_node_that_is_fenced_stores_nothing(client: Client, host: Host) -> Non
     assert (host.get(b"a", b"b"), used(host)) == ([None, None], 0)
 
 
-def test_a_repeated_put_is_answered_from_memory(client: Client, host: Host) -> None:
+def test_a_retried_put_gets_its_cached_response(client: Client, host: Host) -> None:
     client.lease()
     filled = client.filled({b"a": b"1"})
     client.ask(Kind.FILLED, filled, request=7)
@@ -202,7 +206,7 @@ def test_a_repeated_put_is_answered_from_memory(client: Client, host: Host) -> N
     assert host.get(b"a") == [b"2"]
 
 
-def test_of_a_bucket_with_copies_the_answer_waits_for_them(client: Client, host: Host) -> None:
+def test_the_response_waits_for_the_backups(client: Client, host: Host) -> None:
     host.share(0, now=monotonic())
     (key,) = host.keys_in(0, 1)
     client.lease()
@@ -214,9 +218,7 @@ def test_of_a_bucket_with_copies_the_answer_waits_for_them(client: Client, host:
     assert (list(body.copies), body.room[1]) == ([2], ROOM)
 
 
-def test_values_that_are_not_what_their_checksums_say_are_not_stored(
-    client: Client, host: Host
-) -> None:
+def test_values_with_wrong_checksums_are_not_stored(client: Client, host: Host) -> None:
     client.lease()
     values = {b"a": b"1" * 100, b"b": b"2" * 100}
     good, _ = checksums_of([memoryview(value) for value in values.values()])
@@ -226,7 +228,7 @@ def test_values_that_are_not_what_their_checksums_say_are_not_stored(
     assert used(host) == extent_bytes(100)
 
 
-def test_a_small_room_has_place_for_several_puts_of_the_like(client: Client, host: Host) -> None:
+def test_a_small_reservation_is_sized_for_several_similar_puts(client: Client, host: Host) -> None:
     needed = extent_bytes(1000)
     assert client.lease(needed) == ROOM_PUTS * needed
     for i in range(ROOM_PUTS):
@@ -248,7 +250,7 @@ def test_a_small_room_has_place_for_several_puts_of_the_like(client: Client, hos
     ],
     ids=str,
 )
-def test_puts_that_do_not_fit_their_room_are_refused(
+def test_a_put_that_does_not_match_its_reservation_is_rejected(
     client: Client, host: Host, change: dict[str, Any]
 ) -> None:
     host.put({b"x": b"0"})
@@ -261,13 +263,13 @@ def test_puts_that_do_not_fit_their_room_are_refused(
     assert client.put({b"a": b"1"}) == [], "the room is what it was"
 
 
-def test_room_is_given_over_data_connections_only(host: Host) -> None:
+def test_reservations_require_a_data_connection(host: Host) -> None:
     answered(host.ask(Kind.RESERVE, wire.Reserve(ROOM)), Kind.ERROR)
     answered(host.ask(Kind.FILLED, wire.Filled([b"a"], [1], PLAIN, 64, 0)), Kind.ERROR)
     assert used(host) == 0
 
 
-def test_one_room_and_all_rooms_have_their_part_of_the_arena(served: Served, host: Host) -> None:
+def test_reservations_are_limited_per_connection_and_in_total(served: Served, host: Host) -> None:
     space = host.store.arena.size
     assert Client(served).lease(space // ROOM_DIVISOR + 64) == 0
     clients = [Client(served) for _ in range(2 * ROOM_DIVISOR)]
@@ -281,7 +283,7 @@ def test_one_room_and_all_rooms_have_their_part_of_the_arena(served: Served, hos
 # -- coming and going
 
 
-def test_a_connection_has_one_room(client: Client, host: Host) -> None:
+def test_a_connection_has_at_most_one_reservation(client: Client, host: Host) -> None:
     client.lease(ROOM)
     client.lease(ROOM)
     assert used(host) == ROOM
@@ -289,7 +291,7 @@ def test_a_connection_has_one_room(client: Client, host: Host) -> None:
     assert used(host) == 0
 
 
-def test_the_room_of_a_connection_that_is_gone_is_free(client: Client, host: Host) -> None:
+def test_closing_a_connection_frees_its_reservation(client: Client, host: Host) -> None:
     client.lease()
     client.put({b"a": b"1" * 100})
     client.write([b"2" * 100])
@@ -297,7 +299,7 @@ def test_the_room_of_a_connection_that_is_gone_is_free(client: Client, host: Hos
     assert used(host) == extent_bytes(100)
 
 
-def test_the_room_outlives_the_session_as_its_client_may_be_writing(
+def test_a_reservation_outlives_its_session_until_the_connection_closes(
     client: Client, host: Host
 ) -> None:
     client.lease()
@@ -307,7 +309,7 @@ def test_the_room_outlives_the_session_as_its_client_may_be_writing(
     assert used(host) == 0
 
 
-def test_a_put_that_its_sessions_return_overtakes_may_be_sent_again(
+def test_a_put_that_races_with_session_resumption_can_be_retried(
     client: Client, host: Host
 ) -> None:
     client.lease()
@@ -323,14 +325,16 @@ def test_a_put_that_its_sessions_return_overtakes_may_be_sent_again(
     assert host.get(b"a") == [b"1"]
 
 
-def test_room_is_made_by_evicting(client: Client, host: Host) -> None:
+def test_a_full_store_evicts_for_a_reservation(client: Client, host: Host) -> None:
     for i in range(300):
         host.put({b"%d" % i: bytes(64 * KIB)})
     assert client.lease(ROOM) == ROOM
     assert client.put({b"a": b"1" * 1000}) == []
 
 
-def test_a_full_store_has_room_for_batches_like_those_before(client: Client, host: Host) -> None:
+def test_a_full_store_keeps_granting_reservations_for_equal_batches(
+    client: Client, host: Host
+) -> None:
     """Though some bytes are always free elsewhere."""
     values = 12
     needed = extent_bytes(64 * KIB) * values
@@ -343,7 +347,9 @@ def test_a_full_store_has_room_for_batches_like_those_before(client: Client, hos
 
 
 @pytest.mark.parametrize("size", [4 * KIB, 64 * KIB])
-def test_a_room_evicts_no_more_than_as_many_bytes(client: Client, host: Host, size: int) -> None:
+def test_a_reservation_evicts_no_more_than_the_maximum_reservation_size(
+    client: Client, host: Host, size: int
+) -> None:
     """However the oldest objects are scattered."""
     seed = new_seed()
     keys = [b"%d" % i for i in range(host.store.arena.size // size)]
@@ -359,7 +365,7 @@ def test_a_room_evicts_no_more_than_as_many_bytes(client: Client, host: Host, si
     assert before - host.store.stats().objects <= ROOM_BYTES // size + 1
 
 
-def test_nobody_else_is_given_what_clients_may_be_writing_to(served: Served, host: Host) -> None:
+def test_reserved_memory_never_overlaps_other_values(served: Served, host: Host) -> None:
     seed = new_seed()
     chance = random.Random(seed)
     arena = host.store.arena

@@ -19,7 +19,9 @@ def _host(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("has_state", [True, False])
-def test_a_copy_is_found_by_its_own_cluster_and_user(tmp_path, monkeypatch, has_state):
+def test_a_saved_tenant_record_is_found_only_by_its_cluster_and_user(
+    tmp_path, monkeypatch, has_state
+):
     if not has_state:
         (tmp_path / "state").touch()
     revocations.save(CONFIG, "f1", RECORD)
@@ -29,7 +31,7 @@ def test_a_copy_is_found_by_its_own_cluster_and_user(tmp_path, monkeypatch, has_
     assert revocations.saved("c", "f1") == []
 
 
-def test_a_copy_that_a_crash_has_emptied_is_passed_over(tmp_path):
+def test_an_empty_tenant_record_file_is_ignored(tmp_path):
     revocations.save(CONFIG, "f1", RECORD)
     (path,) = (tmp_path / "state" / "p2pkv" / "c").iterdir()
     path.write_bytes(b"")

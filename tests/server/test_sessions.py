@@ -55,7 +55,7 @@ def allocation(store: Store, key: bytes, size: int = 10) -> Object:
     return item
 
 
-def test_a_cancelled_write_has_its_answer_unless_it_had_one(sessions: Sessions) -> None:
+def test_cancelling_affects_only_writes_without_a_cached_response(sessions: Sessions) -> None:
     session = begun(sessions, b"one")
     done = (Kind.STATUSES, Statuses(b""), ())
     session.remember(1, done)
@@ -63,7 +63,7 @@ def test_a_cancelled_write_has_its_answer_unless_it_had_one(sessions: Sessions) 
     assert told(session, 1, 2, 3) == [done, CANCELLED, None]
 
 
-def test_cancelled_writes_take_no_answers_place(sessions: Sessions) -> None:
+def test_cancellations_evict_no_cached_responses(sessions: Sessions) -> None:
     """Others of the session are still under way, and may be repeated."""
     session = begun(sessions, b"one")
     done = (Kind.STATUSES, Statuses(b""), ())
@@ -98,7 +98,7 @@ def test_writes_may_be_cancelled_before_their_session_begins(sessions: Sessions)
     assert told(session, 1, 2, 3, 4) == [FORGOTTEN, CANCELLED, CANCELLED, None]
 
 
-def test_what_is_kept_of_sessions_that_never_begin_is_bounded(sessions: Sessions) -> None:
+def test_cancellations_for_sessions_that_never_begin_are_bounded(sessions: Sessions) -> None:
     for i in range(5):  # sessions_max is 2
         sessions.cancel(b"%d" % i, range(1, CANCELS_MAX + 3), now=i)
     assert told(begun(sessions, b"2", 5), 3) == [None]
@@ -107,7 +107,7 @@ def test_what_is_kept_of_sessions_that_never_begin_is_bounded(sessions: Sessions
     assert told(begun(sessions, b"3", 4 + 31 * S), 3) == [None]
 
 
-def test_a_known_id_goes_on_with_its_session(sessions: Sessions) -> None:
+def test_a_known_id_resumes_its_session(sessions: Sessions) -> None:
     session = begun(sessions, b"one")
     assert sessions.begin(b"one", B, 5) is session
     assert (session.member, session.last_seen, len(sessions)) == (B, 5, 1)
@@ -128,7 +128,9 @@ def test_one_session_over_the_limit_is_refused_until_another_falls_silent(
     assert sessions.reaped == 1
 
 
-def test_a_silent_session_loses_what_it_holds(store: Store, sessions: Sessions) -> None:
+def test_an_idle_session_expires_and_releases_its_tokens_and_allocations(
+    store: Store, sessions: Sessions
+) -> None:
     silent, other = begun(sessions, b"silent"), begun(sessions, b"other", now=20 * S)
     read = stored(store, b"read")
     sessions.open(silent, [read], 1)
@@ -141,7 +143,7 @@ def test_a_silent_session_loses_what_it_holds(store: Store, sessions: Sessions) 
     assert not silent.allocations
 
 
-def test_ending_all_leaves_nothing(store: Store, sessions: Sessions) -> None:
+def test_ending_all_sessions_leaks_nothing(store: Store, sessions: Sessions) -> None:
     for name in (b"one", b"two"):
         session = begun(sessions, name)
         item = stored(store, name)
@@ -167,11 +169,13 @@ def test_ids_are_never_used_twice(store: Store, sessions: Sessions) -> None:
     sessions.end(session)
 
 
-def test_the_session_of_a_client_is_told_by_its_first_bytes(sessions: Sessions) -> None:
+def test_the_owner_of_a_session_is_the_prefix_of_its_id(sessions: Sessions) -> None:
     assert begun(sessions, b"123456789abcdefg").owner == b"123456789"
 
 
-def test_answers_of_old_writes_go_and_the_highest_of_them_is_known(sessions: Sessions) -> None:
+def test_requests_up_to_the_highest_evicted_response_are_reported_as_forgotten(
+    sessions: Sessions,
+) -> None:
     session = begun(sessions, b"s")
     answers = {i: (Kind.STATUSES, Statuses(bytes([i])), ()) for i in (4, 2, 7, 5, 9)}
     for request, answer in answers.items():
@@ -201,7 +205,7 @@ def test_an_allocation_is_complete_when_every_byte_was_written(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed: int) -> None:
+def test_pins_match_a_model_under_random_pins_unpins_and_expiry(store: Store, seed: int) -> None:
     """Against a table of (client, key) -> time; objects come and go meanwhile."""
     random_ = random.Random(seed)
     print("seed", seed)
@@ -244,7 +248,7 @@ def test_pins_are_those_that_were_not_given_back_and_not_over(store: Store, seed
     assert (len(pins), store.stats().hard_pinned) == (0, 0)
 
 
-def test_at_the_limit_the_oldest_disconnected_session_makes_room(sessions: Sessions) -> None:
+def test_the_oldest_disconnected_session_is_evicted_at_the_limit(sessions: Sessions) -> None:
     a, b, c, d = (bytes([n]) * 16 for n in b"abcd")
     sessions.connected = lambda: {c}
     begun(sessions, a, now=2)

@@ -45,7 +45,7 @@ def id_of(tenant):
         ([(SLOW, 99), (OTHER, 99), (None, 99)], [24, 6, 6]),
     ],
 )
-def test_whoever_comes_last_gets_its_part_of_the_sessions(wishes, granted):
+def test_a_tenant_that_connects_last_still_gets_its_share_of_sessions(wishes, granted):
     with Keyed() as kv:
         all = Sessions(kv.store, ttl_ns=S, alloc_ns=S, read_ns=S, sessions_max=36, answers_max=1)
         all.guard.tenants = BOTH
@@ -77,7 +77,7 @@ def first_end(transfers_at, tenants=BOTH):
     return None
 
 
-def test_only_what_exceeds_the_limit_is_ended_and_only_after_the_deadline():
+def test_only_transfers_above_the_quota_are_aborted_and_only_after_the_deadline():
     assert first_end(lambda t: [(1, 10, t)] * 5 + [(2, 50, t)]) == (30, [1] * 3)
 
 
@@ -86,11 +86,11 @@ def test_quick_transfers_and_short_excesses_are_left_alone():
     assert first_end(lambda t: [(1, 90, t % 40)] * (t % 40 < 15)) is None
 
 
-def test_a_short_pause_earns_no_new_deadline():
+def test_a_short_pause_does_not_reset_the_deadline():
     assert first_end(lambda t: [(1, 90, t % 25)] * (t % 25 > 0)) == (32, [1])
 
 
-def test_the_largest_borrower_gives_first():
+def test_the_largest_borrowers_transfer_is_aborted_first():
     plain = Tenants(present=tuple(Tenant(name=t.name, prefix=t.prefix) for t in BOTH.present))
     assert first_end(lambda t: [(1, 20, t), (2, 79, t)], plain) == (30, [2])
 
@@ -188,7 +188,7 @@ async def earlier_token(slow, path, key):
     "hold",
     [trickled_put, unread_value, unread_range, unread_piece, earlier_allocation, earlier_token],
 )
-async def test_a_slow_tenant_gives_back_what_another_is_guaranteed(slow, hold):
+async def test_slow_transfers_are_aborted_to_restore_another_tenants_guarantee(slow, hold):
     for key in KEYS:
         await hold(slow, slow.connect(), key)
     slow.set_tenants(BOTH)

@@ -61,7 +61,7 @@ def test_two_arenas_of_one_process_have_two_files(arena: Arena) -> None:
         assert arena.path.exists()
 
 
-def test_what_is_written_can_be_read_through_the_file_and_the_address(arena: Arena) -> None:
+def test_written_bytes_are_visible_through_the_file_and_the_address(arena: Arena) -> None:
     arena.write(100, b"hello")
     assert arena.path.read_bytes()[100:105] == b"hello"
     assert ctypes.string_at(arena.address + 100, 5) == b"hello"
@@ -137,7 +137,7 @@ def test_views_that_are_still_held_survive_the_close() -> None:
     assert whole[64:73] == b"in flight"
 
 
-def test_the_memory_goes_with_the_last_view() -> None:
+def test_the_arena_is_unmapped_when_the_last_view_is_released() -> None:
     def mapped() -> bool:
         return str(path) in Path("/proc/self/maps").read_text()
 
@@ -157,7 +157,7 @@ def taken(arena: Arena) -> int:
     return arena.path.stat().st_blocks * 512
 
 
-def test_a_beginning_is_taken_at_once_and_everything_with_prefault() -> None:
+def test_only_the_first_pages_are_allocated_at_creation_unless_prefault_is_set() -> None:
     size = 16 * STEP_BYTES
     with Arena.create(size, "lazy") as lazy, Arena.create(size, prefault=True) as eager:
         assert STEP_BYTES <= lazy.reserve.taken <= size // AHEAD_DIVISOR
@@ -166,7 +166,7 @@ def test_a_beginning_is_taken_at_once_and_everything_with_prefault() -> None:
         assert taken(eager) == size + mmap.PAGESIZE
 
 
-def test_the_index_is_taken_with_the_arena() -> None:
+def test_the_index_pages_are_allocated_with_the_arena() -> None:
     with Arena.create(MIB, "index", index_bytes=3 * MIB) as arena:
         assert taken(arena) == 4 * MIB + mmap.PAGESIZE
 
@@ -186,7 +186,7 @@ def test_a_size_beyond_what_the_file_system_has_free_is_refused() -> None:
     assert not [n for n in set(os.listdir("/dev/shm")) - before if "toolarge" in n]
 
 
-def test_a_way_out_is_named_where_not_even_a_beginning_can_be_had(
+def test_a_full_file_system_raises_an_error_that_suggests_shm_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(fd: int, offset: int, size: int) -> None:
@@ -200,7 +200,7 @@ def test_a_way_out_is_named_where_not_even_a_beginning_can_be_had(
 
 
 @pytest.mark.parametrize("prefault", [False, True])
-def test_more_than_is_free_now_is_a_warning_unless_it_is_to_be_taken_at_once(
+def test_a_size_above_the_free_space_is_a_warning_or_with_prefault_an_error(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -223,12 +223,12 @@ def test_more_than_is_free_now_is_a_warning_unless_it_is_to_be_taken_at_once(
 
 
 @pytest.mark.parametrize("label", ["a/b", "x" * 65, "ä", "a b"])
-def test_a_label_that_is_no_name_is_refused(label: str) -> None:
+def test_an_invalid_label_is_rejected(label: str) -> None:
     with pytest.raises(ConfigError, match="label"):
         Arena.create(MIB, label)
 
 
-def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
+def test_the_error_for_a_missing_directory_names_it(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="nowhere"):
         Arena.create(MIB, directory=tmp_path / "nowhere")
 
@@ -275,7 +275,7 @@ def test_files_that_are_always_removed_are_an_error_in_the_end(
         Arena.create(MIB, directory=tmp_path)
 
 
-def test_without_huge_pages_small_ones_are_taken_and_the_switch_is_named(
+def test_unavailable_huge_pages_cause_a_fallback_and_a_warning_with_the_mount_option(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Arena.create(4 * MIB, huge_pages=True) as arena:

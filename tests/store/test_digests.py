@@ -67,7 +67,7 @@ STEPS = st.lists(
 
 @settings(max_examples=50, deadline=None)
 @given(STEPS)
-def test_a_digest_is_that_of_what_is_there_after_any_sequence(
+def test_the_digest_matches_the_contents_after_any_sequence_of_operations(
     steps: list[tuple[str, bytes, int]],
 ) -> None:
     with Arena.create(64 << 10, "digests") as arena:
@@ -115,7 +115,7 @@ def test_another_write_of_the_same_key_changes_the_digest(store: Store) -> None:
     assert digest_of(store) != before
 
 
-def test_what_expires_is_in_no_digest(store: Store) -> None:
+def test_values_with_a_ttl_are_omitted_from_the_digest(store: Store) -> None:
     plant(store, 1, b"k", b"v", ttl_ms=5)
     assert digest_of(store) == 0
     store.expire_batch([1], [b"k"], 0, 1)
@@ -160,7 +160,7 @@ def test_slices_take_in_every_key_once_with_its_stamp(primary: Node, objects: in
     assert sorted(seen) == sorted((key_hash(k), 1 << 40 | seq) for seq, k in enumerate(keys, 1))
 
 
-def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded(primary: Node) -> None:
+def test_a_key_with_an_unreplicated_eviction_is_excluded_from_the_difference(primary: Node) -> None:
     [key] = keys_in(0, 1)
     primary.put(key)
     primary.cluster.replicate()
@@ -170,17 +170,17 @@ def test_of_what_the_primary_is_ahead_of_its_log_nothing_is_concluded(primary: N
 
 
 @given(STAMPS)
-def test_stamps_survive_the_way(stamps: dict[int, int]) -> None:
+def test_stamps_survive_packing_and_unpacking(stamps: dict[int, int]) -> None:
     assert unpack(pack(stamps)) == stamps
 
 
 @pytest.mark.parametrize("data", [b"x", b"12345678", b"x" * 17])
-def test_what_is_no_pairs_is_refused(data: bytes) -> None:
+def test_packed_stamps_of_an_invalid_length_are_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match=r"pairs|length"):
         unpack(data)
 
 
-def test_a_node_keeps_the_last_note_of_each_bucket_and_not_too_many() -> None:
+def test_the_latest_digest_is_kept_for_a_bounded_number_of_buckets() -> None:
     notes = Notes()
     for bucket in range(NOTES_MAX + 3):
         notes.add(bucket, DigestNote(bucket, 0, 0, None))
@@ -195,7 +195,7 @@ def test_a_node_keeps_the_last_note_of_each_bucket_and_not_too_many() -> None:
 
 
 @given(STAMPS, STAMPS, st.sets(NUMBERS))
-def test_a_difference_is_what_it_takes_to_make_the_copy_the_same(
+def test_applying_a_difference_makes_the_replicas_equal(
     ours: dict[int, int], theirs: dict[int, int], more: set[int]
 ) -> None:
     theirs |= {h: ours[h] for h in more & ours.keys()}
@@ -223,7 +223,7 @@ def test_missing_copies_are_counted_by_bucket_and_member() -> None:
     assert (missing.total, list(missing.members(2))) == (0, [])
 
 
-def test_all_buckets_have_their_turn_and_those_in_doubt_come_between() -> None:
+def test_buckets_are_compared_round_robin_interleaved_with_suspect_ones() -> None:
     turns, buckets = ComparisonSchedule(suspects_between=1), {3: (A,), 5: (A,), 9: (A,)}
     first = [turns.next(buckets) for _ in range(6)]  # a bucket that is new is in doubt
     assert sorted(b for b in first[0::2] if b is not None) == [3, 5, 9]
@@ -232,7 +232,7 @@ def test_all_buckets_have_their_turn_and_those_in_doubt_come_between() -> None:
     assert [turns.next(buckets) for _ in range(4)] == [9, 3, None, 5]
 
 
-def test_a_member_that_came_back_is_a_doubt() -> None:
+def test_a_bucket_whose_backup_changed_is_compared_early() -> None:
     turns = ComparisonSchedule(suspects_between=9)
     while turns.next({1: (B,), 2: (B,)}) is not None:
         pass
@@ -240,13 +240,13 @@ def test_a_member_that_came_back_is_a_doubt() -> None:
     assert turns.next({1: (B,), 2: (C,)}) is None
 
 
-def test_a_bucket_that_is_no_longer_ours_has_no_turn() -> None:
+def test_a_bucket_that_is_no_longer_owned_is_not_compared() -> None:
     turns = ComparisonSchedule(suspects_between=1)
     turns.doubt(7)
     assert [turns.next({}), turns.next({})] == [None, None]
 
 
-def test_a_large_bucket_is_compared_in_turns_and_its_losses_at_once() -> None:
+def test_a_large_bucket_is_compared_incrementally_but_known_losses_immediately() -> None:
     turns = [slices_to_compare(1 << 20, turn, ()) for turn in range(256)]
     assert [part for turn in turns for part in turn] == [Slice(14, n) for n in range(1 << 14)]
     assert Slice(14, 1 << 13) in slices_to_compare(1 << 20, 0, [1 << 63])

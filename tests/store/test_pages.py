@@ -74,26 +74,26 @@ def arena(host: Host) -> Iterator[Arena]:
         yield arena
 
 
-def test_pages_are_taken_ahead_of_use_and_no_further(arena: Arena) -> None:
+def test_pages_are_allocated_a_bounded_distance_ahead_of_use(arena: Arena) -> None:
     wait_for(lambda: arena.reserve.taken == AHEAD)
     assert arena.reserve.reach(AHEAD)
     wait_for(lambda: arena.reserve.taken == 2 * AHEAD)
     assert arena.path.stat().st_blocks * 512 < 2 * AHEAD + STEP_BYTES
 
 
-def test_who_needs_more_than_is_there_waits_for_it(arena: Arena) -> None:
+def test_reach_blocks_until_the_requested_pages_are_allocated(arena: Arena) -> None:
     assert arena.reserve.reach(SIZE)
     assert arena.reserve.taken == SIZE
 
 
-def test_nobody_stands_still_for_very_much(arena: Arena) -> None:
+def test_a_large_page_allocation_runs_in_the_background(arena: Arena) -> None:
     assert arena.reserve.awaits(SIZE)
     wait_for(lambda: not arena.reserve.awaits(SIZE))
     assert arena.reserve.reach(SIZE)
     assert not arena.reserve.awaits(2 * SIZE), "there will be no more"
 
 
-def test_where_there_is_none_it_is_said_once_and_tried_again(
+def test_a_failed_page_allocation_is_logged_once_and_retried_after_a_delay(
     arena: Arena, host: Host, caplog: pytest.LogCaptureFixture, clock: SimpleNamespace
 ) -> None:
     wait_for(lambda: arena.reserve.taken == AHEAD)
@@ -124,7 +124,7 @@ def test_a_memory_cgroup_is_not_filled(arena: Arena, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("error", [errno.EOPNOTSUPP, errno.ENOSYS])
-def test_pages_are_written_where_the_file_system_cannot_take_them(
+def test_pages_are_allocated_by_writing_if_fallocate_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: int
 ) -> None:
     def unsupported(fd: int, offset: int, size: int) -> None:
@@ -137,7 +137,7 @@ def test_pages_are_written_where_the_file_system_cannot_take_them(
         assert arena.path.read_bytes()[arena.size :] == arena.proof
 
 
-def test_without_another_thread_the_node_goes_on(
+def test_page_allocation_recovers_from_a_failure_to_start_its_thread(
     arena: Arena, monkeypatch: pytest.MonkeyPatch, clock: SimpleNamespace
 ) -> None:
     def start(thread: threading.Thread) -> None:
@@ -163,7 +163,7 @@ def test_signals_interrupt_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_all_pages_are_taken_later_if_the_rest_of_them_fits(
+def test_take_all_allocates_the_remaining_pages_only_if_they_fit_the_cgroup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with Arena.create(SIZE, "later") as arena:
@@ -177,7 +177,7 @@ def test_all_pages_are_taken_later_if_the_rest_of_them_fits(
         assert arena.reserve.taken == SIZE <= os.fstat(arena.fd).st_blocks * 512
 
 
-def test_a_close_ends_the_taking(host: Host) -> None:
+def test_closing_the_arena_stops_page_allocation(host: Host) -> None:
     arena = Arena.create(SIZE, "closed")
     arena.close()
     taken = arena.reserve.taken
@@ -199,7 +199,7 @@ def short(arena, host, make):
     return make(arena)
 
 
-def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(short, host) -> None:
+def test_a_store_shrinks_to_the_available_memory_and_grows_when_it_returns(short, host) -> None:
     short.fill(named(range(2 * HAVE)), size=VALUE_BYTES)
     assert (short.stats.objects, short.stats.size_bytes) == (HAVE, AHEAD)
     assert short.stats.hard_pin_quota_bytes == AHEAD // 4
@@ -209,12 +209,12 @@ def test_a_store_goes_on_with_what_there_is_and_takes_what_comes_back(short, hos
     assert short.stats.objects == 2 * HAVE
 
 
-def test_what_a_batch_finds_no_promised_memory_for_is_to_be_sent_again(short) -> None:
+def test_a_batch_stalls_the_values_that_exceed_the_available_memory(short) -> None:
     statuses = short.put(*named(range(HAVE + 2)), size=VALUE_BYTES)
     assert statuses == [Status.OK] * HAVE + [Status.STALLED] * 2
 
 
-def test_pages_that_a_thread_uses_up_are_taken_again(arena, make, monkeypatch) -> None:
+def test_more_pages_are_allocated_if_another_thread_uses_them_up(arena, make, monkeypatch) -> None:
     """Else a learner would go without objects that it has room for."""
     kv, take_pages = make(arena), Store.take_pages
 
@@ -282,7 +282,7 @@ with Arena.create(80 * MIB, "filled", prefault=False, index_bytes=MIB,
 @pytest.mark.processes
 @pytest.mark.skipif(bool(_why_not()), reason=_why_not() or "none")
 @pytest.mark.parametrize("pages", ["small", "huge"])
-def test_a_full_file_system_ends_nobody(pages: str) -> None:
+def test_a_full_file_system_crashes_neither_store_nor_client(pages: str) -> None:
     command = [*OWN_MEMORY, sys.executable, "-c", FILLED, pages]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -291,7 +291,9 @@ def test_a_full_file_system_ends_nobody(pages: str) -> None:
     assert 2 <= kept < 80
 
 
-def test_a_host_that_is_slow_to_give_memory_holds_a_put_up_once(arena, make, monkeypatch) -> None:
+def test_slow_page_allocation_causes_eviction_instead_of_blocking_puts(
+    arena, make, monkeypatch
+) -> None:
     wait_for(lambda: not arena.reserve._running)
     monkeypatch.setattr(reserve, "WAIT_MAX_S", 0.05)
     kv = make(arena)

@@ -37,7 +37,7 @@ def whole(store: Store, items: list[Object], join_max: int = KIB) -> list[bytes 
     return payload_of(store, [Span(item, 0, item.size) for item in items], join_max)
 
 
-def test_small_values_are_joined_and_large_ones_lent_in_their_order(store: Store) -> None:
+def test_small_values_are_joined_and_large_ones_sent_zero_copy_in_order(store: Store) -> None:
     values = [b"a" * 10, b"", b"b" * 1023, b"c" * 1024, b"d" * 300_000, b"e"]
     items = put(store, values)
     frames = whole(store, items)
@@ -70,7 +70,7 @@ def test_parts_of_values_follow_each_other(store: Store) -> None:
     assert flat(payload_of(store, spans, KIB)) == [value[:10], value[100:5_100], value[9_000:9_003]]
 
 
-def test_bytes_stay_until_the_frame_is_done_and_their_room_comes_back_once(store: Store) -> None:
+def test_a_deleted_value_is_freed_only_when_its_frame_is_sent(store: Store) -> None:
     (item,) = put(store, [b"v" * 1_900])
     used = store.stats().used_bytes
     (run,) = whole(store, [item])
@@ -99,7 +99,9 @@ steps = st.lists(
     order=st.lists(st.integers(0, 15), min_size=1, max_size=30),
     join_max=st.sampled_from([1, KIB, MIB]),
 )
-def test_values_arrive_as_they_left(steps: list[Step], order: list[int], join_max: int) -> None:
+def test_in_flight_payloads_are_unaffected_by_later_writes(
+    steps: list[Step], order: list[int], join_max: int
+) -> None:
     with Arena.create(1 * MIB, "layout") as arena:
         store = make_store(arena, [0])
         model: dict[bytes, bytes] = {}

@@ -36,7 +36,7 @@ class TestPutting:
         assert kv.commit(second + first) == [OK, OK]
         assert kv.get(b"k") == b"1"
 
-    def test_a_batch_lies_in_one_aligned_run(self, kv):
+    def test_a_batch_is_allocated_contiguously_and_aligned(self, kv):
         assert [o.offset for o in kv.allocate(b"a", b"b", b"c", size=65)] == [64, 256, 448]
 
     def test_a_header_stands_before_the_value_until_its_memory_is_freed(self, kv):
@@ -52,7 +52,7 @@ class TestPutting:
         kv.delete(b"k")
         assert read_header(kv.arena.view, item.offset) is None
 
-    def test_what_was_committed_or_aborted_is_neither_again(self, kv):
+    def test_a_committed_or_aborted_allocation_cannot_be_finished_again(self, kv):
         a, b = kv.allocate(b"a", b"b")
         kv.commit([a])
         assert kv.store.abort_batch([a, b, b]) == 1
@@ -100,7 +100,7 @@ class TestPutting:
         assert kv.commit(early or kv.allocate(b"k", value=b"new", flags=new)) == [told]
         assert (kv.get(b"k"), kv.stats.used_bytes) == (b"old" if stays else b"new", 128)
 
-    def test_what_a_log_has_decided_replaces_anything(self, kv):
+    def test_a_replicated_put_overrides_all_conditions(self, kv):
         [item] = kv.allocate(b"k", value=b"new", flags=IF_ABSENT)
         kv.put(b"k", value=b"old", flags=WRITE_ONCE)
         item.stamp = 5
@@ -108,7 +108,7 @@ class TestPutting:
 
 
 class TestReservations:
-    def test_values_are_cut_off_its_start_whatever_becomes_of_them(self, make):
+    def test_each_value_consumes_the_start_of_the_reservation_even_if_rejected(self, make):
         kv = make(MIB)
         kv.put(b"b", flags=WRITE_ONCE)
         room = kv.store.reserve(4 * KIB, 16 * KIB, S)
@@ -120,7 +120,7 @@ class TestReservations:
         assert kv.allocate(b"b", b"d", within=room) == [EXISTS, Status.INVALID]
         assert kv.stats.reserved_bytes == room.size == 0
 
-    def test_they_have_a_part_of_the_memory(self, kv):
+    def test_reservations_are_limited_to_a_fraction_of_the_memory(self, kv):
         assert kv.store.reserve(4 * KIB + 1, 0, S).size == 0
         rooms = [kv.store.reserve(KIB, MIB, S) for _ in range(3)]
         assert [room.size for room in rooms] == [4 * KIB, 4 * KIB, 0]
@@ -213,7 +213,7 @@ class TestExpiry:
         assert kv.put(b"k", flags=IF_ABSENT) == [OK]
         assert kv.stats.counters.lost[RemovalReason.EXPIRED] == 1
 
-    def test_what_is_due_goes_in_bounded_steps(self, make):
+    def test_expired_values_are_reaped_in_bounded_steps(self, make):
         kv = make(MIB)
         kv.put(*named(range(TIDY_STEPS + 5)), size=0, ttl_ms=1000)
         assert kv.store.reap(3 * S, kept_ns=2 * S) == 0
@@ -243,7 +243,7 @@ class TestBuckets:
         assert steps == [(50, True), (50, True), (50, False)]
         assert [o.key for o in kv.store.objects(0, S)] == [b"j", b"l"]
 
-    def test_while_it_is_watched_every_change_is_noted(self, kv):
+    def test_a_watched_bucket_records_every_changed_key(self, kv):
         kv.fill(named(range(16)))
         assert kv.store.take_changes(0, watch=True) == []
         kv.put(b"k1")  # evicts k0
@@ -255,7 +255,7 @@ class TestBuckets:
         kv.delete(b"k6")
         assert kv.store.take_changes(0, watch=False) == []
 
-    def test_losses_are_told_unless_it_is_alone(self, kv):
+    def test_lost_values_are_reported_only_if_the_bucket_has_backups(self, kv):
         kv.fill(named(range(17)))
         kv.store.remove_batch(kv.find(b"k5"), RemovalReason.CORRUPT)
         kv.store.remove_batch(kv.find(b"k6"), RemovalReason.EVICTED)
@@ -275,7 +275,7 @@ class TestBuckets:
 
 
 class TestLife:
-    def test_the_figures_add_up(self, kv):
+    def test_the_statistics_match_the_operations(self, kv):
         kv.put(b"a", b"b", b"c", size=100)
         kv.delete(b"b")
         kv.find(b"a", b"b", b"x", use=True)
@@ -286,7 +286,7 @@ class TestLife:
         assert (counters.hits, counters.misses, counters.puts, counters.put_bytes) == (1, 2, 3, 300)
         assert counters.lost_bytes[RemovalReason.DELETED] == 100
 
-    def test_it_tells_when_a_key_was_written_read_and_why_it_left(self, kv):
+    def test_key_history_reports_write_read_and_removal_ages_and_the_reason(self, kv):
         assert kv.store.history(0, b"k", S) is None
         kv.put(b"k", ttl_ms=9000)
         assert kv.store.history(0, b"k", 3 * S) == KeyAges(written_s=2)

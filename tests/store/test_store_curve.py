@@ -49,7 +49,7 @@ def test_a_batch_loses_its_tail_first(kv):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_a_read_is_a_miss_with_too_little_memory_and_a_lookup_is_nothing(kv, shared):
+def test_a_read_misses_with_too_little_memory_and_a_lookup_is_not_counted(kv, shared):
     put(kv, some := keys(0.7))
     kv.reader().exists(some) if shared else kv.find(*some)
     assert set(kv.reader().blocks([([key], [b""]) for key in some], True)) == {1}
@@ -57,7 +57,7 @@ def test_a_read_is_a_miss_with_too_little_memory_and_a_lookup_is_nothing(kv, sha
     assert rates(kv, 0.625, 0.75, 4) == [0, 0.5, 0.5]
 
 
-def test_copies_take_memory_and_are_no_requests(kv):
+def test_replicated_values_use_memory_but_do_not_count_as_requests(kv):
     for _ in range(2):
         put(kv, keys(0.8))
         put(kv, keys(0.8, "copy"), flags=DECIDED)
@@ -72,7 +72,7 @@ def test_pins_take_memory_however_old_they_are(kv):
 
 
 @pytest.mark.parametrize("fate", ["overwritten", "kept", "deleted", "expired"])
-def test_puts_that_no_memory_would_have_saved(kv, fate):
+def test_puts_that_more_memory_would_not_avoid_are_not_counted_as_hits(kv, fate):
     some = keys(2 if fate == "expired" else 0.25)
     how = {"kept": {"flags": WRITE_ONCE}, "expired": {"ttl_ms": 1000}}.get(fate, {})
     put(kv, some, **how)
@@ -92,7 +92,7 @@ def test_old_traffic_fades(kv):
 
 
 @pytest.mark.parametrize("pause", [S, 1], ids=["too many keys", "too fast"])
-def test_a_sample_stands_for_all_and_a_hot_key_does_not_skew_it(pause):
+def test_a_sampled_curve_is_accurate_despite_a_hot_key(pause):
     with Keyed(2 * MIB) as kv:
         many = named(range(40_000))  # 2.44 times the memory
         put(kv, many * 2, batch=500, pause=pause, size=64)

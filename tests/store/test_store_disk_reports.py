@@ -80,7 +80,7 @@ def test_a_deleted_range_is_removed_from_the_disk_too(kv):
     assert set() < kv.gone(keys) == set(kv.removed())
 
 
-def test_a_disk_that_turns_off_leaves_one_gap(kv):
+def test_a_disk_failure_causes_one_gap_in_the_removal_log(kv):
     kv.save(keys := named(range(2 * FIT)))
     kv.now += 100 * S  # the bucket is clean, so a void writes
     kv.work()
@@ -103,7 +103,9 @@ def test_a_value_from_disk_is_a_hit_only_with_more_memory(kv):
     assert curve.loaded / curve.asked == pytest.approx(0.5, abs=0.01)
 
 
-def test_a_stop_writes_what_the_disk_has_given_up_and_the_memory_kept(tmp_path, monkeypatch):
+def test_shutdown_rewrites_a_value_that_is_in_memory_but_was_evicted_from_disk(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with closing(open_disk([tmp_path], 256 * KIB, cluster="c", node_id="n", buckets=1)) as disk:
         with Keyed(tier=TierOptions(disk, lambda: Lineage("", 0))) as kv:
@@ -115,7 +117,7 @@ def test_a_stop_writes_what_the_disk_has_given_up_and_the_memory_kept(tmp_path, 
         assert disk.find(0, b"kept", monotonic())
 
 
-def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
+def test_a_range_delete_of_an_offered_value_reaches_the_learner():
     """The value leaves for the disk meanwhile, so the store cannot name it among the changes."""
     session, kept = SyncSession(2, 1), set()
     replica = SimpleNamespace(
@@ -148,7 +150,9 @@ def test_a_learner_hears_of_a_range_that_deletes_a_value_while_it_is_offered():
 
 
 @pytest.mark.parametrize("deleted_at", [Pause, CutOver])
-def test_a_range_is_sent_before_the_cut_if_it_can_be_and_counts_as_progress(kv, deleted_at):
+def test_a_range_delete_is_sent_before_the_cutover_if_possible_and_counts_as_progress(
+    kv, deleted_at
+):
     session, events, answer = SyncSession(2, 1), [], None
     replica = SimpleNamespace(
         copying=SimpleNamespace(session=session, taken_back=False), record=None

@@ -33,13 +33,13 @@ class TestOrder:
         assert kv.missing(KEYS) == [b"k1", b"k2"]
 
     @pytest.mark.parametrize("read", [False, True])
-    def test_a_chain_loses_its_tail_first(self, kv, read):
+    def test_a_batch_is_evicted_tail_first(self, kv, read):
         kv.put(*KEYS)
         kv.find(*KEYS, use=read)
         kv.put(b"a", b"b")
         assert kv.missing(KEYS) == KEYS[-2:]
 
-    def test_the_read_that_follows_the_write_at_once_says_nothing_later(self, kv):
+    def test_a_read_right_after_the_write_does_not_protect_from_later_eviction(self, kv):
         kv.fill(KEYS)
         kv.now += S
         kv.get(b"k1")
@@ -49,7 +49,7 @@ class TestOrder:
         kv.put(b"a")
         assert kv.missing(KEYS) == [b"k1"]
 
-    def test_a_batch_job_has_what_is_free_and_keeps_a_tenth(self, kv):
+    def test_the_batch_pool_uses_free_memory_and_keeps_a_tenth_under_pressure(self, kv):
         job = named(range(100), "job")
         kv.fill(KEYS[:4])
         kv.fill(job, flags=BATCH)
@@ -62,7 +62,7 @@ class TestOrder:
         kv.put(b"both", flags=WRITE_ONCE)
         assert kv.stats.batch_bytes == 0
 
-    def test_a_costly_value_goes_round_once_more(self):
+    def test_a_costly_value_survives_one_more_eviction_scan(self):
         def put(keys, cost_us):
             for key in keys:
                 host.put({key: bytes(PAGE)}, PutOptions(cost_us=cost_us))
@@ -87,19 +87,19 @@ class TestOrder:
         kv.fill(KEYS, flags=SOFT_PIN)
         assert kv.missing([b"hard", b"soft"]) == [b"soft"]
 
-    def test_what_is_held_is_passed_over(self, kv):
+    def test_eviction_skips_held_values(self, kv):
         kv.fill(KEYS)
         kv.find(b"k0", hold=True)
         kv.put(b"a")
         assert kv.missing(KEYS) == [b"k1"]
 
-    def test_what_has_expired_goes_before_any_is_evicted(self, kv):
+    def test_expired_values_are_freed_before_any_is_evicted(self, kv):
         kv.fill(KEYS[:8])
         kv.put(*named(range(512), "timed"), size=0, ttl_ms=1)
         kv.now += S
         assert (kv.put(b"large", size=32 * KIB - 64), evicted(kv)) == ([OK], 0)
 
-    def test_the_walk_is_never_cut_short_and_may_be_done_ahead(self, make):
+    def test_a_long_eviction_scan_finds_the_only_unread_value(self, make):
         kv, keys = make(MIB), named(range(2 * TIDY_STEPS))
         kv.put(*keys[::-1], size=0)
         kv.find(*keys[:-1], use=True)
@@ -132,7 +132,7 @@ class TestRefusals:
         kv.store.repin(pins[0], remove=HARD_PIN)
         assert kv.put(b"large", size=49 * KIB) == [OK]
 
-    def test_allocations_are_waited_for_until_they_are_stuck(self, kv):
+    def test_a_put_stalls_on_recent_allocations_and_fails_on_stuck_ones(self, kv):
         kv.allocate(*KEYS)
         assert kv.put(b"more") == [Status.STALLED]
         kv.now += 2 * S
@@ -148,25 +148,25 @@ class TestMetadata:
     def kv(self, make):
         return make(metadata_limit_bytes=4 * (METADATA_BYTES + 2), key_bytes_max=300)
 
-    def test_over_its_bound_the_expired_and_then_the_oldest_go(self, kv):
+    def test_the_metadata_limit_frees_expired_and_then_the_oldest_values(self, kv):
         kv.fill(KEYS[:3])
         kv.put(b"k3", ttl_ms=1)
         kv.now += S
         kv.put(b"k4", b"k5")
         assert kv.missing(KEYS[:6]) == [b"k0", b"k3"]
 
-    def test_a_key_without_room_evicts_nothing_for_its_value(self, kv):
+    def test_a_key_that_exceeds_the_metadata_limit_evicts_nothing(self, kv):
         kv.put(*KEYS[:3], flags=HARD_PIN)
         kv.put(b"k3", size=50 * KIB)
         assert kv.put(b"longer") == [FULL]
         assert evicted(kv) == 0
 
-    def test_that_of_allocated_and_retiring_objects_counts(self, kv):
+    def test_metadata_of_allocated_and_retiring_objects_counts_toward_the_limit(self, kv):
         kv.store.abort_batch(kv.allocate(b"k9", hold=True))
         assert kv.put(*KEYS[:4]) == [OK, OK, OK, FULL]
 
     @pytest.mark.parametrize(("key", "size"), [(b"long" * 70, 1), (b"k9", 60 * KIB)])
-    def test_none_is_freed_for_a_put_that_is_refused(self, kv, key, size):
+    def test_a_rejected_put_evicts_nothing_for_metadata(self, kv, key, size):
         kv.fill(KEYS[:3], flags=HARD_PIN)
         kv.put(b"k3")
         assert (kv.put(key, size=size), evicted(kv)) == ([FULL], 0)
@@ -181,7 +181,7 @@ class TestMoving:
         assert kv.put(b"large", size=24 * KIB) == [OK]
         assert kv.missing(KEYS[1::2]) == []
 
-    def test_what_is_held_allocated_or_reserved_never_moves(self, kv):
+    def test_compaction_never_moves_held_allocated_or_reserved_memory(self, kv):
         walls = [lambda: kv.store.reserve(4 * KIB, 0, S)] * 2 + [lambda: kv.allocate(b"a")] * 3
         walls += [lambda: kv.put(b"h", hold=True)] * 3
         for key, wall in zip(KEYS, walls, strict=False):
@@ -200,14 +200,14 @@ class TestMoving:
             (OomCause(0), lambda kv, key: kv.put(key)),
         ],
     )
-    def test_what_is_in_the_way_is_named(self, make, obstacle, wall):
+    def test_the_out_of_memory_cause_is_reported(self, make, obstacle, wall):
         kv = make(hard_pin_quota=1)
         for key in KEYS:
             wall(kv, key)
         assert kv.store.obstacles(TWO_PAGES, 5, kv.now) == obstacle
         assert kv.store.obstacles(1 << 61, 5, kv.now) == OomCause.SMALL_MEMORY
 
-    def test_only_obstacles_that_have_to_go_are_named(self, kv):
+    def test_only_causes_that_block_the_allocation_are_reported(self, kv):
         kv.put(b"held", hold=True)
         kv.store.reserve(4 * KIB, 0, S)
         free = kv.stats.free_bytes
@@ -216,7 +216,7 @@ class TestMoving:
         both = OomCause.RESERVATION | OomCause.HELD_VALUE
         assert kv.store.obstacles(free + 4 * KIB, 5, kv.now) == both
 
-    def test_for_a_large_value_the_oldest_go_wherever_they_lie(self, kv):
+    def test_a_large_value_evicts_the_oldest_values_even_if_not_adjacent(self, kv):
         kv.fill(KEYS)
         kv.find(*KEYS[1::2], use=True)
         assert kv.put(b"large", size=TWO_PAGES) == [OK]
@@ -231,7 +231,7 @@ class TestMoving:
 
     @pytest.mark.long_unless("[0-4]")
     @pytest.mark.parametrize("seed", range(20))
-    def test_all_that_is_not_pinned_is_room(self, make, seed):
+    def test_all_unpinned_memory_is_usable_for_one_value(self, make, seed):
         kv, chance, pins = make(MIB), random.Random(seed), {}
         for n in range(400):
             key, size = b"%d" % n, chance.choice([64, 900, 5 * KIB, 20 * KIB, 300 * KIB])
@@ -243,7 +243,7 @@ class TestMoving:
         assert kv.put(b"rest", size=MIB - kv.stats.hard_pinned_bytes - 64) == [OK]
         assert {key: kv.get(key) for key in pins} == pins
 
-    def test_among_very_many_room_is_found_in_the_one_place_between_views(self, make):
+    def test_a_large_value_finds_the_only_region_without_held_values(self, make):
         kv, keys = make(MIB), named(range(8192))
         kv.put(*keys[::-1], size=64)
         kv.find(*keys[:7000:10], hold=True)
@@ -281,14 +281,14 @@ class TestMoving:
 
 
 class TestReservations:
-    def test_what_is_old_goes_for_one_if_that_is_wanted(self, kv):
+    def test_a_reservation_evicts_the_oldest_value_only_if_allowed(self, kv):
         kv.fill(KEYS)
         assert kv.store.reserve(4 * KIB, 0, S, evict=False).size == 0
         assert kv.store.reserve(4 * KIB, 0, S).size == 4 * KIB
         assert kv.missing(KEYS) == [b"k0"]
 
     @pytest.mark.parametrize("flags", [0, SOFT_PIN])
-    def test_not_what_was_just_put_though_all_else_is_read_or_pinned(self, kv, flags):
+    def test_a_reservation_does_not_evict_a_value_that_was_just_put(self, kv, flags):
         kv.fill(KEYS[:15], flags=flags)
         kv.find(*KEYS, use=True)
         kv.put(b"new")
@@ -305,7 +305,7 @@ class TestDirectory:
         kv.fill([tenant + key for key in named(range(20 * 256))])
         assert kv.missing([*entries, tenant + b"as small"]) == [tenant + b"as small"]
 
-    def test_beyond_their_allowance_the_unread_ones_go_after_one_round(self, make):
+    def test_unread_entries_above_their_allowance_are_evicted_after_one_scan(self, make):
         kv, entries = make(MIB), named(range(400), "kv-directory:")
         kv.fill(entries, size=30)
         kv.fill(named(range(250)))

@@ -26,7 +26,7 @@ def fetch(kv, holder, hot_leases):
 
 
 @pytest.mark.parametrize("buckets", [1, 65536])
-def test_its_host_reads_a_copy_without_asking_while_it_is_lent(buckets):
+def test_a_hot_copy_is_readable_through_the_index_only_while_leased(buckets):
     with Keyed(MIB, buckets) as kv:
         holder, reader, keys = Holder(kv.store), kv.reader(), [b"hot0", b"other"]
         kv.open_gates(0)
@@ -53,7 +53,7 @@ def test_its_host_reads_a_copy_without_asking_while_it_is_lent(buckets):
 
 
 @pytest.mark.parametrize(("own", "copies"), [(0, 32), (120, 8), (128, 0)])
-def test_copies_take_free_memory_and_go_first(own, copies):
+def test_hot_copies_use_free_memory_and_are_evicted_first(own, copies):
     with Keyed(MIB) as kv:
         holder = Holder(kv.store)
         kv.fill(OWN[:own], size=SIZE)
@@ -65,7 +65,7 @@ def test_copies_take_free_memory_and_go_first(own, copies):
         assert not kv.store.take_losses()
 
 
-def test_a_node_that_evicts_anyway_spares_a_little():
+def test_a_node_that_already_evicts_keeps_a_few_hot_copies():
     with Keyed(MIB) as kv:
         holder = Holder(kv.store)
         kv.fill(OWN[:200], size=SIZE)

@@ -109,7 +109,7 @@ class Model:
 
 @pytest.mark.long_unless("[0-2]")
 @pytest.mark.parametrize("seed", range(8))
-def test_the_store_is_a_dictionary_that_tells_what_it_loses(make, seed):
+def test_the_store_matches_a_dictionary_except_for_reported_losses(make, seed):
     rng = random.Random(seed)
     m = Model(make(metadata_limit_bytes=rng.choice([12, 1000]) * KIB), rng)
     steps = [m.allocate, m.commit] * 10

@@ -11,7 +11,7 @@ from p2pkv.protocol.wire import Removed
 from p2pkv.store.store import ALL
 
 
-def test_deleted_expired_and_evicted_keys_are_kept_once_somebody_asks():
+def test_removed_keys_are_logged_from_the_first_query_on():
     with Keyed() as kv:
         kv.put(b"early", b"deleted")
         kv.delete(b"early")
@@ -29,7 +29,7 @@ def test_deleted_expired_and_evicted_keys_are_kept_once_somebody_asks():
             assert kv.store.removals(since, most) == Removed(6, None)
 
 
-def test_who_comes_too_late_is_told_so():
+def test_a_cursor_older_than_the_removal_log_gets_a_gap():
     with Keyed(8 * MIB) as kv:
         kv.store.removals(None, 0)
         keys = named(range((1 << 16) + 1))
@@ -56,7 +56,7 @@ def colliding(target, head):
     return key((unmixed(target) - unmixed(xxh3_64_intdigest(key(0)))) % (1 << 64))
 
 
-def test_a_key_with_the_hash_of_another_tenants_tells_nothing_of_its_history(kv):
+def test_a_hash_collision_does_not_reveal_another_tenants_key_history(kv):
     theirs = b"somebody/else/block-17"
     ours = colliding(xxh3_64_intdigest(theirs), prefix_of(1, b"12345") + b"ab")
     assert xxh3_64_intdigest(ours) == xxh3_64_intdigest(theirs)

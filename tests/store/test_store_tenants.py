@@ -95,7 +95,7 @@ def test_a_large_value_within_a_small_guarantee_is_stored(make, most, size):
     assert len(evicted) <= size + 1
 
 
-def test_a_put_that_views_rule_out_evicts_nothing_for_its_share(make):
+def test_a_put_blocked_by_views_evicts_nothing(make):
     kv = make(256 * KIB)
     share(kv, (A, 0.25, 0.25), (B, 0.75, 1))
     interleave(kv, 16, 3)
@@ -104,7 +104,7 @@ def test_a_put_that_views_rule_out_evicts_nothing_for_its_share(make):
     assert kv.missing(keys(A, 16) + keys(B, 48)) == []
 
 
-def test_a_put_that_guarantees_rule_out_evicts_nothing_for_its_share(kv):
+def test_a_put_blocked_by_other_tenants_guarantees_evicts_nothing(kv):
     share(kv, (A, 0.25, 0.5), (B, 0.75, 1))
     interleave(kv, 4, 3)
     assert kv.put(A + b"large", size=7 * PAGE) == [NO_MEMORY]
@@ -121,7 +121,7 @@ def test_a_put_that_only_the_guarantees_of_others_could_hold_is_refused(kv):
     assert account(kv, 2).refused_memory_total == 1
 
 
-def test_a_tenant_stays_within_its_greatest_share_though_memory_is_free(kv):
+def test_a_tenant_stays_within_its_maximum_share_though_memory_is_free(kv):
     share(kv, (A, 0, 0.25))
     kv.fill(keys(A, 6))
     assert kv.missing(keys(A, 6)) == keys(A, 2)
@@ -158,7 +158,7 @@ def test_hot_copies_take_nothing_from_another_tenants_guarantee(make):
     assert kv.missing(keys(A, 128)) == []
 
 
-def test_hard_pins_have_a_part_of_the_guarantee_and_then_share_that_of_the_rest(make):
+def test_the_hard_pin_quota_is_a_fraction_of_the_guarantee_plus_a_shared_pool(make):
     kv = make(128 * KIB)
     share(kv, (A, 0.25, 1), (B, 0.5, 1), (C, 0, 1))
     assert kv.put(*keys(C, 3), flags=HARD_PIN) == [OK, OK, Status.QUOTA]

@@ -40,14 +40,14 @@ def eviction_order(kv, keys):
     return order
 
 
-def test_a_prompt_of_many_puts_leaves_from_its_end_and_after_all_that_is_older(kv):
+def test_a_touched_prompt_is_evicted_tail_first_after_older_values(kv):
     prompt, other = blocks(b"a", 6), blocks(b"b", 3)
     kv.fill(prompt[:4] + other + prompt[4:])
     assert touch(kv, span(b"a", 8)) == [1] * 6 + [0] * 2
     assert eviction_order(kv, prompt + other) == other + prompt[::-1]
 
 
-def test_blocks_that_were_read_before_their_touch_get_no_second_round(kv):
+def test_a_touch_clears_the_reference_bit_of_earlier_reads(kv):
     read, younger = blocks(b"a", 3), blocks(b"b", 3)
     kv.fill(read)
     kv.find(*read, use=True)
@@ -56,7 +56,7 @@ def test_blocks_that_were_read_before_their_touch_get_no_second_round(kv):
     assert eviction_order(kv, read + younger) == read[::-1] + younger
 
 
-def test_the_shards_of_a_block_leave_together_and_count_only_together(kv):
+def test_the_shards_of_a_block_are_evicted_together_and_all_are_needed_for_a_hit(kv):
     left, right = blocks(b"l", 3), blocks(b"r", 2)
     kv.fill(left + right)
     assert touch(kv, TouchSpan([b"l", b"r"], b"000102", 2, Touching.USED, 1)) == [1, 1, 0]
@@ -64,7 +64,7 @@ def test_the_shards_of_a_block_leave_together_and_count_only_together(kv):
 
 
 @pytest.mark.parametrize("was_read", [False, True])
-def test_new_blocks_go_ahead_of_the_block_before_them_unless_that_will_go_round(kv, was_read):
+def test_appended_blocks_are_evicted_just_before_their_prefix_unless_it_was_read(kv, was_read):
     prompt, other = blocks(b"a", 4), blocks(b"b", 2)
     kv.put(*prompt[:2])
     kv.fill(other + prompt[2:])

@@ -67,7 +67,7 @@ def test_an_error_in_one_batch_is_raised_and_starts_no_later_batch() -> None:
     assert gpu.library.costs.launches == 1
 
 
-def test_what_cuda_refuses_is_raised_in_its_words() -> None:
+def test_cuda_errors_are_raised_with_the_drivers_message() -> None:
     gpu = FakeCuda()
     pinned, device, foreign = gpu.pinned(16, 0), gpu.allocate(8, 0), gpu.library.new_stream(1)
     host, gpu.library.registered_bytes_max = address_of(pinned), 4096
@@ -88,7 +88,7 @@ def test_what_cuda_refuses_is_raised_in_its_words() -> None:
         cuda.CudaDriver("libcuda.so.not")
 
 
-def test_page_locked_memory_may_be_collected_in_the_middle_of_the_drivers_work(
+def test_pinned_memory_may_be_garbage_collected_during_a_driver_call(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gpu = FakeCuda()
@@ -103,13 +103,13 @@ def test_page_locked_memory_may_be_collected_in_the_middle_of_the_drivers_work(
     assert gpu.page_locked_bytes == 0
 
 
-def test_the_processor_cannot_read_the_stand_ins_memory() -> None:
+def test_the_cpu_cannot_read_the_mock_gpus_memory() -> None:
     gpu = FakeCuda()
     with pytest.raises(InvalidArgument, match="GPU memory cannot"):
         check_mapped(gpu.allocate(8, 0), 8)
 
 
-def test_a_batch_keeps_no_order() -> None:
+def test_the_mock_gpu_runs_a_batchs_copies_out_of_order() -> None:
     gpu = FakeCuda()
     source, target = gpu.pinned(100, 0), gpu.protected(np.zeros(1, np.uint8))
     source[:] = bytes(range(100))
@@ -118,14 +118,14 @@ def test_a_batch_keeps_no_order() -> None:
     assert 0 < target.host[0] < 99
 
 
-def test_with_a_seed_each_stream_runs_by_itself() -> None:
+def test_a_seeded_mock_gpu_runs_its_streams_concurrently() -> None:
     gpu, all_three = FakeCuda(seed=1), threading.Barrier(3, timeout=60)
     gpu.put_on(7, all_three.wait)
     gpu.put_on(8, all_three.wait)
     all_three.wait()
 
 
-def test_host_memory_must_outlive_its_copies() -> None:
+def test_the_mock_gpu_detects_host_memory_freed_during_a_copy() -> None:
     gpu = FakeCuda()
     pinned = gpu.pinned(8, 0)
     gpu.scatter(0, [(address_of(pinned), gpu.allocate(8, 0), 8)], 7)
@@ -134,13 +134,13 @@ def test_host_memory_must_outlive_its_copies() -> None:
 
 
 @pytest.mark.parametrize(("kib", "rate"), [(8, 6.8), (16, 7.1), (28, 27.5), (64, 38.8)])
-def test_the_costs_of_copies_are_the_published_ones(kib: int, rate: float) -> None:
+def test_the_mock_gpus_copy_rates_match_published_measurements(kib: int, rate: float) -> None:
     costs = GpuCosts()
     costs.add_copies([kib << 10] * 10_000)
     assert costs.copied_bytes / costs.seconds / 1e9 == pytest.approx(rate, rel=0.05)
 
 
-def test_gpudirect_needs_an_adapter_and_a_way_through_the_kernel(
+def test_gpudirect_needs_an_rdma_nic_and_dma_buf_or_peermem(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     library, adapters, module = FakeCuda().library, list[str](), tmp_path / "version"

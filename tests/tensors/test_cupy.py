@@ -76,7 +76,7 @@ def streams_used(gpu):
     return {int(line.split()[-1]) for line in gpu.log if line.startswith(("to_", "wait"))}
 
 
-def test_each_dtype_is_put_and_got(kv, cupy):
+def test_each_dtype_round_trips(kv, cupy):
     for dtype in DTYPES:
         data = numbers(30, 50, dtype=dtype)
         kv.put_tensor(dtype, array := cupy.asarray(data))
@@ -125,7 +125,7 @@ def test_arrays_are_made_on_the_gpu_with_the_strides_of_what_was_put(kv, cupy):
     assert missing is None
 
 
-def test_arrays_in_many_runs_are_put_together_on_the_gpu(far, cupy, gpu):
+def test_a_fragmented_array_is_packed_on_the_gpu_and_copied_once(far, cupy, gpu):
     data = numbers(600, 10, 3)
     far.put_tensor("runs", cupy.asarray(data)[:, 2:8])
     assert same(far.get_tensor("runs"), data[:, 2:8])
@@ -136,7 +136,9 @@ def test_arrays_in_many_runs_are_put_together_on_the_gpu(far, cupy, gpu):
     assert sum("to_host" in line or "to_device" in line for line in gpu.log) == 2
 
 
-def test_a_get_into_other_strides_is_on_the_callers_stream_and_has_arrived(kv, cupy, gpu):
+def test_a_get_into_other_strides_uses_the_callers_stream_and_completes_before_returning(
+    kv, cupy, gpu
+):
     kv.put_tensor("stream", data := numbers(20, 30))
     with cupy.cuda.Stream(non_blocking=True) as stream:
         assert same(contents(kv.get_tensor("stream", framework="cupy")), data)
@@ -145,7 +147,7 @@ def test_a_get_into_other_strides_is_on_the_callers_stream_and_has_arrived(kv, c
     assert streams_used(gpu) == {stream.ptr}
 
 
-def test_cuda_without_a_number_is_cupys_current_gpu(kv, cupy, gpu):
+def test_device_cuda_without_an_index_means_cupys_current_gpu(kv, cupy, gpu):
     kv.put_tensor("current", numbers(20, 30))
     with gpu.on(3):
         empty = cupy.empty(0)

@@ -67,7 +67,7 @@ def pages(cache: FakeArray, blocks: Any) -> list[list[tuple[int, int]]]:
     return [[(cache.address + (n * count + b) * page, page) for n in range(layers)] for b in blocks]
 
 
-def test_a_table_names_the_pages_of_any_block(kv: Any, gpu: FakeCuda) -> None:
+def test_a_piece_table_addresses_the_pages_of_any_block(kv: Any, gpu: FakeCuda) -> None:
     data = numbers(3, 8, PAGE)
     cache, host, wanted = pool(kv, gpu, data), bytearray(3 * PAGE), data.copy()
     table = PieceTable.of((address, PAGE, PAGE) for address, _ in pages(cache, [0])[0])
@@ -107,7 +107,9 @@ def test_blocks_go_from_one_cache_to_another_in_the_order_of_their_streams(
 
 
 @pytest.mark.parametrize("stream", [9, SimpleNamespace(cuda_stream=9), SimpleNamespace(ptr=9)])
-def test_a_stream_that_is_named_is_the_one_waited_for(one: Any, gpu: FakeCuda, stream: Any) -> None:
+def test_puts_and_gets_synchronize_only_with_the_given_stream(
+    one: Any, gpu: FakeCuda, stream: Any
+) -> None:
     data = numbers(200 * KIB)
     array = gpu.protected(np.zeros_like(data), device=1, stream=9)
     place = one.register_buffer(array.address, data.nbytes, device="cuda:1"), data.nbytes
@@ -197,7 +199,7 @@ def test_a_get_waits_for_its_copies_when_the_driver_fails(
     assert cache.host[0, 0].all()
 
 
-def test_neighbours_are_one_copy(one: Any, gpu: FakeCuda) -> None:
+def test_adjacent_pieces_are_merged_into_one_copy(one: Any, gpu: FakeCuda) -> None:
     cache = pool(one, gpu, numbers(80, PAGE))
     one.put_from("many", [(cache.address + i * PAGE, PAGE) for i in range(80)])
     assert gpu.log[1:] == [f"to_host {80 * PAGE} on 1", "wait for 1"]
@@ -233,7 +235,7 @@ def test_a_load_calls_no_python_function_for_a_block_or_a_piece(
     assert calls(100) < calls(2) + 50
 
 
-def test_what_is_not_registered_memory_of_a_gpu_is_refused(one: Any, gpu: FakeCuda) -> None:
+def test_invalid_registrations_and_gpu_ranges_are_rejected(one: Any, gpu: FakeCuda) -> None:
     array = pool(one, gpu, np.zeros((4, 100), np.uint8), device=1)
     at, constant = array.address, np.zeros(10, np.uint8)
     constant.flags.writeable = False

@@ -107,7 +107,9 @@ def test_a_put_is_one_copy_that_is_waited_for_before_it_is_committed(
 
 
 @pytest.mark.processes
-def test_a_get_is_one_copy_that_has_arrived(kv: Any, far: Any, gpu: FakeCuda) -> None:
+def test_a_get_is_one_copy_that_completes_before_the_call_returns(
+    kv: Any, far: Any, gpu: FakeCuda
+) -> None:
     data = numbers(MIB)
     far.put_tensor("get", data)
     out = gpu.array(np.zeros_like(data), stream=5)
@@ -149,7 +151,7 @@ def test_each_stream_of_a_batch_is_waited_for(kv: Any, gpu: FakeCuda) -> None:
 
 
 @pytest.mark.processes
-def test_what_is_found_missing_and_mistaken_is_told_as_elsewhere(kv: Any, gpu: FakeCuda) -> None:
+def test_a_batch_get_reports_hits_misses_and_mismatches_per_key(kv: Any, gpu: FakeCuda) -> None:
     data = numbers(200 * KIB)
     kv.put_tensor("found", data)
     kv.put("other", bytes(200 * KIB + 64))
@@ -174,14 +176,14 @@ def test_host_and_gpu_tensors_mix_in_a_put(kv: Any, gpu: FakeCuda) -> None:
 
 
 @pytest.mark.processes
-def test_of_a_key_that_comes_twice_the_last_stays(kv: Any, gpu: FakeCuda) -> None:
+def test_the_last_value_of_a_duplicate_key_in_a_batch_wins(kv: Any, gpu: FakeCuda) -> None:
     data = [numbers(300 * KIB) for _ in range(2)]
     kv.batch_put_tensor([("twice", gpu.array(data[0])), ("twice", data[1])])
     assert np.array_equal(kv.get_tensor("twice"), data[1])
 
 
 @pytest.mark.processes
-def test_only_small_tensors_are_put_by_way_of_locked_memory(kv: Any, gpu: FakeCuda) -> None:
+def test_only_puts_of_small_tensors_are_staged_in_pinned_memory(kv: Any, gpu: FakeCuda) -> None:
     for size in (1 * KIB, 5 * MIB):
         staging.forget_stages()
         data = numbers(size)
@@ -200,7 +202,7 @@ def test_only_small_tensors_are_put_by_way_of_locked_memory(kv: Any, gpu: FakeCu
 
 
 @pytest.mark.processes
-def test_a_value_that_leaves_while_the_gpu_copies_is_asked_for_again(
+def test_a_value_overwritten_during_the_gpu_copy_is_read_again(
     kv: Any, far: Any, gpu: FakeCuda
 ) -> None:
     old, new = numbers(MIB), numbers(MIB)
@@ -244,7 +246,7 @@ def allocations(client: Any) -> int:
 
 
 @pytest.mark.processes
-def test_a_put_that_the_driver_refuses_gives_its_room_back(
+def test_a_driver_error_during_a_put_frees_its_allocation(
     kv: Any, far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kv.put_tensor("refused", numbers(10))
@@ -271,7 +273,7 @@ def test_a_put_that_the_driver_refuses_gives_its_room_back(
 
 
 @pytest.mark.processes
-def test_a_get_that_the_driver_refuses_waits_for_what_was_begun(
+def test_a_get_waits_for_its_started_copies_after_a_driver_error(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = numbers(300 * KIB)
@@ -336,7 +338,7 @@ def test_one_registration_serves_all_gpus(kv: Any, gpu: FakeCuda) -> None:
 
 
 @pytest.mark.processes
-def test_a_put_for_which_cuda_pins_nothing_is_not_tried_again(
+def test_a_put_is_not_retried_if_pinned_memory_cannot_be_allocated(
     kv: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -357,7 +359,7 @@ def test_a_put_for_which_cuda_pins_nothing_is_not_tried_again(
 
 
 @pytest.mark.processes
-def test_a_put_that_finds_no_way_through_the_memory_is_staged(gpu: FakeCuda) -> None:
+def test_a_put_too_large_for_the_shared_memory_path_is_staged(gpu: FakeCuda) -> None:
     """More than a quarter of the node's memory at once goes over the connection."""
     data = numbers(3 * MIB)
     with a_node(LIMITS, 8 * MIB) as node, a_client(node, "auto") as client:
@@ -368,7 +370,7 @@ def test_a_put_that_finds_no_way_through_the_memory_is_staged(gpu: FakeCuda) -> 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("checksums", ["remote", "always"])
-def test_a_put_has_the_checksum_that_the_policy_asks_for(
+def test_puts_stay_direct_with_checksums_and_only_verified_gets_are_staged(
     node: NodeThread, gpu: FakeCuda, checksums: str
 ) -> None:
     data = numbers(300 * KIB)
@@ -389,7 +391,7 @@ def test_a_put_has_the_checksum_that_the_policy_asks_for(
 
 
 @pytest.mark.processes
-def test_memory_that_cannot_be_registered_is_said_once_and_done_without(
+def test_a_failed_registration_is_logged_once_and_transfers_still_work(
     kv: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     data = numbers(MIB)
@@ -417,7 +419,7 @@ def test_a_mapping_is_registered_once_in_a_process(node: NodeThread, gpu: FakeCu
 
 
 @pytest.mark.processes
-def test_memory_is_registered_in_chunks_as_it_is_used_and_copies_end_with_them(
+def test_memory_is_registered_in_chunks_on_demand_and_copies_split_at_their_boundaries(
     kv: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpu_arena, "CHUNK_BYTES", 64 * KIB)
@@ -433,7 +435,7 @@ def test_memory_is_registered_in_chunks_as_it_is_used_and_copies_end_with_them(
     assert max(copied) <= 64 * KIB
 
 
-def test_only_pages_that_the_node_has_taken_are_registered(gpu: FakeCuda) -> None:
+def test_only_pages_that_the_node_has_faulted_in_are_registered(gpu: FakeCuda) -> None:
     """Others would be taken by the client, and be charged to it."""
     view, taken = memoryview(mmap.mmap(-1, 32 * KIB)), [16 * KIB]
     reached = gpu_arena.GpuArena(view, gpu, lambda: taken[0])
@@ -453,7 +455,7 @@ def test_only_pages_that_the_node_has_taken_are_registered(gpu: FakeCuda) -> Non
     assert gpu.registered_bytes == 0
 
 
-def test_threads_that_come_to_a_mapping_at_once_share_its_registrations(gpu: FakeCuda) -> None:
+def test_concurrent_threads_share_a_mappings_registrations(gpu: FakeCuda) -> None:
     """CUDA would refuse the second, and then all would be staged from there on."""
     both = threading.Barrier(2)
 

@@ -93,7 +93,9 @@ def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
 
 
 @pytest.mark.processes
-def test_small_values_ranges_and_short_targets_behave_as_elsewhere(kv: Any, gpu: FakeCuda) -> None:
+def test_gets_over_rdma_handle_small_values_ranges_and_short_targets(
+    kv: Any, gpu: FakeCuda
+) -> None:
     data, out = numbers(BLOCK), for_rdma(kv, gpu.array(np.zeros((3, 10 * KIB), np.uint8)))
     kv.batch_put({"large": data, "small": b"small"})
     targets = [(out.address + i * 10 * KIB, 10 * KIB) for i in range(3)]

@@ -125,7 +125,7 @@ def test_a_lost_node_is_unregistered_fast_only_if_the_next_cannot_start(host, mo
 # -- restarts
 
 
-def test_the_former_registration_of_a_grown_node_is_not_in_the_way_of_any_start(host, monkeypatch):
+def test_the_old_registration_of_a_grown_node_is_released_at_the_normal_rate(host, monkeypatch):
     monkeypatch.setattr(registrar, "headroom", lambda: 0)
     host.work()
     host.stop_node()
@@ -141,7 +141,9 @@ def test_the_former_registration_of_a_grown_node_is_not_in_the_way_of_any_start(
 
 
 @pytest.mark.parametrize("is_still_mapped", [False, True])
-def test_a_restart_with_kept_memory_registers_nothing_and_keeps_nothing_lent(host, is_still_mapped):
+def test_a_warm_restart_needs_no_new_registration_and_leaves_no_stale_mapping(
+    host, is_still_mapped
+):
     assert host.work() == (STEPS, 0)
     for _ in range(2):
         earlier = host.mappings * is_still_mapped
@@ -157,7 +159,7 @@ def test_a_restart_with_kept_memory_registers_nothing_and_keeps_nothing_lent(hos
 
 
 @pytest.mark.parametrize("smaller", [MEMORY // 2, MEMORY - mmap.PAGESIZE])
-def test_pages_that_an_unseen_boot_has_freed_are_registered_again(host, smaller):
+def test_pages_freed_by_an_unobserved_restart_are_registered_again(host, smaller):
     """The file and its size are the same, but the GPU would still reach the former pages."""
     host.work()
     inode = os.fstat(host.arena.fd).st_ino
@@ -189,7 +191,7 @@ def test_a_node_that_gives_no_id_of_its_pages_is_registered_again(host):
         assert host.work() == (STEPS, STEPS)
 
 
-def test_kept_memory_gives_way_to_a_running_node_within_the_budget(host):
+def test_kept_memory_is_unregistered_when_a_running_node_needs_the_budget(host):
     host.work()
     host.stop_node()
     host.start_node(node_id="other")

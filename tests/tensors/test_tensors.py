@@ -140,7 +140,7 @@ def bits(tensor: Any) -> bytes:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0, 2), (1,), (7, 5), (2, 3, 128, 65)])
-def test_an_array_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
+def test_a_numpy_array_round_trips(kv: Any, shape: tuple[int, ...]) -> None:
     array = numbers(shape)
     assert kv.put_tensor("t", array) == 1
     found = kv.get_tensor("t")
@@ -154,7 +154,7 @@ def test_an_array_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [5 * KIB, 300 * KIB, 3 * MIB])
-def test_large_arrays_take_the_same_way(kv: Any, size: int) -> None:
+def test_large_arrays_round_trip(kv: Any, size: int) -> None:
     array = numbers((size,), np.uint8)
     kv.put_tensor("big", array)
     assert same(kv.get_tensor("big"), array)
@@ -181,7 +181,9 @@ def test_small_floats_are_kept_where_numpy_has_them(one: Any, dtype: str) -> Non
 
 
 @pytest.mark.processes
-def test_numpy_without_the_dtype_says_what_to_do(one: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dtype_that_numpy_lacks_suggests_installing_ml_dtypes(
+    one: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     header = TensorHeader("bfloat16", (2,))
     one.put("b", header.encode() + b"abcd")
     monkeypatch.setitem(sys.modules, "ml_dtypes", None)
@@ -206,7 +208,7 @@ VIEWS = {
 @pytest.mark.processes
 @pytest.mark.parametrize("view", VIEWS)
 @pytest.mark.parametrize("scale", [1, 40])
-def test_a_view_is_stored_without_what_lies_between(kv: Any, view: str, scale: int) -> None:
+def test_a_non_contiguous_view_round_trips(kv: Any, view: str, scale: int) -> None:
     array = VIEWS[view](numbers((4, 6, 8 * scale * scale)))
     kv.put_tensor("view", array)
     assert same(kv.get_tensor("view"), array)
@@ -217,7 +219,7 @@ def test_a_view_is_stored_without_what_lies_between(kv: Any, view: str, scale: i
 
 @pytest.mark.processes
 @pytest.mark.parametrize("view", ["transposed", "permuted", "fortran"])
-def test_strides_are_kept_where_nothing_lies_between(one: Any, view: str) -> None:
+def test_the_strides_of_a_dense_array_are_preserved(one: Any, view: str) -> None:
     array = VIEWS[view](numbers((4, 6, 8)))
     one.put_tensor("strides", array)
     assert one.get_tensor("strides").strides == array.strides
@@ -226,7 +228,9 @@ def test_strides_are_kept_where_nothing_lies_between(one: Any, view: str) -> Non
 @pytest.mark.processes
 @pytest.mark.parametrize("view", [v for v in VIEWS if v not in ("broadcast", "fortran", "windows")])
 @pytest.mark.parametrize("scale", [1, 40])
-def test_out_may_be_a_view_and_what_lies_between_stays(kv: Any, view: str, scale: int) -> None:
+def test_a_get_into_a_view_leaves_the_other_elements_unchanged(
+    kv: Any, view: str, scale: int
+) -> None:
     shape = (4, 6, 8 * scale * scale)
     array, whole = VIEWS[view](numbers(shape)), np.full(shape, 7, np.float32)
     kv.put_tensor("into", np.ascontiguousarray(array))
@@ -270,7 +274,7 @@ def test_autograd_notices_a_get_into_a_tensor_that_it_has_saved(one: Any) -> Non
 
 
 @pytest.mark.processes
-def test_an_array_and_an_out_with_other_strides_fit_together(kv: Any) -> None:
+def test_out_may_have_other_strides_than_the_stored_array(kv: Any) -> None:
     array = numbers((64, 100, 33))
     kv.put_tensor("order", array.transpose(1, 2, 0))
     out = np.zeros((100, 33, 64), np.float32)
@@ -287,7 +291,7 @@ def test_a_miss_is_none(kv: Any) -> None:
 
 
 @pytest.mark.processes
-def test_a_batch_of_tensors_and_outs(kv: Any) -> None:
+def test_a_batch_of_tensors_round_trips_with_and_without_outs(kv: Any) -> None:
     tensors = {f"b{i}": numbers((i, 4096)) for i in range(6)}
     assert kv.batch_put_tensor(tensors) == [1] * 6
     found = kv.batch_get_tensor([*tensors, "none"])
@@ -343,7 +347,7 @@ def test_another_dtype_or_shape_is_an_error_that_names_both(kv: Any, out: Any) -
 
 
 @pytest.mark.processes
-def test_a_value_that_is_no_tensor_says_so(kv: Any) -> None:
+def test_getting_a_non_tensor_value_raises_tensor_mismatch(kv: Any) -> None:
     for value in (b"", b"x", bytes(5000)):
         kv.put("plain", value)
         with pytest.raises(TensorMismatch, match="'plain': its value is not a tensor"):
@@ -391,9 +395,7 @@ def test_each_key_of_a_batch_has_its_own_outcome(kv: Any) -> None:
         (np.ma.masked_array([1.0], [True]), "has a mask"),
     ],
 )
-def test_what_cannot_be_stored_is_refused_before_anything_is_sent(
-    one: Any, tensor: Any, says: str
-) -> None:
+def test_an_unsupported_tensor_is_rejected_and_not_stored(one: Any, tensor: Any, says: str) -> None:
     with pytest.raises(InvalidArgument, match=says):
         one.batch_put_tensor([("fine", numbers((1,))), ("refused", tensor)])
     assert not one.exists("refused")
@@ -413,7 +415,9 @@ def test_what_cannot_be_stored_is_refused_before_anything_is_sent(
         ({"out": b"x"}, "not bytes"),
     ],
 )
-def test_bad_wishes_are_refused_by_name(one: Any, options: dict[str, Any], says: str) -> None:
+def test_invalid_get_options_are_named_in_the_error(
+    one: Any, options: dict[str, Any], says: str
+) -> None:
     with pytest.raises(InvalidArgument, match=says):
         one.get_tensor("t", **options)
     with pytest.raises(InvalidArgument, match="outs: 1 for 2 keys"):
@@ -421,7 +425,9 @@ def test_bad_wishes_are_refused_by_name(one: Any, options: dict[str, Any], says:
 
 
 @pytest.mark.processes
-def test_a_framework_that_is_missing_says_so(one: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_framework_raises_a_config_error(
+    one: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "cupy", None)
     with pytest.raises(ConfigError, match="cupy is not installed"):
         one.get_tensor("t", framework="cupy")
@@ -439,7 +445,7 @@ class Shows:
 
 
 @pytest.mark.processes
-def test_an_array_interface_is_enough(one: Any) -> None:
+def test_an_object_with_only_an_array_interface_round_trips(one: Any) -> None:
     array = numbers((3, 4, 5))[:, 1:3]
     one.put_tensor("shown", Shows(array, strides=array.strides))
     assert same(one.get_tensor("shown"), array)
@@ -453,7 +459,7 @@ def test_an_array_interface_is_enough(one: Any) -> None:
 
 
 @pytest.mark.processes
-def test_an_array_interface_may_show_a_buffer_in_the_place_of_an_address(one: Any) -> None:
+def test_an_array_interface_may_provide_a_buffer_instead_of_an_address(one: Any) -> None:
     """As images of Pillow do."""
     shown = Shows(np.zeros((2, 3), np.uint8), data=b"-abcdef", offset=1)
     one.put_tensor("shown", shown)
@@ -480,7 +486,7 @@ class Capsule:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("old", [True, False])
-def test_dlpack_is_enough(one: Any, old: bool) -> None:
+def test_an_object_with_only_dlpack_can_be_stored(one: Any, old: bool) -> None:
     for array in (
         numbers((3, 4, 5))[:, 1:3],
         numbers((), "int16"),
@@ -492,7 +498,7 @@ def test_dlpack_is_enough(one: Any, old: bool) -> None:
 
 
 @pytest.mark.processes
-def test_dlpack_is_written_to_only_if_it_says_that_it_may_be(one: Any) -> None:
+def test_a_dlpack_out_must_be_marked_writable(one: Any) -> None:
     out = np.zeros((3,), np.float32)
     array = numbers((3,))
     one.put_tensor("capsule", array)
@@ -503,14 +509,14 @@ def test_dlpack_is_written_to_only_if_it_says_that_it_may_be(one: Any) -> None:
         assert same(out, array)
 
 
-def test_what_others_declare_of_pythons_functions_does_not_matter(
+def test_dlpack_is_unaffected_by_changed_ctypes_pythonapi_prototypes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ctypes.pythonapi.PyCapsule_GetPointer, "restype", None)
     assert dlpack.read(Capsule(numbers((3,)))).shape == (3,)
 
 
-def test_a_capsule_gives_the_tensor_back_when_it_has_been_read() -> None:
+def test_dropping_a_dlpack_capsule_releases_its_tensor() -> None:
     array = numbers((3,))
     before = sys.getrefcount(array)
     for old in (True, False):
@@ -550,7 +556,7 @@ def test_every_dtype_of_torch_is_kept(one: Any, dtype: str) -> None:
 
 @pytest.mark.processes
 @pytest.mark.skipif(not hasattr(torch, "float4_e2m1fn_x2"), reason="no torch with float4")
-def test_pairs_of_float4_come_back_only_to_torch(one: Any) -> None:
+def test_float4_pairs_can_be_read_with_torch_but_not_numpy(one: Any) -> None:
     tensor = torch.arange(8, dtype=torch.uint8).view(torch.float4_e2m1fn_x2)
     assert dlpack.read(tensor).dtype == "float4_e2m1fn_x2"
     one.put_tensor("pairs", tensor)
@@ -562,7 +568,7 @@ def test_pairs_of_float4_come_back_only_to_torch(one: Any) -> None:
 @pytest.mark.processes
 @needs_torch
 @pytest.mark.parametrize("shape", [(), (0, 3), (1,), (5, 300, 70)])
-def test_a_tensor_of_torch_comes_back_as_it_was(kv: Any, shape: tuple[int, ...]) -> None:
+def test_a_torch_tensor_round_trips(kv: Any, shape: tuple[int, ...]) -> None:
     tensor = torch.randn(shape)
     kv.put_tensor("torch", tensor)
     found = kv.get_tensor("torch", framework="torch")
@@ -587,7 +593,7 @@ def test_strides_of_torch_are_kept(one: Any) -> None:
 
 @pytest.mark.processes
 @needs_torch
-def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
+def test_unsupported_torch_tensors_are_rejected_with_the_fix(one: Any) -> None:
     grad = torch.ones(3, requires_grad=True)
     with pytest.raises(InvalidArgument, match=r"requires grad; pass tensor.detach\(\)"):
         one.put_tensor("torch", grad)
@@ -604,7 +610,7 @@ def test_what_torch_cannot_show_is_refused_with_what_to_do(one: Any) -> None:
 
 @pytest.mark.processes
 @needs_torch
-def test_lazy_conjugates_and_negatives_are_stored_as_they_read(one: Any) -> None:
+def test_lazy_conjugates_and_negations_are_resolved_before_storing(one: Any) -> None:
     tensor = torch.randn(5, dtype=torch.complex64)
     one.put_tensor("conj", tensor.conj())
     assert same(one.get_tensor("conj", framework="torch"), tensor.conj().resolve_conj())
@@ -632,7 +638,7 @@ def test_tensors_of_torch_and_numpy_are_the_same_to_the_store(one: Any) -> None:
 
 
 @pytest.mark.processes
-def test_a_gpus_array_is_read_after_what_is_under_way_on_its_stream(kv: Any, gpu: FakeCuda) -> None:
+def test_a_put_of_a_gpu_array_waits_for_pending_work_on_its_stream(kv: Any, gpu: FakeCuda) -> None:
     data = numbers((64, 1000))
     array = gpu.array(np.zeros((64, 1000), np.float32), stream=77)
     array.write_later(data)
@@ -641,7 +647,7 @@ def test_a_gpus_array_is_read_after_what_is_under_way_on_its_stream(kv: Any, gpu
 
 
 @pytest.mark.processes
-def test_a_gpus_out_has_arrived_when_the_call_returns(kv: Any, gpu: FakeCuda) -> None:
+def test_a_get_into_a_gpu_array_completes_before_the_call_returns(kv: Any, gpu: FakeCuda) -> None:
     data = numbers((64, 1000))
     kv.put_tensor("gpu", data)
     out = gpu.array(np.zeros((64, 1000), np.float32), stream=5)
@@ -662,7 +668,7 @@ def test_blocks_of_a_gpus_cache_are_gathered_and_scattered(kv: Any, gpu: FakeCud
 
 
 @pytest.mark.processes
-def test_groups_overlap_and_stages_are_not_reused_too_early(
+def test_a_staged_batch_uses_two_buffers_and_does_not_reuse_them_too_early(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_BYTES", 100 * KIB)
@@ -698,7 +704,7 @@ def test_groups_overlap_and_stages_are_not_reused_too_early(
 
 
 @pytest.mark.processes
-def test_a_tensor_larger_than_a_stage_gets_memory_of_its_own(
+def test_a_tensor_larger_than_a_staging_buffer_round_trips(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_BYTES", 10 * KIB)
@@ -720,7 +726,7 @@ def test_host_and_gpu_tensors_mix_in_a_put_and_not_in_a_get(one: Any, gpu: FakeC
 
 
 @pytest.mark.processes
-def test_a_put_that_is_closed_between_two_groups_has_taken_effect(
+def test_closing_the_client_mid_batch_reports_that_the_put_may_have_taken_effect(
     node: NodeThread, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_BYTES", 64 << 10)
@@ -752,7 +758,7 @@ def test_outcomes_of_a_gpus_batch_are_per_key(far: Any, gpu: FakeCuda) -> None:
 
 
 @pytest.mark.processes
-def test_what_the_driver_refuses_is_an_error_and_leaves_nothing_behind(
+def test_a_driver_error_is_raised_and_discards_the_staging_buffer(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     array = gpu.array(numbers((10,)))
@@ -771,7 +777,7 @@ def test_what_the_driver_refuses_is_an_error_and_leaves_nothing_behind(
 @pytest.mark.processes
 @pytest.mark.parametrize("error", [DeviceError, MemoryError])
 @pytest.mark.parametrize("copy", ["gather", "scatter"])
-def test_no_copy_is_under_way_after_a_call_that_failed_half_way(
+def test_no_copy_is_in_flight_after_a_partly_failed_call(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch, copy: str, error: type[Exception]
 ) -> None:
     far.put_tensor("half", numbers((10,)))
@@ -815,7 +821,7 @@ def test_a_wait_that_has_failed_is_not_called_again(
 
 
 @pytest.mark.processes
-def test_a_batch_of_large_tensors_is_not_page_locked_all_at_once(
+def test_a_batch_of_large_tensors_holds_at_most_three_pinned_buffers(
     far: Any, gpu: FakeCuda, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(staging, "STAGE_BYTES", KIB)
@@ -863,7 +869,7 @@ class GpuCapsule(Capsule):
 
 
 @pytest.mark.processes
-def test_dlpack_on_a_gpu_is_ordered_before_the_stream_that_is_read_on(
+def test_a_gpu_dlpack_tensor_is_exported_and_copied_on_the_same_stream(
     far: Any, gpu: FakeCuda
 ) -> None:
     data = numbers((30, 40))
@@ -881,7 +887,7 @@ class Unwilling(Capsule):
 
 
 @pytest.mark.processes
-def test_what_does_not_let_itself_be_read_says_why(one: Any) -> None:
+def test_a_failed_dlpack_export_is_rejected_with_its_reason(one: Any) -> None:
     with pytest.raises(InvalidArgument, match="cannot be read by DLPack: not now"):
         one.put_tensor("unwilling", Unwilling(numbers((1,))))
 
@@ -902,7 +908,9 @@ class PerThread(threading.local):
         self.stack.pop()
 
 
-def test_cuda_without_a_number_is_torchs_current_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_cuda_without_an_index_means_torchs_current_gpu(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     gpus = types.SimpleNamespace(current_device=lambda: 3)
     monkeypatch.setitem(sys.modules, "torch", types.SimpleNamespace(cuda=gpus))
     asked = ("cuda", "cuda:0", 0, "cpu")
@@ -956,7 +964,9 @@ def test_a_refusal_of_page_locked_memory_is_a_device_error_at_the_first_try(
     assert same(kv.get_tensor("unpinned"), array.host)
 
 
-def test_what_torch_keeps_for_a_thread_is_taken_along(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torchs_thread_local_state_is_propagated_to_the_helper_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     device, stream, inference = kept = PerThread(0), PerThread("default"), PerThread(False)
     fake = types.SimpleNamespace(
         cuda=types.SimpleNamespace(
@@ -977,14 +987,14 @@ def test_what_torch_keeps_for_a_thread_is_taken_along(monkeypatch: pytest.Monkey
         assert thread.submit(seen).result() == [0, "default", False]
 
 
-def test_the_default_stream_of_one_thread_is_not_taken_for_anothers(gpu: FakeCuda) -> None:
+def test_the_per_thread_default_stream_is_replaced_by_the_legacy_stream(gpu: FakeCuda) -> None:
     array = gpu.array(numbers((3,)), stream=cuda.PER_THREAD_STREAM)
     assert arrays.memory_of(array).stream == cuda.LEGACY_STREAM
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("dtype", ["datetime64[s]", "timedelta64[ns]"])
-def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> None:
+def test_datetime_dtypes_are_rejected_with_a_working_alternative(one: Any, dtype: str) -> None:
     times = np.arange(3).astype(dtype)
     with pytest.raises(InvalidArgument, match=r"pass tensor.view\('int64'\)"):
         one.put_tensor("times", times)
@@ -992,7 +1002,9 @@ def test_times_are_refused_with_a_way_out_that_works(one: Any, dtype: str) -> No
     assert np.array_equal(one.get_tensor("times").view(dtype), times)
 
 
-def test_the_fake_gpu_shows_what_a_program_without_waiting_would_see(gpu: FakeCuda) -> None:
+def test_the_mock_gpu_defers_copies_until_synchronization_and_checks_addresses(
+    gpu: FakeCuda,
+) -> None:
     array = gpu.array(np.zeros(3), stream=1)
     array.write_later(np.ones(3))
     target = gpu.pinned(24, 0)
@@ -1051,7 +1063,7 @@ def test_the_runs_of_a_view_are_its_elements_in_the_stored_order(array: Any) -> 
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(array=views(), data=st.data())
-def test_any_view_comes_back_and_goes_into_any_other(
+def test_any_view_round_trips_into_any_other_view(
     one: Any, array: Any, data: st.DataObject
 ) -> None:
     one.put_tensor("any", array)
@@ -1066,7 +1078,7 @@ def test_any_view_comes_back_and_goes_into_any_other(
 
 
 @pytest.mark.processes
-def test_short_runs_are_counted_and_not_listed(one: Any) -> None:
+def test_a_finely_strided_array_needs_no_memory_per_contiguous_run(one: Any) -> None:
     """A list takes 40 bytes for each, and seconds for some MiB."""
     array = numbers((512, KIB), "uint8")[:, ::2]
     one.put_tensor("short", array[:2])
@@ -1099,7 +1111,9 @@ def test_a_header_is_read_as_it_was_written(header: TensorHeader, data: st.DataO
 
 
 @given(start=st.binary(max_size=200))
-def test_no_bytes_make_a_reader_of_headers_fail_otherwise(start: bytes) -> None:
+def test_decoding_arbitrary_header_bytes_raises_only_mismatch_or_corrupt_value(
+    start: bytes,
+) -> None:
     for data in (start, TensorHeader("int8", ()).encode()[: PREFIX.size] + start):
         with pytest.raises((TensorMismatch, CorruptValue)):
             decode(data, 1 << 40, "k")
@@ -1125,7 +1139,7 @@ def header_with(*body: Any, version: int = 1) -> bytes:
         (header_with("x" * 1100, [1]), CorruptValue, "header of"),
     ],
 )
-def test_headers_that_make_no_sense_are_named(
+def test_an_invalid_header_raises_an_error_that_names_the_problem(
     header: bytes, kind: type[P2PKVError], says: str
 ) -> None:
     with pytest.raises(kind, match=says):
@@ -1133,7 +1147,7 @@ def test_headers_that_make_no_sense_are_named(
 
 
 @pytest.mark.processes
-def test_limits_of_shapes_are_kept_when_storing(one: Any) -> None:
+def test_a_header_with_too_many_dimensions_or_an_unknown_dtype_is_rejected(one: Any) -> None:
     with pytest.raises(InvalidArgument, match="65 dimensions, limit 64"):
         TensorHeader.of("int8", Layout((1,) * 65, (1,) * 65, 1))
     with pytest.raises(InvalidArgument, match="dtype float99"):
@@ -1141,7 +1155,9 @@ def test_limits_of_shapes_are_kept_when_storing(one: Any) -> None:
 
 
 @given(sizes=st.lists(st.integers(0, 12), max_size=20), keys_max=st.integers(1, 5))
-def test_groups_are_neighbours_that_fit_together(sizes: list[int], keys_max: int) -> None:
+def test_staging_groups_are_consecutive_and_within_the_size_and_key_limits(
+    sizes: list[int], keys_max: int
+) -> None:
     found = staging.groups(sizes, keys_max, 10)
     assert [i for part in found for i in range(part.start, part.stop)] == list(range(len(sizes)))
     for part in found:

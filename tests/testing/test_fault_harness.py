@@ -43,7 +43,7 @@ def test_counts_of_faults_are_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["kil=3", "kill", "kill=x", "kill=-1", "kill=10001"])
-def test_counts_that_make_no_sense_are_refused(text: str) -> None:
+def test_invalid_fault_counts_are_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="faults = "):
         parse(text)
 
@@ -56,12 +56,12 @@ def test_a_seed_gives_the_same_faults_again() -> None:
     assert plan(COUNTS, Random(5), 1.0) != plan(COUNTS, Random(6), 1.0)
 
 
-def test_all_faults_may_be_told_to_last_the_same_time() -> None:
+def test_a_fixed_duration_applies_to_all_faults() -> None:
     faults = plan(COUNTS, Random(5), 1.0, 8.0, 60.0)
     assert {fault.duration_s for fault in faults} == {60.0}
 
 
-def test_a_plan_has_what_was_asked_for_within_bounds() -> None:
+def test_a_plan_has_the_requested_faults_within_their_bounds() -> None:
     faults = plan(COUNTS, Random(1), 1.0)
     assert {kind: sum(f.kind is kind for f in faults) for kind in COUNTS} == COUNTS
     for fault in faults:
@@ -77,12 +77,12 @@ def test_a_plan_has_what_was_asked_for_within_bounds() -> None:
 @pytest.mark.parametrize(
     "field", [{"seconds": 0}, {"threads": 65}, {"timeout_s": float("nan")}, {"registers": 0}]
 )
-def test_a_run_that_makes_no_sense_is_refused(field: dict[str, Any]) -> None:
+def test_invalid_run_settings_are_rejected(field: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match=next(iter(field))):
         Plan(**field)
 
 
-def test_each_cut_drops_the_packets_that_it_says() -> None:
+def test_each_partition_kind_blocks_the_right_directions() -> None:
     nodes = ["a", "b", "c"]
     assert directions(Cut.NODE_TO_NODE, "a", "b", nodes) == [("a", "b")]
     assert directions(Cut.NODE_FROM_NODE, "a", "b", nodes) == [("a", "b"), ("b", "a")]
@@ -97,7 +97,7 @@ def test_each_cut_drops_the_packets_that_it_says() -> None:
     assert among == {"a", "b", "c"}
 
 
-def test_rounds_go_through_the_faults_of_links() -> None:
+def test_rounds_cycle_through_the_link_faults() -> None:
     assert in_turn(3) == parse("isolate=1,isolate_kill=1,reset_kill=1")
     assert sum(in_turn(30).values()) == 30
     assert all(in_turn(30)[kind] >= 2 for kind in OF_LINKS)
@@ -110,7 +110,7 @@ def injected(**fields: Any) -> Injected:
     return Injected(kind=FaultKind.ISOLATE, at_ns=0, victim="a", duration_s=1, **fields)
 
 
-def test_one_round_in_thirty_may_be_late_by_its_slowest_bucket() -> None:
+def test_one_round_in_thirty_may_exceed_the_recovery_time_limit() -> None:
     good, late = injected(first_ack_s=[0.1, 3.0]), injected(first_ack_s=[0.1, 3.1])
     assert not list(shortcomings([late] + [good] * 29, 3))
     assert "in 2 of 30 rounds" in next(shortcomings([late] * 2 + [good] * 28, 3))
@@ -156,7 +156,7 @@ def cluster(replicas: int, *buckets: tuple[Member, ...], nodes: str = "abc") -> 
 A, B, C = member("a"), member("b"), member("c")
 
 
-def test_a_whole_cluster_lacks_nothing() -> None:
+def test_a_fully_replicated_cluster_lacks_no_copies() -> None:
     assert lacking(cluster(2, (A, B), (B, C))) == {}
     assert lacking(cluster(1, (A,), (B,))) == {}
 
@@ -234,12 +234,12 @@ def test_commands_get_the_node_and_its_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_command_that_fails_says_so() -> None:
+def test_a_failed_command_raises_with_its_exit_code_and_output() -> None:
     with pytest.raises(ConfigError, match=r"ls /nowhere/n1: exit code 2: .*No such file"):
         operated(kill="ls /nowhere/{node}").kill("n1")
 
 
-def test_a_template_with_other_names_is_refused() -> None:
+def test_a_template_with_an_unknown_placeholder_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"kill_command = .*only \{node\}, \{host\}"):
         Commands(kill="ssh {address}")
 

@@ -66,12 +66,12 @@ NOT_LOST = {
 
 
 @pytest.mark.parametrize("records", LOST.values(), ids=LOST.keys())
-def test_is_a_lost_write(records: list[Record]) -> None:
+def test_a_lost_write_is_detected(records: list[Record]) -> None:
     assert len(lost("r/1", records)) == 1
 
 
 @pytest.mark.parametrize("records", NOT_LOST.values(), ids=NOT_LOST.keys())
-def test_is_no_lost_write(records: list[Record]) -> None:
+def test_a_valid_history_has_no_lost_write(records: list[Record]) -> None:
     assert lost("r/1", records) == []
 
 
@@ -98,12 +98,12 @@ NOT_STALE = {
 
 
 @pytest.mark.parametrize("records", STALE.values(), ids=STALE.keys())
-def test_is_a_stale_read(records: list[Record]) -> None:
+def test_a_stale_read_is_detected(records: list[Record]) -> None:
     assert len(stale("r/1", records)) == 1
 
 
 @pytest.mark.parametrize("records", NOT_STALE.values(), ids=NOT_STALE.keys())
-def test_is_no_stale_read(records: list[Record]) -> None:
+def test_a_valid_history_has_no_stale_read(records: list[Record]) -> None:
     assert stale("r/1", records) == []
 
 
@@ -124,13 +124,13 @@ def test_a_history_without_faults_is_good() -> None:
     assert judge(by_key(records)).good
 
 
-def test_a_register_that_nothing_explains_is_reported_with_its_history() -> None:
+def test_a_non_linearizable_register_is_reported_with_its_history() -> None:
     verdict = judge(by_key([put("a", 0, 1), get("b", 2, 3)]))
     assert not verdict.good
     assert "get -> b   <<<" in verdict.unexplained["r/1"]
 
 
-def test_a_write_that_was_promised_not_done_must_not_be_seen() -> None:
+def test_reading_a_definitely_failed_write_is_a_violation() -> None:
     verdict = judge(by_key([put("a", 0, 1, **FAILED), get("a", 2, 3)]))
     assert "r/1" in verdict.unexplained
 
@@ -141,7 +141,7 @@ def test_where_values_were_evicted_a_miss_proves_nothing() -> None:
     assert judge(by_key(records), evicted=True).good
 
 
-def test_damaged_values_are_reported() -> None:
+def test_torn_and_corrupt_values_are_reported() -> None:
     records = [
         put("a", 0, 1),
         get("x", 2, 3, fault="torn"),
@@ -152,7 +152,7 @@ def test_damaged_values_are_reported() -> None:
     assert not verdict.unexplained
 
 
-def test_a_finding_tells_what_happened_and_why_it_must_not() -> None:
+def test_a_lost_write_finding_shows_the_read_and_the_write() -> None:
     write = put("c1-7", 1_000_000_000, 1_002_000_000, client="c1")
     miss = get(None, 2_000_000_000, 2_001_000_000, client="c2")
     assert str(lost("r/1", [write, miss])[0]) == (

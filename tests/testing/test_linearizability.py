@@ -94,12 +94,12 @@ VIOLATIONS = {
 
 
 @pytest.mark.parametrize("history", LINEARIZABLE.values(), ids=LINEARIZABLE.keys())
-def test_is_linearizable(history: list[Operation]) -> None:
+def test_a_linearizable_history_passes(history: list[Operation]) -> None:
     assert check(history) is None
 
 
 @pytest.mark.parametrize("history", VIOLATIONS.values(), ids=VIOLATIONS.keys())
-def test_is_a_violation(history: list[Operation]) -> None:
+def test_a_non_linearizable_history_fails(history: list[Operation]) -> None:
     assert check(history) is not None
 
 
@@ -123,7 +123,7 @@ NOT_EXPLAINED_BY_EVICTION = {
 @pytest.mark.parametrize(
     "history", EXPLAINED_BY_EVICTION.values(), ids=EXPLAINED_BY_EVICTION.keys()
 )
-def test_a_cache_may_forget(history: list[Operation]) -> None:
+def test_a_vanished_value_passes_only_if_evictions_are_allowed(history: list[Operation]) -> None:
     assert check(history) is not None
     assert check(history, evictions=True) is None
 
@@ -131,7 +131,7 @@ def test_a_cache_may_forget(history: list[Operation]) -> None:
 @pytest.mark.parametrize(
     "history", NOT_EXPLAINED_BY_EVICTION.values(), ids=NOT_EXPLAINED_BY_EVICTION.keys()
 )
-def test_a_cache_may_not_invent(history: list[Operation]) -> None:
+def test_evictions_do_not_excuse_stale_or_resurrected_values(history: list[Operation]) -> None:
     assert check(history, evictions=True) is not None
 
 
@@ -350,7 +350,7 @@ def test_two_thousand_operations_of_eight_clients_are_far_from_exponential_work(
     assert next(tried) < 400 * len(history)  # between 100 and 160 for each operation
 
 
-def test_what_is_too_complex_is_said_to_be() -> None:
+def test_exceeding_configurations_max_raises_too_complex() -> None:
     crowd = [put(n, 0, 1000) for n in range(24)]
     reads = [get(n, 1 + 2 * n, 2 + 2 * n) for n in range(23)]
     with pytest.raises(TooComplex, match="more than 500 configurations"):

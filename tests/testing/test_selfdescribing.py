@@ -39,7 +39,7 @@ def test_any_other_bytes_are_torn(data: bytes) -> None:
 @pytest.mark.parametrize(
     "head", [b"t|999999999999999999999|k|", b"t|-1|k|", b"t||k|", b"|||", b"t|1e3|k|"]
 )
-def test_a_size_that_cannot_be_is_torn(head: bytes) -> None:
+def test_a_value_with_an_invalid_size_field_is_torn(head: bytes) -> None:
     assert read("k", head).fault is Damage.TORN
 
 

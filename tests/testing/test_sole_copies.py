@@ -35,12 +35,12 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("case", ALLOWED)
-def test_a_reset_excuses(case: str) -> None:
+def test_a_reset_excuses_the_loss_of_its_buckets_values(case: str) -> None:
     assert verdict(ALLOWED[case]).good
 
 
 @pytest.mark.parametrize("case", [case for case in ALLOWED if case != "a key that had no value"])
-def test_neither_a_pause_nor_another_buckets_reset_excuses(case: str) -> None:
+def test_neither_a_pause_nor_another_buckets_reset_excuses_a_loss(case: str) -> None:
     assert not verdict(ALLOWED[case], emptied=False).good
     assert not verdict(ALLOWED[case], elsewhere=True).good
 
@@ -58,11 +58,11 @@ FORBIDDEN = {
 
 
 @pytest.mark.parametrize("case", FORBIDDEN)
-def test_no_reset_excuses(case: str) -> None:
+def test_a_reset_excuses_no_other_loss_stale_read_or_corruption(case: str) -> None:
     assert not verdict(FORBIDDEN[case]).good
 
 
-def test_a_read_may_fail_only_while_its_own_bucket_is_in_trouble() -> None:
+def test_a_read_may_fail_only_around_a_fault_of_its_own_bucket() -> None:
     written = put("a", 0, 1, key=BLOCK)
     during = [written, get(None, 8, 11, key=BLOCK, **FAILED)]
     assert verdict(during, emptied=False).good
@@ -72,7 +72,7 @@ def test_a_read_may_fail_only_while_its_own_bucket_is_in_trouble() -> None:
         assert verdict(after, emptied=False).good == is_excused
 
 
-def test_only_the_buckets_of_a_killed_node_may_start_again_empty() -> None:
+def test_only_the_buckets_of_a_killed_node_may_be_reset() -> None:
     troubles = [Trouble(0, 10, 20, emptied=True), Trouble(1, 10, 20)]
     kill = Injected(
         kind=FaultKind.KILL, at_ns=10, victim="n0", duration_s=1, emptied=2, troubles=troubles

@@ -49,7 +49,7 @@ def test_the_suite_and_the_long_run_have_each_test_once():
 
 
 @pytest.mark.processes
-def test_missing_marks_are_named_and_only_a_fresh_run_makes_other_choices(tmp_path):
+def test_missing_marks_are_reported_and_only_a_new_seed_changes_random_choices(tmp_path):
     (tmp_path / "test_sample.py").write_text(SAMPLE)
 
     def run(seed, *more):
@@ -75,7 +75,7 @@ def test_missing_marks_are_named_and_only_a_fresh_run_makes_other_choices(tmp_pa
     assert (drawn == fixed[0][0], kept == fixed[0][1], examples == fixed[1]) == (False, True, False)
 
 
-def test_only_these_tests_use_the_impatient_cluster():
+def test_only_listed_files_import_the_cluster_with_short_timers():
     def imports_it(path):
         return any(
             isinstance(node, ast.ImportFrom)

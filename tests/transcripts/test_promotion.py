@@ -27,7 +27,7 @@ def until_promoted(cluster: Cluster, name: str, among: str) -> None:
     raise AssertionError(f"{name} never tries to take over")
 
 
-def test_who_is_promoted_serves_only_after_the_old_primary_cannot(three: Cluster) -> None:
+def test_a_promoted_backup_serves_only_after_the_old_primarys_lease_expires(three: Cluster) -> None:
     a, b, c = three["a"], three["b"], three["c"]
     b.replicas.suspect(a.me)
     c.replicas.suspect(a.me)
@@ -45,7 +45,9 @@ def test_who_is_promoted_serves_only_after_the_old_primary_cannot(three: Cluster
     assert not a.serves
 
 
-def test_a_backup_waits_for_its_own_grant_to_lapse_whatever_it_has_heard(three: Cluster) -> None:
+def test_a_backup_waits_for_its_granted_lease_to_expire_even_if_it_suspects_the_primary(
+    three: Cluster,
+) -> None:
     a, b = three["a"], three["b"]
     three.tick()
     b.replicas.suspect(a.me)
@@ -75,7 +77,7 @@ def test_of_two_backups_that_try_one_becomes_primary_and_the_other_follows(three
     three.validate()
 
 
-def test_what_was_prepared_somewhere_is_committed_by_the_next_primary(three: Cluster) -> None:
+def test_a_new_primary_commits_and_replicates_its_prepared_entry(three: Cluster) -> None:
     a, b = three["a"], three["b"]
     a.write("k")
     three.replicate(a, to="b")
@@ -90,7 +92,7 @@ def test_what_was_prepared_somewhere_is_committed_by_the_next_primary(three: Clu
     assert three["c"].objects.applied == ["k"]
 
 
-def test_who_waits_is_told_that_the_outcome_is_unknown(three: Cluster) -> None:
+def test_a_pending_write_on_a_deposed_primary_is_indeterminate(three: Cluster) -> None:
     a = three["a"]
     a.write("k")
     three.replicate(a, to="b")
@@ -136,7 +138,7 @@ def test_a_prepare_before_the_new_epoch_is_not_taken(three: Cluster) -> None:
     assert c.objects.allocated == 0
 
 
-def test_the_old_primary_is_answered_nothing_once_the_epoch_is_known(three: Cluster) -> None:
+def test_the_old_primary_gets_no_ack_or_lease_once_the_new_epoch_is_known(three: Cluster) -> None:
     a, b = three["a"], three["b"]
     a.write("k")
     [batch, *_] = [x for x in a.batches() if x.to == b.me]
@@ -190,7 +192,7 @@ def handed_over(cluster: Cluster) -> None:
     a.replicas.decided(change, cluster.carry_out(change), cluster.now)
 
 
-def test_a_bucket_that_is_handed_over_is_served_at_once(three: Cluster) -> None:
+def test_a_bucket_is_served_immediately_after_a_handover(three: Cluster) -> None:
     handed_over(three)
     b = three["b"]
     for name in "bc":
@@ -199,7 +201,7 @@ def test_a_bucket_that_is_handed_over_is_served_at_once(three: Cluster) -> None:
     assert b.replica.active
 
 
-def test_without_the_word_of_the_old_primary_its_grants_have_to_lapse(three: Cluster) -> None:
+def test_a_successor_waits_for_lease_expiry_if_the_step_down_notice_is_lost(three: Cluster) -> None:
     handed_over(three)
     b = three["b"]
     assert [t for t in three.control_messages(three["a"]) if t.stepped_down]  # lost
@@ -212,7 +214,9 @@ def test_without_the_word_of_the_old_primary_its_grants_have_to_lapse(three: Clu
     assert b.replica.active
 
 
-def test_the_word_of_a_primary_long_gone_does_not_shorten_the_waiting(three: Cluster) -> None:
+def test_a_step_down_notice_from_an_older_epoch_does_not_skip_the_grace_period(
+    three: Cluster,
+) -> None:
     b = three["b"]
     three.tick()
     three.set_record(epoch=3, primary=b.me, in_sync=(b.me, three["c"].me))
@@ -252,7 +256,7 @@ def test_reads_need_the_grant_of_an_eligible_member() -> None:
     assert not a.serves
 
 
-def test_an_eligible_member_comes_back_without_a_copy() -> None:
+def test_an_eligible_member_rejoins_without_a_snapshot() -> None:
     cluster = Cluster("ab", min_in_sync=2)
     a, b = cluster.start("a", "b"), cluster["b"]
     a.replicas.suspect(b.me)
@@ -289,7 +293,7 @@ def test_an_old_confirmation_does_not_keep_an_eligible_member_out(stale: str) ->
     assert a.replica.followers[b.me].session == b.replica.session
 
 
-def test_an_eligible_member_that_is_named_no_more_is_not_taken_back() -> None:
+def test_a_member_that_is_no_longer_eligible_is_not_readmitted() -> None:
     """It drops what it has when it learns that, which the primary does not see."""
     cluster = Cluster("ab", min_in_sync=2)
     a, b = cluster.start("a", "b"), cluster["b"]

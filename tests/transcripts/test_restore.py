@@ -102,7 +102,9 @@ def test_a_record_that_all_its_members_accept_is_ratified_with_its_values() -> N
 
 
 @pytest.mark.parametrize(("away", "behind"), ["ab", "ba"], ids=["primary", "backup"])
-def test_an_older_memory_waits_for_the_member_that_knows_better(away: str, behind: str) -> None:
+def test_a_stale_restored_record_waits_for_the_member_with_the_newer_one(
+    away: str, behind: str
+) -> None:
     cluster, etcd = start("a", "b")
     go_on_alone(cluster, etcd, away)
     etcd.lose(behind + "c")
@@ -116,7 +118,7 @@ def test_an_older_memory_waits_for_the_member_that_knows_better(away: str, behin
 
 
 @pytest.mark.parametrize(("away", "behind"), ["ab", "ba"], ids=["primary", "backup"])
-def test_a_bucket_starts_again_empty_if_a_member_stays_away(away: str, behind: str) -> None:
+def test_a_bucket_is_reset_if_a_member_stays_unavailable(away: str, behind: str) -> None:
     cluster, etcd = start("a", "b")
     go_on_alone(cluster, etcd, away)
     etcd.lose(behind + "c")
@@ -146,7 +148,7 @@ def test_an_eligible_member_has_to_accept_the_record_too() -> None:
 
 
 @pytest.mark.parametrize("losses", [1, 2])
-def test_a_node_that_may_have_slept_through_a_reset_serves_no_old_value(losses: int) -> None:
+def test_a_node_that_may_have_missed_a_reset_serves_no_stale_value(losses: int) -> None:
     cluster, etcd = start("a")
     for loss in range(losses):
         etcd.lose("abc", may_be_lost="" if loss else "a")
@@ -158,7 +160,9 @@ def test_a_node_that_may_have_slept_through_a_reset_serves_no_old_value(losses: 
 
 
 @pytest.mark.parametrize("first_seen_by", ["ac", "abc"], ids=["missed", "not written back"])
-def test_a_second_loss_does_not_make_an_older_memory_the_newest(first_seen_by: str) -> None:
+def test_a_second_etcd_data_loss_resets_a_bucket_rather_than_serving_a_stale_record(
+    first_seen_by: str,
+) -> None:
     """Node a writes its memory back in between, which gives it the higher revision."""
     cluster, etcd = start("a", "b")
     go_on_alone(cluster, etcd, "b")
@@ -276,7 +280,7 @@ def test_a_delete_that_the_survivor_has_only_prepared_holds() -> None:
     assert keys_of(cluster, "b") == {b"last"}
 
 
-def test_a_fenced_node_keeps_its_write_once_values_once_all_have_had_time_to_write_back() -> None:
+def test_a_fenced_node_keeps_its_write_once_values_once_all_nodes_could_restore_records() -> None:
     cluster, etcd = start_with_block("a")
     etcd.lose("ab", may_be_lost="a")
     etcd.write_back("a")

@@ -81,7 +81,7 @@ async def server(heard: set[bytes], network: Namespaces) -> AsyncIterator[Server
     assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
-async def test_silences_of_a_host_end_nobody(
+async def test_all_clients_reconnect_after_repeated_partitions(
     network: Namespaces, server: ServerSocket, heard: set[bytes]
 ) -> None:
     ours, theirs = network.client_address, network.address("clients")
@@ -95,7 +95,7 @@ async def test_silences_of_a_host_end_nobody(
 
 
 @pytest.mark.long
-async def test_a_host_that_is_heard_and_does_not_hear_keeps_no_descriptors(
+async def test_a_one_way_partition_leaks_no_descriptors(
     network: Namespaces, server: ServerSocket
 ) -> None:
     """What the clients send arrives; they take the node for dead and connect again and again."""
@@ -103,7 +103,7 @@ async def test_a_host_that_is_heard_and_does_not_hear_keeps_no_descriptors(
     await asyncio.sleep(3)
 
 
-async def test_a_host_that_is_gone_for_good_keeps_no_descriptors(
+async def test_connections_of_a_permanently_unreachable_host_are_closed(
     network: Namespaces, server: ServerSocket
 ) -> None:
     """Nothing is under way on its connections, and nobody closes them."""

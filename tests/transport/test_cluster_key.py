@@ -19,7 +19,7 @@ from p2pkv.transport.cluster_key import KeyFile, Purpose, parse, render
 TEXT, SECRET = render((NEW, OLD)), NEW.secret.hex()
 
 
-def test_subkeys_differ_and_stay_what_other_versions_derive():
+def test_subkeys_are_distinct_and_stable_across_versions():
     assert len({NEW.secret, *map(NEW.derive, Purpose)}) == 1 + len(Purpose)
     assert [NEW.derive(purpose)[:4].hex() for purpose in Purpose] == [
         "d934cfcf",
@@ -34,11 +34,11 @@ def test_subkeys_differ_and_stay_what_other_versions_derive():
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_a_file_is_read_however_it_was_saved(encoding, end):
+def test_a_file_is_read_in_common_encodings_and_line_endings(encoding, end):
     assert parse(TEXT.replace("\n", end).encode(encoding)) == (NEW, OLD)
 
 
-def test_no_beginning_of_a_file_is_a_key_file():
+def test_a_truncated_key_file_is_rejected():
     for end in range(len(TEXT.rstrip())):
         with pytest.raises(ValueError, match="copy it again"):
             parse(TEXT[:end].encode())
@@ -57,7 +57,7 @@ def test_no_beginning_of_a_file_is_a_key_file():
     ],
     ids=range(7),
 )
-def test_a_damaged_file_is_named_and_not_quoted(tmp_path, text, said):
+def test_the_error_for_a_corrupt_file_names_it_and_reveals_no_secret(tmp_path, text, said):
     (tmp_path / "key").write_text(text)
     with pytest.raises(ConfigError, match=f"key_file = '{tmp_path}/key': .*{said}") as caught:
         Client(seeds="tcp://127.0.0.1:1", key_file=tmp_path / "key")
@@ -65,13 +65,13 @@ def test_a_damaged_file_is_named_and_not_quoted(tmp_path, text, said):
 
 
 @pytest.mark.parametrize("path", [SECRET, TEXT, "/", "a\0b"], ids=range(4))
-def test_what_is_no_file_is_refused(path):
+def test_an_invalid_key_path_is_rejected_without_revealing_a_secret(path):
     with pytest.raises(ConfigError, match="key_file") as caught:
         KeyFile(path)
     assert SECRET[:8] not in str(caught.value)
 
 
-def test_an_exposed_node_is_opened_by_no_change_of_its_file(tmp_path, caplog):
+def test_no_key_file_change_disables_authentication_on_an_exposed_node(tmp_path, caplog):
     config = build(NodeConfig, {"bind": "10.0.0.7", "key_file": key_file(tmp_path / "key", OLD)})
     file = KeyFile(config.key_file, exposed=config.needs_key)
     (tmp_path / "key").unlink()
@@ -89,7 +89,7 @@ def test_engines_find_the_key_as_clients_do(monkeypatch):
     assert ClusterOptions(key_file="b").client_config().key_file == "b"
 
 
-def test_the_commands_take_a_file_through_both_steps(tmp_path, monkeypatch):
+def test_keys_add_and_keys_require_rotate_a_key_file(tmp_path, monkeypatch):
     path = tmp_path / "key"
     monkeypatch.setenv("P2PKV_KEY_FILE", str(path))
 

@@ -70,7 +70,9 @@ async def test_frames_of_all_sizes_go_both_ways_between_heartbeats(server, dial,
 
 
 @pytest.mark.parametrize(("key", "why"), [(None, "no_key"), (OTHER, "wrong_key")])
-async def test_who_is_refused_is_not_heard_and_takes_nobodys_place(server, dial, key, why):
+async def test_a_rejected_peer_delivers_no_message_and_displaces_no_connection(
+    server, dial, key, why
+):
     dial(server.port, NEW).send(b"first")
     await until(lambda: server.messages, "the message")
     dial(server.port, key).send_multipart([bytes(10_000)] * 100)
@@ -86,7 +88,7 @@ async def test_the_servers_public_key_is_not_enough(server, dial):
 
 
 @pytest.mark.parametrize("fault", ["altered", "repeated", "left out", "clear", "all again"])
-async def test_what_happens_on_the_way_is_noticed(server, dial, fault):
+async def test_altered_replayed_dropped_and_plaintext_frames_are_rejected(server, dial, fault):
     loop, sent = asyncio.get_running_loop(), bytearray()
 
     def relay(source, target, record):
@@ -135,7 +137,7 @@ async def test_what_happens_on_the_way_is_noticed(server, dial, fault):
     ],
     ids=range(7),
 )
-async def test_nothing_stands_in_for_the_handshake(server, words, caplog):
+async def test_a_malformed_or_skipped_handshake_is_rejected(server, words, caplog):
     with socket.create_connection(("127.0.0.1", server.port)) as sock:
         sock.sendall(zmtp.CURVE_GREETING + words)
         assert "too_slow" not in await until(lambda: refusals(server), "a refusal")
@@ -143,7 +145,9 @@ async def test_nothing_stands_in_for_the_handshake(server, words, caplog):
     assert [r.levelname for r in caplog.records if r.name.startswith("p2pkv")] == ["WARNING"]
 
 
-async def test_silent_strangers_keep_nobody_out_and_do_not_stay(server, dial, monkeypatch):
+async def test_idle_unauthenticated_connections_block_no_client_and_time_out(
+    server, dial, monkeypatch
+):
     monkeypatch.setattr(guard, "UNAUTHENTICATED_MAX", 4)
     with ExitStack() as stack:
         for _ in range(10):
@@ -164,7 +168,7 @@ async def test_tokens_are_those_of_the_accepted_keys(server):
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-async def test_gossip_sees_no_breach_while_the_key_changes(context, tmp_path, order):
+async def test_gossip_reports_no_broken_connection_during_a_key_rotation(context, tmp_path, order):
     files = [KeyFile(key_file(tmp_path / str(i), OLD)) for i in range(2)]
     heard, broken = [], []
     sender, receiver = both = [

@@ -87,7 +87,7 @@ async def test_a_message_to_one_reaches_no_other(parties: list[Party]) -> None:
     assert b"one" not in c.heard
 
 
-async def test_only_those_that_are_named_are_connected(parties: list[Party]) -> None:
+async def test_connect_replaces_the_set_of_peers(parties: list[Party]) -> None:
     a, b, c = parties
     a.gossip.connect({B: b.endpoint})
     await heard_by(b, a, b"1")
@@ -104,13 +104,13 @@ async def test_only_those_that_are_named_are_connected(parties: list[Party]) -> 
 
 
 @pytest.mark.parametrize("address", ["nonsense", "tcp://", "inproc://here", "tcp://127.0.0.1:x"])
-async def test_an_address_that_is_none_is_passed_over(parties: list[Party], address: str) -> None:
+async def test_an_invalid_address_is_skipped(parties: list[Party], address: str) -> None:
     a, b, _ = parties
     a.gossip.connect({C: address, B: b.endpoint})
     await heard_by(b, a, b"1")
 
 
-async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
+async def test_malformed_and_foreign_messages_are_rejected_and_counted(
     context: zmq.Context[Any], parties: list[Party]
 ) -> None:
     _, b, _ = parties
@@ -143,7 +143,7 @@ async def test_what_is_no_message_of_this_cluster_is_refused_and_counted(
     stranger.gossip.close()
 
 
-async def test_batched_peers_are_heard_and_their_end_is_noticed(
+async def test_batched_readers_receive_messages_and_detect_disconnects(
     parties: list[Party], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmtp, "UNBATCHED_MAX", 0)
@@ -180,7 +180,7 @@ async def test_following_the_keys_skips_unchanged_peers(parties: list[Party]) ->
     assert not looks.called
 
 
-async def test_more_than_one_look_takes_is_heard_too(
+async def test_a_burst_larger_than_one_read_arrives_completely_and_in_order(
     context: zmq.Context[Any], parties: list[Party]
 ) -> None:
     _, b, _ = parties
@@ -195,7 +195,7 @@ async def test_more_than_one_look_takes_is_heard_too(
     raw.close(0)
 
 
-async def test_a_peer_that_does_not_read_gets_few_old_ones_and_others_get_theirs(
+async def test_messages_to_a_stalled_peer_are_dropped_without_blocking_others(
     context: zmq.Context[Any], parties: list[Party]
 ) -> None:
     a, b, _ = parties
@@ -214,7 +214,7 @@ async def test_a_peer_that_does_not_read_gets_few_old_ones_and_others_get_theirs
     asleep.close(0)
 
 
-async def test_a_connection_that_breaks_is_told_at_once_and_only_once(
+async def test_a_broken_connection_is_reported_once_without_further_sends(
     context: zmq.Context[Any], parties: list[Party]
 ) -> None:
     a, b, c = parties
@@ -233,7 +233,7 @@ async def test_a_connection_that_breaks_is_told_at_once_and_only_once(
     await until(lambda: a.broken == [B, B], "word of the next breach")
 
 
-async def test_a_connection_that_is_refused_from_the_start_is_told(parties: list[Party]) -> None:
+async def test_a_refused_first_connection_is_reported(parties: list[Party]) -> None:
     a, b, c = parties
     b.gossip.close()
     a.gossip.connect({B: b.endpoint, C: c.endpoint})
@@ -241,7 +241,7 @@ async def test_a_connection_that_is_refused_from_the_start_is_told(parties: list
     await until(lambda: a.broken == [B], "word of the refusal")
 
 
-async def test_one_that_is_named_no_more_is_not_told_of(parties: list[Party]) -> None:
+async def test_a_removed_peer_is_not_reported_as_broken(parties: list[Party]) -> None:
     a, b, c = parties
     a.gossip.connect({B: b.endpoint, C: c.endpoint})
     await heard_by(b, a, b"1")
@@ -251,7 +251,7 @@ async def test_one_that_is_named_no_more_is_not_told_of(parties: list[Party]) ->
     assert a.broken == []
 
 
-async def test_what_was_said_before_closing_still_leaves(
+async def test_messages_queued_before_close_are_delivered(
     parties: list[Party], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(datagrams, "LEAVE_MS", 60_000)
@@ -263,7 +263,7 @@ async def test_what_was_said_before_closing_still_leaves(
     await until(lambda: b"good-bye" in b.heard, "the last word")
 
 
-async def test_listening_where_it_cannot_be_is_a_configuration_error(
+async def test_binding_a_non_local_address_is_a_configuration_error(
     context: zmq.Context[Any],
 ) -> None:
     party = GossipSocket(context, Limits(), b"x", {}, lambda _: None)
@@ -272,5 +272,5 @@ async def test_listening_where_it_cannot_be_is_a_configuration_error(
     party.close()
 
 
-def test_its_queues_are_short() -> None:
+def test_send_queues_hold_at_most_64_messages() -> None:
     assert datagrams.QUEUE_MAX <= 64

@@ -31,11 +31,11 @@ def test_auto_says_which_side_lacks_rdma() -> None:
 
 @pytest.mark.parametrize("same", [True, False])
 @pytest.mark.parametrize("wanted", ["tcp", "zmq"])
-def test_what_is_asked_for_is_taken(wanted: str, same: bool) -> None:
+def test_an_explicit_tcp_or_zmq_path_is_used(wanted: str, same: bool) -> None:
     assert choose(wanted, same, RDMA, RDMA).path == wanted
 
 
-def test_forced_ucx_is_taken_on_one_host_and_over_tcp_and_warns_of_it() -> None:
+def test_forced_ucx_overrides_shared_memory_and_warns_without_rdma() -> None:
     choice = choose("ucx", True, TCP, RDMA)
     assert choice.path == "ucx"
     assert "slower" in choice.why
@@ -46,7 +46,9 @@ def test_forced_ucx_is_taken_on_one_host_and_over_tcp_and_warns_of_it() -> None:
     ("here", "there", "whose"),
     [(NONE, RDMA, "here"), (RDMA, NONE, "the node"), (NONE, NONE, "here")],
 )
-def test_forced_ucx_without_it_is_no_path(here: Ability, there: Ability, whose: str) -> None:
+def test_forced_ucx_gives_no_path_if_either_side_lacks_ucx(
+    here: Ability, there: Ability, whose: str
+) -> None:
     choice = choose("ucx", True, here, there)
     assert choice.path == ""
     assert whose in choice.why

@@ -75,7 +75,7 @@ def lab() -> Iterator[Lab]:
     lab.rdma.context().close()
 
 
-def test_threads_move_pieces_of_all_sizes_and_both_kinds_at_once(lab: Lab) -> None:
+def test_threads_concurrently_transfer_registered_and_unregistered_pieces(lab: Lab) -> None:
     """There are more threads than pairs of slots."""
     share = SIZE // 12
 
@@ -115,7 +115,7 @@ def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("end", ["silence", "deadline", "cancel"])
-def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> None:
+def test_an_abandoned_transfer_releases_its_memory(lab: Lab, end: str) -> None:
     lab.pause()
     limits = routes.limits(NEVER, silence_ns=100 * MILLISECOND_NS if end == "silence" else NEVER)
     pieces = [(lab.registered, 0, SIZE), (lab.loose, 0, SIZE)]
@@ -137,7 +137,7 @@ def test_a_move_that_is_given_up_lets_go_of_its_memory(lab: Lab, end: str) -> No
     lab.registration = lab.rdma.register(lab.registered, SIZE)
 
 
-def test_a_move_that_begins_too_late_leaves_the_route_to_others(lab: Lab) -> None:
+def test_a_transfer_started_after_its_deadline_fails_and_leaves_the_route_up(lab: Lab) -> None:
     with pytest.raises(MoveFailed, match="timed out"):
         lab.move(False, [(lab.registered, 0, SIZE)], routes.limits(monotonic() - 1))
     assert lab.route.up

@@ -15,7 +15,7 @@ def pause_after_failure(health: RouteHealth, now: int) -> float:
     return next(n for n in range(1000) if health.is_due(now + n * step)) / 4
 
 
-def test_a_fabric_that_passes_probes_and_fails_transfers_is_tried_ever_more_rarely() -> None:
+def test_probes_back_off_exponentially_while_transfers_keep_failing() -> None:
     health, pauses = RouteHealth(lambda: 1.0), []
     for now in range(0, 9 * PAUSE_MAX_NS, PAUSE_MAX_NS):
         up_since(health, now)
@@ -36,7 +36,7 @@ def test_one_outage_is_reported_once_however_many_probes_fail() -> None:
     assert health.fallbacks == 1
 
 
-def test_a_probe_without_an_answer_is_reported_but_not_repeated() -> None:
+def test_a_probe_without_a_response_is_reported_but_not_repeated() -> None:
     health = RouteHealth(lambda: 0.0)
     health.probed(0)
     assert not health.unanswered(ANSWER_NS - 1)

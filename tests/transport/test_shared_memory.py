@@ -53,19 +53,21 @@ HOSTILE_PUTS = {
 }
 
 
-def test_values_at_impossible_places_are_not_read(shared: SharedArena) -> None:
+def test_a_get_response_with_invalid_locations_is_rejected(shared: SharedArena) -> None:
     for body in HOSTILE_GETS.values():
         with pytest.raises(ProtocolError):
             LocatedValues(shared, get(b"k"), Reply(Kind.VALUES, body, ()))
 
 
-def test_impossible_places_are_not_written_to(shared: SharedArena) -> None:
+def test_an_alloc_response_with_invalid_locations_is_rejected(shared: SharedArena) -> None:
     for body in HOSTILE_PUTS.values():
         with pytest.raises(ProtocolError):
             SharedPut(shared, put(bytes(MIB)), body)
 
 
-def test_what_the_answer_to_a_commit_means(shared: SharedArena) -> None:
+def test_a_commit_conflict_becomes_retryable_and_extra_statuses_are_rejected(
+    shared: SharedArena,
+) -> None:
     filled = SharedPut(shared, put(bytes(MIB)), wire.Allocated(b"", [1], [64]))
     gone = Reply(Kind.STATUSES, wire.Statuses(bytes([Status.CONFLICT])), ())
     assert list(filled.reply(gone).body.statuses) == [Status.MOVING], "it is to be put again"
@@ -99,7 +101,7 @@ def test_a_closed_client_takes_no_index_from_a_call_that_was_connecting(
     assert published.reader is None
 
 
-def test_an_answer_is_checked_against_what_was_asked(arena: Arena) -> None:
+def test_a_range_response_without_totals_is_rejected(arena: Arena) -> None:
     shared = SharedArena.open(str(arena.path), arena.size, arena.proof)
     assert shared is not None
     request = Request(PEER, Kind.GET, wire.Get([b"k"], False, True, [5], [10]))
@@ -172,7 +174,7 @@ def test_root_maps_a_file_of_its_keys_owner(arena: Arena, tmp_path: Path, key_ow
     assert (found is not None) == (key_owner == 65534)
 
 
-def test_a_mapping_that_is_no_longer_needed_gives_its_files_back(arena: Arena) -> None:
+def test_a_dropped_mapping_closes_its_descriptors(arena: Arena) -> None:
     files = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
         assert SharedArena.open(str(arena.path), arena.size, arena.proof) is not None

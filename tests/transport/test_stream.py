@@ -46,7 +46,7 @@ def feed(connection: ClientConnection, data: bytes, step: int = 1 << 30) -> dict
 
 
 @pytest.mark.parametrize("step", [1, 13, 5000, 1 << 30])
-def test_answers_are_whole_however_the_bytes_come(step: int) -> None:
+def test_responses_are_reassembled_from_reads_of_any_size(step: int) -> None:
     small, large = [b"a", b"", b"bcd"], [os.urandom(33_000), b""]
     parts = tuple(memoryview(bytearray(n)) for n in (1, 0, 4))
     connection = asked(None, None, lambda _: [parts])
@@ -61,7 +61,7 @@ def test_a_head_larger_than_the_buffer_is_received() -> None:
     assert feed(asked(None), message(Kind.PAGE, 1, 0, page, 0))[1].body == page
 
 
-def test_an_answer_that_another_began_to_receive_goes_on_at_any_byte() -> None:
+def test_a_partly_received_response_can_be_adopted_at_any_byte() -> None:
     data = values(9, b"value")
     for cut in range(len(data) + 1):
         connection = asked()
@@ -93,12 +93,12 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("name", NONSENSE)
-def test_an_answer_that_makes_no_sense_is_refused(name: str) -> None:
+def test_a_malformed_response_is_rejected(name: str) -> None:
     with pytest.raises(ProtocolError):
         feed(asked(lambda _: [memoryview(bytearray(6))]), NONSENSE[name])
 
 
-def test_the_unix_socket_is_taken_on_the_host_where_our_own_user_listens(
+def test_the_unix_socket_is_used_only_for_a_local_node_of_the_expected_user(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     name = f"p2pkv-test-{os.urandom(8).hex()}"
@@ -130,12 +130,12 @@ def test_the_unix_socket_is_taken_on_the_host_where_our_own_user_listens(
     ("endpoint", "address"),
     [("tcp://127.0.0.1:80", ("127.0.0.1", 80)), ("tcp://[::1]:4711", ("::1", 4711))],
 )
-def test_endpoints_are_taken_apart(endpoint: str, address: tuple[str, int]) -> None:
+def test_endpoints_are_parsed_into_host_and_port(endpoint: str, address: tuple[str, int]) -> None:
     assert parse_endpoint(endpoint) == address
 
 
 @pytest.mark.parametrize("endpoint", ["", "tcp://", "tcp://host:80", "tcp://127.0.0.1:x", "::1"])
-def test_what_is_no_endpoint_is_refused(endpoint: str) -> None:
+def test_an_invalid_endpoint_is_rejected(endpoint: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_endpoint(endpoint)
 

@@ -133,7 +133,7 @@ def test_a_socket_with_a_timeout_waits(ends):
     assert buffer == value
 
 
-def test_nothing_is_received_after_bytes_that_were_slipped_in(ends):
+def test_nothing_is_received_after_an_injected_record(ends):
     shake_hands(near := ends[0], far := ends[1])
     socket.socket.send(near, b"\x17\x03\x03\x00\x20" + bytes(32))
     near.send(b"later")
@@ -153,7 +153,7 @@ def test_sending_to_a_closed_peer_is_an_error(ends):
         near.sendall(bytes(1 << 22))
 
 
-def test_every_cut_of_two_answers_is_noticed():
+def test_the_trailer_detects_any_frames_dropped_from_two_responses():
     answers = [[b"the head of %d" % n * 2, b"%dab" % n, b"%dcd" % n] for n in (1, 2)]
     frames = [frame for a in answers for frame in (*a, trailer(a[0], a[1:]))]
     passed = set()
@@ -215,7 +215,7 @@ def test_a_client_that_requires_encryption_uses_rdma_only_on_a_trusted_fabric():
 
 
 @pytest.mark.processes
-def test_a_host_whose_policy_forbids_tls_1_3_is_told(tmp_path, monkeypatch):
+def test_an_openssl_policy_that_forbids_tls_1_3_is_reported(tmp_path, monkeypatch):
     sections = "[a]", "ssl_conf = b", "[b]", "system_default = c", "[c]", "MaxProtocol = TLSv1.2"
     (tmp_path / "openssl.cnf").write_text("\n".join(["openssl_conf = a", *sections, ""]))
     monkeypatch.setenv("OPENSSL_CONF", str(tmp_path / "openssl.cnf"))

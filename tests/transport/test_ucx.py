@@ -244,7 +244,7 @@ async def test_local_and_remote_chunks_of_different_sizes_are_bridged(
     assert (await theirs.ask("sum"))["sum"] == xxhash.xxh3_64_hexdigest(ours.memory)
 
 
-async def test_pieces_may_lie_in_several_regions_on_both_sides(
+async def test_pieces_may_be_in_several_regions_on_both_sides(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
     ours, theirs = engines(), engines()
@@ -301,7 +301,7 @@ async def test_pieces_may_be_given_as_one_buffer_of_numbers(engines: Callable[..
 
 
 @pytest.mark.processes
-async def test_batches_to_many_peers_run_at_once(
+async def test_batches_to_many_peers_run_concurrently(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
     many = await asyncio.gather(*(start(1 * MiB, seed=i) for i in range(6)))
@@ -441,7 +441,7 @@ async def test_one_peers_death_leaves_the_others_alone(
 
 
 @pytest.mark.processes
-async def test_a_stopped_peer_costs_the_deadline_and_no_more(
+async def test_transfers_to_a_paused_peer_time_out_at_the_deadline(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
     theirs, ours = await start(), engines(timeout_s=FOREVER_S)
@@ -458,7 +458,7 @@ async def test_a_stopped_peer_costs_the_deadline_and_no_more(
 
 
 @pytest.mark.processes
-async def test_after_a_deadline_the_endpoint_is_made_anew(
+async def test_the_endpoint_is_recreated_after_a_timeout(
     start: Start, engines: Callable[..., Ours]
 ) -> None:
     theirs, ours = await start(8 * MiB, seed=4), engines()
@@ -557,7 +557,7 @@ async def test_closing_a_peer_fails_its_batches(start: Start, engines: Callable[
 
 
 @pytest.mark.processes
-async def test_closing_the_engine_fails_what_is_under_way(start: Start) -> None:
+async def test_closing_the_engine_fails_in_flight_transfers(start: Start) -> None:
     theirs, ours = await start(), Ours(4 * MiB)
     transfer, _ = await big_write(ours, theirs, "node-7", FOREVER_S)
     theirs.signal(signal.SIGSTOP)
@@ -571,7 +571,7 @@ async def test_closing_the_engine_fails_what_is_under_way(start: Start) -> None:
 
 
 @pytest.mark.processes
-async def test_aborting_the_engine_fails_what_is_under_way(start: Start) -> None:
+async def test_aborting_the_engine_fails_in_flight_transfers(start: Start) -> None:
     theirs, ours = await start(), Ours(4 * MiB)
     transfer, peer = await big_write(ours, theirs, "node-7", FOREVER_S)
     ours.engine.abort()
@@ -619,7 +619,7 @@ async def test_a_wrong_piece_is_named_and_nothing_is_sent(
     assert (await theirs.ask("sum"))["sum"] == before
 
 
-async def test_pieces_of_another_shape_are_refused(engines: Callable[..., Ours]) -> None:
+async def test_malformed_piece_lists_are_rejected(engines: Callable[..., Ours]) -> None:
     ours, theirs = engines(), engines()
     peer = ours.engine.connect(theirs.engine.address, "theirs")
     for pieces in ([], [(1, 2, 3)], [(1, 2, 3, -4)], [(1, 2, 3, 2**64)], [(1, 2, 3, "x")]):
@@ -668,7 +668,7 @@ async def test_limits_of_the_configuration_hold(start: Start, engines: Callable[
         await transfer
 
 
-async def test_damaged_addresses_and_handles_are_refused(engines: Callable[..., Ours]) -> None:
+async def test_corrupt_addresses_and_handles_are_rejected(engines: Callable[..., Ours]) -> None:
     ours = engines()
     address, handle = ours.engine.address, ours.region.handle
     peer = ours.engine.connect(address, "self")
@@ -706,7 +706,9 @@ async def test_wrong_options_are_named(engines: Callable[..., Ours]) -> None:
         engines(options={"TLS": "t\0cp"})
 
 
-async def test_only_registration_leaves_the_loops_thread(engines: Callable[..., Ours]) -> None:
+async def test_only_registration_may_be_called_from_another_thread(
+    engines: Callable[..., Ours],
+) -> None:
     ours = engines()
     region = await asyncio.to_thread(ours.engine.register, bytearray(1000))
     await asyncio.to_thread(region.close)
@@ -714,7 +716,7 @@ async def test_only_registration_leaves_the_loops_thread(engines: Callable[..., 
         await asyncio.to_thread(ours.engine.connect, ours.engine.address, "x")
 
 
-async def test_registration_from_threads_beside_batches_is_safe(
+async def test_registration_is_thread_safe_during_transfers(
     engines: Callable[..., Ours],
 ) -> None:
     ours, theirs = engines(), engines()
@@ -814,7 +816,7 @@ async def test_peers_that_come_and_go_leave_nothing(engines: Callable[..., Ours]
 # -- the library ----------------------------------------------------------------------------------
 
 
-def test_doctor_tells_which_library_and_why_no_rdma() -> None:
+def test_doctor_reports_the_library_and_why_rdma_is_unavailable() -> None:
     assert Path(FACTS.library).name.startswith("libucp.so")
     assert FACTS.version.startswith("1.")
     assert {t.split("/")[0] for t in FACTS.transports} == {"tcp"}
@@ -823,15 +825,13 @@ def test_doctor_tells_which_library_and_why_no_rdma() -> None:
 
 
 @pytest.mark.parametrize("wanted", ["auto", "ucx", "on"])
-def test_auto_leaves_no_transport_over_which_access_is_emulated(
-    wanted: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_only_auto_excludes_the_tcp_transport(wanted: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("UCX_TLS", raising=False)
     transports = doctor(options_for(wanted)).transports
     assert any(t.startswith("tcp/") for t in transports) == (wanted != "auto")
 
 
-def test_transports_that_the_environment_names_are_taken_in_any_case(
+def test_auto_does_not_override_ucx_tls_from_the_environment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("UCX_TLS", "tcp")
@@ -859,7 +859,7 @@ def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str
 
 
 @pytest.mark.processes
-def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> None:
+def test_a_missing_configured_library_is_reported_without_a_fallback() -> None:
     code = "from p2pkv.transport.rdma.ucx_library import doctor; print(doctor().why_not)"
     said = run_python(code, P2PKV_UCX_LIBRARY="/no/such/libucp.so.0").stdout
     assert "/no/such/libucp.so.0" in said
@@ -867,7 +867,7 @@ def test_a_named_library_that_is_not_there_is_reported_and_none_else_taken() -> 
 
 
 @pytest.mark.processes
-def test_ucx_keeps_off_standard_output_and_the_environment() -> None:
+def test_ucx_neither_writes_to_stdout_nor_changes_the_environment() -> None:
     code = (
         "import os; before = dict(os.environ)\n"
         "from p2pkv.transport.rdma.ucx_library import doctor; doctor({'TLS': 'nonsense'})\n"
@@ -896,7 +896,7 @@ ucx_library.describe({"TLS": "tcp"})
 
 @pytest.mark.processes
 @pytest.mark.parametrize("hooks", [{}, {"UCX_MEM_EVENTS": "yes"}], ids=["ours", "the program's"])
-def test_a_new_context_does_not_try_memory_hooks_out(hooks: dict[str, str]) -> None:
+def test_a_new_context_does_not_probe_memory_hooks(hooks: dict[str, str]) -> None:
     environ = os.environ | hooks | {"UCX_MEM_LOG_LEVEL": "debug"}
     said = subprocess.check_output([sys.executable, "-c", WATCH_HEAP], env=environ, text=True)
     first, second = said.split(", second context")

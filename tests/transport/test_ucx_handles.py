@@ -28,7 +28,7 @@ def seal(body: bytes) -> bytes:
 
 
 @given(st.binary(min_size=1, max_size=2000))
-def test_an_address_comes_back(address: bytes) -> None:
+def test_an_address_round_trips(address: bytes) -> None:
     assert unpack_address(pack_address(address)) == address
 
 
@@ -38,7 +38,7 @@ def test_an_address_comes_back(address: bytes) -> None:
     st.integers(0, 2**20),
     st.integers(1, 2**40),
 )
-def test_a_region_comes_back(keys: list[bytes], chunk: int, short: int, address: int) -> None:
+def test_a_region_round_trips(keys: list[bytes], chunk: int, short: int, address: int) -> None:
     length = chunk * len(keys) - short % chunk
     handle = unpack_region(pack_region(address, length, chunk, keys))
     assert (handle.address, handle.length, handle.chunk_length) == (address, length, chunk)
@@ -63,7 +63,7 @@ def test_one_wrong_byte_is_noticed(keys: list[bytes], data: st.DataObject) -> No
 
 
 @given(st.binary(max_size=300))
-def test_sealed_nonsense_is_refused(body: bytes) -> None:
+def test_invalid_content_with_a_valid_checksum_is_rejected(body: bytes) -> None:
     for magic, unpack in [(b"PKUR", unpack_region), (b"PKUA", unpack_address)]:
         with pytest.raises(ProtocolError):
             unpack(seal(magic + struct.pack("<I", 2) + body))
@@ -98,6 +98,6 @@ def test_regions_that_do_not_add_up_are_refused(
         unpack_region(seal(body))
 
 
-def test_sizes_are_refused_before_anything_is_read() -> None:
+def test_an_oversized_address_is_rejected_before_parsing() -> None:
     with pytest.raises(ProtocolError, match="bytes; must be"):
         unpack_address(bytes(ADDRESS_BYTES_MAX + 1))

@@ -100,7 +100,7 @@ def test_a_worker_without_clients_is_replaced_however_many_are_retired() -> None
     assert node.destroyed == [RETIRED_MAX]
 
 
-def test_a_new_worker_is_given_up_if_a_client_has_taken_the_last_place_meanwhile() -> None:
+def test_a_new_worker_is_discarded_if_replacing_would_now_exceed_retired_max() -> None:
     node = Node()
     for _ in range(RETIRED_MAX):
         node.attach()
@@ -113,7 +113,7 @@ def test_a_new_worker_is_given_up_if_a_client_has_taken_the_last_place_meanwhile
     assert (node.rotation.current, node.rotation.take_unused()) == (RETIRED_MAX, [99])
 
 
-def test_no_worker_is_destroyed_under_a_session() -> None:
+def test_no_worker_is_destroyed_while_a_session_uses_it() -> None:
     chance, node = random.Random(1), Node()
     live: dict[bytes, int] = {}
     for _ in range(5000):

@@ -39,7 +39,9 @@ async def listener(context: zmq.Context[Any]) -> AsyncIterator[Listener]:
         peer.close(0)
 
 
-async def test_a_closed_waiter_calls_no_more(context: zmq.Context[Any], listener: Listener) -> None:
+async def test_a_closed_waiter_stops_invoking_its_callback(
+    context: zmq.Context[Any], listener: Listener
+) -> None:
     dealer = await listener.peer(context)
     calls: list[int] = []
     waiter = Waiter(dealer, lambda: bool(calls.append(1)))
@@ -85,7 +87,7 @@ def loss(link: ZmqLink) -> str:
     return wait_for(link.lost, "the loss was not noticed").reason
 
 
-def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
+def test_a_link_sends_hello_numbers_its_requests_and_keeps_its_session(
     context: zmq.Context[Any],
 ) -> None:
     with RawPeer() as peer:
@@ -110,7 +112,7 @@ def test_a_link_greets_numbers_its_requests_and_keeps_its_session(
         link.close()
 
 
-def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]) -> None:
+def test_links_of_one_session_never_reuse_a_request_id(context: zmq.Context[Any]) -> None:
     with RawPeer() as peer:
         session = ClientSession(new_client_id(b"C"))
         links = [
@@ -124,7 +126,7 @@ def test_links_of_one_session_never_use_a_number_twice(context: zmq.Context[Any]
             link.close()
 
 
-def test_where_nobody_listens_writes_have_certainly_not_left(
+def test_a_write_to_a_closed_port_counts_as_unsent(
     context: zmq.Context[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.transport.zeromq.REFUSED_NS", seconds(FOREVER_S))
@@ -138,7 +140,7 @@ def test_where_nobody_listens_writes_have_certainly_not_left(
     assert not request.sent
 
 
-def test_a_repeat_that_finds_nobody_does_not_make_its_first_sending_undone(
+def test_a_retry_to_a_closed_port_keeps_its_id_and_sent_flag(
     context: zmq.Context[Any],
 ) -> None:
     with RawPeer() as peer:
@@ -170,7 +172,7 @@ def test_a_request_that_the_queue_did_not_take_is_not_sent(context: zmq.Context[
         peer.paused.clear()
 
 
-def test_an_endpoint_that_is_none_is_a_configuration_error(context: zmq.Context[Any]) -> None:
+def test_an_invalid_endpoint_is_a_configuration_error(context: zmq.Context[Any]) -> None:
     with pytest.raises(ConfigError, match="endpoint 'nonsense'"):
         link_to(context, "nonsense")
 
@@ -178,9 +180,7 @@ def test_an_endpoint_that_is_none_is_a_configuration_error(context: zmq.Context[
 @pytest.mark.parametrize(
     "frame", [b"", b"short", bytes(30), wire.encode(Kind.PONG, 1, 0, wire.Empty())[:-1]]
 )
-def test_an_answer_that_is_no_message_is_a_protocol_error(
-    context: zmq.Context[Any], frame: bytes
-) -> None:
+def test_a_malformed_response_is_a_protocol_error(context: zmq.Context[Any], frame: bytes) -> None:
     with RawPeer() as peer:
 
         def nonsense(head: wire.Head, frames: list[bytes]) -> None:
@@ -207,7 +207,7 @@ def test_copies_are_exact_on_both_sides_of_the_threshold(size: int) -> None:
         assert target == b"\0" + source + b"\0"
 
 
-async def test_a_waiter_closed_again_takes_nothing_from_who_has_its_descriptor_now() -> None:
+async def test_closing_a_waiter_twice_does_not_unregister_a_reused_descriptor() -> None:
     context: zmq.Context[Any] = zmq.Context()
     dealer: zmq.Socket[bytes] = context.socket(zmq.DEALER)
     waiter = Waiter(dealer, lambda: False)
@@ -231,7 +231,7 @@ async def test_a_waiter_closed_again_takes_nothing_from_who_has_its_descriptor_n
         theirs.close()
 
 
-def test_a_payload_that_has_not_left_is_not_changed_with_the_callers_buffer() -> None:
+def test_a_queued_payload_is_unaffected_by_changes_to_the_callers_buffer() -> None:
     buffer = bytearray(1 << 20)
     with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
         a.bind("inproc://late")

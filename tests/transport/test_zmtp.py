@@ -72,7 +72,7 @@ async def test_messages_come_whole_and_in_order_however_many_there_are(
     ]
 
 
-async def test_half_messages_are_dropped_and_counted(
+async def test_a_req_envelope_and_an_empty_frame_are_delivered(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     """A REQ socket's envelope, and a message of no frames at all, do no harm."""
@@ -106,7 +106,9 @@ async def test_a_frame_over_the_limit_ends_the_connection_of_its_sender_only(
     monitor.close(0)
 
 
-async def test_what_is_not_zmtp_does_no_harm(listener: Listener, context: zmq.Context[Any]) -> None:
+async def test_non_zmtp_traffic_does_not_affect_other_peers(
+    listener: Listener, context: zmq.Context[Any]
+) -> None:
     _, writer = await asyncio.open_connection("127.0.0.1", listener.port)
     writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 10)
     await writer.drain()
@@ -116,7 +118,7 @@ async def test_what_is_not_zmtp_does_no_harm(listener: Listener, context: zmq.Co
     writer.close()
 
 
-async def test_an_answer_to_a_peer_that_is_gone_is_dropped_with_its_tokens(
+async def test_a_response_to_an_unknown_peer_is_dropped_and_its_memory_released(
     listener: Listener,
 ) -> None:
     done: list[int] = []
@@ -127,7 +129,7 @@ async def test_an_answer_to_a_peer_that_is_gone_is_dropped_with_its_tokens(
     assert (done, listener.socket.dropped) == ([1], 1)
 
 
-async def test_large_frames_are_not_copied_and_are_given_back_when_they_have_left(
+async def test_large_frames_arrive_intact_and_are_released_after_sending(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     dealer = await listener.peer(context)
@@ -145,7 +147,7 @@ async def test_large_frames_are_not_copied_and_are_given_back_when_they_have_lef
     source += b"resizing needs that no view is left"
 
 
-async def test_a_frame_that_cannot_leave_holds_its_memory_until_the_peer_is_gone(
+async def test_a_queued_frame_holds_its_memory_until_the_peer_disconnects(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     other: zmq.Context[Any] = zmq.Context()
@@ -170,7 +172,7 @@ async def test_a_frame_that_cannot_leave_holds_its_memory_until_the_peer_is_gone
     await until(lambda: len(done) == sent + 1, "all tokens")
 
 
-async def test_a_peer_that_comes_again_under_its_name_gets_the_answers(
+async def test_responses_go_to_the_newest_connection_of_a_routing_id(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     old = await listener.peer(context)
@@ -180,7 +182,7 @@ async def test_a_peer_that_comes_again_under_its_name_gets_the_answers(
     assert not old.poll(0)
 
 
-async def test_listening_where_it_cannot_be_is_a_configuration_error(
+async def test_binding_a_port_in_use_is_a_configuration_error(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     second = ServerSocket(LIMITS)
@@ -253,7 +255,7 @@ def raw(listener: Listener) -> Iterator[Raw]:
     raw.close()
 
 
-async def test_a_peer_that_says_everything_byte_by_byte_is_understood(
+async def test_a_handshake_and_message_may_arrive_byte_by_byte(
     listener: Listener, raw: Raw
 ) -> None:
     for byte in GREETING + INTRODUCTION + message(b"head", b"", bytes(300)):
@@ -284,7 +286,7 @@ NONSENSE = {
 
 
 @pytest.mark.parametrize("said", NONSENSE.values(), ids=NONSENSE.keys())
-async def test_nonsense_ends_the_connection_of_who_says_it(
+async def test_a_protocol_violation_closes_only_the_senders_connection(
     context: zmq.Context[Any], listener: Listener, raw: Raw, said: bytes
 ) -> None:
     good = await listener.peer(context)
@@ -298,7 +300,7 @@ async def test_nonsense_ends_the_connection_of_who_says_it(
     assert len(listener.socket) == 1
 
 
-async def test_memory_is_not_taken_because_it_was_announced(
+async def test_buffers_allocated_for_announced_frames_are_bounded(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmtp, "REUSED_TOTAL_MAX", 3 * MIB)
@@ -317,7 +319,7 @@ async def test_memory_is_not_taken_because_it_was_announced(
     assert listener.socket.reused_bytes == 0
 
 
-async def test_a_connection_that_says_nothing_is_closed(
+async def test_a_connection_is_closed_at_the_handshake_timeout(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmtp, "HANDSHAKE_MS", FOREVER_S * 1000)
@@ -334,7 +336,7 @@ async def test_a_connection_that_says_nothing_is_closed(
     assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
-async def test_a_peer_that_comes_again_costs_no_descriptor(
+async def test_a_reconnecting_peer_leaks_no_descriptor(
     context: zmq.Context[Any], listener: Listener
 ) -> None:
     """Also when its old connection says something meanwhile, and breaks afterwards."""
@@ -353,7 +355,7 @@ async def test_a_peer_that_comes_again_costs_no_descriptor(
     assert descriptors.free() >= before  # Garbage of earlier tests may have freed more.
 
 
-async def test_who_stands_still_is_closed_and_who_is_slow_is_not(
+async def test_stalled_peers_are_closed_but_slow_and_idle_ones_are_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(zmtp, "SWEEP_S", 0.05)
@@ -406,7 +408,7 @@ async def test_a_frame_for_which_there_is_no_memory_ends_its_connection(
     assert listener.messages == [(b"raw", [b"here"])]
 
 
-async def test_who_does_not_read_its_answers_is_not_read_from(
+async def test_the_server_stops_reading_from_a_peer_that_does_not_read_its_responses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(zmtp, "OUTGOING_BYTES_MAX", 16 * MIB)
@@ -433,7 +435,7 @@ async def test_who_does_not_read_its_answers_is_not_read_from(
     server.close()
 
 
-async def test_what_waits_for_a_peer_that_comes_again_is_given_back_once(
+async def test_frames_queued_for_a_replaced_connection_are_released_once(
     listener: Listener, raw: Raw
 ) -> None:
     raw.say(GREETING, INTRODUCTION, message(b"old"))
@@ -481,7 +483,7 @@ async def test_an_error_of_the_receiver_is_logged_and_ends_no_connection(
     assert "error while handling a control message" in caplog.text
 
 
-async def test_what_is_said_before_it_starts_is_heard_then(context: zmq.Context[Any]) -> None:
+async def test_messages_sent_before_start_are_delivered_after_it(context: zmq.Context[Any]) -> None:
     """A node is connected to by others as soon as they know of it, and is still being made."""
     server = ServerSocket(LIMITS)
     port = server.bind("127.0.0.1")
@@ -537,7 +539,7 @@ def does_not_spin(monkeypatch: pytest.MonkeyPatch) -> Callable[[], Awaitable[boo
     return watch
 
 
-async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
+async def test_the_last_descriptors_are_reserved_for_nodes_and_rejections_are_logged(
     few: int, caplog: pytest.LogCaptureFixture, does_not_spin: Callable[[], Awaitable[bool]]
 ) -> None:
     """Clients are told at once, other nodes still come in, and all when there are some again."""
@@ -573,7 +575,7 @@ async def test_the_last_descriptors_are_not_for_clients_and_the_log_says_so(
     server.close()
 
 
-async def test_without_any_descriptor_it_waits_and_goes_on(
+async def test_accept_pauses_without_free_descriptors_and_then_resumes(
     few: int, does_not_spin: Callable[[], Awaitable[bool]]
 ) -> None:
     server = ServerSocket(LIMITS)
@@ -594,7 +596,7 @@ async def test_without_any_descriptor_it_waits_and_goes_on(
     server.close()
 
 
-async def test_strangers_take_little_memory_all_together_and_keep_none(
+async def test_unknown_peers_share_a_memory_limit_and_free_it_on_disconnect(
     listener: Listener, context: zmq.Context[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.transport.zmtp.ARRIVING_MAX", 3 * MIB)

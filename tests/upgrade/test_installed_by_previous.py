@@ -19,7 +19,7 @@ pytestmark = [
 
 
 @pytest.mark.timeout(600)
-def test_a_take_over_waits_only_for_nodes_that_cannot_follow_it(tmp_path):
+def test_a_take_over_works_after_an_upgrade_and_is_refused_while_a_node_is_too_old(tmp_path):
     values = {f"key-{n}": b"%d" % n for n in range(60)}
     with loopback_hosts(tmp_path, 2) as (first, heir):
         first.variables["PYTHONPATH"] = heir.variables["PYTHONPATH"] = PREVIOUS

@@ -64,7 +64,7 @@ class Programs:
     ("on_stop", "full"), [("keep", False), ("drain", False), ("keep", True)], ids=str
 )
 @pytest.mark.parametrize("copies", [1, 2])
-def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
+def test_a_cluster_is_upgraded_and_rolled_back_while_clients_of_both_versions_use_it(
     copies, on_stop, full, tmp_path
 ):
     """A full cluster also has disks and encryption, and may lose values to eviction.
@@ -120,7 +120,9 @@ def test_a_cluster_is_upgraded_and_taken_back_while_both_versions_use_it(
 
 
 @pytest.mark.parametrize("prefix", [IN_PREVIOUS, ()], ids=["old_node", "new_node"])
-def test_the_previous_status_shows_usage_that_came_with_vllms_counters(prefix, monkeypatch):
+def test_the_previous_releases_status_reads_usage_reports_that_include_vllm_counters(
+    prefix, monkeypatch
+):
     monkeypatch.setattr("p2pkv.adapters.cache.usage.TIMEOUT_S", 60)  # A late report may be lost.
     with Cluster(0, memory_limit_bytes=4 * MIB) as cluster:
         cluster.add_node("a", prefix=prefix)

@@ -83,7 +83,7 @@ def use_both_workers(cluster, port):
 
 @pytest.mark.parametrize("call_at_import", ["", "yes"], ids=["unused", "used"])
 @pytest.mark.parametrize("server", SERVERS)
-def test_old_and_new_workers_follow_a_restarted_node(
+def test_existing_and_respawned_workers_reconnect_to_a_restarted_node(
     cluster, server, call_at_import, tmp_path, capfd
 ):
     environment = {
