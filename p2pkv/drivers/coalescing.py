@@ -16,19 +16,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from functools import partial
 from typing import Any, Final
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.calls import Call
-from p2pkv.drivers.fast_path import GET, PUT, PUT_PARTS, TIME_PARTS, Buffers, Outcome
+from p2pkv.drivers.fast_path import GET, PUT, PUT_PARTS, TIME_PARTS, WRITES, Buffers, Outcome
 from p2pkv.errors import P2PKVError
 from p2pkv.operations import coalesced
 from p2pkv.operations.arguments import encode_key, encode_parts, encode_target, encode_value
 from p2pkv.operations.batches import no_room
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.coalesced import ALONE, DeferredValue
+from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import DEADLINE, gave_up, indeterminate, name_of
 from p2pkv.operations.retries import BatchOperation
 from p2pkv.protocol.requests import PartialResult, Request, RequestResult
@@ -78,6 +80,10 @@ class _QueuedCall(asyncio.Future[Outcome]):
         self.set_result(PartialResult(results, left, began_ns=self.began_ns))
 
 
+def _invalidate(near: NearCache, call: _QueuedCall) -> None:
+    near.discard([call.key])
+
+
 class Coalescer:
     """Decides which calls of a client are coalesced, queues them, and sends them as batches."""
 
@@ -119,6 +125,9 @@ class Coalescer:
         call.kind, call.key, call.option = PUT if kind == PUT_PARTS else kind, key, option
         call.memory, call.size, call.batch = memory, size, None
         call.began_ns, call.deadline_ns = now, now + wait_ns * TIME_PARTS
+        if router.near and kind in WRITES:
+            # This runs before the caller resumes, however the call ends.
+            call.add_done_callback(partial(_invalidate, router.near))
         self._queued.append(call)
         return PartialResult([None], (), coalesced=call)
 
@@ -279,8 +288,6 @@ class _CallBatch:
         """Notes that a caller no longer waits, and cancels the batch after the last."""
         if self._op.mutating:
             self._driver.orphans.setdefault(self, set()).add(call.key)
-            if (near := self._coalescer.ops.router.near) is not None:
-                near.discard([call.key])
         self._waiting -= 1
         if not self._waiting:
             if self._task is None:

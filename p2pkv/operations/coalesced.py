@@ -179,10 +179,7 @@ def plain_results(ops: Operations, op: BatchOperation, response: RequestResult) 
         for item, status in enumerate(statuses):
             if status:
                 op.settle(item, status)
-    router = ops.router
-    router.hear(response.revision)
-    if router.near is not None and op.mutating:
-        router.near.discard(op.keys)
+    ops.router.hear(response.revision)
     return op.results
 
 

@@ -4,6 +4,9 @@ A write-once value cannot change, but it can be removed. A cached copy is served
 (the setting ``near_cache_s``), counted from the start of the get that fetched it. This bounds its
 staleness after the value expires or another client deletes it. This client's own writes drop their
 keys from the cache before they return, and also prevent in-flight gets from caching the old value.
+
+Each path of a write does that in one place: ``NearCache.after`` for operations in Python,
+``drivers/fast_path.py`` for native calls, and ``drivers/coalescing.py`` for coalesced ones.
 """
 
 from __future__ import annotations
@@ -40,9 +43,9 @@ class NearCache:
 
     def get(self, key: bytes, span: Span, now: int) -> bytes | None:
         with self._lock:
-            if (value := self._young(key, span, now)) is not None:
+            if (value := self._unexpired(key, span, now)) is not None:
                 return value
-            if (value := self._young(key, WHOLE, now)) is None:
+            if (value := self._unexpired(key, WHOLE, now)) is None:
                 return None
         start, length = span
         end = len(value) if length < 0 else start + length
@@ -90,7 +93,7 @@ class NearCache:
                 for span in list(self._spans.get(key, ())):
                     self._drop(key, span)
 
-    def _young(self, key: bytes, span: Span, now: int) -> bytes | None:
+    def _unexpired(self, key: bytes, span: Span, now: int) -> bytes | None:
         entry = self._entries.get((key, span))
         if entry is None or now - entry[1] > self._age_max:
             return None

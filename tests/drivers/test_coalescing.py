@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from untimed import FOREVER_S
 from p2pkv import AsyncClient, errors
 from p2pkv.drivers import async_driver, coalescing
 from p2pkv.operations import coalesced, routing
+from p2pkv.operations.near_cache import WHOLE, NearCache
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.testing.waiting import until
@@ -68,6 +70,28 @@ def stall(a):
 
 def gather(*calls):
     return asyncio.gather(*calls, return_exceptions=True)
+
+
+@pytest.mark.parametrize("ending", ["response", "cancellation"])
+@pytest.mark.parametrize("write", ["delete", "put"])
+async def test_a_write_invalidates_the_near_cache_before_its_caller_resumes(
+    kv, stall, write, ending
+):
+    near = kv._ops.router.near = NearCache(1 << 20, 10**18)
+
+    async def cached_after_write(key):
+        with suppress(asyncio.CancelledError):
+            await (kv.delete(key) if write == "delete" else kv.put(key, b"new"))
+        return near.get(key, WHOLE, 0)
+
+    first, second = await stall(*map(cached_after_write, A[:2]))
+    for key in A[:3]:
+        near.put({key}, key, WHOLE, b"old", 0)
+    first.cancel() if ending == "cancellation" else stall.release()
+    assert await first is None
+    stall.release()
+    assert await second is None
+    assert near.get(A[2], WHOLE, 0) == b"old"
 
 
 async def test_each_node_gets_one_request_for_all_calls(kv, a, b):

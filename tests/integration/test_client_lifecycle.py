@@ -297,3 +297,20 @@ def test_the_near_cache_serves_write_once_values_and_nothing_else(
         kv.delete("once")
         assert kv.get("once") is None
         plain.delete_range("")
+
+
+@pytest.mark.parametrize("path", ["tcp", "zmq"], ids=["native", "python"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_write_invalidates_the_clients_near_cache(cluster, kind, path):
+    with (
+        client_of(kind, cluster) as plain,
+        client_of(kind, cluster, near_cache_bytes=1 << 20, path=path) as kv,
+    ):
+        for write in (kv.delete, kv.delete_range, lambda key: kv.put(key, b"new"), kv.delete):
+            plain.put("once", b"old", write_once=True)
+            kv.get("once")
+            plain.delete("once")
+            assert kv.get("once") == b"old"
+            write("once")
+            assert kv.get("once") == plain.get("once") != b"old"
+            plain.delete("once")
