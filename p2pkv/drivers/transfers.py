@@ -30,7 +30,7 @@ from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES
 from p2pkv.protocol.requests import DECLINED, Reply, Request, RequestResult
-from p2pkv.protocol.wire import Fault, Kind
+from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedArena, SharedPut, status_of_commit
 from p2pkv.transport.views import ViewConnection
@@ -209,13 +209,22 @@ class SharedTransfers(Transfers):
         return (yield from self._run(self._view_thread, take))
 
     def _get(self, carrier: Carrier, call: Call, get: wire.Get) -> Steps[RequestResult]:
-        get = msgspec.structs.replace(get, locate=True)
-        reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, get))
+        locate = msgspec.structs.replace(get, locate=True)
+        reply = yield from ask(in_place_of(call.request, carrier, Kind.GET, locate))
         if reply.kind != Kind.VALUES or not reply.body.offsets:
             return reply
         located = LocatedValues(self.arena, call.request, reply)
         yield from self._copy(call, located.run, located.nbytes)
-        return located.reply()
+        copied = located.reply()
+        if (
+            call.ended
+            or copied.body.statuses == reply.body.statuses
+            or Status.OK in copied.body.statuses
+        ):
+            return copied
+        # Every value has changed during its copy, and constant overwrites could starve retries. The
+        # node holds a reference to a value that it sends, so that read always succeeds.
+        return (yield from super()._get(carrier, call, get))
 
     def _put(self, carrier: Carrier, call: Call, put: wire.Put) -> Steps[RequestResult]:
         native, request = carrier.native, call.request

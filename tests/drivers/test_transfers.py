@@ -26,7 +26,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import until, wait_for
-from p2pkv.transport.shared_memory import SharedArena
+from p2pkv.transport.shared_memory import LocatedValues, SharedArena
 
 MEMORY = 128 * MIB
 
@@ -336,3 +336,30 @@ async def test_calls_that_never_block_still_yield_to_the_event_loop(akv: Any) ->
         if turned.done():
             break
     assert turned.done()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("size", [MIB // 2, 2 * MIB], ids=["one message", "several"])
+@pytest.mark.parametrize("kind", ["auto", "asyncio"])
+def test_a_get_succeeds_although_each_copy_from_shared_memory_is_overtaken_by_a_put(
+    monkeypatch, kind, size
+):
+    values, copy, out = [bytes(size)], LocatedValues.run, bytearray(size)
+
+    def overtaken(located):
+        copy(located)
+        assert len(values) < 4, "the get is starved"
+        values.append(bytes([len(values)]) * size)
+        other.put("k", values[-1])
+
+    with (
+        a_node(Limits(message_bytes_max=MIB), 32 * MIB) as node,
+        a_client(node, kind) as kv,
+        a_client(node, "tcp") as other,
+    ):
+        wait_for(lambda: kv.put("k", values[0]) and mapped(kv), "the data connection")
+        getattr(kv, "_client", kv)._ops.router.published.close()
+        monkeypatch.setattr(LocatedValues, "run", overtaken)
+        assert kv.get_into("k", ForPython([out])) == size
+    assert len(values) > 1
+    assert out == values[-1]
