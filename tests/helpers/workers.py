@@ -8,12 +8,13 @@ are handed out singly. When the run ends, for whatever reason, its remaining pro
 
 from __future__ import annotations
 
-import atexit
+import ctypes
 import faulthandler
 import os
 import signal
 import sys
 import tempfile
+import threading
 import time
 import traceback
 from collections import deque
@@ -29,6 +30,8 @@ WORKERS_PER_CORE = 3
 WORKER_BYTES = 1 << 30
 TEARDOWN_S = 15
 """An interrupted worker has this long to stop its clusters."""
+EXIT_S = 120
+"""A worker that has not exited after this long is killed, which fails the run."""
 
 
 def worker_count(cores: int, free_bytes: float) -> int:
@@ -195,13 +198,26 @@ class Worker:
             try:
                 self._run()
             finally:
-                self._session._setupstate.teardown_exact(None)
-                atexit._run_exitfuncs()
+                self._tear_down()
             code = 0
         except BaseException:
             traceback.print_exc(file=crash)
         finally:
-            os._exit(code)
+            # Unlike os._exit, this finalizes the interpreter and the native libraries, so that a
+            # crash there is reported. Unlike sys.exit, it does not unwind into the parent's pytest.
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(EXIT_S)
+            ctypes.pythonapi.Py_Exit(code)
+
+    def _tear_down(self) -> None:
+        failed_threads = []
+        threading.excepthook = failed_threads.append
+        self._session._setupstate.teardown_exact(None)
+        if (coverage := sys.modules.get("coverage")) and (running := coverage.Coverage.current()):
+            running.stop()
+            running.save()  # pytest-cov combines the files of all processes.
+        if failed_threads:
+            raise failed_threads[0].exc_value
 
     def _detach(self) -> None:
         """Stops sharing the session, the terminal reporter and the capture files of the parent."""

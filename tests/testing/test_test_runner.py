@@ -37,6 +37,25 @@ def test_child():
     print("another test's output")
     subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.2: pass"])
 """
+LATE_FAILURE = """
+import ctypes, threading, pytest
+
+def native_crash():
+    libc = ctypes.CDLL(None)
+    libc.on_exit(libc.abort, None)
+
+def thread_exception():
+    (thread := threading.Thread(target=lambda: 1 / 0)).start()
+    thread.join()
+
+@pytest.fixture(scope="session")
+def shared():
+    yield
+    {}()
+
+def test_passes(shared):
+    pass
+"""
 DAEMON = """
 import os, time
 
@@ -78,6 +97,21 @@ def test_failures_and_crashes_reach_one_summary_and_the_other_tests_run(tmp_path
     assert (tmp_path / "collections").read_text() == "x"
     times = map(str.split, (tmp_path / "times").read_text().splitlines())
     assert next(float(total) - float(own) for total, own, test in times if "child" in test) > 0.1
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("failure", "code"), [("native_crash", -6), ("thread_exception", 1)])
+def test_a_failure_while_a_worker_exits_fails_the_run(tmp_path, failure, code):
+    run = start_pytest(tmp_path, LATE_FAILURE.format(failure))
+    assert f"exited with code {code} after this test" in run.communicate()[0]
+    assert run.returncode == 1
+
+
+@pytest.mark.processes
+def test_coverage_includes_the_lines_that_workers_run(tmp_path):
+    source = "def test_runs():\n    print()\n"
+    run = start_pytest(tmp_path, source, "-ppytest_cov", "--cov=.", "--cov-fail-under=100")
+    assert "Total coverage: 100.00%" in run.communicate()[0]
 
 
 @pytest.mark.processes
