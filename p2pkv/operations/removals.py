@@ -37,9 +37,21 @@ class RemovalCursor:
     buckets: Collection[int] | None = None
     """Only the nodes that hold these buckets are queried. None stands for all nodes."""
 
-    def advance(self, member: Member, response: RequestResult) -> list[int] | None:
+    def advance(
+        self,
+        member: Member,
+        response: RequestResult | None = None,
+        *,
+        answer: RequestResult | None = None,
+    ) -> list[int] | None:
         """Advances the cursor, and returns the hashes of the node's removed keys. Returns None if
-        removals may have been missed, as when the node stops or resumes responding."""
+        removals may have been missed, as when the node stops or resumes responding.
+
+        ``answer`` is the name that ``response`` had in release 0.8.
+        """
+        if (response is None) == (answer is None):
+            raise TypeError("advance() needs exactly one of the arguments 'response' and 'answer'")
+        response = answer if response is None else response
         if isinstance(response, Reply) and isinstance(response.body, wire.Removed):
             self.positions[member] = response.body.position
             return response.body.hashes
@@ -69,11 +81,11 @@ def follow(ctx: CallContext, cursor: RemovalCursor) -> Operation[RemovedKeys]:
         yield from ctx.refresh(
             {m: isinstance(response, Reply) for m, response in zip(members, responses, strict=True)}
         )
-    told = list(map(cursor.advance, members, responses))
+    removed = list(map(cursor.advance, members, responses))
     before, cursor.ring = cursor.ring, (table.cluster_id, table.revision)
     cursor.positions = {m: cursor.positions[m] for m in members if m in cursor.positions}
-    hashes = [one for some in told for one in some or ()]
-    return RemovedKeys(hashes, before != cursor.ring or None in told)
+    hashes = [one for some in removed for one in some or ()]
+    return RemovedKeys(hashes, before != cursor.ring or None in removed)
 
 
 __all__ = ["RemovalCursor", "RemovedKeys", "follow", "key_hash"]
