@@ -487,7 +487,7 @@ class LocatedValues:
         starts: Sequence[int] = () if isinstance(asked, wire.Open) else asked.starts
         _check_lists(len(self._keys), body, bool(starts))
         self._arena = arena
-        self._answer = reply
+        self._response = reply
         self._located = [i for i, offset in enumerate(body.offsets) if offset]
         self._totals = body.totals or body.sizes
         self._places = [body.offsets[i] for i in self._located]
@@ -529,7 +529,7 @@ class LocatedValues:
         A value that changed during the copy gets the status DEFERRED, so that it is requested
         again.
         """
-        response, body, values = self._answer, self._answer.body, self._values
+        response, body, values = self._response, self._response.body, self._values
         whole = msgspec.structs.replace(
             body, statuses=self._statuses(), starts=[], offsets=[], versions=[]
         )
@@ -543,7 +543,7 @@ class LocatedValues:
 
     def changed(self) -> list[int]:
         """Returns the indexes of the values that changed while they were copied."""
-        body, keys, unchanged = self._answer.body, self._keys, self._arena.unchanged
+        body, keys, unchanged = self._response.body, self._keys, self._arena.unchanged
         return [
             i
             for i in self._located
@@ -551,7 +551,7 @@ class LocatedValues:
         ]
 
     def _statuses(self) -> bytes:
-        body, keys, changed = self._answer.body, self._keys, self.changed()
+        body, keys, changed = self._response.body, self._keys, self.changed()
         if not changed:
             return bytes(body.statuses)
         statuses = bytearray(body.statuses or bytes(len(keys)))
