@@ -550,6 +550,7 @@ async def test_a_peer_closing_in_mid_request_fails_the_call() -> None:
         request = put(bytes(16 * MIB))
         (answer,) = await s.ask(request)
         assert isinstance(answer, Lost)
+        assert not answer.deadline
         assert request.sent
 
 
@@ -610,6 +611,7 @@ async def test_a_response_with_a_wrong_payload_size_fails_the_call() -> None:
     async with setting(lies) as s:
         (answer,) = await s.ask(get(b"k"))
         assert isinstance(answer, Lost)
+        assert not answer.deadline
 
 
 async def test_closing_the_driver_fails_in_flight_calls() -> None:

@@ -219,4 +219,4 @@ def test_an_engine_starts_without_the_store(cluster: Cluster, cache: Cache) -> N
     finally:
         for node in cluster:
             node.resume()
-    wait_for(lambda: cache.exists(["none"]) == [False], "the nodes do not answer again")
+    wait_for(lambda: cache.present([b"none"]) == [False], "the nodes respond again")

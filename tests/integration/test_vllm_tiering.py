@@ -176,7 +176,7 @@ def test_jobs_finish_as_failed_when_no_node_responds(cluster: Cluster, cache: Ca
     finally:
         for node in cluster:
             node.resume()
-    wait_for(lambda: cache.exists(["none"]) == [False], "the nodes do not answer again")
+    wait_for(lambda: cache.present([b"none"]) == [False], "the nodes respond again")
 
 
 @pytest.mark.parametrize(

@@ -398,7 +398,7 @@ def test_each_key_of_a_batch_has_its_own_outcome(kv: Any) -> None:
 def test_an_unsupported_tensor_is_rejected_and_not_stored(one: Any, tensor: Any, says: str) -> None:
     with pytest.raises(InvalidArgument, match=says):
         one.batch_put_tensor([("fine", numbers((1,))), ("refused", tensor)])
-    assert not one.exists("refused")
+    assert one.batch_exists(["fine", "refused"]) == [False, False]
 
 
 @pytest.mark.processes
@@ -853,6 +853,8 @@ def test_without_a_driver_a_gpus_array_is_refused(
     except P2PKVError:
         with pytest.raises(P2PKVError, match=r"needs NVIDIA's driver|cuInit"):
             one.put_tensor("gpu", array)
+    else:
+        pytest.skip("this host has a CUDA driver")
 
 
 class GpuCapsule(Capsule):
