@@ -69,25 +69,25 @@ _Connection = tuple[Any, FastPath, Lanes | None, Callable[[], object]]
 """A driver, its direct calls and lanes, and a function that closes them without blocking."""
 
 
-class _LeftOutText(str):
+class _DefaultText(str):
     """A default text that can be distinguished from the same text passed by the caller."""
 
 
-class _LeftOutNumber(float):
+class _DefaultNumber(float):
     """A default number that can be distinguished from the same number passed by the caller."""
 
 
-def _left_out(field: str) -> Any:
+def _default_argument(field: str) -> Any:
     """Return the default of an argument that stands for a field of ClientConfig. If the caller
     leaves the argument out, its value comes from the environment or the configuration file."""
     value = default(ClientConfig, field)
-    return _LeftOutText(value) if isinstance(value, str) else _LeftOutNumber(value)
+    return _DefaultText(value) if isinstance(value, str) else _DefaultNumber(value)
 
 
-CLUSTER: str = _left_out("cluster")
-TIMEOUT_S: float = _left_out("timeout_s")
-PATH: str = _left_out("path")
-CHECKSUMS: str = _left_out("checksums")
+CLUSTER: str = _default_argument("cluster")
+TIMEOUT_S: float = _default_argument("timeout_s")
+PATH: str = _default_argument("path")
+CHECKSUMS: str = _default_argument("checksums")
 USUAL_ENDPOINTS = default(EtcdConfig, "endpoints")
 PIN_TTL_S = 60.0
 
@@ -100,9 +100,12 @@ def client_config(
     **more: Any,
 ) -> ClientConfig:
     """Build a ClientConfig from the arguments of Client or AsyncClient. Raises ConfigError."""
-    left_out = (_LeftOutText, _LeftOutNumber)
-    given = {name: value for name, value in more.items() if not isinstance(value, left_out)}
-    if not isinstance(timeout, left_out) and given.setdefault("timeout_s", timeout) is not timeout:
+    default_types = (_DefaultText, _DefaultNumber)
+    given = {name: value for name, value in more.items() if not isinstance(value, default_types)}
+    if (
+        not isinstance(timeout, default_types)
+        and given.setdefault("timeout_s", timeout) is not timeout
+    ):
         raise ConfigError("timeout and timeout_s are aliases: pass only one", "timeout_s")
     given |= {"etcd": etcd, "seeds": _addresses(seeds)}
     if getattr(etcd, "endpoints", USUAL_ENDPOINTS) is USUAL_ENDPOINTS:
@@ -221,14 +224,14 @@ class BaseClient(PerProcess):
             config = replace_config(config, path="tcp")  # Shared memory and RDMA need threads.
         rdma = RdmaUse.of(config.ucx, config.rdma_devices)
         ops = Operations(config, clock.monotonic, Random(), copy, router)
-        driver, direct, lanes, drop = self._connect(ops)
+        driver, fast_path, lanes, drop = self._connect(ops)
         vars(self).update(
             _config=config,
             _rdma=rdma,
             _ops=ops,
             _memory=router.memory,
             _driver=driver,
-            _direct=direct,
+            _direct=fast_path,
             _lanes=lanes,
             _dropped=watch(self, drop, warn),
         )

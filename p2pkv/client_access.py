@@ -48,9 +48,9 @@ class ClientAccess:
     def reading(self, reads: CacheReads) -> Client:
         """Returns a client that reads by these rules, and shares all else with this one."""
         # These come first, because using them reopens a client that was forked or unpickled.
-        ops, direct = _shallow_copy(self._client._ops), _shallow_copy(self._client._direct)
+        ops, fast_path = _shallow_copy(self._client._ops), _shallow_copy(self._client._direct)
         view = _shallow_copy(self._client)
-        view._ops, view._direct = ops, direct
+        view._ops, view._direct = ops, fast_path
         view._ops.reads = view._direct.reads = reads
         return view
 

@@ -364,7 +364,7 @@ class Node:
             after_ns=clock.seconds(CONTACTS_LATE * config.peer_contact_s / CONTACTS_PER_LIMIT),
             term_ns=clock.seconds(LEASE_MESSAGES_PER_TERM * config.heartbeat_s),
         )
-        self._scrub = Scrubber(self._store, give=config.checksums != "never")
+        self._scrubber = Scrubber(self._store, give=config.checksums != "never")
 
     def _make_replicas(self, member: Member, meta: Meta, objects: Objects) -> Replicas:
         config = self.config
@@ -427,10 +427,12 @@ class Node:
     def _compose_replication(self, authority: Authority, member: Member) -> None:
         """Create the components for snapshots, replication, anti-entropy and link probing."""
         config, replicas, driver = self.config, self._replicas, self._driver
-        self._learning = SnapshotReceiver(self._store, replicas, check=config.checksums in ARRIVING)
+        self._snapshot_receiver = SnapshotReceiver(
+            self._store, replicas, check=config.checksums in ARRIVING
+        )
         data, slow_ns = self._listeners.data, clock.seconds(config.slow_s)
         self._pulls = data.pulls = Pulls(
-            self._store, driver, self._learning, data.is_pulling, slow_ns
+            self._store, driver, self._snapshot_receiver, data.is_pulling, slow_ns
         )
         pulling = PullingPeers(driver, None if self._fabric is None else self._welcome_of)
         copied, random = self._journal.copied, self._random
@@ -461,7 +463,7 @@ class Node:
         self._replicator: Replicator = Replicator(
             config,
             replicas,
-            self._learning,
+            self._snapshot_receiver,
             self._cluster_view,
             driver,
             self._listeners.data,
@@ -504,8 +506,10 @@ class Node:
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
         )
-        self._write_back = MetadataRestore(authority, view, self._resources.renewed, self._random)
-        self._reach = ReachReports(
+        self._metadata_restore = MetadataRestore(
+            authority, view, self._resources.renewed, self._random
+        )
+        self._reach_reports = ReachReports(
             authority, view, self._driver, self._listeners, self._handlers.requests
         )
 
@@ -532,15 +536,15 @@ class Node:
         """Register the handlers for the kinds of request that are not about keys."""
         for handlers in (
             self._frontend.handlers,
-            self._scrub.handlers,
-            self._reach.handlers,
+            self._scrubber.handlers,
+            self._reach_reports.handlers,
             self._hot_primary.handlers,
             self._hot_holder.handlers,
             self._monitor.handlers,
             self._recency_sync.handlers,
             self._pulls.handlers,
             self._touches.handlers,
-            replica_requests.handlers(self._learning, self._anti_entropy),
+            replica_requests.handlers(self._snapshot_receiver, self._anti_entropy),
             OneSided(self._fabric).handlers,
         ):
             self._handlers.answer_also(handlers)
@@ -556,15 +560,15 @@ class Node:
             journal=self._journal,
             copier=self._copier,
             left_behind=self._left_behind,
-            learning=self._learning,
+            learning=self._snapshot_receiver,
             anti_entropy=self._anti_entropy,
             recency_sync=self._recency_sync,
             listeners=self._listeners,
             frontend=self._frontend,
             handlers=self._handlers,
             sessions=self._sessions,
-            scrub=self._scrub,
-            reach=self._reach,
+            scrub=self._scrubber,
+            reach=self._reach_reports,
             planner=self._planner,
             reporter=self._reporter,
             hot_primary=self._hot_primary,
@@ -596,29 +600,29 @@ class Node:
         """Start accepting requests, and return the node's background tasks as coroutines."""
         self._listeners.start(self._frontend, self._handlers)
         self._http.start(self._site.respond)
-        at_rest = self._timer_coalescer.for_background
+        idle_pause = self._timer_coalescer.for_background
         eager = self.config.compare_every_s < default(NodeConfig, "compare_every_s")
         jobs = [
             self._timer_coalescer.run(),
             self._follow(),
-            self._keep_house(),
-            self._follow_keys(),
+            self._run_housekeeping(),
+            self._watch_key_file(),
             self._heartbeats.run(
                 self._timer_coalescer, self.config.peer_contact_s / CONTACTS_PER_LIMIT
             ),
-            self._tenant_gossip.run(self._has_etcd, at_rest(2), self._random),
+            self._tenant_gossip.run(self._has_etcd, idle_pause(2), self._random),
             self._voting.run(),
             self._planner.run(),
             self._planner.balance(),
             self._reporter.run(),
-            self._write_back.run(),
-            self._hot_primary.run(at_rest(60)),
+            self._metadata_restore.run(),
+            self._hot_primary.run(idle_pause(60)),
             self._hot_holder.run(),
-            self._reach.run(at_rest(4)),
+            self._reach_reports.run(idle_pause(4)),
             self._replicator.run(),
-            self._anti_entropy.run(asyncio.sleep if eager else at_rest(COMPARING_STRETCH)),
-            self._recency_sync.run(at_rest(BACKGROUND_STRETCH)),
-            self._scrub.run(),
+            self._anti_entropy.run(asyncio.sleep if eager else idle_pause(COMPARING_STRETCH)),
+            self._recency_sync.run(idle_pause(BACKGROUND_STRETCH)),
+            self._scrubber.run(),
             self.liveness.run(),
             self._link_prober.run(),
             self._monitor.etcd_alarms.run(),
@@ -661,10 +665,10 @@ class Node:
                 else:
                     self._fencing.unchanged(self._cluster_view.view.revision)
 
-    async def _follow_keys(self) -> None:
+    async def _watch_key_file(self) -> None:
         await key_reload.follow(self._key_file, self._listeners, self._sessions)
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         # Even an idle node must renew its serving deadlines well before they pass.
         stretch = min(BACKGROUND_STRETCH, self.config.fence_after_s / 4 / HOUSEKEEPING_S)
         dead_keep_ns, pruned_ns = clock.seconds(self.config.swim.resolved().dead_keep_s), 0
@@ -673,7 +677,7 @@ class Node:
             # Gossip and the bucket records drop a member long after its registration has ended.
             if now - pruned_ns >= dead_keep_ns:
                 pruned_ns = now
-                self._follow_members()
+                self._update_members()
             self._journal.reap(now)
             self._sessions.note_transfers(self._listeners.transfers())
             self._sessions.reap(now)
@@ -757,13 +761,13 @@ class Node:
         view = self._cluster_view.view
         members = [Member(n, r.boot) for n, r in view.nodes.items()]
         self._fencing.register(members, view.revision, gap)
-        addresses = self._follow_members()
+        addresses = self._update_members()
         self.liveness.register({m: addresses[m] for m in members if m in addresses})
         self._suspect_gone(
             e.member for e in self.liveness.entries() if e.status == MemberStatus.LEFT
         )
 
-    def _follow_members(self) -> dict[Member, str]:
+    def _update_members(self) -> dict[Member, str]:
         """Keep connections and state only for the members that etcd or gossip still knows.
 
         Returns the gossip addresses from etcd.
@@ -771,8 +775,8 @@ class Node:
         self._replicator.forget_superseded()
         known = {m: self._cluster_view.address_of(m) for m in self._fencing.peers()}
         addresses = {m: r.gossip[0] for m, r in known.items() if r and r.gossip}
-        met = {e.member: e.address for e in self.liveness.entries()}
-        self._listeners.gossip.connect(met | addresses)
+        from_gossip = {e.member: e.address for e in self.liveness.entries()}
+        self._listeners.gossip.connect(from_gossip | addresses)
         control_messages = {m: r.replication[0] for m, r in known.items() if r and r.replication}
         self._listeners.control_messages.connect(control_messages)
         return addresses
@@ -799,8 +803,8 @@ class Node:
 
     def _usage(self) -> object:
         stats = self._store.stats()
-        asked = self._handlers.admission.refused + self._hot_primary.renewals
-        return stats.counters, stats.readers, stats.allocated, asked
+        requests = self._handlers.admission.refused + self._hot_primary.renewals
+        return stats.counters, stats.readers, stats.allocated, requests
 
     def _digest(self) -> Digest:
         revision = self._fencing.reported_revision(clock.monotonic())

@@ -56,7 +56,7 @@ HEAD_START_STEPS = 2
 they lose contact, the primary removes a backup this much earlier than the backup would promote
 itself. That leaves time for one tick and one etcd transaction.
 """
-_FOR_EVER = 1 << 62
+_FOREVER = 1 << 62
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
@@ -228,11 +228,11 @@ class Replica:
         self._copy_floor = SyncSession(0)
         """Snapshots of this session or an older one are rejected (invariant I11)."""
         self._adopted_ns = 0
-        self._spared: tuple[int, SyncSession] | None = None
+        self._retained_copy: tuple[int, SyncSession] | None = None
         """Set while this node keeps a complete copy although the record omits the node: the time at
         which that began, and the copy's session. See ``drop_spared``.
         """
-        self._keeping_generation = 0
+        self._write_once_generation = 0
         """The generation of the last reset that this node has proposed, if that reset keeps the
         write-once values (``placement.provisional``), and otherwise 0.
         """
@@ -255,14 +255,14 @@ class Replica:
         """Members that were eligible before a proposal whose outcome was lost with etcd's data.
         They may write back the record that names them, so they count as eligible until a newer
         record is written (invariants I7, I15)."""
-        self._taught: dict[NodeId, SyncSession] = {}
+        self._snapshot_sessions: dict[NodeId, SyncSession] = {}
         """The session of the last complete copy that each node got from this primary."""
         self._reconcile_to = 0
         self._released = 0
         """The epoch whose primary has said that it stepped down."""
         self._predecessor: Member | None = None
         """The primary of the epoch before the record's, if it is known."""
-        self._offered_ns = 0
+        self._announced_ns = 0
         self._nonce = 0
         self.patient_ns = 0
         """No member is removed or replaced before this time. It is set when the epoch jumps by more
@@ -297,11 +297,11 @@ class Replica:
         assert record is not None
         for member, follower in self.followers.items():
             session = astuple(follower.session or SyncSession(0))
-            standing = member in record.in_sync, follower.lacking
-            followers.append((number_of(member), *session, follower.base, *standing))
+            flags = member in record.in_sync, follower.lacking
+            followers.append((number_of(member), *session, follower.base, *flags))
         primary = number_of(record.primary) if self.in_step(record.primary, record.epoch) else 0
         self.grantors = self.candidates()
-        role = self.primary_epoch > 0, self.serving, self._bound
+        role = self.primary_epoch > 0, self.serving, self._commits_blocked
         self.log.configure((self.synced, primary, *astuple(self.session), *role), followers, now)
 
     # == The record
@@ -329,9 +329,9 @@ class Replica:
             self.patient_ns = now + self.timing.slow_ns
         self.epoch_seen = max(self.epoch_seen, record.epoch)
         if not self._named(record):
-            self._keeping_generation = 0
+            self._write_once_generation = 0
         if record.generation != self.generation and self.generation:
-            if record.generation == self._keeping_generation and record.primary == self.me:
+            if record.generation == self._write_once_generation and record.primary == self.me:
                 self._keep_write_once(record, now)
             else:
                 self._invalidate(now, lost=True)
@@ -363,7 +363,7 @@ class Replica:
     def _follow(self, before: BucketRecord | None, record: BucketRecord, now: int) -> None:
         resigned = self.primary_epoch if self.handing == record.primary else 0
         self._end_primary_epoch(now)
-        spared, self._spared = self._spared, None
+        retained, self._retained_copy = self._retained_copy, None
         if resigned and record.epoch == resigned + 1:
             self.out.append(Notify(record.primary, SteppedDown(self.bucket, Epoch(resigned))))
         if not self.generation or self._named(record):
@@ -373,20 +373,20 @@ class Replica:
         # Only an incomplete copy is dropped when this node is no longer assigned, because the
         # primary may already have added a node with a complete copy to its ack set.
         unwanted = not self.synced and self.me.node not in record.assigned
-        leapt = before is not None and record.epoch > before.epoch + 1
-        if self.synced and (leapt or spared):
+        skipped_epoch = before is not None and record.epoch > before.epoch + 1
+        if self.synced and (skipped_epoch or retained):
             # Keep the copy for now. After etcd lost data, the record may have been restored by a
             # node that did not know yet that this replica is in sync.
-            self._spared = spared or (now, self.session)
+            self._retained_copy = retained or (now, self.session)
         elif left or over or unwanted:
             self._invalidate(now, lost=False)
 
     def drop_spared(self, now: int) -> None:
         """Drops a copy that was kept although no record names it, once ``copy_ns`` have passed."""
-        if self._spared is None or now - self._spared[0] <= self.timing.copy_ns:
+        if self._retained_copy is None or now - self._retained_copy[0] <= self.timing.copy_ns:
             return
-        spared, self._spared = self._spared[1], None
-        if self.synced and self.session == spared and not self._counted(self.me):
+        retained, self._retained_copy = self._retained_copy[1], None
+        if self.synced and self.session == retained and not self._counted(self.me):
             self._invalidate(now, lost=False)
 
     def decided(self, change: BucketChange, current: Versioned | None, now: int) -> None:
@@ -433,7 +433,7 @@ class Replica:
     def _invalidate(self, now: int, lost: bool) -> None:
         """Drops the bucket's data, which no longer belongs to any primary's log."""
         self._end_primary_epoch(now)
-        self.synced = self.generation = self._keeping_generation = 0
+        self.synced = self.generation = self._write_once_generation = 0
         self._copy_floor = max(self._copy_floor, self.session)
         self._configure(now)
         self.log.drop_bucket()
@@ -559,7 +559,7 @@ class Replica:
         """
         if not self.serving:
             return 0
-        until = _FOR_EVER
+        until = _FOREVER
         for member in self.grantors:
             until = min(until, self.leases.held_until(member, self.bucket, self.primary_epoch))
         return until
@@ -658,7 +658,7 @@ class Replica:
             self.log.expect_succession(Succession(self.me.boot, next_epoch, self.generation))
 
     @property
-    def _bound(self) -> bool:
+    def _commits_blocked(self) -> bool:
         """True while nothing may be committed that an eligible member lacks (invariant I15)."""
         record = self.record
         few = record is not None and record.eligible and len(record.in_sync) < self.min_in_sync
@@ -673,7 +673,7 @@ class Replica:
         self.followers = {m: Follower(now) for m in record.in_sync if m != self.me}
         self._configure(now)  # from here on the old primary adds nothing
         self._reconcile_to = self.log.last
-        self._offer_epoch(now)
+        self._announce_epoch(now)
 
     def _end_primary_epoch(self, now: int, resumed: bool = False) -> None:
         """Ends this node's epoch as primary, if it has one.
@@ -685,14 +685,14 @@ class Replica:
             return
         self.primary_epoch = 0
         self.active = False
-        self.followers, self._taught = {}, {}
+        self.followers, self._snapshot_sessions = {}, {}
         self.handing = self.copying = self.proposing = None
         self._changed(now)
         if not resumed:
             self.log.abandon()
 
-    def _offer_epoch(self, now: int) -> None:
-        self._offered_ns = now
+    def _announce_epoch(self, now: int) -> None:
+        self._announced_ns = now
         origins = [e.origin for e in self.log.entries() if e.seq <= self._reconcile_to]
         message = NewEpoch(self.bucket, self.primary_epoch, self.log.applied, origins)
         for member, follower in self.followers.items():
@@ -715,7 +715,9 @@ class Replica:
             return
         if self._copied(sender) or ack.session.epoch != ack.epoch:
             return  # The acknowledgement was sent before the member had to be copied again.
-        if ack.last < self.log.applied or ack.session < self._taught.get(sender.node, ack.session):
+        if ack.last < self.log.applied or ack.session < self._snapshot_sessions.get(
+            sender.node, ack.session
+        ):
             # This is a delayed acknowledgement from an earlier readmission of the member. If its
             # outdated session and position were accepted, the member would never seem to catch up.
             return
@@ -769,8 +771,8 @@ class Replica:
         if not self.primary_epoch or self.inferior:
             return
         unconfirmed = any(not f.confirmed for f in self.followers.values())
-        if unconfirmed and now - self._offered_ns >= self.timing.resend_ns // 4:
-            self._offer_epoch(now)
+        if unconfirmed and now - self._announced_ns >= self.timing.resend_ns // 4:
+            self._announce_epoch(now)
         self.activate(now)
         if self.proposing is not None:
             return
@@ -811,7 +813,7 @@ class Replica:
             return False
         assert self.record is not None
         if member in self.record.eligible:
-            self._take_back(member, now)
+            self._readmit(member, now)
             return False
         self._nonce = (self._nonce + 1) % (1 << NONCE_BITS)
         nonce = (self.revision << NONCE_BITS) + self._nonce
@@ -819,12 +821,12 @@ class Replica:
         self.out.append(Copy(self.bucket, member, self.copying.session))
         return True
 
-    def _take_back(self, member: Member, now: int) -> None:
+    def _readmit(self, member: Member, now: int) -> None:
         """Readmits an eligible member, which has all data and only has to confirm the epoch."""
         self.copying = Copying(member, SyncSession(self.primary_epoch), taken_back=True)
         self.followers[member] = Follower(now)
         self._changed(now)
-        self._offer_epoch(now)
+        self._announce_epoch(now)
 
     def copy_cut(self, session: SyncSession, now: int) -> int | None:
         """Adds the learner to the ack set, just before the last objects are sent to it.
@@ -847,7 +849,7 @@ class Replica:
         follower = self.followers.get(copying.member) if copying else None
         if copying is None or copying.session != session or follower is None:
             return
-        follower.session = self._taught[copying.member.node] = session
+        follower.session = self._snapshot_sessions[copying.member.node] = session
         self._changed(now)
         self.activate(now)
 
@@ -903,10 +905,10 @@ class Replica:
         elif out_of_sync:
             self._hand_to(None, now)
             self._propose_shrunk(record, out_of_sync)
-        elif self._bound and self.log:
+        elif self._commits_blocked and self.log:
             self._propose(msgspec.structs.replace(record, eligible=()))
         elif self.active and failed.isdisjoint(record.in_sync):
-            self._improve(record, now, etcd_responds)
+            self._converge(record, now, etcd_responds)
 
     def _silent(self, member: Member, follower: Follower, now: int) -> bool:
         """Returns True if the follower has granted no lease for ``slow_ns``.
@@ -959,7 +961,7 @@ class Replica:
 
     # -- converging on the planner's assignment
 
-    def _improve(self, record: BucketRecord, now: int, etcd_responds: bool) -> None:
+    def _converge(self, record: BucketRecord, now: int, etcd_responds: bool) -> None:
         """Takes one step towards the assigned nodes: hands over, adds members, or removes some."""
         # Read the commit index before the followers' progress, since both advance concurrently.
         applied = self.log.applied
@@ -985,14 +987,14 @@ class Replica:
             self._propose(msgspec.structs.replace(record, in_sync=in_sync, eligible=eligible))
             return
         surplus = {m for m in record.in_sync if m.node not in record.assigned and m != self.me}
-        if surplus and not waits and self._all_there(record):
+        if surplus and not waits and self._all_assigned_in_sync(record):
             self._propose_shrunk(record, surplus)
 
     def _grants(self, member: Member, now: int) -> bool:
         """Returns True if this primary holds an unexpired read lease from ``member``."""
         return self.leases.held_until(member, self.bucket, self.primary_epoch) > now
 
-    def _all_there(self, record: BucketRecord) -> bool:
+    def _all_assigned_in_sync(self, record: BucketRecord) -> bool:
         nodes = {m.node for m in record.in_sync}
         return nodes.issuperset(record.assigned)
 
@@ -1004,10 +1006,12 @@ class Replica:
         """
         order = [node for node in record.assigned if node not in self._restarting]
         if self._restarts(self.me):
-            heirs = sorted(ready, key=lambda m: (m != self.handing, [*order, m.node].index(m.node)))
+            successors = sorted(
+                ready, key=lambda m: (m != self.handing, [*order, m.node].index(m.node))
+            )
         else:
-            heirs = [m for m in ready if m.node in order[:1]]
-        return next((m for m in heirs if m == self.handing or self._grants(m, now)), None)
+            successors = [m for m in ready if m.node in order[:1]]
+        return next((m for m in successors if m == self.handing or self._grants(m, now)), None)
 
     def _hand_to(self, target: Member | None, now: int) -> None:
         if self.handing != target:
@@ -1135,8 +1139,8 @@ class Replica:
         return self.record is not None and self._provisional.covers(self.record)
 
     def _may_reset(self, now: int) -> bool:
-        written_back = self.revision > self._provisional.base
-        due = written_back and now >= self.patient_ns and self._provisional.may_reset(now)
+        restored = self.revision > self._provisional.base
+        due = restored and now >= self.patient_ns and self._provisional.may_reset(now)
         return due and now >= (self._provisional.keeps_from() or 0)
 
     def _ratify_or_reset(self, now: int) -> None:
@@ -1155,7 +1159,7 @@ class Replica:
     def _propose_reset(self, record: BucketRecord) -> None:
         reset = self._provisional.reset(self.me, record.assigned)
         keeps = self._provisional.keeps_from() is not None
-        self._keeping_generation = reset.generation if keeps else 0
+        self._write_once_generation = reset.generation if keeps else 0
         self._propose(reset)
 
     def _keep_write_once(self, record: BucketRecord, now: int) -> None:

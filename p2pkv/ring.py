@@ -151,9 +151,9 @@ def target_copies(
     nodes: Mapping[NodeId, NodeSpec], bucket_count: int, replication_factor: int
 ) -> dict[NodeId, float]:
     """Returns the number of copies at which ``plan`` aims, for each node with a positive weight."""
-    takers = {name: spec for name, spec in nodes.items() if spec.weight > 0}
-    spread = _Spread(takers, min(replication_factor, len(takers)))
-    return spread.parts({name: spec.weight for name, spec in takers.items()}, bucket_count)
+    eligible = {name: spec for name, spec in nodes.items() if spec.weight > 0}
+    spread = _Spread(eligible, min(replication_factor, len(eligible)))
+    return spread.parts({name: spec.weight for name, spec in eligible.items()}, bucket_count)
 
 
 def home_buckets(node: NodeId, led: Iterable[int]) -> list[int]:
@@ -205,7 +205,7 @@ class Placement:
             self.led[node].discard(bucket)
         self.table[bucket] = nodes
         for node in nodes:
-            self._meet(node)
+            self._add_node(node)
             self.held[node].add(bucket)
         if nodes and led:
             self.led[nodes[0]].add(bucket)
@@ -225,22 +225,24 @@ class Placement:
         It yields wherever the caller may pause it.
         """
         _check(nodes, replication_factor)
-        takers = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
+        eligible = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
         self._weights, to_lead = {}, {}
-        for name, spec in takers.items():
+        for name, spec in eligible.items():
             holding, leading = factors.get(name, (1, 1))
             self._weights[name] = spec.weight * holding
             to_lead[name] = spec.weight * leading
-        yield from self._keep(_Spread(takers, min(replication_factor, len(takers))))
-        if takers:
+        yield from self._apply_constraints(
+            _Spread(eligible, min(replication_factor, len(eligible)))
+        )
+        if eligible:
             parts = self._spread.parts(self._weights, len(self.table))
             yield from self._fill(parts)
-            yield from self._level_copies(parts, {n for n in takers if takers[n].rounds_down})
+            yield from self._balance_copies(parts, {n for n in eligible if eligible[n].rounds_down})
             yield from self._choose_primaries(to_lead)
         touched, self._touched = self._touched, set()
         return touched
 
-    def _meet(self, node: NodeId) -> None:
+    def _add_node(self, node: NodeId) -> None:
         if node not in self.held:
             self.held[node], self.led[node] = set(), set()
 
@@ -249,7 +251,7 @@ class Placement:
         uniform = ((xxh3_64_intdigest(node.encode(), bucket) >> 12) + 0.5) / (1 << 52)
         return -math.log(uniform) / self._weights[node]
 
-    def _keep(self, spread: _Spread) -> Iterator[None]:
+    def _apply_constraints(self, spread: _Spread) -> Iterator[None]:
         """Applies new zone and host constraints, and drops the copies that violate them."""
         before, self._spread = self._spread, spread
         if spread.limits != before.limits:
@@ -264,7 +266,7 @@ class Placement:
         for node in self.held.keys() - self._weights.keys():
             del self.held[node], self.led[node]
         for node in self._weights:
-            self._meet(node)
+            self._add_node(node)
 
     def _fill(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
         below = [node for node in self._weights if len(self.held[node]) < parts[node]]
@@ -284,9 +286,9 @@ class Placement:
         loaded node.
         """
         held, allows = self.table[bucket], self._spread.allows
-        chance = xxh3_64_intdigest(bytes(len(held)), bucket)
+        offset = xxh3_64_intdigest(bytes(len(held)), bucket)
         for attempt in range(math.ceil(len(below) / CHOICES_MAX)):
-            choices = sample(below, CHOICES_MAX, chance + attempt)
+            choices = sample(below, CHOICES_MAX, offset + attempt)
             for node in sorted(choices, key=lambda n: self._preference(bucket, n)):
                 if allows(held, node):
                     return node
@@ -295,7 +297,7 @@ class Placement:
             allowed, key=lambda n: (len(self.held[n]) / parts[n], self._preference(bucket, n))
         )
 
-    def _level_copies(
+    def _balance_copies(
         self, parts: Mapping[NodeId, float], rounded_down: Set[NodeId]
     ) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
@@ -309,7 +311,7 @@ class Placement:
             led = source != held[0] and bucket not in self._leaderless
             self.put(bucket, tuple(target if n == source else n for n in held), led=led)
 
-        return _Level(self.held, parts, candidates, legal, move, rounded_down).run()
+        return _Rebalancer(self.held, parts, candidates, legal, move, rounded_down).run()
 
     def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
@@ -325,7 +327,7 @@ class Placement:
             move(bucket, held[0], min(held, key=lambda n: ((len(self.led[n]) + 1) / parts[n], n)))
             yield
         self._leaderless.clear()
-        yield from _Level(self.led, parts, candidates, lambda *_: True, move).run()
+        yield from _Rebalancer(self.led, parts, candidates, lambda *_: True, move).run()
 
     def _in_order_of_moving(self, buckets: Set[int], source: NodeId, target: NodeId) -> list[int]:
         """Sorts buckets so that the best one to move is last, and home buckets are first."""
@@ -429,7 +431,7 @@ def _divide(total: float, weights: Mapping[G, float], caps: Mapping[G, int]) -> 
     return parts
 
 
-class _Level:
+class _Rebalancer:
     """Moves units (copies or primaries) between nodes until each is near its target in ``parts``.
 
     The buckets that ``candidates(source, target)`` returns are tried from last to first. ``move``
@@ -465,28 +467,30 @@ class _Level:
 
         The worst node comes first, until all are within their bounds or no move helps.
         """
-        worst = sorted((-out, node) for node in self.parts if (out := self._out(node)) > 0)
+        worst = sorted(
+            (-imbalance, node) for node in self.parts if (imbalance := self._imbalance(node)) > 0
+        )
         while worst:
             was, node = worst.pop(0)
-            if self._out(node) == -was and not (yield from self._relieve(node)):
+            if self._imbalance(node) == -was and not (yield from self._move_one(node)):
                 continue
-            if (out := self._out(node)) > 0:
-                insort(worst, (-out, node))
+            if (imbalance := self._imbalance(node)) > 0:
+                insort(worst, (-imbalance, node))
 
-    def _out(self, node: NodeId) -> int:
+    def _imbalance(self, node: NodeId) -> int:
         count = len(self.units[node])
         return max(count - self.high[node], self.low[node] - count)
 
     def _load(self, node: NodeId) -> tuple[float, NodeId]:
         return len(self.units[node]) / self.parts[node], node
 
-    def _relieve(self, node: NodeId) -> Generator[None, None, bool]:
+    def _move_one(self, node: NodeId) -> Generator[None, None, bool]:
         """Moves one unit from a node above its target, or to a node below it.
 
         Returns False if no chain of moves achieves that.
         """
         over = len(self.units[node]) > self.high[node]
-        chain = yield from self._chain(node, away=over)
+        chain = yield from self._chain(node, outgoing=over)
         for far, near in pairwise(chain):
             source, target = (near, far) if over else (far, near)
             bucket = self._movable(source, target)
@@ -500,32 +504,32 @@ class _Level:
                 insort(self.by_load, self._load(end))
         return bool(chain)
 
-    def _chain(self, start: NodeId, away: bool) -> Generator[None, None, list[NodeId]]:
+    def _chain(self, start: NodeId, outgoing: bool) -> Generator[None, None, list[NodeId]]:
         """Finds the shortest chain of nodes along which a unit can move from or to ``start``.
 
-        The list ends with ``start``, and is empty if there is no chain. If ``away`` is set, its
+        The list ends with ``start``, and is empty if there is no chain. If ``outgoing`` is set, its
         first node has room for another unit. Otherwise its first node has a unit to spare.
         """
         chains = {start: [start]}
         queue = deque([start])
         while queue:
             node = queue.popleft()
-            for _, other in self.by_load if away else reversed(self.by_load):
+            for _, other in self.by_load if outgoing else reversed(self.by_load):
                 if other in chains:
                     continue
                 yield
-                source, target = (node, other) if away else (other, node)
+                source, target = (node, other) if outgoing else (other, node)
                 if self._movable(source, target) is None:
                     continue
                 chains[other] = [other, *chains[node]]
-                if self._ends(other, away):
+                if self._ends(other, outgoing):
                     return chains[other]
                 queue.append(other)
         return []
 
-    def _ends(self, node: NodeId, away: bool) -> bool:
+    def _ends(self, node: NodeId, outgoing: bool) -> bool:
         count = len(self.units[node])
-        return count < self.high[node] if away else count > self.low[node]
+        return count < self.high[node] if outgoing else count > self.low[node]
 
     def _movable(self, source: NodeId, target: NodeId) -> int | None:
         """Returns a bucket that may move from ``source`` to ``target``, or None."""

@@ -461,15 +461,15 @@ def _flat(pieces: Any) -> memoryview[int]:
     try:
         if isinstance(pieces, list | tuple):
             numbers = memoryview(array("Q", itertools.chain.from_iterable(pieces)))
-            right = len(numbers) == 4 * len(pieces)
+            is_valid = len(numbers) == 4 * len(pieces)
         else:
             view = memoryview(pieces)
-            right = view.format in ("Q", "L", "=Q", "<Q") and view.itemsize == 8
+            is_valid = view.format in ("Q", "L", "=Q", "<Q") and view.itemsize == 8
             numbers = view.cast("B").cast("Q")
-            right = right and len(numbers) % 4 == 0
+            is_valid = is_valid and len(numbers) % 4 == 0
     except (TypeError, ValueError, OverflowError) as e:
         raise InvalidArgument(f"pieces: must be four unsigned 64-bit numbers each: {e}") from None
-    if not right or len(numbers) == 0:
+    if not is_valid or len(numbers) == 0:
         raise InvalidArgument("pieces: must be at least one, of four unsigned 64-bit numbers each")
     return numbers
 

@@ -397,5 +397,5 @@ def test_a_chain_of_moves_stops_when_one_move_makes_the_next_illegal() -> None:
         units[target].add(bucket)
         moves.append((source, target))
 
-    list(ring._Level(units, shares, lambda source, _: [*units[source]], legal, move).run())
+    list(ring._Rebalancer(units, shares, lambda source, _: [*units[source]], legal, move).run())
     assert moves == [(1, 2)]

@@ -105,19 +105,24 @@ class HotHolder:
 
         The requests go to its control endpoint, so that no values are queued in front of them.
         """
-        heard, fetch = monotonic(), None
-        while monotonic() - heard < TIMEOUT_NS and (endpoint := self._router.endpoint(primary)):
-            asked = holder.ask(monotonic())
-            self._reads += sum(asked.body.reads.values())
-            request = Request(endpoint, Kind.RENEW_HOT, asked.body)
-            (response,) = await self._driver.exchange([request], asked.at_ns + HOT_LEASE_NS)
+        last_seen_ns, fetch = monotonic(), None
+        while monotonic() - last_seen_ns < TIMEOUT_NS and (
+            endpoint := self._router.endpoint(primary)
+        ):
+            renewal = holder.ask(monotonic())
+            self._reads += sum(renewal.body.reads.values())
+            request = Request(endpoint, Kind.RENEW_HOT, renewal.body)
+            (response,) = await self._driver.exchange([request], renewal.at_ns + HOT_LEASE_NS)
             if isinstance(response, Reply) and response.kind == Kind.HOT_LEASES:
                 if not response.body.hot_leases:
                     return
-                heard, missing = asked.at_ns, holder.take(asked, response.body.hot_leases)
+                last_seen_ns, missing = (
+                    renewal.at_ns,
+                    holder.take(renewal, response.body.hot_leases),
+                )
                 if missing and (fetch is None or fetch.done()):
                     fetch = fetches.create_task(self._fetch(primary, holder, missing))
-            await asyncio.sleep((asked.at_ns + RENEW_NS - monotonic()) / SECOND_NS)
+            await asyncio.sleep((renewal.at_ns + RENEW_NS - monotonic()) / SECOND_NS)
 
     async def _fetch(
         self, primary: Member, holder: Holder, hot_leases: Sequence[wire.HotLease]

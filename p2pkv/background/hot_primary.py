@@ -144,7 +144,7 @@ class HotPrimary:
             if self._rules.keys or self._is_hot(sample, now):
                 self._decide(reads, sample, (now - before) / SECOND_NS, now)
                 self._granter.mark(self._rules.keys, now)
-                await self._ask_peers()
+                await self._query_peers()
             elif self._granter.marked:
                 self._granter.mark((), now)
 
@@ -200,7 +200,7 @@ class HotPrimary:
                 by_host.setdefault(record.host, member)
         return list(by_host.values())[:PEERS_MAX]
 
-    async def _ask_peers(self) -> None:
+    async def _query_peers(self) -> None:
         """Queries the peers for their load and free memory, and notifies the holders to start.
 
         A peer whose abilities are not known yet is only pinged.

@@ -52,7 +52,9 @@ def check_fit(config: NodeConfig, view: View) -> None:
         return
     seeds = SystemRandom().sample(others, min(len(others), ASKED_MAX))
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
-    bodies = [r.body for r in _ask(build(ClientConfig, fields), seeds, wire.Kind.STATS) if r]
+    bodies = [
+        r.body for r in _query_nodes(build(ClientConfig, fields), seeds, wire.Kind.STATS) if r
+    ]
     if bodies and all(map(wire.is_about_key, bodies)):
         raise ConfigError(
             f"cannot join cluster {config.cluster!r}: {bodies[0].message}", "key_file"
@@ -72,14 +74,14 @@ def tenant_versions(config: ClientConfig, endpoints: list[str]) -> dict[str, int
 
     Blocks for at most one second.
     """
-    replies = _ask(config, endpoints, wire.Kind.STATS)
+    replies = _query_nodes(config, endpoints, wire.Kind.STATS)
     stats: list[dict[str, str]] = [
         r.body.labels if r and r.kind == wire.Kind.NODE_STATS else {} for r in replies
     ]
     return {e: int(s.get("tenants_version", -1)) for e, s in zip(endpoints, stats, strict=True)}
 
 
-def _ask(config: ClientConfig, endpoints: list[str], kind: wire.Kind) -> list[Reply | None]:
+def _query_nodes(config: ClientConfig, endpoints: list[str], kind: wire.Kind) -> list[Reply | None]:
     def exchange() -> Operation[list[RequestResult]]:
         requests = [Request(endpoint, kind, wire.Empty()) for endpoint in endpoints]
         responses: list[RequestResult] = yield Exchange(

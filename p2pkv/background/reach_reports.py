@@ -88,8 +88,10 @@ class ReachReports:
 
     @property
     def _used(self) -> bool:
-        asked = any(self._requests.get(kind) for kind in FOR_KEYS)
-        return asked or any(counter.kind in FOR_KEYS for counter in self._data.request_counters())
+        has_requests = any(self._requests.get(kind) for kind in FOR_KEYS)
+        return has_requests or any(
+            counter.kind in FOR_KEYS for counter in self._data.request_counters()
+        )
 
     async def _pass_on(self) -> None:
         """Forwards each report to the reported node, without retries, as clients repeat them."""

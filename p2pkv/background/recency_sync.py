@@ -106,10 +106,13 @@ class RecencySync:
         places = list(dict.fromkeys(again + (read := self._store.take_uses(SWEEP_KEYS))))
         if not places:
             return False
-        unanswered, lacking, room = await self._notify(places)
+        unacknowledged, lacking, room = await self._notify(places)
 
         before = {p: self._unconfirmed.pop(p) for p in self._unconfirmed.keys() & places}
-        just_read, open_places = set(read), [p for p in places if p in lacking or p in unanswered]
+        just_read, open_places = (
+            set(read),
+            [p for p in places if p in lacking or p in unacknowledged],
+        )
         buckets, keys = [bucket for bucket, _ in open_places], [key for _, key in open_places]
         wanted: list[tuple[Object, list[Member]]] = []
         for place, item in zip(
@@ -135,29 +138,31 @@ class RecencySync:
         backup's available space.
         """
         in_step = self._anti_entropy.in_step({bucket for bucket, _ in places})
-        told: dict[Member, list[Place]] = defaultdict(list)
+        to_notify: dict[Member, list[Place]] = defaultdict(list)
         for place in places:
             for member in in_step.get(place[0], ()):
-                told[member].append(place)
-        requests = {to: Request(to, Kind.USED, wire.Used(theirs)) for to, theirs in told.items()}
-        self.told_total += sum(map(len, told.values()))
-        unanswered: set[Place] = set()
+                to_notify[member].append(place)
+        requests = {
+            to: Request(to, Kind.USED, wire.Used(theirs)) for to, theirs in to_notify.items()
+        }
+        self.told_total += sum(map(len, to_notify.values()))
+        unacknowledged: set[Place] = set()
         lacking: dict[Place, list[Member]] = {}
         room: Rooms = Counter()
         deadline = self._now() + RESPONSE_TIMEOUT_NS
         replies = await self._driver.exchange(list(requests.values()), deadline) if requests else []
         for member, reply in zip(requests, replies, strict=True):
             if not isinstance(reply, Reply) or reply.kind != Kind.KEPT:
-                unanswered.update(told[member])
+                unacknowledged.update(to_notify[member])
                 continue
             rooms = {**reply.body.rooms, 0: reply.body.room}
             room.update({(member, slot): n for slot, n in rooms.items()})
-            for place, status in zip(told[member], reply.body.statuses, strict=False):
+            for place, status in zip(to_notify[member], reply.body.statuses, strict=False):
                 if status == Status.MISS:
                     lacking.setdefault(place, []).append(member)
                 elif status:
-                    unanswered.add(place)
-        return unanswered, lacking, room
+                    unacknowledged.add(place)
+        return unacknowledged, lacking, room
 
     def _repair(self, wanted: Sequence[tuple[Object, list[Member]]], room: Rooms) -> None:
         """Rewrites each value if one of the backups that lack it has the space."""
@@ -180,8 +185,8 @@ class RecencySync:
         if Status.DEFERRED in statuses:
             rows = zip(body.places, statuses, strict=True)
             self._renew([place for place, status in rows if status == Status.DEFERRED], now)
-        answered = zip(body.places, statuses, strict=False)
-        slots = {slot_of(key) for (_, key), status in answered if status == Status.MISS}
+        results = zip(body.places, statuses, strict=False)
+        slots = {slot_of(key) for (_, key), status in results if status == Status.MISS}
         rooms = {slot: self._store.cold_bytes(slot) for slot in slots}
         fields = statuses if any(statuses) else b"", rooms.pop(0, 0)
         # Omit per-tenant space in a cluster without tenants, where a key may merely resemble a

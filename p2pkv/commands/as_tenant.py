@@ -54,8 +54,10 @@ def observe(config: ClientConfig, key: bytes | None = None) -> TenantView:
         assert table is not None
         seen = TenantView(table, stats, {})
         if key is not None and stats:
-            asked = [Request(s.labels["endpoint"], Kind.TRACE, Trace(key)) for s in stats.values()]
-            responses = kv._driver.run(kv._ops.context(None).exchange(asked))
+            requests = [
+                Request(s.labels["endpoint"], Kind.TRACE, Trace(key)) for s in stats.values()
+            ]
+            responses = kv._driver.run(kv._ops.context(None).exchange(requests))
             for who, response in zip(stats, responses, strict=True):
                 if trace := document(response, KeyTrace):
                     seen.traces[who] = trace

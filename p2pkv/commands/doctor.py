@@ -216,14 +216,16 @@ def _measure(
             hosts = {
                 str(s.member): s.labels.get("host", "") for s in kv.stats(nodes=nodes).values()
             }
-        ways = measure.ways(config, nodes)
+        paths = measure.ways(config, nodes)
     except P2PKVError as e:
         remedy = "measuring needs working reads and writes: see the checks above"
         checks.append(DoctorCheck("paths", "failed", str(e), remedy))
         return []
-    by_tcp = {way.node: way for way in ways if way.path == "tcp"}
-    checks += [measure.check_of(way, hosts.get(way.node, ""), by_tcp.get(way.node)) for way in ways]
-    return ways
+    by_tcp = {way.node: way for way in paths if way.path == "tcp"}
+    checks += [
+        measure.check_of(way, hosts.get(way.node, ""), by_tcp.get(way.node)) for way in paths
+    ]
+    return paths
 
 
 def _shortened(checks: list[DoctorCheck]) -> list[DoctorCheck]:

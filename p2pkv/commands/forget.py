@@ -66,7 +66,7 @@ def forget(
     parts = survey.ring_parts(view)
     owned = {name: parts[name].owned if name in parts else 0 for name in nodes}
     if not yes:
-        _ask(config, view, owned)
+        _prompt_operator(config, view, owned)
     # Wait out the leases under which other nodes may serve hot copies of these nodes' values. That
     # suffices only if they are really dead, since a live node renews them.
     time.sleep(grace_ns(HOT_LEASE_NS) / SECOND_NS)
@@ -79,7 +79,7 @@ def forget(
         print(f"{name!r} is forgotten; it will next start as {name}@{boot + 1} or later")
 
 
-def _ask(config: ClientConfig, view: View, owned: Mapping[NodeId, int]) -> None:
+def _prompt_operator(config: ClientConfig, view: View, owned: Mapping[NodeId, int]) -> None:
     from p2pkv.placement.provisional import has_provisional_records
 
     names = listed(map(repr, owned))

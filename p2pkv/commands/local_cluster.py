@@ -231,8 +231,8 @@ class LocalCluster:
         total = view.meta.bucket_count if view.meta else 0
         alive = registered(view)
         holding = {member.node for v in view.buckets.values() for member in v.record.in_sync}
-        if away := sorted(holding - view.nodes.keys()):
-            return f"waiting for {', '.join(away)}, which held buckets; see `p2pkv forget`"
+        if unavailable := sorted(holding - view.nodes.keys()):
+            return f"waiting for {', '.join(unavailable)}, which held buckets; see `p2pkv forget`"
         settled = sum(
             v.record.primary in alive
             and v.record.assigned[:1] == (v.record.primary.node,)
@@ -287,10 +287,10 @@ class LocalCluster:
         local_state.remove(self.cluster)
 
     def _save(self, ready: bool) -> None:
-        processes = [_noted(n.node_id, n.pid, str(n.log)) for n in self.nodes]
+        processes = [_process_identity(n.node_id, n.pid, str(n.log)) for n in self.nodes]
         server = self.own_etcd
         if server is not None and server.running:
-            processes.append(_noted("etcd", server.pid, ""))
+            processes.append(_process_identity("etcd", server.pid, ""))
         state = local_state.LocalState(
             self.cluster, os.getpid(), self.endpoints, tuple(processes), ready
         )
@@ -303,7 +303,7 @@ def free_memory_of_killed_nodes() -> None:
     remove_stale()
 
 
-def _noted(name: str, pid: int, log: str) -> local_state.ProcessIdentity:
+def _process_identity(name: str, pid: int, log: str) -> local_state.ProcessIdentity:
     return local_state.ProcessIdentity(name, pid, start_time(pid) or 0, log)
 
 

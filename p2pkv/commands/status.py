@@ -69,14 +69,14 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
         return
     with progress("querying etcd and the nodes"):
         seen = survey.observe(config)
-    trouble = AuthorityUnavailable(seen.etcd_error) if seen.etcd_error else None
+    error = AuthorityUnavailable(seen.etcd_error) if seen.etcd_error else None
     if as_json:
-        print_json(overview(seen) | (error_json(trouble) if trouble else {}))
+        print_json(overview(seen) | (error_json(error) if error else {}))
     else:
         _print_status(overview(seen))
-    if trouble:
-        say(f"p2pkv: {trouble}")
-    if trouble or not seen.answering:
+    if error:
+        say(f"p2pkv: {error}")
+    if error or not seen.answering:
         raise typer.Exit(UNREACHABLE)
 
 
@@ -163,15 +163,15 @@ def _print_status(report: dict[str, Any]) -> None:
     print()
     nodes = report["nodes"]
     rows = [_row(node) for node in (notable_first(nodes) if _is_cut(nodes) else nodes)]
-    asked = {node["member"] for node in nodes}
-    rows += [(member, "", "restarting") for member in report["restarting"] if member not in asked]
+    queried = {node["member"] for node in nodes}
+    rows += [(member, "", "restarting") for member in report["restarting"] if member not in queried]
     _print_nodes(report["cluster"], _COLUMNS, rows, _OPTIONAL)
     _print_gone(report["gone"], "was not queried" if buckets is None else "is not registered")
     if buckets is not None:
-        troubles = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
+        problems = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
         waiting = f"{buckets.restarting} waiting for a restart, " if buckets.restarting else ""
         print(
-            f"{buckets.total} buckets: {buckets.total - sum(troubles)} in place, {waiting}"
+            f"{buckets.total} buckets: {buckets.total - sum(problems)} in place, {waiting}"
             f"{buckets.moving} moving, {buckets.without_owner} without owner, "
             f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} under-replicated "
             f"(replication_factor = {report['replication_factor']})"
@@ -215,7 +215,7 @@ def _print_nodes(
         print(f"{len(rows)} nodes: {states}; `p2pkv status | less -S` lists all")
 
 
-def _print_gone(gone: dict[str, dict[str, int]], absence: str) -> None:
+def _print_gone(gone: dict[str, dict[str, int]], reason: str) -> None:
     from p2pkv.monitoring.grouping import ALIKE_MAX
 
     by_opinion = defaultdict(list)
@@ -224,7 +224,7 @@ def _print_gone(gone: dict[str, dict[str, int]], absence: str) -> None:
     for members in by_opinion.values():
         rest = f" (also {listed(members[1:])})" if len(members) > ALIKE_MAX else ""
         for member in members[:1] if rest else members:
-            print_line(f"{member} {absence}, and seen as {_in_words(gone[member]) or 'dead'}{rest}")
+            print_line(f"{member} {reason}, and seen as {_in_words(gone[member]) or 'dead'}{rest}")
 
 
 def _print_tenants(tenants: list[dict[str, Any]]) -> None:

@@ -155,7 +155,7 @@ class ClusterObserver:
             raise Unreachable(found.why)
         return found
 
-    async def _by_etcd(self, config: ClientConfig, asked: Sequence[str] = ()) -> Observation:
+    async def _by_etcd(self, config: ClientConfig, queried: Sequence[str] = ()) -> Observation:
         cluster, etcd = config.cluster, config.etcd
         assert etcd is not None
         self._etcd_url = in_term(etcd, term_of(etcd)).endpoints[0] if can_move(etcd) else ""
@@ -163,7 +163,7 @@ class ClusterObserver:
             view = await _read_view(config)
         except AuthorityUnavailable as e:
             known = {*local_state.noted_nodes(cluster, etcd.endpoints), *_node_here(cluster)}
-            known.update(asked)
+            known.update(queried)
             if not known:
                 raise AuthorityUnavailable(
                     f"{e}; use --seeds to query the nodes without etcd"
@@ -213,11 +213,11 @@ class ClusterObserver:
 
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
         """Queries every node for the key's history, because any node may once have held the key."""
-        asked = (
+        queried = (
             self._poller.ask(seen.places[who], Kind.TRACE, wire.Trace(key))
             for who in seen.answering
         )
-        responses = zip(seen.answering, await asyncio.gather(*asked), strict=True)
+        responses = zip(seen.answering, await asyncio.gather(*queried), strict=True)
         return {
             who: trace for who, response in responses if (trace := document(response, KeyTrace))
         }

@@ -28,10 +28,12 @@ def _labels(config: ClientConfig, view: View) -> Labels:
     """
     places = {node: record.control[0] for node, record in view.nodes.items() if record.control}
     responses = survey.ask_nodes(config, list(places.values()))
-    said = {str(node): responses[place] for node, place in places.items()}
+    reported = {str(node): responses[place] for node, place in places.items()}
     expected = {member.node for member in holders(view)} | view.restarting.keys()
-    away = {str(node): AWAY for node in sorted(expected - view.nodes.keys())}
-    return {node: a.stats.labels if a.stats else a.reason for node, a in said.items()} | away
+    unavailable = {str(node): AWAY for node in sorted(expected - view.nodes.keys())}
+    return {
+        node: a.stats.labels if a.stats else a.reason for node, a in reported.items()
+    } | unavailable
 
 
 def check_key(config: ClientConfig, view: View) -> Labels:
@@ -40,8 +42,8 @@ def check_key(config: ClientConfig, view: View) -> Labels:
     Tenant key files derived from a wrong cluster key would be useless.
     """
     labels = _labels(config, view)
-    if all(isinstance(said, str) for said in labels.values()):
-        why = next((said for said in labels.values() if said != AWAY), "no node is up")
+    if all(isinstance(reported, str) for reported in labels.values()):
+        why = next((reported for reported in labels.values() if reported != AWAY), "no node is up")
         raise Failure(f"nothing was changed: {why}", UNREACHABLE)
     return labels
 
@@ -52,16 +54,16 @@ def check_fit(config: ClientConfig, view: View) -> None:
     An unavailable node is an error only when adding the first tenant. After that, a node without
     tenant support cannot join the cluster anyway.
     """
-    for node, said in check_key(config, view).items():
-        if isinstance(said, str):
+    for node, reported in check_key(config, view).items():
+        if isinstance(reported, str):
             if not view.tenants.present:
-                why = f"cannot check whether {node} supports tenants: {said}"
+                why = f"cannot check whether {node} supports tenants: {reported}"
                 raise Failure(f"nothing was changed: {why}", UNREACHABLE)
-        elif "tenants_version" not in said:
+        elif "tenants_version" not in reported:
             raise Failure(
                 f"nothing was changed: {node} does not support tenants; upgrade it", USAGE
             )
-        elif NONE in said["keys"].split(","):
+        elif NONE in reported["keys"].split(","):
             why = f"{node} accepts peers without a key; finish with `p2pkv keys require`"
             raise Failure(f"nothing was changed: {why}", USAGE)
 
@@ -81,12 +83,12 @@ def unconfirmed(labels: Labels, versions: Collection[int], erasure: bool) -> dic
     With ``erasure``, it also returns nodes that are still erasing a removed tenant's values.
     """
     reasons = {}
-    for node, said in labels.items():
-        if isinstance(said, str):
-            reasons[node] = said
-        elif int(said.get("tenants_version", -1)) not in versions:
+    for node, reported in labels.items():
+        if isinstance(reported, str):
+            reasons[node] = reported
+        elif int(reported.get("tenants_version", -1)) not in versions:
             reasons[node] = BEHIND
-        elif erasure and said.get("tenants_erasing") == "true":
+        elif erasure and reported.get("tenants_erasing") == "true":
             reasons[node] = ERASING
     return reasons
 

@@ -286,7 +286,7 @@ def _new_generation(config: ClientConfig, view: View, tenant: Tenant) -> int:
 
     labels = tenant_nodes.check_key(config, view)
     if not (older := tenant_nodes.of_older_release(labels)):
-        if silent := [node for node, said in labels.items() if isinstance(said, str)]:
+        if silent := [node for node, reported in labels.items() if isinstance(reported, str)]:
             say(
                 f"p2pkv: warning: if version 0.3 runs on {', '.join(silent)}, which cannot be "
                 "queried, the old key stops working there before it is retired"

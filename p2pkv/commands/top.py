@@ -63,11 +63,11 @@ async def _watch(config: ClientConfig, interval_s: float) -> None:
             screen.cancelled_by_q(),
             Live(screen=True, auto_refresh=False) as live,
         ):
-            picture = screen.draw(overview(seen), live.console.height)
+            frame = screen.draw(overview(seen), live.console.height)
             while True:
-                live.update(picture, refresh=True)
+                live.update(frame, refresh=True)
                 await asyncio.sleep(interval_s)
                 try:
-                    picture = screen.draw(overview(await observer.observe()), live.console.height)
+                    frame = screen.draw(overview(await observer.observe()), live.console.height)
                 except (P2PKVError, Failure) as e:
-                    picture = screen.draw_failure(e)
+                    frame = screen.draw_failure(e)

@@ -46,9 +46,9 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     given, prefix = parse_key(key, is_hex), KeyFile(config.key_file).prefix
     name = encode_key(given, config.limits, prefix)
     with progress("querying the nodes"):
-        asked = (_ask_as_tenant if prefix else _ask)(config, name)
-        report: dict[str, Any] = key_names(given) | _report(asked)
-        primary = asked.answering.get(asked.primary)
+        result = (_query_as_tenant if prefix else _query)(config, name)
+        report: dict[str, Any] = key_names(given) | _report(result)
+        primary = result.answering.get(result.primary)
         report["transport"] = measure.path_to(config, primary) if primary else None
     if as_json:
         print_json(report)
@@ -58,7 +58,7 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     raise typer.Exit({True: OK, False: MISS, None: UNREACHABLE}[report["found"]])
 
 
-class _Asked(NamedTuple):
+class _QueryResult(NamedTuple):
     """The key's bucket, and the nodes' responses. Members are given as ``node@boot``."""
 
     bucket: int
@@ -70,18 +70,18 @@ class _Asked(NamedTuple):
     traces: dict[str, KeyTrace]
 
 
-def _ask(config: ClientConfig, key: bytes) -> _Asked:
+def _query(config: ClientConfig, key: bytes) -> _QueryResult:
     import asyncio
 
     from p2pkv import ring
     from p2pkv.commands.survey import ClusterObserver
 
-    async def ask() -> tuple[Observation, dict[str, KeyTrace]]:
+    async def query() -> tuple[Observation, dict[str, KeyTrace]]:
         async with ClusterObserver(config) as observer:
             seen = await observer.observe()
             return seen, await observer.trace(seen, key)
 
-    seen, traces = asyncio.run(ask())
+    seen, traces = asyncio.run(query())
     if seen.view is None or seen.view.meta is None:
         raise Failure(
             "the ring is available from neither etcd nor a node: see `p2pkv status`", UNREACHABLE
@@ -91,11 +91,11 @@ def _ask(config: ClientConfig, key: bytes) -> _Asked:
         raise _without_owner(bucket)
     record = seen.view.buckets[bucket].record
     members = str(record.primary), list(map(str, record.in_sync))
-    answering = {who: response.stats for who, response in seen.answering.items()}
-    return _Asked(bucket, record.epoch, record.generation, *members, answering, traces)
+    responding = {who: response.stats for who, response in seen.answering.items()}
+    return _QueryResult(bucket, record.epoch, record.generation, *members, responding, traces)
 
 
-def _ask_as_tenant(config: ClientConfig, key: bytes) -> _Asked:
+def _query_as_tenant(config: ClientConfig, key: bytes) -> _QueryResult:
     from p2pkv import ring
     from p2pkv.commands import as_tenant
 
@@ -104,39 +104,41 @@ def _ask_as_tenant(config: ClientConfig, key: bytes) -> _Asked:
     if (primary := table.owner(bucket)) is None:
         raise _without_owner(bucket)
     backups = [str(table.members[i]) for i in table.backups[bucket]] if table.backups else []
-    return _Asked(bucket, None, table.generations[bucket], str(primary), backups, stats, traces)
+    return _QueryResult(
+        bucket, None, table.generations[bucket], str(primary), backups, stats, traces
+    )
 
 
 def _without_owner(bucket: int) -> Failure:
     return Failure(f"the key's bucket {bucket} has no owner: see `p2pkv status`", UNREACHABLE)
 
 
-def _report(asked: _Asked) -> dict[str, Any]:
+def _report(result: _QueryResult) -> dict[str, Any]:
     from p2pkv.monitoring.reports import HOT_COPY
 
-    roles, traces = {asked.primary: "primary"}, asked.traces
-    roles |= {member: "backup" for member in asked.in_sync if member != asked.primary}
+    roles, traces = {result.primary: "primary"}, result.traces
+    roles |= {member: "backup" for member in result.in_sync if member != result.primary}
     for who, traced in traces.items():
         if HOT_COPY in traced.options:
             roles.setdefault(who, "holder")
         elif traced.written_s is not None:
             roles.setdefault(who, "formerly" if traced.bytes is None else "not in sync")
-    nodes = [_node(who, role, asked) for who, role in roles.items()]
+    nodes = [_node(who, role, result) for who, role in roles.items()]
     return {
-        "bucket": asked.bucket,
-        "epoch": asked.epoch,
-        "generation": asked.generation,
+        "bucket": result.bucket,
+        "epoch": result.epoch,
+        "generation": result.generation,
         "found": None if nodes[0]["error"] else nodes[0]["bytes"] is not None,
         "nodes": nodes,
         "events": max((traced.events for traced in traces.values()), key=len, default=[]),
     }
 
 
-def _node(who: str, role: str, asked: _Asked) -> dict[str, Any]:
+def _node(who: str, role: str, result: _QueryResult) -> dict[str, Any]:
     from p2pkv.monitoring.reports import KeyTrace
 
-    traced = asked.traces.get(who)
-    silence = "returned no trace" if who in asked.answering else "is not responding"
+    traced = result.traces.get(who)
+    silence = "returned no trace" if who in result.answering else "is not responding"
     facts = msgspec.structs.asdict(traced or KeyTrace())
     del facts["events"]
     return {"member": who, "role": role, "error": "" if traced else silence, **facts}

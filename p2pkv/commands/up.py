@@ -154,11 +154,11 @@ def up(
 
 def _check_fit(config: NodeConfig, nodes: int) -> None:
     if config.replication_factor > nodes:
-        told = config_sources.described(config, "replication_factor")
-        raise Failure(f"{told}: --replicas must be at most --nodes, which is {nodes}", USAGE)
+        setting = config_sources.described(config, "replication_factor")
+        raise Failure(f"{setting}: --replicas must be at most --nodes, which is {nodes}", USAGE)
     if not config.weight:
-        told = config_sources.described(config, "weight")
-        raise Failure(f"{told}: must be above 0, or none of these nodes accepts a bucket", USAGE)
+        setting = config_sources.described(config, "weight")
+        raise Failure(f"{setting}: must be above 0, or none of these nodes accepts a bucket", USAGE)
     free = shutil.disk_usage(SHM_DIRECTORY).free
     if config.memory_limit_bytes * nodes > free:
         raise Failure(
@@ -230,9 +230,9 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     logs = local_state.directory(name)
     running = local_state.read(name)
     endpoints = running.endpoints if running else local.endpoints
-    responses = _ask_nodes(local.config, endpoints)
-    http = [url for said in responses if (url := said.label("http"))]
-    blocks = int(sum(said.metric(kind) for said in responses for kind in _BLOCK_METRICS))
+    responses = _query_nodes(local.config, endpoints)
+    http = [url for response in responses if (url := response.label("http"))]
+    blocks = int(sum(response.metric(kind) for response in responses for kind in _BLOCK_METRICS))
     paths = ", ".join(local.config.disk_path)
     if as_json:
         ready: dict[str, object] = {
@@ -264,7 +264,7 @@ def _announce(local: LocalCluster, as_json: bool) -> None:
     )
 
 
-def _ask_nodes(config: NodeConfig, etcd: tuple[str, ...]) -> list[NodeResponse]:
+def _query_nodes(config: NodeConfig, etcd: tuple[str, ...]) -> list[NodeResponse]:
     from p2pkv.commands.survey import ask_nodes
 
     seeds = local_state.noted_nodes(config.cluster, etcd)

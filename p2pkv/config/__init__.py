@@ -809,11 +809,11 @@ def _compose(
     if "seeds" in fields and "key_file" in merged:
         merged = _from_tenant_file(merged, environ) | merged
     if "etcd.endpoints" in fields and not {"etcd.endpoints", "etcd", "seeds"} & merged.keys():
-        usual = _usual_etcd(merged, environ)
+        default_etcd = _default_etcd(merged, environ)
         joined: Source = {}
-        if "seeds" in fields and usual.origin == BY_DEFAULT:
+        if "seeds" in fields and default_etcd.origin == BY_DEFAULT:
             joined = _from_host_file(kind, merged)
-        merged = joined | merged if joined else merged | {"etcd.endpoints": usual}
+        merged = joined | merged if joined else merged | {"etcd.endpoints": default_etcd}
     return config_sources.convert(kind, merged)
 
 
@@ -830,8 +830,8 @@ def _seeds_or_etcd(sources: Sequence[Source]) -> list[Source]:
         seeds = "seeds" in source and (number == 0 or bool(source["seeds"].value))
         etcd = "etcd.endpoints" in source
         if way or (number and seeds):
-            put_aside = "etcd" if (way or "seeds") == "seeds" else "seeds"
-            source = {n: g for n, g in source.items() if n.partition(".")[0] != put_aside}
+            ignored = "etcd" if (way or "seeds") == "seeds" else "seeds"
+            source = {n: g for n, g in source.items() if n.partition(".")[0] != ignored}
         if not way and (seeds or etcd):
             way = "seeds" if seeds else "etcd"
         kept.append(source)
@@ -874,7 +874,7 @@ def is_from_host_file(config: ClientConfig) -> bool:
     return config_sources.origins(config).get("seeds") == JOINED
 
 
-def _usual_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:
+def _default_etcd(merged: Source, environ: Mapping[str, str]) -> GivenValue:
     """Returns the etcd of a local ``p2pkv up`` if one runs, and otherwise the default endpoint."""
     cluster = merged["cluster"].value if "cluster" in merged else DEFAULT_CLUSTER
     found = local_state.endpoints(cluster, environ) if isinstance(cluster, str) else ()

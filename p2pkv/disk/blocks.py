@@ -191,10 +191,10 @@ class Disk:
         """
         source = _memory(value, block, writable=False)
         fields = self._fields(block) | {"checksum": checksum, "moved": moved}
-        begun = ffi.new("struct p2pkv_block *", fields)
-        response = WriteOutcome(lib.p2pkv_disk_begin(self._disk, begun, now))
+        new_block = ffi.new("struct p2pkv_block *", fields)
+        response = WriteOutcome(lib.p2pkv_disk_begin(self._disk, new_block, now))
         if response is WriteOutcome.BEGUN:
-            lib.p2pkv_disk_fill(self._disk, begun, source)
+            lib.p2pkv_disk_fill(self._disk, new_block, source)
         return response
 
     def flush(self) -> None:

@@ -100,8 +100,8 @@ class AsyncDriver:
         self._why_closed = "the client is closed"
         self._config = config
         self._own_context = context is None
-        published = LocalIndexes(config, OFF_LOOP_MIN)
-        self._shared = Shared(config, router, published, context, member, ucx)
+        local_indexes = LocalIndexes(config, OFF_LOOP_MIN)
+        self._shared = Shared(config, router, local_indexes, context, member, ucx)
         self._finding: asyncio.Task[Found] | None = None
         # The loop's default executor is avoided, because the program may have filled it.
         self._threads = ThreadPool(COPY_THREADS, "p2pkv-copy")
@@ -116,10 +116,10 @@ class AsyncDriver:
         self.send_queued: Callable[[], None] | None = None
         """Sends the calls that wait to be coalesced, if there are any. Every other call runs it
         first, since a large one would delay the calls that it overtook."""
-        self._begun: dict[Request, tuple[Call, bytes]] = {}
+        self._started_calls: dict[Request, tuple[Call, bytes]] = {}
         """The requests of ``begin`` that no operation has taken over, with their sessions."""
         self._delays_calls = False
-        self.direct = FastPath(config, router, published, self._shared.abandoned, self._call)
+        self.direct = FastPath(config, router, local_indexes, self._shared.abandoned, self._call)
 
     def _be_here(self) -> asyncio.AbstractEventLoop:
         """Bind the driver to the running loop, and return that loop.
@@ -228,7 +228,7 @@ class AsyncDriver:
 
         It has no timeout until ``start`` takes it over. Either way, ``release`` must follow.
         """
-        self._begun[call.request] = call, self._channel.session.id
+        self._started_calls[call.request] = call, self._channel.session.id
         try:
             self._channel.submit((call,))
         except TooManyOpenFiles as e:  # The node has moved to another address.
@@ -236,16 +236,16 @@ class AsyncDriver:
 
     def release(self, request: Request, is_done: bool) -> None:
         """Forget a request of ``begin``. Unless it is done or was taken over, abandon it."""
-        if (begun := self._begun.pop(request, None)) and not is_done:
-            self._channel.give_up(begun[:1])
-            self._shared.abandoned.add(Exchange((request,), 0), begun[1])
+        if (started := self._started_calls.pop(request, None)) and not is_done:
+            self._channel.give_up(started[:1])
+            self._shared.abandoned.add(Exchange((request,), 0), started[1])
 
     def start(
         self, loop: asyncio.AbstractEventLoop, operation: Operation[T], begun: Request | None
     ) -> asyncio.Task[T]:
         """Run a batch's operation in a task. It takes over the request ``begun``, if any."""
         if begun is not None:
-            return loop.create_task(self._run(operation, self._begun[begun][1]))
+            return loop.create_task(self._run(operation, self._started_calls[begun][1]))
         self.delay_later_calls()
         return loop.create_task(self._run(self._after_orphans(operation), self._channel.session.id))
 
@@ -321,7 +321,7 @@ class AsyncDriver:
         countdown, timeouts = Countdown(len(exchange.requests)), Timeouts(exchange, monotonic())
         times = timeouts.first_ns, exchange.deadline_ns
         calls = [Call(request, countdown.count, *times) for request in exchange.requests]
-        channel.submit(self._take_over(calls, countdown) if self._begun else calls)
+        channel.submit(self._take_over(calls, countdown) if self._started_calls else calls)
         looked = False
         try:
             while countdown.left:
@@ -345,8 +345,8 @@ class AsyncDriver:
         """Replace the calls that ``begin`` has sent by their originals, and return the others."""
         unsent = []
         for i, call in enumerate(calls):
-            if begun := self._begun.pop(call.request, None):
-                calls[i], call.request.begun = begun[0], False
+            if started := self._started_calls.pop(call.request, None):
+                calls[i], call.request.begun = started[0], False
                 calls[i].redirect(countdown.count)
             else:
                 unsent.append(call)

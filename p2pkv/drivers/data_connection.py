@@ -129,7 +129,7 @@ class DataConnection(Stream):
         self.removals: set[int] = set()
         """The numbers of the removals in flight. An abandoned one uses credit until its response
         arrives, so it stays here too."""
-        self.last_seen_ns = self._asked_ns = self._received = 0
+        self.last_seen_ns = self._requested_ns = self._received = 0
         self._worked_ns = 0
         """The time at which a copy or a transfer by UCX last ended."""
         self._arrived = self._backlog_moved_ns = 0
@@ -174,7 +174,7 @@ class DataConnection(Stream):
             return 0
         unread = select.poll()
         unread.register(self._fd, select.POLLIN)
-        return 0 if unread.poll(0) else now - max(self.last_seen_ns, self._asked_ns)
+        return 0 if unread.poll(0) else now - max(self.last_seen_ns, self._requested_ns)
 
     @property
     def in_mid_response(self) -> bool:
@@ -229,14 +229,14 @@ class DataConnection(Stream):
         call.steps = self.transfers.steps(self, call)
         if call.steps is None:
             self._start_flow(call)
-            self._ask(call, call.request)
+            self._send_request(call, call.request)
         else:
             self._go_on(call, None)
 
     def adopt(self, id: int, unsent: bytes, unread: bytes, began_ns: int) -> None:
         """Takes over a request that the native fast path started, with its unsent and already
         received bytes. ``claim`` later attaches the call that awaits the response."""
-        self._asked_ns = monotonic() if unsent or unread else began_ns
+        self._requested_ns = monotonic() if unsent or unread else began_ns
         self._protocol.adopt(id, unread)
         if unsent:
             self._queue(OutgoingMessage(unsent))
@@ -281,7 +281,7 @@ class DataConnection(Stream):
             if isinstance(step, Request):
                 if call.copying:  # A blocking caller's long copy must not count as node inactivity.
                     self._worked_ns = monotonic()
-                self._ask(call, step)
+                self._send_request(call, step)
             else:
                 self._working += 1
                 call.awaits = step
@@ -320,7 +320,7 @@ class DataConnection(Stream):
         if not self.closed:
             self._transmit(Request("", kind, body), at_once=True)
 
-    def _ask(self, call: Call, message: Request) -> None:
+    def _send_request(self, call: Call, message: Request) -> None:
         if self.closed:
             self._finish(call, Lost("the data connection was lost"))
             return
@@ -346,7 +346,7 @@ class DataConnection(Stream):
         first = not self._protocol.awaited
         head = self._protocol.send(message)
         if first:
-            self._asked_ns = monotonic()
+            self._requested_ns = monotonic()
         if message.payload:
             self._queue(_Message(head, message))
         elif rest := self._send_now(head) if first or at_once else head:
@@ -412,10 +412,10 @@ class DataConnection(Stream):
             return False
         protocol = self._protocol
         before = self._slice_bytes
-        answer = protocol.next_response() or self._receive()
-        while answer is not None:
-            self._take(*answer)
-            answer = None if self.closed else protocol.next_response()
+        received = protocol.next_response() or self._receive()
+        while received is not None:
+            self._take(*received)
+            received = None if self.closed else protocol.next_response()
         # Keep reading, because uvloop reports a reset only once, possibly in the same event as
         # these bytes.
         return self._slice_bytes > before and bool(protocol.awaited) and not self._blocking
@@ -491,7 +491,7 @@ class DataConnection(Stream):
         """Returns True if, for SILENCE_NS, the node has sent nothing and the outgoing backlog has
         made no progress."""
         self._look_at_backlog(now)
-        return now - max(self.last_seen_ns, self._asked_ns, self._backlog_moved_ns) > SILENCE_NS
+        return now - max(self.last_seen_ns, self._requested_ns, self._backlog_moved_ns) > SILENCE_NS
 
     def _look_at_backlog(self, now: int) -> int:
         """Returns how many bytes have reached the node. The rest may be in the kernel's buffer,

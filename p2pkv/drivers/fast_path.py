@@ -88,7 +88,9 @@ class FastPath:
         self._tenant = router.tenant
         self._published = published
         self._abandoned = abandoned
-        self._ask = ask if router.near is None else partial(_ask_beside, router.near, ask)
+        self._request = (
+            ask if router.near is None else partial(_request_with_near_cache, router.near, ask)
+        )
         self._queue: Queue | None = None
         self._wait_ns = _wait_ns(config.timeout_s)
         self._reading = READING.get(config.checksums, Checksums.NONE)
@@ -126,7 +128,7 @@ class FastPath:
             return None
         if self._abandoned or self._router.silent:
             return None
-        return self._ask(kind, keys, values, None, _pack(options), wait_ns)
+        return self._request(kind, keys, values, None, _pack(options), wait_ns)
 
     def delete(self, keys: list[Any], timeout: float | None) -> Outcome:
         """Begins a DELETE, under the conditions of ``put``. A result is True if the key existed."""
@@ -138,7 +140,7 @@ class FastPath:
             return queued
         if self._abandoned or self._router.silent:
             return None
-        return self._ask(DELETE, keys, None, None, b"", wait_ns)
+        return self._request(DELETE, keys, None, None, b"", wait_ns)
 
     def read(
         self,
@@ -192,7 +194,7 @@ class FastPath:
                 and (queued := self._queue(kind, keys[0], targets, None, wait_ns))
             ):
                 return queued
-            return self._ask(kind, keys, targets, ranges, packed, wait_ns)
+            return self._request(kind, keys, targets, ranges, packed, wait_ns)
         # The prefix ends before any unresolved key.
         if kind == MATCH and False in results[: left[0]]:
             encode_keys([keys[i] for i in left], self._limits)  # An unresolved key may be invalid.
@@ -200,7 +202,7 @@ class FastPath:
         if isinstance(targets, list):
             targets = [targets[i] for i in left]
         ranges = ranges and [ranges[i] for i in left]
-        rest = self._ask(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
+        rest = self._request(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
         return _merged(results, left, rest)
 
     def _stored(self, keys: list[Any]) -> list[bytes]:
@@ -209,7 +211,7 @@ class FastPath:
         return encode_keys(keys, self._limits, self._tenant)
 
 
-def _ask_beside(
+def _request_with_near_cache(
     near: NearCache, ask: Ask, kind: int, keys: list[Any], buffers: Any, *more: Any
 ) -> Outcome:
     """Wraps the native call for a client with a near cache. Gets that may involve the cache return

@@ -145,10 +145,10 @@ class NodePeer:
     def submit(self, call: Call) -> None:
         """Sends the call now, or queues it behind the others."""
         request = call.request
-        begun, request.begun = request.begun, False
+        was_started, request.begun = request.begun, False
         if request.id and self.connection is not None and self.connection.claim(call):
             return
-        if begun:
+        if was_started:
             call.answer(Lost("the data connection was lost"))
         elif self.backlog or not self._dispatch(call):
             self.backlog.append(call)

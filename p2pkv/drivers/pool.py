@@ -141,7 +141,7 @@ class Pool(Generic[T]):
 
     def _attend(self) -> None:
         with self._lock:
-            self._tidy()
+            self._clean_up()
             if self._wakes.qsize() < self.waiting:
                 self._wakes.put(None)
 
@@ -161,7 +161,7 @@ class Pool(Generic[T]):
     def _try(self) -> Checkout[T] | str:
         """Returns a checkout, or the reason why there is none."""
         with self._lock:
-            self._tidy()
+            self._clean_up()
             if self.closed:
                 raise ClosedClient("the client is closed")
             with suppress(IndexError):
@@ -174,7 +174,7 @@ class Pool(Generic[T]):
             self._made[checkout.key] = checkout.thing
             return checkout
 
-    def _tidy(self) -> None:
+    def _clean_up(self) -> None:
         with suppress(IndexError):
             while self.closed:
                 self.lost.add(self.idle.pop().key)

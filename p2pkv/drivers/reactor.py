@@ -47,7 +47,7 @@ class Reactor:
         self._writers: dict[int, Callback] = {}
         self._ready: deque[Handle] = deque()
         self._timers: list[Handle] = []
-        self._vain_spins = 0
+        self._empty_polls = 0
 
     def add_reader(self, fd: int, callback: Callback) -> None:
         self._readers[fd] = callback
@@ -112,11 +112,11 @@ class Reactor:
         now = monotonic()
         if until_ns <= now:
             return self._poll.poll(0)
-        self._vain_spins += 1
-        if self._vain_spins <= SPIN_HOPE or not self._vain_spins % SPIN_RETRY:
+        self._empty_polls += 1
+        if self._empty_polls <= SPIN_HOPE or not self._empty_polls % SPIN_RETRY:
             while monotonic() < now + SPIN_NS:
                 if events := self._poll.poll(0):
-                    self._vain_spins = 0
+                    self._empty_polls = 0
                     return events
                 os.sched_yield()
         return self._poll.poll((until_ns - now) / MILLISECOND_NS)

@@ -7,7 +7,7 @@ from p2pkv.engine_fit.rules import Contains, ContainsOnly, FitRule, Implements, 
 _SRT = "sglang.srt"
 _STORAGE = f"{_SRT}.mem_cache.hicache_storage"
 _POOLS = f"{_SRT}.mem_cache.pool_host"
-_BELIEFS = f"{_SRT}.mem_cache.buffer_mode.storage_existence_cache"
+_EXISTENCE_CACHE = f"{_SRT}.mem_cache.buffer_mode.storage_existence_cache"
 _CONTROLLER = f"{_SRT}.mem_cache.hybrid_cache.hybrid_cache_controller:HybridCacheController"
 _SCHEDULER = f"{_SRT}.managers.scheduler"
 _PIPELINE = f"{_SRT}.mem_cache.buffer_mode.pipeline"
@@ -182,8 +182,8 @@ _WRAPPED: list[FitRule] = [
         sliding_window_size""",
     ),
     Uses(_CONTROLLER, "write_storage(extra_pools=, ...) mem_pool_host prefetch_capacity_limit"),
-    Uses(f"{_BELIEFS}:StorageExistenceCache", "pool(name) clear()"),
-    Uses(f"{_BELIEFS}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
+    Uses(f"{_EXISTENCE_CACHE}:StorageExistenceCache", "pool(name) clear()"),
+    Uses(f"{_EXISTENCE_CACHE}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
     Uses(_STORAGE, "PoolName"),
     *(Uses(tree, "get_hash_values(node_id) collect_path_info(end_node_ids)") for tree in _TREES),
     Uses(

@@ -183,7 +183,7 @@ class EtcdClient:
         self.term = term or term_of(config)
         self._config = config = in_term(config, self.term)
         self._patient = patient
-        self._absence_logged = False
+        self._unreachable_logged = False
         self._clock = clock
         self._rng = rng or Random()
         self._endpoints = Channels(config)
@@ -197,9 +197,9 @@ class EtcdClient:
         self._closed = False
         self._renewals: dict[Any, Any] = {}
         """The open keep-alive stream, by channel. It is reused because opening one is expensive."""
-        self._enduring = False
+        self._keeps_retrying = False
         self._outage = Outage(clock)
-        self._last_trouble = "none"
+        self._last_failure = "none"
 
     @property
     def last_contact_ns(self) -> int | None:
@@ -214,7 +214,7 @@ class EtcdClient:
 
     def endure(self) -> None:
         """Treats rejections as outages from now on: they are logged, and the call is retried."""
-        self._enduring = True
+        self._keeps_retrying = True
         self._outage.silent = False
 
     async def open(self) -> None:
@@ -394,7 +394,7 @@ class EtcdClient:
         pause_s = min(lease.ttl_s / 3, every_s)
         while True:
             await asyncio.sleep(pause_s * self._rng.uniform(0.8, 1.0))
-            asked_ns = self._clock()
+            requested_ns = self._clock()
             try:
                 ttl_s = await self.keep_alive(lease.id, total_s=lease.ttl_s)
             except AuthorityUnavailable as e:
@@ -403,7 +403,7 @@ class EtcdClient:
                 continue
             if ttl_s == 0:
                 return
-            alive(asked_ns)
+            alive(requested_ns)
             pause_s = min(ttl_s / 3, every_s)
 
     # -- watching
@@ -487,10 +487,10 @@ class EtcdClient:
                 timeout_s = min(self._config.attempt_timeout_s, (end - sent) / SECOND_NS)
                 response = await attempt(self._channel(index), max(timeout_s, 0.001), metadata)
             except _FAILURES as e:
-                trouble = self._judge(e)
+                diagnosis = self._judge(e)
                 # An attempt that the call's deadline has cut short must not hide the real cause.
                 cut_short = _timed_out(e) and left_s < self._config.attempt_timeout_s
-                tried[index] = tried.get(index, trouble) if cut_short else trouble
+                tried[index] = tried.get(index, diagnosis) if cut_short else diagnosis
                 if _timed_out(e) and len(tried) == len(self._targets):
                     # Authenticate again. An etcd that has lost data does not reject an old token,
                     # but blocks until its Raft log reaches the index at which the token was issued.
@@ -528,14 +528,14 @@ class EtcdClient:
         ``tried`` holds this call's last failure at each endpoint.
         """
         refused = refusal(tried, len(self._targets))
-        if refused is not None and not (self._enduring and enduring):
+        if refused is not None and not (self._keeps_retrying and enduring):
             raise self._error(tried[refused], self._config.endpoints[refused])
-        if not self._enduring and is_absent(tried, len(self._targets)):
-            self._report_absence(f"cannot reach etcd at {self._report(tried)}")
+        if not self._keeps_retrying and is_absent(tried, len(self._targets)):
+            self._report_unreachable(f"cannot reach etcd at {self._report(tried)}")
         await self._renew_channels(index, tried)
         await self._resolve_again(index)
-        self._last_trouble = self._report(tried)
-        failing_s = self._outage.failed(call, self._last_trouble, refused is not None)
+        self._last_failure = self._report(tried)
+        failing_s = self._outage.failed(call, self._last_failure, refused is not None)
         if self._preferred == index:  # Otherwise another call has moved on already.
             self._preferred = (index + 1) % len(self._targets)
         silent = tried[index].against in (EtcdFailureCause.NOTHING, EtcdFailureCause.ADDRESS)
@@ -543,15 +543,15 @@ class EtcdClient:
         pause_s = min(max(PAUSE_MIN_S, failing_s / 2), most_s) * self._rng.uniform(0.5, 1.0)
         await asyncio.sleep(max(0.0, min(pause_s, left_s)))
 
-    def _report_absence(self, why: str) -> None:
+    def _report_unreachable(self, why: str) -> None:
         """Handles finding no etcd at any endpoint: warns once if ``patient``, and otherwise raises.
 
         A patient client keeps retrying, because etcd may be starting at the same time as the node.
         """
         if not self._patient:
             raise AuthorityUnavailable(why)
-        if not self._absence_logged:
-            self._absence_logged = True
+        if not self._unreachable_logged:
+            self._unreachable_logged = True
             log.warning("%s; retrying for %g s", why, self._config.total_timeout_s)
 
     async def _renew_channels(self, index: int, tried: dict[int, EtcdDiagnosis]) -> None:
@@ -580,21 +580,21 @@ class EtcdClient:
     def _report(self, tried: dict[int, EtcdDiagnosis]) -> str:
         return "; ".join(f"{self._config.endpoints[i]}: {tried[i]}" for i in sorted(tried))
 
-    def _error(self, trouble: EtcdDiagnosis, endpoint: str) -> P2PKVError:
-        match trouble.against:
+    def _error(self, diagnosis: EtcdDiagnosis, endpoint: str) -> P2PKVError:
+        match diagnosis.against:
             case EtcdFailureCause.USER:
                 user = shown("etcd.user", self._config.user)
                 return ConfigError(
-                    f"etcd.user = {user}: etcd denies access at {endpoint}: {trouble}"
+                    f"etcd.user = {user}: etcd denies access at {endpoint}: {diagnosis}"
                 )
             case EtcdFailureCause.ENDPOINT:
                 return ConfigError(
-                    f"etcd.endpoints = {endpoint!r}: the endpoint is unusable: {trouble}"
+                    f"etcd.endpoints = {endpoint!r}: the endpoint is unusable: {diagnosis}"
                 )
             case EtcdFailureCause.REQUEST:
-                return InvalidArgument(f"etcd at {endpoint} refuses the request: {trouble}")
+                return InvalidArgument(f"etcd at {endpoint} refuses the request: {diagnosis}")
             case _:
-                return AuthorityUnavailable(f"etcd at {endpoint} refuses to serve: {trouble}")
+                return AuthorityUnavailable(f"etcd at {endpoint} refuses to serve: {diagnosis}")
 
     # -- authentication
 
@@ -608,20 +608,20 @@ class EtcdClient:
                         self._token = await self._authenticate(total_s)
             except TimeoutError:
                 raise AuthorityUnavailable(
-                    f"etcd authentication did not finish in time; last: {self._last_trouble}"
+                    f"etcd authentication did not finish in time; last: {self._last_failure}"
                 ) from None
         return (_REQUIRE_LEADER, ("token", self._token)) if self._token else (_REQUIRE_LEADER,)
 
     async def _authenticate(self, total_s: float) -> str:
         """Returns a token, or "" if etcd has authentication switched off."""
         request = pb.AuthenticateRequest(name=self._config.user, password=self._config.password)
-        ask = _unary_attempt(_AUTHENTICATE, request)
+        authenticate = _unary_attempt(_AUTHENTICATE, request)
 
         async def attempt(
             channel: Any, timeout_s: float, metadata: Metadata
         ) -> pb.AuthenticateResponse:
             try:
-                return await ask(channel, timeout_s, metadata)
+                return await authenticate(channel, timeout_s, metadata)
             except grpc.aio.AioRpcError as e:
                 if e.details() != _AUTHENTICATION_OFF:
                     raise

@@ -104,17 +104,17 @@ _CODES = {
 
 def explain(code: str, details: str) -> EtcdDiagnosis:
     """Returns the meaning of a gRPC status."""
-    said = _CODE_AND_ADDRESS.sub("", details.rpartition("last error: ")[2]) or code
-    text = said.lower()
-    for words, against, remedy in _KNOWN:
+    message = _CODE_AND_ADDRESS.sub("", details.rpartition("last error: ")[2]) or code
+    text = message.lower()
+    for words, cause, remedy in _KNOWN:
         if words in text:
-            return EtcdDiagnosis(said, against, remedy)
+            return EtcdDiagnosis(message, cause, remedy)
     if _CLOSED_AT_ONCE.search(details):
         return EtcdDiagnosis(
-            said, EtcdFailureCause.ADDRESS, f"does it require https://, or {_NO_ETCD}"
+            message, EtcdFailureCause.ADDRESS, f"does it require https://, or {_NO_ETCD}"
         )
     remedy = _NO_ETCD if code == "UNIMPLEMENTED" else ""
-    return EtcdDiagnosis(f"{code} {said}", _CODES.get(code, EtcdFailureCause.NOTHING), remedy)
+    return EtcdDiagnosis(f"{code} {message}", _CODES.get(code, EtcdFailureCause.NOTHING), remedy)
 
 
 def is_absent(tried: Mapping[int, EtcdDiagnosis], endpoints: int) -> bool:
@@ -131,11 +131,11 @@ def refusal(tried: Mapping[int, EtcdDiagnosis], endpoints: int) -> int | None:
     """
     if len(tried) < endpoints:
         return None
-    for against in (EtcdFailureCause.USER, EtcdFailureCause.REQUEST, EtcdFailureCause.CLUSTER):
-        for index, trouble in tried.items():
-            if trouble.against is against:
+    for cause in (EtcdFailureCause.USER, EtcdFailureCause.REQUEST, EtcdFailureCause.CLUSTER):
+        for index, diagnosis in tried.items():
+            if diagnosis.against is cause:
                 return index
-    misplaced = all(trouble.against is EtcdFailureCause.ENDPOINT for trouble in tried.values())
+    misplaced = all(diagnosis.against is EtcdFailureCause.ENDPOINT for diagnosis in tried.values())
     return min(tried) if misplaced else None
 
 

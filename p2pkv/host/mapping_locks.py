@@ -31,8 +31,8 @@ def hold(fd: int, boot: int) -> None:
 
 def is_held(fd: int, boot: int) -> bool:
     """Returns True if any client holds this boot's lock, or if that cannot be determined."""
-    asked = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, boot, 1, 0)
+    query = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, boot, 1, 0)
     try:
-        return bool(FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
+        return bool(FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, query))[0] != fcntl.F_UNLCK)
     except OSError:
         return True

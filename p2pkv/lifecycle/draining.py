@@ -222,7 +222,7 @@ class Draining:
         self._sessions = sessions
         self._detector = detector
         self._random = chance
-        self._asked = asyncio.Event()
+        self._change_requested = asyncio.Event()
         self._wanted = False
         self._check_s = CHECK_MAX_S
         self._published = False
@@ -247,27 +247,30 @@ class Draining:
 
     def _on_drain(self, session: Session, body: wire.Drain, frames: Frames, now: int) -> Response:
         self._left_behind.deadline_ns = None
-        self._ask(body.draining)
+        self._set_draining(body.draining)
         return Kind.PONG, wire.Empty(), ()
 
     def _on_drain_within(
         self, session: Session, body: wire.DrainWithin, frames: Frames, now: int
     ) -> Response:
         self._left_behind.deadline_ns = now + body.limit_ms * MILLISECOND_NS
-        self._ask(True, body.limit_ms / 1000)
+        self._set_draining(True, body.limit_ms / 1000)
         return Kind.PONG, wire.Empty(), ()
 
-    def _ask(self, draining: bool, limit_s: float = math.inf) -> None:
+    def _set_draining(self, draining: bool, limit_s: float = math.inf) -> None:
         self._check_s = min(CHECK_MAX_S, CHECK_SHARE * limit_s)
         if draining:
             self._left_behind.begin()
         self._wanted = draining
-        self._asked.set()
+        self._change_requested.set()
 
     def _on_member(self, event: Event) -> None:
         if isinstance(event, Left):
-            view, heard = self._cluster_view.view, (e.member for e in self._detector.entries())
-            known = {*heard, *holders(view), *registered(view), *view.restarting.values()}
+            view, gossip_members = (
+                self._cluster_view.view,
+                (e.member for e in self._detector.entries()),
+            )
+            known = {*gossip_members, *holders(view), *registered(view), *view.restarting.values()}
             self._left = {node: member for node, member in self._left.items() if member in known}
             self._left[event.member.node] = event.member
 
@@ -276,8 +279,8 @@ class Draining:
         self._running = True
         try:
             while True:
-                await self._asked.wait()
-                self._asked.clear()
+                await self._change_requested.wait()
+                self._change_requested.clear()
                 if wanted := self._wanted:
                     await self._left_behind.backups.run(self._check_s)
                 try:
@@ -285,7 +288,7 @@ class Draining:
                     self._published = wanted
                 except (AuthorityUnavailable, Conflict) as e:
                     log.debug("the drain is waiting for etcd: %s", e)
-                    self._asked.set()
+                    self._change_requested.set()
                     await asyncio.sleep(self._random.uniform(0.5, 1.0))
         finally:
             self._running = False
@@ -295,14 +298,14 @@ class Draining:
 
         With ``at_exit`` it does not wait for nodes that are dead.
         """
-        return await self._give_away(limit_s, at_exit) and not self._left_behind.values
+        return await self._hand_over_buckets(limit_s, at_exit) and not self._left_behind.values
 
-    async def _give_away(self, limit_s: float, at_exit: bool) -> bool:
+    async def _hand_over_buckets(self, limit_s: float, at_exit: bool) -> bool:
         """Returns True once all buckets are handed over.
 
         Returns False if that takes longer than ``limit_s``, or if no node can take them.
         """
-        self._ask(True, limit_s)
+        self._set_draining(True, limit_s)
         waits = False
         try:
             async with asyncio.timeout(limit_s):
@@ -399,9 +402,9 @@ class Draining:
         if self._others():
             return set()
         view, me = self._cluster_view.view, self._cluster_view.me.node
-        heard = {e.member for e in self._detector.entries() if e.status in PRESENT}
+        gossip_members = {e.member for e in self._detector.entries() if e.status in PRESENT}
         absent = {m for n, m in view.restarting.items() if n != me and view.restarts[n].weight}
-        for member in (holders(view) | heard).difference(self._left.values()):
+        for member in (holders(view) | gossip_members).difference(self._left.values()):
             last = self._cluster_view.address_of(member)
             gone = view.boots.get(member.node, member.boot) > member.boot
             there = member.node == me or member.node in view.nodes

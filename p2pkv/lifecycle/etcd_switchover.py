@@ -63,11 +63,11 @@ class EtcdSwitchover:
         self._config = config
         self._exchange = TermExchange(config)
         self._files = self._exchange.files
-        self._term = self._heard = self._files.term()
+        self._term = self._highest_seen = self._files.term()
         self._peers = self._files.peers()
-        self._trouble = ""
+        self._error = ""
         self._copy = LocalCopy(config.cluster)
-        self._begun_ns = 0
+        self._started_ns = 0
         self._news = asyncio.Event()
         self._foundings = asyncio.Queue[tuple[Term, Term, View]]()
         """Take-overs to complete as a founder: (old term, new term, last view of the old etcd)."""
@@ -85,13 +85,13 @@ class EtcdSwitchover:
     async def begin(self, authority: Authority, returning: StartupRecovery) -> None:
         """Switches to the highest term, before the node has read anything from etcd."""
         self.must_rejoin = False
-        await self._turn_to(await self._exchange.learn(self._heard), authority)
+        await self._turn_to(await self._exchange.learn(self._highest_seen), authority)
         await returning.found_again(self._term)
         if self._config.node_id in self._term.dead:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._config.reset_after_s):
                     await self._await_forgetting(authority)
-        self._begun_ns = clock.monotonic()
+        self._started_ns = clock.monotonic()
         self._copy = returning.noted
         await returning.claim(self._term, await returning.require_own_cluster(self._view.meta))
 
@@ -109,10 +109,10 @@ class EtcdSwitchover:
 
     async def look_again(self) -> None:
         """Sets ``must_rejoin`` if there was a take-over during a long start."""
-        if clock.monotonic() - self._begun_ns < clock.seconds(LOOK_S):
+        if clock.monotonic() - self._started_ns < clock.seconds(LOOK_S):
             return
-        self._heard = await self._exchange.learn(self._heard)
-        self.must_rejoin = self._heard.rank > self._term.rank
+        self._highest_seen = await self._exchange.learn(self._highest_seen)
+        self.must_rejoin = self._highest_seen.rank > self._term.rank
 
     # -- while it serves
 
@@ -123,7 +123,7 @@ class EtcdSwitchover:
     @property
     def trouble(self) -> str:
         """Says why this node would block a take-over, or is "" if it would not."""
-        return self._trouble or self._copy.trouble
+        return self._error or self._copy.trouble
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -140,18 +140,18 @@ class EtcdSwitchover:
         ]
 
     def _on_term(self, session: Session, body: wire.Document, frames: Any, now: int) -> Response:
-        question = self._files.verified(body.content, TermQuestion)
-        if question is None:
+        query = self._files.verified(body.content, TermQuestion)
+        if query is None:
             return Kind.DOCUMENT, wire.Document(b""), ()
-        self._hear(question.term)
+        self._observe_term(query.term)
         self._update_peers()
         report = TermReport(self._config.node_id, self._term, self._peers, self.trouble)
-        if question.noted == digest_of(self._term, self._peers):
+        if query.noted == digest_of(self._term, self._peers):
             report = TermReport(report.node, Term(), Peers(), report.trouble, is_as_noted=True)
         return Kind.DOCUMENT, wire.Document(self._files.signed(report)), ()
 
-    def _hear(self, term: Term) -> None:
-        self._heard = highest(self._heard, term)
+    def _observe_term(self, term: Term) -> None:
+        self._highest_seen = highest(self._highest_seen, term)
         self._news.set()
 
     async def _follow(
@@ -159,11 +159,11 @@ class EtcdSwitchover:
     ) -> None:
         while not self.must_rejoin:
             self._news.clear()
-            match step_for(self._config.node_id, self._term, self._heard):
+            match step_for(self._config.node_id, self._term, self._highest_seen):
                 case TermStep.STAY:
                     await self._news.wait()
                 case TermStep.FOLLOW:
-                    former, term = self._term, self._heard
+                    former, term = self._term, self._highest_seen
                     known = await self._turn_to(term, authority, fencing)
                     if former.mark != term.mark:
                         self._foundings.put_nowait((former, term, known))
@@ -183,7 +183,7 @@ class EtcdSwitchover:
             fencing.count_founders(term.founders)
         known = copy(self._view)
         former, self._term = self._term, term
-        self._hear(term)
+        self._observe_term(term)
         if term != former:
             log.warning("the cluster's etcd is now at %s (term %d)", term.url, term.number)
         if term.mark != former.mark:
@@ -197,17 +197,19 @@ class EtcdSwitchover:
         nodes, and keeps trying to write the new term to the old etcd. The nodes do this work
         because the ``init --take-over`` command could be killed midway.
         """
-        untold: list[Term] = []
+        to_notify: list[Term] = []
         while True:
             with suppress(TimeoutError):
                 waiting = asyncio.wait_for(self._foundings.get(), FORMER_ETCD_S)
                 former, term, known = await waiting
                 if self._config.node_id == min(term.founders):
-                    untold = [*untold[-ASKED_AT_ONCE:], former]
+                    to_notify = [*to_notify[-ASKED_AT_ONCE:], former]
                     await self._forget_the_dead(authority, term, known.history.mark)
                 await self._claim(authority, term, known)
                 continue
-            untold = [t for t in untold if not await self._exchange.leave_in_etcd(t, self._term)]
+            to_notify = [
+                t for t in to_notify if not await self._exchange.leave_in_etcd(t, self._term)
+            ]
 
     async def _claim(self, authority: Authority, term: Term, known: View) -> None:
         """Records which buckets have continued without the absent nodes, in case those return."""
@@ -238,13 +240,13 @@ class EtcdSwitchover:
         while True:
             self._update_peers()
             await self._note(self._term)  # Writes only files that are outdated or missing.
-            if places := self._worth_asking(authority):
+            if places := self._peers_to_query(authority):
                 with suppress(OSError, P2PKVError):  # A key file is being replaced.
-                    asked = self._exchange.highest_among(places, ASKED_AT_ONCE, self._term)
-                    self._hear(await asked)
+                    query = self._exchange.highest_among(places, ASKED_AT_ONCE, self._term)
+                    self._observe_term(await query)
             await asyncio.sleep(LOOK_S * self._random.uniform(0.5, 1.5))
 
-    def _worth_asking(self, authority: Authority) -> list[str]:
+    def _peers_to_query(self, authority: Authority) -> list[str]:
         present = {self._config.node_id}
         silence_ns = clock.monotonic() - authority.contact_ns
         if silence_ns < clock.seconds(self._config.etcd.session_ttl_s):
@@ -269,13 +271,13 @@ class EtcdSwitchover:
             await asyncio.to_thread(self._files.note_term, term)
             await asyncio.to_thread(self._files.note_peers, self._peers)
         except OSError as e:
-            trouble = f"cannot write to {self._files.folder}: {e.strerror or e}"
-            if trouble != self._trouble:
+            error = f"cannot write to {self._files.folder}: {e.strerror or e}"
+            if error != self._error:
                 log.warning(
                     "this node %s, so `p2pkv init --take-over` will need --yes; check that "
                     "directory's permissions and free space",
-                    trouble,
+                    error,
                 )
-            self._trouble = trouble
+            self._error = error
         else:
-            self._trouble = ""
+            self._error = ""

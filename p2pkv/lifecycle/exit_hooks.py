@@ -47,7 +47,7 @@ class ExitHook:
         self._loop = asyncio.get_running_loop()
         self._hurry = asyncio.Event()
         self._leaving: asyncio.Task[None] | None = None
-        self._begun, self._ended = threading.Event(), threading.Event()
+        self._started, self._ended = threading.Event(), threading.Event()
         _program.add(self)
         self._look()
 
@@ -55,7 +55,7 @@ class ExitHook:
         """Notes that the node has stopped. After SIGTERM, the process exits with its last node."""
         self._next_look.cancel()
         _program.remove(self)
-        self._begun.set()
+        self._started.set()
         self._ended.set()
 
     def _look(self) -> None:
@@ -68,7 +68,7 @@ class ExitHook:
             self._hurry.set()
         if self._leaving is None:
             self._leaving = self._loop.create_task(self._leave())
-            self._begun.set()
+            self._started.set()
 
     async def _leave(self) -> None:
         try:
@@ -87,7 +87,7 @@ class ExitHook:
     def wait(self, since_s: float) -> None:
         """Waits until the node has stopped, and runs its event loop if nobody else does."""
         while not (self._ended.is_set() or self._loop.is_closed()):
-            if time.monotonic() - since_s > (self.limit_s if self._begun.is_set() else BEGIN_S):
+            if time.monotonic() - since_s > (self.limit_s if self._started.is_set() else BEGIN_S):
                 log.warning(
                     "the program is exiting before node %s has left the cluster, so its values may "
                     "be lost; stop the node before exiting",

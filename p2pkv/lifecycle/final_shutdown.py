@@ -42,7 +42,7 @@ class FinalShutdown:
         self._authority = authority
         self._store = store
         self._warm_restart = warm_restart
-        self._receipts = receipts
+        self._rollback_detector = receipts
         self._budget = budget
 
     async def close_parts(self) -> None:
@@ -62,11 +62,11 @@ class FinalShutdown:
             # to.
             self.in_order = self.keeps_memory = False
             raise
-        if not self._receipts.are_allowed:
+        if not self._rollback_detector.are_allowed:
             return
         if self.keeps_memory or self._store.tier:
-            await self._quietly(self._receipts.take(parts.cluster_view.view))
-        elif self._receipts.last and not self._authority.superseded:
+            await self._quietly(self._rollback_detector.take(parts.cluster_view.view))
+        elif self._rollback_detector.last and not self._authority.superseded:
             await self._quietly(
                 self._authority.disks.report_nothing_left(parts.cluster_view.me.node)
             )
@@ -86,9 +86,9 @@ class FinalShutdown:
                 store.expect_inheritance(self.member.boot)
         elif self.in_order and (self.keeps_memory or store.tier):
             parts.replicas.bequeath(clock.monotonic())
-            self._receipts.taint_uncovered(parts.cluster_view.view)
+            self._rollback_detector.taint_uncovered(parts.cluster_view.view)
         if self.keeps_memory:
-            await to_the_end(warm_restart.list_values, store, self._receipts.last)
+            await to_the_end(warm_restart.list_values, store, self._rollback_detector.last)
 
     async def _quietly(self, call: Awaitable[None]) -> None:
         try:

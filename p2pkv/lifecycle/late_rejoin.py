@@ -110,16 +110,16 @@ class LateRejoin:
         own = view.nodes.get(me.node)
         if self._store.keeps_dropped or (own and (own.draining or not own.weight)):
             wanted.clear()
-        asking: dict[Member, dict[int, int]] = defaultdict(dict)
+        by_member: dict[Member, dict[int, int]] = defaultdict(dict)
         for bucket, epoch in list(wanted.items()):
             found = view.buckets.get(bucket)
             if bucket in self._store.buckets or found is None:
                 del wanted[bucket]
             elif (primary := found.record.primary) == self._cluster_view.member_of(primary.node):
-                asking[primary][bucket] = epoch
-        asking.pop(me, None)
+                by_member[primary][bucket] = epoch
+        by_member.pop(me, None)
         changes = []
-        for bucket, status in (await self._ask(asking)).items():
+        for bucket, status in (await self._send_requests(by_member)).items():
             found = view.buckets.get(bucket)
             if status == Status.OK and found and found.record.assigned[0] != me.node:
                 changes.append(reclaimed(bucket, found, me.node))
@@ -130,14 +130,16 @@ class LateRejoin:
             outcomes = await self._authority.update_buckets(changes)
             self._cluster_view.take_records((o.bucket, o.current) for o in outcomes)
 
-    async def _ask(self, asking: Mapping[Member, dict[int, int]]) -> dict[BucketId, int]:
+    async def _send_requests(
+        self, by_member: Mapping[Member, dict[int, int]]
+    ) -> dict[BucketId, int]:
         """Returns the primaries' statuses. A rejection counts as MISS, so it is not retried."""
-        requests = [Request(to, Kind.RECLAIM, wire.Reclaim(each)) for to, each in asking.items()]
+        requests = [Request(to, Kind.RECLAIM, wire.Reclaim(each)) for to, each in by_member.items()]
         if not requests:
             return {}
         responses = await self._driver.exchange(requests, clock.monotonic() + ANSWER_NS)
         statuses: dict[BucketId, int] = {}
-        for epochs, response in zip(asking.values(), responses, strict=True):
+        for epochs, response in zip(by_member.values(), responses, strict=True):
             if isinstance(response, Reply) and response.kind == Kind.STATUSES:
                 statuses.update(zip(map(BucketId, epochs), response.body.statuses, strict=False))
             elif isinstance(response, Reply):

@@ -107,7 +107,7 @@ class Lifecycle:
         self._assembler = assembler
         self._parts: NodeParts | None = None
         """None until the node has joined its cluster."""
-        self._following = (
+        self._etcd_switchover = (
             EtcdSwitchover(config) if not authority and can_move(config.etcd) else None
         )
         self.operator_has_acted = asyncio.Event()
@@ -140,7 +140,7 @@ class Lifecycle:
         if self._is_serving and not hurry.is_set():
             if self.comes_back:
                 await unless(hurry, self._hand_over())
-            elif (end := await unless(hurry, self._move_away())) is None:
+            elif (end := await unless(hurry, self._drain_for_leave())) is None:
                 self._warn_of_loss(INTERRUPTED)
         handed_over()
         await self.stop()
@@ -164,12 +164,12 @@ class Lifecycle:
         if self._parts is None:
             return self._config.on_stop == "keep"
         keeps = self._config.on_stop == "keep" and not self._draining.is_wanted
-        is_void = self._parts.cluster_view.is_refounded or self._must_rejoin
-        return (keeps or self._restart_prepared) and not is_void
+        is_replaced = self._parts.cluster_view.is_refounded or self._must_rejoin
+        return (keeps or self._restart_prepared) and not is_replaced
 
     @property
     def _must_rejoin(self) -> bool:
-        return self._following is not None and self._following.must_rejoin
+        return self._etcd_switchover is not None and self._etcd_switchover.must_rejoin
 
     async def drain(self, timeout_s: float) -> bool:
         return self._parts is not None and await self._draining.drain(timeout_s)
@@ -232,8 +232,8 @@ class Lifecycle:
             await draining.drain(self._config.drain_timeout_s, at_exit=True)
             return "drain_timeout_s expired" if draining.live_takers() else "its peers are down"
 
-        figures = parts.stats().figures
-        stored = figures["value_bytes"] + figures.get("disk_value_bytes", 0)
+        metrics = parts.stats().figures
+        stored = metrics["value_bytes"] + metrics.get("disk_value_bytes", 0)
         if stored <= NEARLY_EMPTY_S * self._config.move_bytes_per_s:
             parts.replicas.allow_copies(NEARLY_EMPTY_MOVES)
         parts.left_behind.finish_within(self._config.drain_timeout_s)
@@ -244,7 +244,7 @@ class Lifecycle:
         else:
             self._warn_of_loss(f" ({why})")
 
-    async def _move_away(self) -> End:
+    async def _drain_for_leave(self) -> End:
         config, parts = self._config, self._parts
         assert parts is not None
         log.info("handing the buckets over; a second signal stops immediately")
@@ -283,12 +283,12 @@ class Lifecycle:
         if not held:
             return
         has_disk = self._config.disk_path
-        but = ", except those on disk if this node restarts in time" if has_disk else ""
+        caveat = ", except those on disk if this node restarts in time" if has_disk else ""
         log.warning(
             "%d buckets were not handed over%s; values with no other copy are lost%s",
             held,
             why,
-            but,
+            caveat,
         )
 
     # -- the order of starting and stopping
@@ -312,7 +312,7 @@ class Lifecycle:
                 if advice := take_over_advice(config.etcd):
                     raise AuthorityUnavailable(f"{e}; {advice}") from None
                 raise
-            except _Refounded as e:
+            except _ClusterReplaced as e:
                 if given is not None or self._stop_requested:
                     raise
                 log.warning("%s", e)
@@ -330,9 +330,9 @@ class Lifecycle:
         # 1. The node reads the cluster metadata from etcd. A stop does not wait for the response.
         await authority.open()
         at_stop.push_async_callback(authority.close)
-        returning = StartupRecovery(config, authority)
-        if self._following:
-            await unless(self._stopping, self._following.begin(authority, returning))
+        recovery = StartupRecovery(config, authority)
+        if self._etcd_switchover:
+            await unless(self._stopping, self._etcd_switchover.begin(authority, recovery))
         found = await unless(self._stopping, starting.find_cluster(config, key_file, authority))
         if found is None:
             return
@@ -347,7 +347,7 @@ class Lifecycle:
         # 3. It adopts its kept memory, or allocates new memory, and registers it for RDMA. Holding
         # the host lock proves that the previous process has written its final receipt (see
         # ``rollback_detection``).
-        trust_records = returning.for_disk(await authority.disks.trust_records(config.node_id))
+        trust_records = recovery.for_disk(await authority.disks.trust_records(config.node_id))
         is_first_start = config.node_id not in found.view.boots
         warm_restart = WarmRestart(config, meta.cluster_id, found.expects_memory, is_first_start)
         at_stop.push_async_callback(warm_restart.aclose)
@@ -358,9 +358,15 @@ class Lifecycle:
             at_stop.push_async_callback(fabric.close)
 
         # 4. It opens its disk and its store concurrently, since each may take minutes.
-        of_disk = meta.cluster_id, meta.bucket_count, trust_records, may_wipe, found.view.tenants
+        disk_arguments = (
+            meta.cluster_id,
+            meta.bucket_count,
+            trust_records,
+            may_wipe,
+            found.view.tenants,
+        )
         opening = asyncio.gather(
-            start_job(disk_of, config, *of_disk),
+            start_job(disk_of, config, *disk_arguments),
             start_job(starting.open_store, config, found, warm_restart, arena, self._lineage),
             return_exceptions=True,
         )
@@ -375,22 +381,22 @@ class Lifecycle:
             store.add_tier(TierOptions(disk, self._lineage, config.disk_admission))
         store.backlog.call_soon = asyncio.get_running_loop().call_soon
         starting.confirm_successions(store, config.node_id, found.view.buckets)
-        receipts = RollbackDetector(
+        rollback_detector = RollbackDetector(
             config, authority.disks, store, found.view, trust_records, warm_restart.adopted
         )
-        shutdown = FinalShutdown(authority, store, warm_restart, receipts, self._budget)
+        shutdown = FinalShutdown(authority, store, warm_restart, rollback_detector, self._budget)
         at_stop.push_async_callback(shutdown.leave_values)
         if isinstance(error := cancelled or disk, BaseException):
             raise error  # Raised only now, so that ``leave_values`` keeps the adopted memory.
-        await returning.carry_over(store, found.view)
+        await recovery.carry_over(store, found.view)
         if config.published_index:
             store.publish()
         if (
             not warm_restart.adopted
         ):  # A process that keeps its memory has waited for its own leases.
             await starting.outlast_hot_leases(config.node_id, found.view, locked_ns)
-        if self._following:
-            await unless(self._stopping, self._following.look_again())
+        if self._etcd_switchover:
+            await unless(self._stopping, self._etcd_switchover.look_again())
         if self._stopping.is_set() or self._must_rejoin:
             return  # Not registered yet, so the cluster keeps waiting for the node's next process.
 
@@ -413,7 +419,7 @@ class Lifecycle:
             listeners,
             self._stopping,
             self._renewed,
-            self._following,
+            self._etcd_switchover,
             found.view.buckets,
         )
         self._view = await authority.load()
@@ -421,11 +427,11 @@ class Lifecycle:
         at_stop.push_async_callback(shutdown.close_parts)
 
         # 7. It serves until it is stopped. If an error stops it instead, it keeps no memory.
-        jobs = self._jobs(resources, parts, receipts, lock, returning)
-        if following := self._following:
+        jobs = self._jobs(resources, parts, rollback_detector, lock, recovery)
+        if switchover := self._etcd_switchover:
             files, view = TermFiles(config.etcd), parts.cluster_view
             metadata_backup = MetadataBackup(
-                files, lambda: following.term, view, store, returning.noted
+                files, lambda: switchover.term, view, store, recovery.noted
             )
             jobs.append(metadata_backup.run(self.operator_has_acted))
             at_stop.push_async_callback(metadata_backup.note)
@@ -436,9 +442,9 @@ class Lifecycle:
         self,
         resources: Resources,
         parts: NodeParts,
-        receipts: RollbackDetector,
+        rollback_detector: RollbackDetector,
         lock: HostLock,
-        returning: StartupRecovery,
+        recovery: StartupRecovery,
     ) -> list[Coroutine[Any, Any, None]]:
         """Creates the drain, restart and late-return components, and lists their jobs."""
         config, authority, store = self._config, resources.authority, resources.store
@@ -463,19 +469,19 @@ class Lifecycle:
         late_rejoin = LateRejoin(authority, view, store, parts.driver)
         parts.handlers.answer_also({**self._draining.handlers, **late_rejoin.handlers})
 
-        async def get_buckets_back() -> None:
-            await returning.await_resets(store, view.view)
+        async def reclaim_buckets() -> None:
+            await recovery.await_resets(store, view.view)
             await late_rejoin.run()
 
-        jobs = [self._draining.run(), get_buckets_back(), _watch_backlog(store.backlog)]
+        jobs = [self._draining.run(), reclaim_buckets(), _watch_backlog(store.backlog)]
         jobs.append(_watch_files(resources.warm_restart, lock, pause))
         jobs.append(forget_dead_neighbours(authority, view.view, lock, pause))
-        if self._following:
-            parts.handlers.answer_also(self._following.handlers)
-            jobs += self._following.jobs(authority, view.view, parts.fencing, self._stopping)
-        if receipts.are_allowed and (store.tier or config.on_stop == "keep"):
-            jobs.append(receipts.run(view.view, pause))
-        if receipts.are_allowed and store.tier:
+        if self._etcd_switchover:
+            parts.handlers.answer_also(self._etcd_switchover.handlers)
+            jobs += self._etcd_switchover.jobs(authority, view.view, parts.fencing, self._stopping)
+        if rollback_detector.are_allowed and (store.tier or config.on_stop == "keep"):
+            jobs.append(rollback_detector.run(view.view, pause))
+        if rollback_detector.are_allowed and store.tier:
             jobs.append(DiskFailureRecorder(config, store.tier.disk).run())
         return jobs
 
@@ -514,7 +520,7 @@ class Lifecycle:
                 "this process has stopped"
             )
         if parts.cluster_view.is_refounded and not self._stop_requested:
-            raise _Refounded(
+            raise _ClusterReplaced(
                 f"cluster {self._config.cluster!r}: another cluster of this name has replaced it "
                 "in etcd, for example because older nodes restored their records after etcd lost "
                 "its data; this node is dropping its values and joining that cluster"
@@ -530,7 +536,7 @@ class Lifecycle:
         return Lineage(self._view.history.mark, self._authority.restored)
 
 
-class _Refounded(Conflict):
+class _ClusterReplaced(Conflict):
     """Another cluster of the same name has replaced the one that this node is in."""
 
 

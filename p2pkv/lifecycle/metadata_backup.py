@@ -69,7 +69,7 @@ class MetadataBackup:
         self._cluster_view = cluster_view
         self._store = store
         self._copy = copy
-        self._noted_state: object = None
+        self._saved_state: object = None
         self._writing = Lock()
         """Serializes writes, since a cancelled task's write could otherwise replace a newer one."""
 
@@ -90,7 +90,7 @@ class MetadataBackup:
         known, store, tier = self._cluster_view, self._store, self._store.tier
         view, disk_id = known.view, tier.disk.id if tier and not tier.off else ""
         state = view.revision, known.revision, disk_id, bool(store.backlog)
-        if state == self._noted_state or view.meta is None or known.is_refounded:
+        if state == self._saved_state or view.meta is None or known.is_refounded:
             return
         last, earlier = copy.records, {}
         if last and (last.history, last.disk_id) == (view.history, disk_id):
@@ -111,16 +111,16 @@ class MetadataBackup:
             threads = tier.threads if tier else None
             await asyncio.get_running_loop().run_in_executor(threads, self._write, copy.records)
         except OSError as e:
-            trouble = f"cannot write {self._files.folder / RECORDS_FILE}: {e.strerror or e}"
-            if trouble != copy.trouble:
+            error = f"cannot write {self._files.folder / RECORDS_FILE}: {e.strerror or e}"
+            if error != copy.trouble:
                 log.warning(
                     "this node %s, so a take-over after a power cut may restore outdated metadata; "
                     "check the permissions and the free space of the file's directory",
-                    trouble,
+                    error,
                 )
-            copy.trouble = trouble
+            copy.trouble = error
         else:
-            self._noted_state, copy.trouble = state, ""
+            self._saved_state, copy.trouble = state, ""
 
     def _write(self, noted: LocalMetadata) -> None:
         with self._writing:

@@ -57,10 +57,12 @@ class StartupRecovery:
         """
         config, authority = self._config, self._authority
         self.noted = LocalCopy.read(config)
-        noted = self.noted.records
-        is_heir = not term.founders and urlsplit(term.url).hostname == config.advertised
-        is_due = is_heir and noted is not None and noted.term_mark != term.mark
-        if noted and is_due and await authority.claims.found_again(noted, term):
+        local_metadata = self.noted.records
+        hosts_new_etcd = not term.founders and urlsplit(term.url).hostname == config.advertised
+        is_due = (
+            hosts_new_etcd and local_metadata is not None and local_metadata.term_mark != term.mark
+        )
+        if local_metadata and is_due and await authority.claims.found_again(local_metadata, term):
             log.warning(
                 "no node was running during the take-over, so etcd was restored from this host's "
                 "local copy of the cluster's metadata"
@@ -72,8 +74,14 @@ class StartupRecovery:
         The node would otherwise create or join another cluster, and overwrite what may be the last
         copy of the tenants. ``last_seen`` is what etcd held when this process last served.
         """
-        config, noted, files = self._config, self.noted.records, TermFiles(self._config.etcd)
-        was_member = noted or (not self.noted.is_foreign and config.node_id in files.peers().voters)
+        config, local_metadata, files = (
+            self._config,
+            self.noted.records,
+            TermFiles(self._config.etcd),
+        )
+        was_member = local_metadata or (
+            not self.noted.is_foreign and config.node_id in files.peers().voters
+        )
         # Running nodes refill an empty etcd as soon as they have reconnected.
         deadline = clock.monotonic() + clock.seconds(config.etcd.total_timeout_s)
         while (view := await self._authority.load()).meta is None and was_member:
@@ -85,10 +93,12 @@ class StartupRecovery:
                     "--force` on each host"
                 )
             await asyncio.sleep(POLL_S)
-        if noted and self.noted.conflicts_with(view):
+        if local_metadata and self.noted.conflicts_with(view):
             # A cluster that was newly created in a wiped etcd is superseded when the original
             # cluster's records are restored (``placement/histories.py``).
-            if noted.operators.tenants.present or not is_same_cluster(last_seen, view.meta):
+            if local_metadata.operators.tenants.present or not is_same_cluster(
+                last_seen, view.meta
+            ):
                 raise ClusterMismatch(
                     f"etcd holds a different cluster named {config.cluster!r} than this host was "
                     "in. To recover this host's cluster, stop the nodes of the other, and run "
@@ -100,18 +110,25 @@ class StartupRecovery:
 
     async def claim(self, term: Term, view: View) -> None:
         """Writes newer local metadata to etcd, and determines which buckets may be kept."""
-        noted, authority = self.noted.records, self._authority
-        if noted is None:
+        local_metadata, authority = self.noted.records, self._authority
+        if local_metadata is None:
             return
-        self._marks = view.history.mark, noted.history.mark
-        has_missed = noted.term_mark != term.mark and view.history.mark != noted.history.mark
-        if has_missed and noted.member.node == self._config.node_id:
-            await authority.claims.end_unknown_boot(noted.member)
-            if await self._are_claims_complete(term, bool(noted.disk_id), view):
-                revisions = {bucket: held.revision for bucket, held in noted.held.items()}
-                claims = await authority.claims.claim(self._marks, revisions, noted.operators)
-                self._kept = {b: noted.held[b] for b in claims.unrivalled(noted.held)}
-        await self._recover_tenants(noted.operators.tenants, view.tenants)
+        self._marks = view.history.mark, local_metadata.history.mark
+        has_missed = (
+            local_metadata.term_mark != term.mark
+            and view.history.mark != local_metadata.history.mark
+        )
+        if has_missed and local_metadata.member.node == self._config.node_id:
+            await authority.claims.end_unknown_boot(local_metadata.member)
+            if await self._are_claims_complete(term, bool(local_metadata.disk_id), view):
+                revisions = {bucket: held.revision for bucket, held in local_metadata.held.items()}
+                claims = await authority.claims.claim(
+                    self._marks, revisions, local_metadata.operators
+                )
+                self._kept = {
+                    b: local_metadata.held[b] for b in claims.unrivalled(local_metadata.held)
+                }
+        await self._recover_tenants(local_metadata.operators.tenants, view.tenants)
 
     async def _recover_tenants(self, known: Tenants, found: Tenants) -> None:
         if recovered(known, found) != found:
@@ -149,9 +166,11 @@ class StartupRecovery:
 
         It then requests that the buckets with surviving blocks be reset on this node.
         """
-        noted, kept, authority = self.noted.records, self._kept, self._authority
+        local_metadata, kept, authority = self.noted.records, self._kept, self._authority
         self._kept = {}
-        if not (noted and kept and store.tier and store.tier.disk.id == noted.disk_id):
+        if not (
+            local_metadata and kept and store.tier and store.tier.disk.id == local_metadata.disk_id
+        ):
             return
         present, former = (Lineage(mark, 0) for mark in self._marks)
         await to_the_end(store.carry_over, kept, former, present, view.history.base)
@@ -163,7 +182,7 @@ class StartupRecovery:
         )
         for _ in range(ATTEMPTS):
             view = await authority.load()
-            changes = homecomings(noted.member, self._kept, view)
+            changes = homecomings(local_metadata.member, self._kept, view)
             if not changes or view.history.mark != present.mark:
                 break
             await authority.update_buckets(changes)

@@ -82,8 +82,8 @@ class TermExchange:
         config, places = self._config, sorted(set(endpoints))
         if not places:
             return {}
-        noted = self.files.term(), self.files.peers()
-        body = wire.Document(self.files.signed(TermQuestion(term, digest_of(*noted))))
+        saved = self.files.term(), self.files.peers()
+        body = wire.Document(self.files.signed(TermQuestion(term, digest_of(*saved))))
         fields = {"cluster": config.cluster, "seeds": places[:1], "key_file": config.key_file}
         driver = AsyncDriver(build(ClientConfig, fields | {"path": "tcp"}), Router())
         try:
@@ -93,10 +93,10 @@ class TermExchange:
             )
         finally:
             await driver.aclose()
-        said = zip(
-            places, (self._report_in(response, *noted) for response in responses), strict=True
+        by_endpoint = zip(
+            places, (self._report_in(response, *saved) for response in responses), strict=True
         )
-        return {place: report for place, report in said if report}
+        return {place: report for place, report in by_endpoint if report}
 
     def _report_in(self, response: RequestResult, term: Term, peers: Peers) -> TermReport | str:
         if isinstance(response, Lost):
@@ -115,17 +115,19 @@ class TermExchange:
     async def highest_among(self, endpoints: Sequence[str], count: int, own: Term) -> Term:
         """Returns the highest term of this host and of ``count`` random nodes."""
         chosen = Random().sample(endpoints, min(count, len(endpoints)))
-        said = (await self.ask(chosen, own)).values()
-        return highest(own, self.files.term(), *(r.term for r in said if not isinstance(r, str)))
+        responses = (await self.ask(chosen, own)).values()
+        return highest(
+            own, self.files.term(), *(r.term for r in responses if not isinstance(r, str))
+        )
 
     async def learn(self, own: Term) -> Term:
         """Returns the highest term that this host's files, its peers or its etcd know of."""
         own = highest(own, self.files.term())
         others = own.founders | self.files.peers().endpoints
         others.pop(self._config.node_id, None)
-        asked = self.highest_among(list(others.values()), ASKED_AT_A_START, own)
-        heard = highest(*await asyncio.gather(asked, self._left_in_etcd(own)))
-        return await self.learn(heard) if heard.rank > own.rank else own
+        query = self.highest_among(list(others.values()), ASKED_AT_A_START, own)
+        highest_seen = highest(*await asyncio.gather(query, self._left_in_etcd(own)))
+        return await self.learn(highest_seen) if highest_seen.rank > own.rank else own
 
     async def _left_in_etcd(self, term: Term) -> Term:
         with suppress(P2PKVError):

@@ -80,7 +80,7 @@ class WarmRestart:
         """The description of the adopted kept memory, if any."""
         self._config = config
         self._cluster_id = cluster_id
-        self._lent = StaleMappings()
+        self._stale_mappings = StaleMappings()
         self._untouched: Contents | None = None
         """The adopted file's contents while it is unmodified, so a failed startup can keep it."""
         self._found_bytes = 0
@@ -89,7 +89,7 @@ class WarmRestart:
     @property
     def lent_bytes(self) -> int:
         """The bytes of value memory left unused because earlier clients may still access them."""
-        return sum(length for _, length in self._lent.within(0, self._arena.size))
+        return sum(length for _, length in self._stale_mappings.within(0, self._arena.size))
 
     def why_empty(self, store: Store) -> str:
         """Returns why the node restarted without its in-memory values, or "" if it did not."""
@@ -121,7 +121,7 @@ class WarmRestart:
         """Returns the kept memory as an arena, or else a new one. The call blocks."""
         config = self._config
         file = self._take_file(trust_records) if self._find_file() else None
-        size = self._lent.arena_bytes(config.memory_limit_bytes)
+        size = self._stale_mappings.arena_bytes(config.memory_limit_bytes)
         if cut := config.memory_limit_bytes - size:
             message = (
                 "clients still map the end of the kept memory, so this node has %d bytes less "
@@ -174,14 +174,14 @@ class WarmRestart:
         try:
             fd = kept_memory.open_locked(self.path)
             contents = kept_memory.read(fd)
-            lent = StaleMappings(contents.description.lent)
-            for part in lent.take_returned(fd):
+            stale = StaleMappings(contents.description.lent)
+            for part in stale.take_returned(fd):
                 if part[0] >= contents.description.memory_bytes:
                     pages.free(fd, *part)
             self._check(contents.description, trust_records)
-            size = lent.arena_bytes(self._config.memory_limit_bytes)
-            self._check_lent(lent, fd, size)
-            taken = lent.take_pages(fd, contents.description.backed_bytes, size)
+            size = stale.arena_bytes(self._config.memory_limit_bytes)
+            self._check_stale_mappings(stale, fd, size)
+            taken = stale.take_pages(fd, contents.description.backed_bytes, size)
         except FileNotFoundError:
             return None
         except PermissionError:
@@ -192,7 +192,7 @@ class WarmRestart:
                 os.close(fd)
             self._free(self.path, why)
             return None
-        self.adopted, self._untouched, self._lent = contents.description, contents, lent
+        self.adopted, self._untouched, self._stale_mappings = contents.description, contents, stale
         self._found_bytes = os.fstat(fd).st_size
         pages_id = read_behind(fd, size)[2] if size == self.adopted.memory_bytes else b""
         return EarlierFile(self.path, fd, taken, pages_id)
@@ -209,12 +209,12 @@ class WarmRestart:
         if any(len(note) < len(NO_NOTE) for note in kept.notes.values()):
             raise Unusable("its description is malformed")
 
-    def _check_lent(self, lent: StaleMappings, fd: int, size: int) -> None:
-        limit, lengths = self._config.memory_limit_bytes, [n for _, n in lent.within(0, size)]
+    def _check_stale_mappings(self, stale: StaleMappings, fd: int, size: int) -> None:
+        limit, lengths = self._config.memory_limit_bytes, [n for _, n in stale.within(0, size)]
         if limit - size > limit // CUT_DIVISOR or any(n % GRANULE for n in lengths):
             raise Unusable("clients still access a part of it that the new memory limit needs")
         inside = sum(lengths)
-        for_good = (part for part, boots in lent.boots.items() if FOR_GOOD in boots)
+        for_good = (part for part, boots in stale.boots.items() if FOR_GOOD in boots)
         behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= size)
         if inside + behind > size // LENT_DIVISOR:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
@@ -244,27 +244,27 @@ class WarmRestart:
             yield None
             return
         kept, arena = contents.description, self._arena
-        lent = self._lent.within(0, arena.size)
+        stale = self._stale_mappings.within(0, arena.size)
         mapping = mmap.mmap(arena.fd, kept.memory_bytes)
         with mapping, memoryview(mapping) as view:
             place = address_of(view), kept.backed_bytes
             listed_at = _listed_at(kept) or 0
             try:
-                yield Earlier(contents.rows, kept.version, kept.notes, listed_at, *place, lent)
+                yield Earlier(contents.rows, kept.version, kept.notes, listed_at, *place, stale)
             except ConfigError:  # The store checks its limits before it adopts anything.
                 self._untouched = contents
                 raise
         # Free only pages beyond the arena. An RDMA NIC or GPU that has pinned an arena page would
         # keep using the old page.
-        self._free_unlent(arena.fd, arena.size + BEHIND_BYTES, self._found_bytes)
+        self._free_unmapped(arena.fd, arena.size + BEHIND_BYTES, self._found_bytes)
 
     def _put_back(self, fd: int, found: Contents) -> None:
         """Frees the memory that a failed start added to the file."""
         os.ftruncate(fd, self._found_bytes)
-        self._free_unlent(fd, found.description.memory_bytes + BEHIND_BYTES, found.start)
+        self._free_unmapped(fd, found.description.memory_bytes + BEHIND_BYTES, found.start)
 
-    def _free_unlent(self, fd: int, start: int, end: int) -> None:
-        for gap in self._lent.gaps(start, end):
+    def _free_unmapped(self, fd: int, start: int, end: int) -> None:
+        for gap in self._stale_mappings.gaps(start, end):
             pages.free(fd, *gap)
 
     def log_adoption(self, store: Store) -> None:
@@ -285,7 +285,7 @@ class WarmRestart:
 
     def release_returned(self, store: Store) -> None:
         """Reuses or frees the regions that clients of earlier processes can no longer access."""
-        for part in self._lent.take_returned(self._arena.fd):
+        for part in self._stale_mappings.take_returned(self._arena.fd):
             if not (store.dormant and store.dormant.release(part)):
                 pages.free(self._arena.fd, *part)
 
@@ -295,12 +295,12 @@ class WarmRestart:
         """Records the regions that clients may still access. Call before disconnecting them."""
         assert store.dormant is not None
         parts = [*store.dormant.freeze(), self._arena.index_place]
-        self._lent.add(parts, boot)
+        self._stale_mappings.add(parts, boot)
 
     def list_values(self, store: Store, receipt: int) -> None:
         """Builds the inventory that ``close`` writes. The store may only be closed afterwards."""
         assert store.dormant is not None
-        self._lent.add([self._arena.index_place], NOBODY)
+        self._stale_mappings.add([self._arena.index_place], NOBODY)
         stats, now = store.stats(), clock.monotonic()
         inventory = store.dormant.inventory(now)
         description = Description(
@@ -355,14 +355,14 @@ class WarmRestart:
 
     def _write(self, description: Description, rows: msgspec.Raw) -> None:
         arena = self._arena
-        for part in self._lent.take_returned(arena.fd):
+        for part in self._stale_mappings.take_returned(arena.fd):
             if part[0] >= arena.size:
                 pages.free(arena.fd, *part)
         if arena.is_removed:
             self._move_to_new_file(description, rows)
         else:
-            lent = self._lent.listed()
-            kept_memory.append(arena.fd, msgspec.structs.replace(description, lent=lent), rows)
+            stale = self._stale_mappings.listed()
+            kept_memory.append(arena.fd, msgspec.structs.replace(description, lent=stale), rows)
             self._keep_by(arena.close)
         log.info("%d values are kept in %s for the next process", description.values, self.path)
 
@@ -386,7 +386,7 @@ class WarmRestart:
         """
         arena, end = self._arena, description.backed_bytes
         arena.reserve.close()
-        self._free_unlent(arena.fd, end, arena.size)
+        self._free_unmapped(arena.fd, end, arena.size)
         path, fd = create_file(self.path.parent, self._config.node_id)
         try:
             os.ftruncate(fd, arena.size + BEHIND_BYTES)
@@ -395,7 +395,7 @@ class WarmRestart:
                     with arena.view[start : min(end, start + MOVE_BYTES)] as step:
                         pages.allocate(fd, start, len(step))
                         file.write(step)
-                        self._free_unlent(arena.fd, start, start + len(step))
+                        self._free_unmapped(arena.fd, start, start + len(step))
             kept_memory.append(fd, description, rows)
             self._keep_by(partial(rename_new, path))
         finally:

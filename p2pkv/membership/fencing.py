@@ -279,7 +279,7 @@ class _RegistrationSpan:
         """When this node noticed that the other was no longer registered, at its next heartbeat."""
 
 
-class _Absence:
+class _FailingOwner:
     """The state of a bucket owner that has no etcd session. Times are on this node's clock."""
 
     __slots__ = ("noticed_ns", "read_ns", "voters")
@@ -312,7 +312,7 @@ class Fencing:
         self._beats_per_round = round_s / config.heartbeat_s
 
         self._peers: dict[NodeId, _Peer] = {}
-        self._ask_order: deque[NodeId] = deque()
+        self._query_order: deque[NodeId] = deque()
         self._youngest: list[NodeId] | None = None
         """The two peers with the newest contacts, newest first, or None if not known."""
         self._uncounted = 0
@@ -327,7 +327,7 @@ class Fencing:
         """The voter sets that this node's record may have held since its last etcd contact. Each
         maps to the time by which it had certainly been replaced.
         """
-        self._failing_nodes: dict[Member, _Absence] = {}
+        self._failing_nodes: dict[Member, _FailingOwner] = {}
 
         self._own_contact_ns = _NEVER
         self._in_contact_since_ns = _NEVER
@@ -335,7 +335,7 @@ class Fencing:
         self._vouched_ns = _NEVER
         self._vouched_revision = Revision(0)
         """The revision of the set of members whose majority vouched."""
-        self._asking_until_ns = _NEVER
+        self._querying_until_ns = _NEVER
         """Until this time the node sends heartbeats, because an owner has no session."""
         self._sent_ns = 0
 
@@ -388,7 +388,7 @@ class Fencing:
             self._peers[member.node] = _Peer(member.boot)
             self._youngest = None
             if peer is None:
-                self._ask_order.append(member.node)
+                self._query_order.append(member.node)
 
     def _note_departures(self, now: int) -> None:
         """Notes when members left, and forgets the earliest if more than ``DEPARTED_MAX`` have.
@@ -404,7 +404,7 @@ class Fencing:
             elif i < excess and self._lasted(span.gone_ns, now):
                 del self._registrations[node]
                 if self._peers.pop(node, None):
-                    self._ask_order.remove(node)
+                    self._query_order.remove(node)
                     self._youngest = None
                 self._history_from = max(self._history_from, revision)
 
@@ -445,7 +445,11 @@ class Fencing:
         """
         self._note_own_contact(own_etcd_contact_ns, now)
         self._note_departures(now)
-        due = self._heartbeats(self._next_asked(now), now, asks=True) if self._asks(now) else {}
+        due = (
+            self._heartbeats(self._next_asked(now), now, asks=True)
+            if self._is_querying(now)
+            else {}
+        )
         self._renew(now)
         return due
 
@@ -456,9 +460,9 @@ class Fencing:
     def _next_asked(self, now: int) -> list[NodeId]:
         beats = self._beats_per_round * (VOUCHED_STRETCH if self.is_well_vouched(now) else 1)
         count = max(ASKED_PER_BEAT, math.ceil(len(self._peers) / beats))
-        asked = list(self._ask_order)[:count]
-        self._ask_order.rotate(-len(asked))
-        return asked
+        queried = list(self._query_order)[:count]
+        self._query_order.rotate(-len(queried))
+        return queried
 
     def answer(self, heartbeat: Heartbeat, now: int, own_etcd_contact_ns: int) -> Heartbeat | None:
         """Returns the response to a received heartbeat.
@@ -467,7 +471,7 @@ class Fencing:
         the response.
         """
         self._note_own_contact(own_etcd_contact_ns, now)
-        if not heartbeat.asks or self._asks(now):
+        if not heartbeat.asks or self._is_querying(now):
             return None
         return self._heartbeats([heartbeat.sender.node], now, asks=False).get(heartbeat.sender)
 
@@ -480,8 +484,8 @@ class Fencing:
     def _is_in_contact(self, now: int) -> bool:
         return now <= self._own_contact_ns + int(_MARGIN * self._recent_ns)
 
-    def _asks(self, now: int) -> bool:
-        return now <= self._asking_until_ns or (self._vouching and self._is_cut_off(now))
+    def _is_querying(self, now: int) -> bool:
+        return now <= self._querying_until_ns or (self._vouching and self._is_cut_off(now))
 
     def _is_cut_off(self, now: int) -> bool:
         """Returns True if etcd has been unreachable for a while, and this node is not yet fenced.
@@ -550,7 +554,7 @@ class Fencing:
         peer.quiet = True
         for report in heartbeat.reports:
             if report.member == self.me:
-                self._answered(peer, report, now)
+                self._record_response(peer, report, now)
             else:
                 self._note_contact(report, now)
                 if report.contact_name and self._is_recent(report):
@@ -563,7 +567,7 @@ class Fencing:
     def _is_recent(self, report: MemberReport) -> bool:
         return report.contact_age_ms * MILLISECOND_NS < self._recent_ns
 
-    def _answered(self, peer: _Peer, report: MemberReport, now: int) -> None:
+    def _record_response(self, peer: _Peer, report: MemberReport, now: int) -> None:
         """Notes which of this node's heartbeats and etcd contacts the peer knew of."""
         if report.heard_sent_ns <= self._sent_ns:
             peer.echo_ns = max(peer.echo_ns, report.heard_sent_ns)
@@ -633,9 +637,9 @@ class Fencing:
         method at least as often as ``beat``, and read the ``unread_voters``.
         """
         absent = [owner for owner in owners if owner.node not in self._registered]
-        self._failing_nodes = {m: self._failing_nodes.get(m) or _Absence(now) for m in absent}
+        self._failing_nodes = {m: self._failing_nodes.get(m) or _FailingOwner(now) for m in absent}
         if absent:
-            self._asking_until_ns = now + self._seen_ns
+            self._querying_until_ns = now + self._seen_ns
         return {
             owner
             for owner in absent
@@ -644,15 +648,15 @@ class Fencing:
 
     def unread_voters(self) -> list[Member]:
         """Returns the absent owners whose voters have to be read in etcd."""
-        return [owner for owner, absence in self._failing_nodes.items() if absence.read_ns is None]
+        return [owner for owner, failure in self._failing_nodes.items() if failure.read_ns is None]
 
     def note_voters(
         self, owner: Member, voters: Set[NodeId] | None, asked_ns: int, now: int
     ) -> None:
         """Stores an owner's voters (None if it has no record), requested at ``asked_ns``."""
-        absence = self._failing_nodes.get(owner)
-        if absence is not None and absence.noticed_ns <= asked_ns:
-            absence.voters, absence.read_ns = voters, now
+        failure = self._failing_nodes.get(owner)
+        if failure is not None and failure.noticed_ns <= asked_ns:
+            failure.voters, failure.read_ns = voters, now
 
     def may_be_lost(self, now: int, last_etcd_contact_ns: int) -> bool:
         """Returns True if another node may have declared this node lost since its last contact."""

@@ -96,6 +96,6 @@ class Probing:
         return probes, relays
 
     def next_due_ns(self) -> int | None:
-        dues = [probe.due_ns for probe in self.probes.values()]
-        dues += [relay.ends_ns for relay in self.relays.values()]
-        return min(dues, default=None)
+        deadlines = [probe.due_ns for probe in self.probes.values()]
+        deadlines += [relay.ends_ns for relay in self.relays.values()]
+        return min(deadlines, default=None)

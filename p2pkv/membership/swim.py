@@ -114,7 +114,7 @@ class Swim:
         self._probe_at_ns = now + round(rng.random() * self._interval_ns)
         self._gossip_at_ns = now
         self._sync_at_ns = now
-        self._probes_begun = 0
+        self._probes_started = 0
         self._roster.rumors.put(self._own(MemberStatus.ALIVE))
         self.due_ns = now
         """When ``tick`` is to be called next."""
@@ -158,12 +158,12 @@ class Swim:
         if self.left or packet.sender.node == self.me.node or not self._is_one(packet.sender):
             return []
         for rumor in packet.rumors:
-            self._hear(rumor, now)
+            self._apply_rumor(rumor, now)
         sender = self._roster.find(packet.sender)
         if sender is not None:
             self._roster.hear_itself(sender, packet.incarnation, now)
             if sender.status != MemberStatus.LEFT:
-                self._hear_from(sender, packet, now)
+                self._on_packet_from(sender, packet, now)
             else:  # These are its last packets, or it has not left and has to hear that rumor.
                 self._send(sender, Gossip(*self._header(sender)))
         return self._taken(now)
@@ -263,7 +263,7 @@ class Swim:
         self.sent_total += 1
         self._actions.append(Send(to.member, packet))
 
-    def _hear(self, rumor: Rumor, now: int) -> None:
+    def _apply_rumor(self, rumor: Rumor, now: int) -> None:
         if rumor.member.node != self.me.node:
             if self._is_one(rumor.member):
                 self._roster.hear(rumor, now)
@@ -275,13 +275,13 @@ class Swim:
                 self._awareness.worse()
                 self._roster.rumors.put(self._own(MemberStatus.ALIVE))
 
-    def _hear_from(self, sender: MemberEntry, packet: AnyPacket, now: int) -> None:
+    def _on_packet_from(self, sender: MemberEntry, packet: AnyPacket, now: int) -> None:
         self._roster.believe(sender.member, packet.digest, itself=True)
         match packet:
             case Ping():
                 self._pinged(sender, packet)
             case PingRequest():
-                self._asked(sender, packet, now)
+                self._on_ping_request(sender, packet, now)
             case Ack():
                 self._acknowledged(packet, now)
             case Nack():
@@ -299,8 +299,8 @@ class Swim:
         entry = self._probing.next_target()
         if entry is not None and not self._probing.is_probed(entry.member):
             self._probe(entry, now, self._awareness.scale(self._timeout_ns))
-        self._probes_begun += 1
-        if self._probes_begun % RECONNECT_PROBES == 0:
+        self._probes_started += 1
+        if self._probes_started % RECONNECT_PROBES == 0:
             self._call_back()
 
     def _call_back(self) -> None:
@@ -323,7 +323,7 @@ class Swim:
         seq = self._probing.begin(probe)
         self._send(entry, Ping(*self._header(entry), seq, entry.member))
         if not indirect_after_ns:
-            self._ask_others(seq, probe, entry)
+            self._probe_indirectly(seq, probe, entry)
 
     def _conclude(self, now: int) -> None:
         """Handles the probes and relays whose time is over."""
@@ -334,16 +334,16 @@ class Swim:
                 del self._probing.probes[seq]
             elif probe.indirect_ns is not None:
                 self._send(entry, Ping(*self._header(entry), seq, entry.member))
-                self._ask_others(seq, probe, entry)
+                self._probe_indirectly(seq, probe, entry)
             else:
                 self._fail(seq, probe, entry, now)
         for seq, relay in relays:
             del self._probing.relays[seq]
-            asker = self._roster.find(relay.asker)
-            if asker is not None:
-                self._send(asker, Nack(*self._header(asker), relay.seq))
+            requester = self._roster.find(relay.asker)
+            if requester is not None:
+                self._send(requester, Nack(*self._header(requester), relay.seq))
 
-    def _ask_others(self, seq: int, probe: PendingPing, entry: MemberEntry) -> None:
+    def _probe_indirectly(self, seq: int, probe: PendingPing, entry: MemberEntry) -> None:
         probe.indirect_ns = None
         others = [e for e in self._roster.those([MemberStatus.ALIVE]) if e is not entry]
         helpers = self._rng.sample(others, min(self._config.indirect_probes, len(others)))
@@ -366,24 +366,24 @@ class Swim:
         elif ping.target.node == self.me.node:
             self._send(sender, Gossip(*self._header(sender, first=self._own(MemberStatus.ALIVE))))
 
-    def _asked(self, asker: MemberEntry, request: PingRequest, now: int) -> None:
+    def _on_ping_request(self, requester: MemberEntry, request: PingRequest, now: int) -> None:
         target = self._roster.find(request.target)
         if target is None:
             return
         ends_ns = now + round(NACK_FRACTION * self._timeout_ns)
-        seq = self._probing.relay(Relay(asker.member, request.seq, ends_ns))
+        seq = self._probing.relay(Relay(requester.member, request.seq, ends_ns))
         if seq is not None:
             self._send(target, Ping(*self._header(target), seq, target.member))
 
     def _acknowledged(self, ack: Ack, now: int) -> None:
         relay = self._probing.relays.pop(ack.seq, None)
-        asker = self._roster.find(relay.asker) if relay is not None else None
-        if relay is not None and asker is not None:
+        requester = self._roster.find(relay.asker) if relay is not None else None
+        if relay is not None and requester is not None:
             alive = self._roster.find(ack.sender)
             first = (
                 alive.rumor() if alive is not None and alive.status == MemberStatus.ALIVE else None
             )
-            self._send(asker, Ack(*self._header(asker, first), relay.seq))
+            self._send(requester, Ack(*self._header(requester, first), relay.seq))
         if probe := self._probing.probes.pop(ack.seq, None):
             self._awareness.better()
             if target := self._roster.find(probe.target):
@@ -432,7 +432,7 @@ class Swim:
                 rumor = msgspec.structs.replace(
                     rumor, status=MemberStatus.SUSPECT, by=sender.member.node
                 )
-            self._hear(rumor, now)
+            self._apply_rumor(rumor, now)
             self._roster.believe(rumor.member, state.digest)
         if not sync.answer:
             self._send(sender, Sync(*self._header(sender), self._states(), answer=True))

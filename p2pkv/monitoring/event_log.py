@@ -84,7 +84,7 @@ class EventLog:
         """The number of events so far, by event name."""
         self._me = me
         self._view = view
-        self._heard: list[tuple[News | members.Event, int]] = []
+        self._received: list[tuple[News | members.Event, int]] = []
         self._new: list[Event] = []
         self._time = 0.0
         self._records = {bucket: found.record for bucket, found in view.buckets.items()}
@@ -107,7 +107,7 @@ class EventLog:
         self._spent_ns: Counter[str] = Counter()
 
     def hear(self, news: News | members.Event, now: int) -> None:
-        self._heard.append((news, now))
+        self._received.append((news, now))
 
     def note_start(self, before: Mapping[BucketId, Versioned]) -> None:
         """Notes the buckets that were reset on this node between its registration and now."""
@@ -138,16 +138,16 @@ class EventLog:
         ``time`` is the wall-clock time. ``conditions`` says which of ``_CONDITIONS`` hold now.
         """
         self._time = time
-        heard, self._heard = self._heard, []
+        received, self._received = self._received, []
         self._record_restarts()
-        for news, then in heard:
+        for news, then in received:
             if isinstance(news, Mapping):
                 self._take_records(news, then)
             else:
                 self._take_gossip(news, then)
         self._record_outages(now)
         self._record_arrivals()
-        if heard:
+        if received:
             self._record_emptied()
             self._record_reopened()
             self._record_healed(now)
@@ -171,8 +171,8 @@ class EventLog:
         return self._of_bucket.get(bucket, [])
 
     def settled_per_s(self, now: int) -> float:
-        lately = [then for then in self._settled_at if now - then < PACE_NS]
-        return len(lately) * SECOND_NS / max(now - lately[0], SECOND_NS) if lately else 0.0
+        recent = [then for then in self._settled_at if now - then < PACE_NS]
+        return len(recent) * SECOND_NS / max(now - recent[0], SECOND_NS) if recent else 0.0
 
     def spent_s(self, condition: str, now: int) -> float:
         """Returns the total number of seconds for which the condition has held."""

@@ -70,19 +70,21 @@ Findings = Iterator[Finding]
 
 def findings(seen: Observation) -> list[Finding]:
     """Returns all findings, the most severe first, and causes before their effects."""
-    is_away = _is_etcd_unavailable(seen)
+    is_unavailable = _is_etcd_unavailable(seen)
     found = [
-        msgspec.structs.replace(finding, remedy="") if is_away and rule in _NEED_ETCD else finding
+        msgspec.structs.replace(finding, remedy="")
+        if is_unavailable and rule in _NEED_ETCD
+        else finding
         for rule in _RULES
         for finding in rule(seen)
     ]
-    if is_away:
+    if is_unavailable:
         found.insert(0, _etcd_unavailable(seen, found))
     return sorted(found, key=lambda finding: LEVELS.index(finding.level))
 
 
 def _each(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
-    return ((node_of(who), said) for who, said in seen.answering.items())
+    return ((node_of(who), response) for who, response in seen.answering.items())
 
 
 # -- nodes and links
@@ -92,36 +94,42 @@ def _silent(seen: Observation) -> Findings:
     if seen.view and not (seen.view.nodes or seen.restarting):
         yield Finding(ERROR, "nodes", "no node is registered", "start nodes with `p2pkv node`")
     dead = set(map(str, seen.dead))
-    for who, said in seen.nodes.items():
-        if said.stats or who in dead or who in seen.restarting:
+    for who, response in seen.nodes.items():
+        if response.stats or who in dead or who in seen.restarting:
             continue
         node, place = node_of(who), seen.places[who]
-        if said.wants_key:
+        if response.wants_key:
             remedy = (
                 "copy the cluster's current key file to its `key_file`, which needs no restart; "
                 "`p2pkv keys show` prints a file's key ids"
             )
             yield Finding(ERROR, "keys", f"{node} {OTHER_KEY}", remedy)
-        elif said.refuses:
-            yield Finding(ERROR, "nodes", f"{node} rejected the status request", said.reason)
-        elif said.unconnected and not seen.is_down(who):
+        elif response.refuses:
+            yield Finding(ERROR, "nodes", f"{node} rejected the status request", response.reason)
+        elif response.unconnected and not seen.is_down(who):
             message = f"{node} is unreachable at {place}, although other nodes see it as alive"
             yield Finding(ERROR, "reach", message, "check its `advertise`, routes and firewalls")
         else:
-            remedy = f"check its process, its host, and the network path to {place} ({said.reason})"
-            yield Finding(_absence_level(seen, who), "nodes", f"{node} is not responding", remedy)
+            remedy = (
+                f"check its process, its host, and the network path to {place} ({response.reason})"
+            )
+            yield Finding(
+                _unavailability_level(seen, who), "nodes", f"{node} is not responding", remedy
+            )
 
 
-def _absence_level(seen: Observation, who: str) -> str:
+def _unavailability_level(seen: Observation, who: str) -> str:
     """Returns the severity of an unavailable member: ERROR if it may be a primary, else WARNING."""
     owns = seen.view is None or who in seen.by_primary
     return ERROR if owns else WARNING
 
 
 def _dead(seen: Observation) -> Findings:
-    lacks_etcd = seen.etcd_error or any(said.report.without_etcd for _, said in _each(seen))
+    lacks_etcd = seen.etcd_error or any(response.report.without_etcd for _, response in _each(seen))
     for member in seen.dead:
-        level = _absence_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
+        level = (
+            _unavailability_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
+        )
         remedy = f"restart it, or run `p2pkv forget {member.node}` if it is permanently lost"
         if lacks_etcd:
             remedy += f". Both need etcd: {_way_out(seen)}"
@@ -148,8 +156,8 @@ def _links(seen: Observation) -> Findings:
             pairs += f", and {counted(more, 'more pair', 'more pairs')}"
         remedy = "check their addresses, firewalls and links"
         yield Finding(WARNING, "reach", f"{pairs} cannot reach each other", remedy)
-    for node, said in _each(seen):
-        if said.metric("hidden_from_clients"):
+    for node, response in _each(seen):
+        if response.metric("hidden_from_clients"):
             message = (
                 f"clients cannot connect to {node}, so it hands its buckets over to other nodes"
             )
@@ -158,8 +166,8 @@ def _links(seen: Observation) -> Findings:
 
 def _limits(seen: Observation) -> Findings:
     nodes = defaultdict(list)
-    for node, said in _each(seen):
-        for limit in filter(None, said.label("limits_reached").split(",")):
+    for node, response in _each(seen):
+        for limit in filter(None, response.label("limits_reached").split(",")):
             nodes[limit].append(node)
     for limit, where in nodes.items():
         message = f"clients were rejected at the limit of {limit} on {listed(where)}"
@@ -172,8 +180,8 @@ def _limits(seen: Observation) -> Findings:
 def _slow(seen: Observation) -> Findings:
     trips = [
         (who, to, took_s)
-        for who, said in seen.answering.items()
-        for to, took_s in said.report.round_trips_s.items()
+        for who, response in seen.answering.items()
+        for to, took_s in response.report.round_trips_s.items()
     ]
     by_target = defaultdict(list)
     for _, to, took_s in trips:
@@ -183,11 +191,11 @@ def _slow(seen: Observation) -> Findings:
         to_it = by_target[who]
         if len(to_it) < 2 or min(to_it) < SLOW_S:
             continue
-        usual = [took_s for a, b, took_s in sample if who not in (a, b)]
-        if usual and min(to_it) >= SLOW_TIMES * median(usual):
+        baseline = [took_s for a, b, took_s in sample if who not in (a, b)]
+        if baseline and min(to_it) >= SLOW_TIMES * median(baseline):
             message = (
                 f"{node_of(who)} responds slowly to its peers ({median(to_it) * 1e3:.0f} ms, "
-                f"compared with {median(usual) * 1e3:.1f} ms between other nodes)"
+                f"compared with {median(baseline) * 1e3:.1f} ms between other nodes)"
             )
             remedy = f"check its CPU, swap and network link, or run `p2pkv drain {node_of(who)}`"
             yield Finding(WARNING, "speed", message, remedy)
@@ -199,15 +207,15 @@ def _load(seen: Observation) -> Findings:
         message = f"network or threads are saturated on {listed(busy)}"
         remedy = "add nodes, raise `read_threads_max`, or correct `network_bytes_per_s`"
         yield Finding(WARNING, "load", message, remedy)
-    if nodes := [node for node, said in _each(seen) if said.metric("load_unreported")]:
+    if nodes := [node for node, response in _each(seen) if response.metric("load_unreported")]:
         message = f"load balancing ignores {listed(nodes)}, whose load reports etcd rejected"
         yield Finding(NOTE, "load", message, "see the node's log for the cause")
 
 
 def _versions(seen: Observation) -> Findings:
     nodes = defaultdict(list)
-    for node, said in _each(seen):
-        nodes[said.label("version")].append(node)
+    for node, response in _each(seen):
+        nodes[response.label("version")].append(node)
     if len(nodes) > 1:
         versions = sorted(nodes, key=lambda text: list(map(int, re.findall(r"\d{1,9}", text))))
         which = "; ".join(f"{version} on {listed(nodes[version])}" for version in versions)
@@ -216,7 +224,9 @@ def _versions(seen: Observation) -> Findings:
 
 
 def _keys(seen: Observation) -> Findings:
-    accepted = {node: keys.split(",") for node, said in _each(seen) if (keys := said.label("keys"))}
+    accepted = {
+        node: keys.split(",") for node, response in _each(seen) if (keys := response.label("keys"))
+    }
     changing = {node: keys[0] for node, keys in accepted.items() if len(keys) > 1}
     new = set(changing.values())
     if lacking := {n for n, keys in accepted.items() if not new <= set(keys)}:
@@ -226,7 +236,7 @@ def _keys(seen: Observation) -> Findings:
     elif changing:
         remedy = "once all clients have the new file, run `p2pkv keys require` and copy it again"
         yield Finding(NOTE, "keys", f"a key rotation is unfinished on {listed(changing)}", remedy)
-    rates = {node: said.report.rates for node, said in _each(seen)}
+    rates = {node: response.report.rates for node, response in _each(seen)}
     wrong = {node: rate.get("wrong_keys", 0) for node, rate in rates.items()}
     if nodes := [n for n, rate in rates.items() if rate.get("refused_peers", 0) > wrong[n]]:
         message = f"peers without the key are being rejected by {listed(nodes)}"
@@ -252,9 +262,11 @@ def _keys(seen: Observation) -> Findings:
 
 
 def _encryption(seen: Observation) -> Findings:
-    settings = {node: said.label("encrypt") or "false" for node, said in _each(seen)}
+    settings = {node: response.label("encrypt") or "false" for node, response in _each(seen)}
     off, accepting = ([n for n in settings if settings[n] == s] for s in ("false", "accept"))
-    unencrypted = [n for n, said in _each(seen) if said.metric("data_connections_unencrypted")]
+    unencrypted = [
+        n for n, response in _each(seen) if response.metric("data_connections_unencrypted")
+    ]
     if off and len(off) < len(settings):
         level = ERROR if "true" in settings.values() else NOTE
         message = f"encryption is off on {listed(off)}, but enabled on other nodes"
@@ -278,14 +290,14 @@ def _way_out(seen: Observation) -> str:
 def _is_etcd_unavailable(seen: Observation) -> bool:
     if not seen.answering:
         return bool(seen.etcd_error)
-    return all(said.report.without_etcd for _, said in _each(seen))
+    return all(response.report.without_etcd for _, response in _each(seen))
 
 
 def _etcd_unavailable(seen: Observation, others: list[Finding]) -> Finding:
     """Returns the finding for an etcd outage. It is an error only if one of ``others`` is."""
     message = "neither etcd nor any node responds, and no node can start without etcd"
     if seen.answering:
-        age = duration(min(said.metric("etcd_contact_age_s") for _, said in _each(seen)))
+        age = duration(min(response.metric("etcd_contact_age_s") for _, response in _each(seen)))
         message = f"no node has reached etcd for {age}, so rebalancing and failover are suspended"
     return Finding(
         ERROR if any(finding.level == ERROR for finding in others) else WARNING,
@@ -316,9 +328,9 @@ def _each_not_shut_out(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
 
 
 def _take_over(seen: Observation) -> Findings:
-    for node, said in _each(seen):
-        if trouble := said.report.take_over_trouble:
-            message = f"{node} would block a take-over of etcd, because it {trouble}"
+    for node, response in _each(seen):
+        if error := response.report.take_over_trouble:
+            message = f"{node} would block a take-over of etcd, because it {error}"
             remedy = (
                 "free space on that drive, or give the node write access; otherwise a take-over "
                 "needs --yes"
@@ -329,9 +341,13 @@ def _take_over(seen: Observation) -> Findings:
 def _etcd(seen: Observation) -> Findings:
     if _is_etcd_unavailable(seen):
         return
-    without = {node: said for node, said in _each_not_shut_out(seen) if said.report.without_etcd}
+    without = {
+        node: response
+        for node, response in _each_not_shut_out(seen)
+        if response.report.without_etcd
+    }
     if without:
-        age = duration(min(said.metric("etcd_contact_age_s") for said in without.values()))
+        age = duration(min(response.metric("etcd_contact_age_s") for response in without.values()))
         message = f"etcd has not responded to {listed(without)} for {age}"
         remedy = f"check etcd, the network and the nodes' logs; {_way_out(seen)}"
         yield Finding(WARNING, "etcd", message, remedy)
@@ -342,7 +358,9 @@ def _etcd(seen: Observation) -> Findings:
 
 
 def _etcd_alarms(seen: Observation) -> Findings:
-    for alarm in sorted({alarm for _, said in _each(seen) for alarm in said.report.etcd_alarms}):
+    for alarm in sorted(
+        {alarm for _, response in _each(seen) for alarm in response.report.etcd_alarms}
+    ):
         if alarm == "NOSPACE":
             cause = "is over its quota"
             remedy = (
@@ -367,14 +385,14 @@ def slow_etcd(round_trip_s: float) -> Findings:
 
 
 def _fenced(seen: Observation) -> Findings:
-    for node, said in _each_not_shut_out(seen):
-        if said.label("serving") != "true":
+    for node, response in _each_not_shut_out(seen):
+        if response.label("serving") != "true":
             message = (
                 f"{node} is fenced, so it saves nothing, and only write-once values in its "
                 "unreplicated buckets still hit"
             )
-        elif said.report.stalled:
-            message = f"{node} cannot serve {said.report.stalled} of its buckets without etcd"
+        elif response.report.stalled:
+            message = f"{node} cannot serve {response.report.stalled} of its buckets without etcd"
         else:
             continue
         remedy = f"restore its access to etcd (its log has the cause); {_way_out(seen)}"
@@ -475,11 +493,13 @@ def _came_back(seen: Observation) -> str:
         ("memory_recovered_total", "in memory"),
         ("disk_recovered_total", "on disk"),
     ):
-        if values := sum(said.metric(metric) for _, said in _each(seen)):
+        if values := sum(response.metric(metric) for _, response in _each(seen)):
             parts.append(f"{counted(values, 'value', 'values')} {place}")
     if parts:
         return f"the running nodes recovered {' and '.join(parts)}"
-    held = counted(sum(said.metric("objects") for _, said in _each(seen)), "value", "values")
+    held = counted(
+        sum(response.metric("objects") for _, response in _each(seen)), "value", "values"
+    )
     return f"the running nodes now hold {held} in memory"
 
 
@@ -492,7 +512,7 @@ def _short_of_copies(seen: Observation, factor: int) -> int:
 def _values(seen: Observation) -> Findings:
 
     def total(name: str) -> float:
-        return sum(said.metric(name) for _, said in _each(seen))
+        return sum(response.metric(name) for _, response in _each(seen))
 
     in_use, found = total("copies_in_use_missing"), total("copies_found_missing")
     missing, objects = total("copies_missing"), total("objects")
@@ -508,8 +528,8 @@ def _values(seen: Observation) -> Findings:
             yield Finding(WARNING, "copies", message, remedy)
         else:
             yield Finding(NOTE, "copies", message, "each is replicated again on its next read")
-    for node, said in _each(seen):
-        if corrupt := said.metric("objects_corrupt_total"):
+    for node, response in _each(seen):
+        if corrupt := response.metric("objects_corrupt_total"):
             message = f"{node} has dropped {counted(corrupt, 'corrupt value', 'corrupt values')}"
             yield Finding(WARNING, "memory", message, "run `p2pkv scrub`, and test the host's RAM")
 
@@ -518,26 +538,28 @@ def _values(seen: Observation) -> Findings:
 
 
 def _memory(seen: Observation) -> Findings:
-    for node, said in _each(seen):
-        if missing := said.metric("memory_missing_bytes"):
+    for node, response in _each(seen):
+        if missing := response.metric("memory_missing_bytes"):
             remedy = "enlarge /dev/shm (--shm-size) or its cgroup, or lower `memory_limit_bytes`"
             message = (
                 f"{node} cannot allocate {size(missing)} of its `memory_limit_bytes`, so it "
                 "caches less"
             )
             yield Finding(WARNING, "memory", message, remedy)
-        used, limit = said.metric("metadata_bytes"), said.metric("metadata_limit_bytes")
+        used, limit = response.metric("metadata_bytes"), response.metric("metadata_limit_bytes")
         if limit and used >= NEARLY_FULL * limit:
             taken = f"{size(used)} of {size(limit)}"
             message = f"{node} evicts values because its key metadata is nearly full, at {taken}"
             yield Finding(WARNING, "memory", message, "raise `metadata_limit_bytes`")
-        if said.report.rates.get("refused_puts"):
+        if response.report.rates.get("refused_puts"):
             remedy = "pin fewer values, or raise `memory_limit_bytes` or `hard_pin_quota`"
             yield Finding(
                 WARNING, "memory", f"{node} is rejecting puts for lack of free memory", remedy
             )
-        tolerated = OUT_OF_ORDER_FRACTION * said.report.rates.get("evictions", 0)
-        if said.report.rates.get("out_of_order_evictions", 0) > max(tolerated, OUT_OF_ORDER_PER_S):
+        tolerated = OUT_OF_ORDER_FRACTION * response.report.rates.get("evictions", 0)
+        if response.report.rates.get("out_of_order_evictions", 0) > max(
+            tolerated, OUT_OF_ORDER_PER_S
+        ):
             message = (
                 f"{node} evicts recent values because its memory is fragmented, and loses hits"
             )
@@ -551,10 +573,10 @@ def _memory(seen: Observation) -> Findings:
 def _shares(seen: Observation) -> Findings:
     """Reports tenants whose puts or hard pins exceed their quota. The node itself is healthy."""
     refusing: dict[tuple[str, str], list[str]] = defaultdict(list)
-    for node, said in _each(seen):
-        for name, rate in said.report.rates.items():
-            if rate and (figure := tenant_metrics.split(name)):
-                refusing[figure].append(node)
+    for node, response in _each(seen):
+        for name, rate in response.report.rates.items():
+            if rate and (metric := tenant_metrics.split(name)):
+                refusing[metric].append(node)
     for (tenant, reason), nodes in sorted(refusing.items()):
         what = "hard pins" if reason == "refused_quota" else "puts"
         message = (
@@ -571,10 +593,13 @@ def _oversized_shares(seen: Observation) -> Findings:
         return
     targets = target_copies(specs(view), view.meta.bucket_count, view.replication_factor)
     memory, copies = sum(view.nodes[n].capacity_bytes for n in targets), sum(targets.values())
-    for node, said in _each(seen):
+    for node, response in _each(seen):
         if not (NodeId(node) in targets and (own := view.nodes[NodeId(node)].capacity_bytes)):
             continue
-        capacity, share = max(own, said.metric("disk_limit_bytes")), targets[NodeId(node)] / copies
+        capacity, share = (
+            max(own, response.metric("disk_limit_bytes")),
+            targets[NodeId(node)] / copies,
+        )
         if share > SHARE_TIMES * capacity / (memory - own + capacity):
             message = (
                 f"{node} is assigned {share:.1%} of the buckets but has {own / memory:.1%} of the "
@@ -589,8 +614,8 @@ def _oversized_shares(seen: Observation) -> Findings:
 
 
 def _kept_memory(seen: Observation) -> Findings:
-    for node, said in _each(seen):
-        if said.metric("memory_file_removed"):
+    for node, response in _each(seen):
+        if response.metric("memory_file_removed"):
             message = (
                 f"the memory file of {node} was removed from /dev/shm, so new clients there use TCP"
             )
@@ -599,11 +624,13 @@ def _kept_memory(seen: Observation) -> Findings:
                 "node, which keeps its values with `on_stop = keep`"
             )
             yield Finding(WARNING, "memory", message, remedy)
-        if stranded := said.metric("memory_stranded_bytes"):
+        if stranded := response.metric("memory_stranded_bytes"):
             message = f"the host of {node} has {size(stranded)} of kept memory that no node uses"
             remedy = "run `p2pkv memory --free` there, as root or as the user who left it"
             yield Finding(WARNING, "memory", message, remedy)
-        if (why := said.label("memory_not_kept")) and said.metric("uptime_s") < RETURN_SHOWN_S:
+        if (why := response.label("memory_not_kept")) and response.metric(
+            "uptime_s"
+        ) < RETURN_SHOWN_S:
             message = f"{node} lost its in-memory values in a restart, because {why}"
             remedy = (
                 "the cache refills automatically; for a warm restart, stop the node with SIGTERM, "
@@ -619,13 +646,15 @@ def _shared_memory(seen: Observation) -> Findings:
     overcommit it.
     """
     hosts: dict[tuple[str, int], dict[str, NodeResponse]] = defaultdict(dict)
-    for node, said in _each(seen):
-        if said.report.shm_free_bytes is not None and not said.metric("memory_missing_bytes"):
-            hosts[said.label("host"), said.report.shm_device][node] = said
+    for node, response in _each(seen):
+        if response.report.shm_free_bytes is not None and not response.metric(
+            "memory_missing_bytes"
+        ):
+            hosts[response.label("host"), response.report.shm_device][node] = response
     for (host, _), nodes in hosts.items():
-        free = max(said.report.shm_free_bytes or 0 for said in nodes.values())
-        limit = sum(said.metric("memory_limit_bytes") for said in nodes.values())
-        taken = sum(said.metric("memory_reserved_bytes") for said in nodes.values())
+        free = max(response.report.shm_free_bytes or 0 for response in nodes.values())
+        limit = sum(response.metric("memory_limit_bytes") for response in nodes.values())
+        taken = sum(response.metric("memory_reserved_bytes") for response in nodes.values())
         if (short := limit - taken - free) > 0:
             message = f"/dev/shm on {host} is {size(short)} too small for {listed(nodes)}"
             remedy = "enlarge it (--shm-size), or lower `memory_limit_bytes`"
@@ -633,20 +662,20 @@ def _shared_memory(seen: Observation) -> Findings:
 
 
 def _disk(seen: Observation) -> Findings:
-    for node, said in _each(seen):
-        if error := int(said.metric("disk_errno")):
+    for node, response in _each(seen):
+        if error := int(response.metric("disk_errno")):
             message = (
                 f"{node} has disabled its disk tier ({errorcode.get(error, error)}), and serves "
                 "only from memory"
             )
             remedy = "repair or replace the drive, then restart the node"
             yield Finding(WARNING, "disk", message, remedy)
-        elif said.metric("disk_full"):
+        elif response.metric("disk_full"):
             message = f"{node} has a full drive, so its disk tier holds less than `disk_limit`"
             yield Finding(
                 WARNING, "disk", message, "free space on the drive, or lower `disk_limit`"
             )
-        elif said.metric("disk_over_budget"):
+        elif response.metric("disk_over_budget"):
             message = (
                 f"{node} has used up its disk write budget, so not all values are written to disk"
             )
@@ -655,11 +684,11 @@ def _disk(seen: Observation) -> Findings:
                 "allows"
             )
             yield Finding(NOTE, "disk", message, remedy)
-        elif said.report.rates.get("disk_skipped"):
+        elif response.report.rates.get("disk_skipped"):
             message = f"{node} evicts values before they are written to disk"
             remedy = "for more hits, add drives or raise `disk_write_bytes_per_s`"
             yield Finding(NOTE, "disk", message, remedy)
-        if said.metric("disk_too_large_total"):
+        if response.metric("disk_too_large_total"):
             remedy = "keep values within 64 MiB, and `disk_limit` at 2GiB or more"
             yield Finding(
                 WARNING,
@@ -668,7 +697,7 @@ def _disk(seen: Observation) -> Findings:
                 "memory",
                 remedy,
             )
-        if corrupt := said.metric("disk_corrupt_total"):
+        if corrupt := response.metric("disk_corrupt_total"):
             message = (
                 f"{node} has found {counted(corrupt, 'corrupt block', 'corrupt blocks')} on its "
                 "disk"

@@ -26,7 +26,7 @@ def grouped(found: Iterable[Finding], seen: Observation) -> list[Finding]:
     appended to the message.
     """
     nodes = set(map(node_of, (*seen.nodes, *seen.restarting, *seen.shut_out, *map(str, seen.dead))))
-    ignored = nodes | _UNITS | {said.label("host") for said in seen.answering.values()}
+    ignored = nodes | _UNITS | {response.label("host") for response in seen.answering.values()}
     kinds: dict[tuple[str, ...], list[Finding]] = defaultdict(list)
     for finding in found:
         words = _WORD.findall(f"{finding.level} {finding.message} {finding.remedy}")

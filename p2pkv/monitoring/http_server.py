@@ -138,7 +138,7 @@ class _Connection:
         try:
             while isinstance(request := self._receive(), h11.Request):
                 self._http.next_event()  # This consumes the end of the request.
-                response = _answer(request, self._peer, respond)
+                response = _handle_request(request, self._peer, respond)
                 self._send(response, with_body=request.method != b"HEAD")
                 if set(self._http.states.values()) != {h11.DONE}:
                     return
@@ -168,7 +168,7 @@ class _Connection:
         self._sock.sendall(b"".join(self._http.send(event) or b"" for event in events))
 
 
-def _answer(request: h11.Request, peer: str, respond: Respond) -> HttpResponse:
+def _handle_request(request: h11.Request, peer: str, respond: Respond) -> HttpResponse:
     if request.method not in (b"GET", b"HEAD"):
         return HttpResponse(405, b"only GET and HEAD\n", headers=(("Allow", "GET, HEAD"),))
     path = request.target.partition(b"?")[0].decode("latin-1")

@@ -145,8 +145,8 @@ class Metrics:
         names = {tenant.slot: tenant.name for tenant in self.store.tenants.present}
         return {
             figure_name(name, metric): value
-            for name, figures in self._accounts(names and {0: CLUSTER_KEY, **names}).items()
-            for metric, value in figures.items()
+            for name, metrics in self._accounts(names and {0: CLUSTER_KEY, **names}).items()
+            for metric, value in metrics.items()
         }
 
     def _accounts(self, names: dict[int, str]) -> dict[str, NodeMetrics]:

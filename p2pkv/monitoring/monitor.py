@@ -65,11 +65,11 @@ class Monitor:
         self._engines = Engines()
         self._vllm = VllmCounters()
         self.etcd_alarms = EtcdAlarms(resources.authority)
-        self._following = resources.following
+        self._etcd_switchover = resources.following
         self._poller = Poller(driver, POLL_TIMEOUT_S)
         self._start_time = time.time()
         self._changed_ns = 0
-        self._returning = parts.config.on_stop == "keep"
+        self._keeps_memory = parts.config.on_stop == "keep"
         """True after a warm restart, until a readiness check finds that all buckets are back."""
         self._samples = deque([(clock.monotonic(), self._activity())], maxlen=SAMPLES)
         parts.detector.subscribe(self.hear)
@@ -160,8 +160,8 @@ class Monitor:
         if not placed or self._parts.cluster_view.member_of(self._me.node) != self._me:
             return "joining"
         is_waking = bool(self._parts.store.backlog)
-        self._returning = self._returning and (is_waking or self._awaits_buckets())
-        if self._returning:
+        self._keeps_memory = self._keeps_memory and (is_waking or self._awaits_buckets())
+        if self._keeps_memory:
             return "catching up"
         return "stalled" if self._stalled(now) else ""
 
@@ -262,8 +262,8 @@ class Monitor:
         report = NodeReport(
             without_etcd=without_etcd,
             etcd_alarms=self.etcd_alarms.raised,
-            etcd_url=self._following.etcd_url if self._following else "",
-            take_over_trouble=self._following.trouble if self._following else "",
+            etcd_url=self._etcd_switchover.etcd_url if self._etcd_switchover else "",
+            take_over_trouble=self._etcd_switchover.trouble if self._etcd_switchover else "",
             stalled=self._stalled(now) if without_etcd else 0,
             rates=self._rates(),
             round_trips_s={

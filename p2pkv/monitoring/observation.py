@@ -89,7 +89,9 @@ class Observation:
         Reports from nodes that can reach etcd take precedence, because the other nodes may still
         have the URL from before etcd was replaced by a take-over.
         """
-        reports = [said.report for said in self.answering.values() if said.report.etcd_url]
+        reports = [
+            response.report for response in self.answering.values() if response.report.etcd_url
+        ]
         best = min(reports, key=lambda report: report.without_etcd, default=None)
         return best.etcd_url if best else self.noted_etcd_url
 
@@ -113,7 +115,9 @@ class Observation:
     def places(self) -> dict[str, str]:
         """Maps each member to its endpoint. If a member's name is unknown, its endpoint is used."""
         names = {e: m for m, e in control_endpoints(self.view or View()).items()}
-        names |= {e: said.stats.member for e, said in self.answers.items() if said.stats}
+        names |= {
+            e: response.stats.member for e, response in self.answers.items() if response.stats
+        }
         return {str(names.get(endpoint, endpoint)): endpoint for endpoint in self.answers}
 
     @cached_property
@@ -122,7 +126,7 @@ class Observation:
 
     @cached_property
     def answering(self) -> dict[str, NodeResponse]:
-        return {who: said for who, said in self.nodes.items() if said.stats}
+        return {who: response for who, response in self.nodes.items() if response.stats}
 
     @cached_property
     def dead(self) -> list[Member]:
@@ -130,13 +134,13 @@ class Observation:
 
         Excludes restarting members, and members that responded to the poll, even with a rejection.
         """
-        living = {who for who, said in self.nodes.items() if said.stats or said.refuses}
+        living = {who for who, response in self.nodes.items() if response.stats or response.refuses}
         living.update(self.restarting)
         return [member for member in self.witness.dead if str(member) not in living]
 
     @cached_property
     def engines(self) -> list[EngineUsage]:
-        now = {who: e for who, said in self.answering.items() if (e := said.report.engines)}
+        now = {who: e for who, response in self.answering.items() if (e := response.report.engines)}
         return merged(e for engines in {**self.earlier_engines, **now}.values() for e in engines)
 
     @cached_property
@@ -146,9 +150,9 @@ class Observation:
         It prefers nodes that can reach etcd, then nodes with events, then the longest-running node.
         """
 
-        def rank(said: NodeResponse) -> tuple[bool, bool, float]:
-            report = said.report
-            return not report.without_etcd, bool(report.events), -said.metric("start_time_s")
+        def rank(response: NodeResponse) -> tuple[bool, bool, float]:
+            report = response.report
+            return not report.without_etcd, bool(report.events), -response.metric("start_time_s")
 
         return max(self.answering.values(), key=rank, default=NodeResponse(None)).report
 
@@ -156,8 +160,8 @@ class Observation:
     def opinions(self) -> dict[str, Counter[str]]:
         """Counts, for each member, how many responding nodes report each gossip state for it."""
         counts: Counter[str] = Counter()
-        for said in self.answering.values():
-            counts.update(said.label("members").split(","))
+        for response in self.answering.values():
+            counts.update(response.label("members").split(","))
         del counts[""]
         opinions: dict[str, Counter[str]] = defaultdict(Counter)
         for opinion, count in counts.items():
@@ -170,7 +174,9 @@ class Observation:
         """Returns the members that still run, although etcd has dropped their registration."""
         view = self.view or View()
         running = {who for who, opinion in self.opinions.items() if set(opinion) == {"alive"}}
-        running.update(who for who, said in self.answering.items() if said.report.without_etcd)
+        running.update(
+            who for who, response in self.answering.items() if response.report.without_etcd
+        )
 
         def was_dropped(who: str) -> bool:
             node, _, boot = who.partition("@")

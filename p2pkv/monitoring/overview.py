@@ -56,9 +56,11 @@ Overview = dict[str, Any]
 
 def overview(seen: Observation) -> Overview:
     view, found, responses = seen.view, findings(seen), seen.answering.values()
-    heard_of = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
-    totals = {name: int(sum(said.metric(name) for said in responses)) for name in _SUMMED}
-    tenants = tenant_metrics.summed(said.stats.figures for said in responses if said.stats)
+    known = {*seen.opinions, *map(str, seen.witness.dead)} - seen.restarting.keys()
+    totals = {name: int(sum(response.metric(name) for response in responses)) for name in _SUMMED}
+    tenants = tenant_metrics.summed(
+        response.stats.figures for response in responses if response.stats
+    )
     shown: Overview = {
         "cluster": seen.cluster,
         "health": next((f.level for f in found if f.level != NOTE), "ok"),
@@ -68,15 +70,16 @@ def overview(seen: Observation) -> Overview:
         "etcd": {"url": seen.etcd_url, "host": seen.etcd_host} if seen.etcd_url else None,
         "planner": str(view.planner) if view and view.planner else None,
         "replication_factor": view.replication_factor if view else None,
-        "nodes": [_node(seen, who, said) for who, said in seen.nodes.items()],
-        "gone": {who: seen.opinions.get(who, {}) for who in sorted(heard_of - seen.nodes.keys())},
+        "nodes": [_node(seen, who, response) for who, response in seen.nodes.items()],
+        "gone": {who: seen.opinions.get(who, {}) for who in sorted(known - seen.nodes.keys())},
         "restarting": {who: {"left_s": round(left)} for who, left in seen.restarting.items()},
         "buckets": seen.buckets if view else None,
         "moves": _moves(seen),
         "balance": _balance(totals),
         "totals": totals,
         "rates": {
-            name: sum(said.report.rates.get(name, 0) for said in responses) for name in RATES
+            name: sum(response.report.rates.get(name, 0) for response in responses)
+            for name in RATES
         },
         "engines": seen.engines,
         "savings": savings(seen.engines),
@@ -114,39 +117,39 @@ def _balance(totals: dict[str, int]) -> str:
     return "; ".join(parts)
 
 
-def _node(seen: Observation, who: str, said: NodeResponse) -> dict[str, Any]:
-    metrics = said.stats.figures if said.stats else {}
-    labels = said.stats.labels if said.stats else {}
+def _node(seen: Observation, who: str, response: NodeResponse) -> dict[str, Any]:
+    metrics = response.stats.figures if response.stats else {}
+    labels = response.stats.labels if response.stats else {}
     record = seen.view.nodes.get(NodeId(node_of(who))) if seen.view else None
     draining = record is not None and record.draining
     return {
         "member": None if who == seen.places[who] else who,
         "endpoint": seen.places[who],
-        "http": said.label("http") or None,
-        "state": "restarting" if who in seen.restarting else _state(said, draining),
-        "reachable": said.stats is not None,
-        "reason": said.reason,
-        "serving": said.label("serving") == "true",
+        "http": response.label("http") or None,
+        "state": "restarting" if who in seen.restarting else _state(response, draining),
+        "reachable": response.stats is not None,
+        "reason": response.reason,
+        "serving": response.label("serving") == "true",
         "draining": record.draining if record else None,
         "host": labels.get("host", record.host if record else None),
         "zone": labels.get("zone", record.zone if record else None),
         "version": labels.get("version"),
         "keys": labels.get("keys"),
-        "encrypt": labels.get("encrypt", "false") if said.stats else None,
+        "encrypt": labels.get("encrypt", "false") if response.stats else None,
         "seen_as": seen.opinions.get(who, {}),
-        "rates": {name: said.report.rates.get(name, 0) for name in RATES},
+        "rates": {name: response.report.rates.get(name, 0) for name in RATES},
         **{name: _plain(name, metrics.get(name)) for name in NODE_METRICS},
     }
 
 
-def _state(said: NodeResponse, draining: bool) -> str:
-    if said.stats is None:
-        return "another key" if said.wants_key else "unreachable"
-    if said.label("serving") != "true":
+def _state(response: NodeResponse, draining: bool) -> str:
+    if response.stats is None:
+        return "another key" if response.wants_key else "unreachable"
+    if response.label("serving") != "true":
         return "not serving"
     if draining:
         return "draining"
-    return "without etcd" if said.report.without_etcd else "serving"
+    return "without etcd" if response.report.without_etcd else "serving"
 
 
 def _plain(name: str, value: float | None) -> float | int | None:
@@ -160,7 +163,7 @@ def _moves(seen: Observation) -> dict[str, Any]:
     ``left_s`` is None if nothing is left, or if no move has finished lately.
     """
     possible = min(seen.view.replication_factor if seen.view else 1, seen.takers)
-    queued = sum(said.report.moves_queued for said in seen.answering.values())
+    queued = sum(response.report.moves_queued for response in seen.answering.values())
     left: Counter[str] = Counter(moving=queued, repairing=0)
     for record, count in seen.records.items():
         if seen.awaited(record):
@@ -169,8 +172,8 @@ def _moves(seen: Observation) -> dict[str, Any]:
             left["repairing"] += count
         elif unsettled(record):
             left["moving"] += count
-    pace = seen.witness.settled_per_s
-    left_s = left.total() / pace if pace and left.total() else None
+    rate = seen.witness.settled_per_s
+    left_s = left.total() / rate if rate and left.total() else None
     message = "nothing to move or repair now"
     if left.total():
         tasks = {"repair": left["repairing"], "move": left["moving"]}
@@ -180,5 +183,5 @@ def _moves(seen: Observation) -> dict[str, Any]:
 
 
 def _events(seen: Observation) -> list[Event]:
-    own = [event for said in seen.answering.values() for event in said.report.own_events]
+    own = [event for response in seen.answering.values() for event in response.report.own_events]
     return sorted([*own, *seen.witness.events], key=lambda event: event.time)[::-1][:EVENTS_MAX]

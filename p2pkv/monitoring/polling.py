@@ -53,8 +53,8 @@ class Poller:
     def __init__(self, driver: AsyncDriver, timeout_s: float) -> None:
         self._driver = driver
         self._timeout_ns = clock.seconds(timeout_s)
-        self._answers: dict[str, tuple[NodeResponse, int]] = {}
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._responses: dict[str, tuple[NodeResponse, int]] = {}
+        self._in_flight: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(AT_ONCE)
         self._connecting = asyncio.Lock()
         self.engines: dict[str, list[EngineUsage]] = {}
@@ -73,29 +73,31 @@ class Poller:
         # A large cluster's responses are cached for longer than Prometheus' refresh interval,
         # because /targets cannot wait for all nodes.
         oldest = now - self._timeout_ns - 2 * FRESH_NS - KEPT_FACTOR * (fresh_ns - FRESH_NS)
-        self._answers = {e: known for e, known in self._answers.items() if known[1] > oldest}
+        self._responses = {e: known for e, known in self._responses.items() if known[1] > oldest}
         # Ignore changed_ns in a large cluster, where constant events would defeat the cache.
         due = max(changed_ns if count <= NODES_PER_S else 0, now - fresh_ns)
-        fresh = {endpoint for endpoint, (_, asked) in self._answers.items() if asked > due}
-        if begun := [self._renewal(e) for e in set(endpoints) - fresh - self._asking.keys()]:
-            await asyncio.wait(begun, timeout=GRACE_S)
-        while unknown := [self._renewal(e) for e in endpoints if e not in self._answers]:
+        fresh = {
+            endpoint for endpoint, (_, queried_ns) in self._responses.items() if queried_ns > due
+        }
+        if started := [self._renewal(e) for e in set(endpoints) - fresh - self._in_flight.keys()]:
+            await asyncio.wait(started, timeout=GRACE_S)
+        while unknown := [self._renewal(e) for e in endpoints if e not in self._responses]:
             await asyncio.shield(asyncio.gather(*unknown))
-        return {endpoint: self._answers[endpoint][0] for endpoint in endpoints}
+        return {endpoint: self._responses[endpoint][0] for endpoint in endpoints}
 
     def _renewal(self, endpoint: str) -> asyncio.Task[None]:
-        if endpoint not in self._asking:
-            self._asking[endpoint] = asyncio.create_task(self._renew(endpoint))
-        return self._asking[endpoint]
+        if endpoint not in self._in_flight:
+            self._in_flight[endpoint] = asyncio.create_task(self._renew(endpoint))
+        return self._in_flight[endpoint]
 
     async def _renew(self, endpoint: str) -> None:
         try:
-            said = await self.inspect(endpoint)
-            self._answers[endpoint] = said, clock.monotonic()
-            if said.stats and said.report.engines:
-                self._remember(str(said.stats.member), said.report.engines)
+            response = await self.inspect(endpoint)
+            self._responses[endpoint] = response, clock.monotonic()
+            if response.stats and response.report.engines:
+                self._remember(str(response.stats.member), response.report.engines)
         finally:
-            del self._asking[endpoint]
+            del self._in_flight[endpoint]
 
     def _remember(self, member: str, engines: list[EngineUsage]) -> None:
         self.engines.pop(member, None)
@@ -112,7 +114,7 @@ class Poller:
         report = Request(endpoint, Kind.INSPECT, wire.Inspect(records))
         # When polling many nodes, send both requests together. Opening a connection to another node
         # closes idle connections, so this one might not survive between the requests.
-        response, *more = await self._exchange([stats, report] if self._is_crowded else [stats])
+        response, *more = await self._exchange([stats, report] if self._has_backlog else [stats])
         if isinstance(response, Lost):
             if response.wrong_key:
                 return NodeResponse(None, response.reason, refuses=True, wants_key=True)
@@ -135,7 +137,7 @@ class Poller:
 
     async def _exchange(self, requests: list[Request]) -> list[RequestResult]:
         async with self._slots:
-            if self._is_crowded:
+            if self._has_backlog:
                 # Open one connection per event loop iteration, so that the polling node stays
                 # responsive.
                 async with self._connecting:
@@ -143,9 +145,9 @@ class Poller:
             return await self._driver.exchange(requests, clock.monotonic() + self._timeout_ns)
 
     @property
-    def _is_crowded(self) -> bool:
-        return len(self._asking) > AT_ONCE
+    def _has_backlog(self) -> bool:
+        return len(self._in_flight) > AT_ONCE
 
     def close(self) -> None:
-        for task in self._asking.values():
+        for task in self._in_flight.values():
             task.cancel()

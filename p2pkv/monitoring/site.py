@@ -55,9 +55,9 @@ class Site:
             "/": _Reused(_page),
             "/metrics": _Reused(self._metrics),
             "/status": _Reused(
-                lambda: _json(overview(self._ask(monitor.observe))), STATUS_REUSE_FACTOR
+                lambda: _json(overview(self._query(monitor.observe))), STATUS_REUSE_FACTOR
             ),
-            "/targets": _Reused(lambda: _json(_targets(self._ask(monitor.observe)))),
+            "/targets": _Reused(lambda: _json(_targets(self._query(monitor.observe)))),
         }
 
     def respond(self, path: str, authorization: bytes, peer: str) -> HttpResponse:
@@ -78,28 +78,28 @@ class Site:
         """Stops querying the node. Call it before the node's components are closed."""
         self._closed = True
 
-    def _ask(self, question: Callable[[], Any]) -> Any:
-        """Runs ``question`` on the node's event loop. Raises TimeoutError or CancelledError."""
+    def _query(self, query: Callable[[], Any]) -> Any:
+        """Runs ``query`` on the node's event loop. Raises TimeoutError or CancelledError."""
 
-        async def ask() -> Any:
+        async def run_query() -> Any:
             if self._closed:
                 raise asyncio.CancelledError
-            response = question()
+            response = query()
             return await response if asyncio.iscoroutine(response) else response
 
         if self._closed:
             raise CancelledError
-        return asyncio.run_coroutine_threadsafe(ask(), self._loop).result(DEADLINE_S)
+        return asyncio.run_coroutine_threadsafe(run_query(), self._loop).result(DEADLINE_S)
 
     def _live(self) -> HttpResponse:
-        return HttpResponse(200, self._ask(lambda: b"live\n"))
+        return HttpResponse(200, self._query(lambda: b"live\n"))
 
     def _ready(self) -> HttpResponse:
-        why = self._ask(self._monitor.why_not_ready)
+        why = self._query(self._monitor.why_not_ready)
         return HttpResponse(503 if why else 200, f"{why or 'ready'}\n".encode())
 
     def _metrics(self) -> HttpResponse:
-        text = prometheus.render(self._ask(self._monitor.scrape))
+        text = prometheus.render(self._query(self._monitor.scrape))
         return HttpResponse(200, text, prometheus.CONTENT_TYPE)
 
 
@@ -139,8 +139,8 @@ def _targets(seen: Observation) -> list[dict[str, object]]:
             "targets": [url.removeprefix("http://")],
             "labels": {"instance": node_of(who)},
         }
-        for who, said in seen.answering.items()
-        if (url := said.label("http"))
+        for who, response in seen.answering.items()
+        if (url := response.label("http"))
     ]
 
 

@@ -57,7 +57,9 @@ class Sizing(msgspec.Struct, frozen=True):
 
 
 def sizing(seen: Observation) -> Sizing:
-    curves = {who: said.report.curve for who, said in seen.nodes.items() if said.report.curve}
+    curves = {
+        who: response.report.curve for who, response in seen.nodes.items() if response.report.curve
+    }
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     caches = int(sum(node.metric("engine_cache_bytes") for node in nodes))

@@ -310,18 +310,18 @@ class LocateBatch(GetBatch):
     ) -> None:
         super().__init__(keys, buckets, copy)
         self._routes = routes
-        self._asked: dict[int, Member] = {}
+        self._sent_to: dict[int, Member] = {}
 
     def body(self, items: Sequence[int]) -> wire.Get:
         return wire.Get(self.keys_of(items), locate=True, any_copy=self.any_copy)
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
-        self._asked.update(dict.fromkeys(items, to))
+        self._sent_to.update(dict.fromkeys(items, to))
         return super().request(to, items)
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         body: wire.Values = expect(reply, Kind.VALUES)
-        route, zeros = self._routes.get(self._asked[items[0]]), bytes(len(items))
+        route, zeros = self._routes.get(self._sent_to[items[0]]), bytes(len(items))
         columns = body.statuses or zeros, body.offsets or zeros, body.sizes, body.versions or zeros
         for column in columns:
             check_number("places", len(column), len(items))
@@ -541,7 +541,7 @@ def _look(to: Member, keys: list[bytes]) -> Request:
     return Request(to, Kind.GET, wire.Get(keys, starts=nothing, lengths=nothing, any_copy=True))
 
 
-def _answers_look(op: BatchOperation, reply: Reply) -> bool:
+def _is_lookup_response(op: BatchOperation, reply: Reply) -> bool:
     return op.asks_copies and reply.kind == Kind.VALUES
 
 
@@ -568,7 +568,7 @@ class FlagBatch(BatchOperation):
         return Request(to, self.kind, self.body(self.keys_of(items)))
 
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
-        body = expect(reply, Kind.VALUES if _answers_look(self, reply) else Kind.STATUSES)
+        body = expect(reply, Kind.VALUES if _is_lookup_response(self, reply) else Kind.STATUSES)
         statuses: bytes = body.statuses or bytes(len(items))
         check_number("statuses", len(statuses), len(items))
         if self.kind == Kind.EXISTS and Status.ON_DISK in statuses:
@@ -644,7 +644,7 @@ class MatchBatch(BatchOperation):
     def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
         body: wire.Matched = (
             _matched(reply, len(items))
-            if _answers_look(self, reply)
+            if _is_lookup_response(self, reply)
             else expect(reply, Kind.MATCHED)
         )
         if body.count > len(items):

@@ -348,16 +348,16 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: float | None,
-        begun: PartialResult | None,
+        partial_result: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
-        ctx = self.context(timeout, begun)
+        ctx = self.context(timeout, partial_result)
         buckets = yield from self._buckets(ctx, keys)
         op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
         op.within_ms = options.within_ms if options else 0
         if self.router.near is None:
-            return (yield from self._run_get(ctx, op, begun))
+            return (yield from self._run_get(ctx, op, partial_result))
         # Fetch into private buffers first. The caller's targets may overlap, so their contents are
         # not safe to put in the near cache.
         own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
@@ -369,22 +369,26 @@ class Operations:
         return op.results
 
     def _get_near(
-        self, ctx: CallContext, op: GetBatch, near: NearCache, begun: PartialResult | None = None
+        self,
+        ctx: CallContext,
+        op: GetBatch,
+        near: NearCache,
+        partial_result: PartialResult | None = None,
     ) -> Operation[list[Any]]:
         """Runs a get through the near cache, and adds the write-once values it fetches."""
         keys, op.tell_once = op.keys, True
-        begun, left = begun or PartialResult(*unknown(len(keys))), []
-        op.resume(begun.results)
-        for i in begun.left:
+        partial_result, left = partial_result or PartialResult(*unknown(len(keys))), []
+        op.resume(partial_result.results)
+        for i in partial_result.left:
             if (value := near.get(keys[i], op.span(i), ctx.began)) is None:
                 left.append(i)
             elif op.targets is None:
                 op.results[i] = value
             else:
                 op.take_views([i], [memoryview(value)])
-        if left or begun.sent:
+        if left or partial_result.sent:
             with near.fetching(keys) as fetch:
-                yield from self._run_get(ctx, op, replace(begun, left=left))
+                yield from self._run_get(ctx, op, replace(partial_result, left=left))
                 for i in op.once:
                     if isinstance(op.results[i], bytes):
                         near.put(fetch, keys[i], op.span(i), op.results[i], ctx.began)
@@ -394,7 +398,7 @@ class Operations:
         self,
         ctx: CallContext,
         op: GetBatch,
-        begun: PartialResult | None = None,
+        partial_result: PartialResult | None = None,
         make: Make | None = None,
     ) -> Operation[list[Any]]:
         op.any_copy = self.any_copy
@@ -402,7 +406,7 @@ class Operations:
         absent_at = ctx.began + op.within_ms * MILLISECOND_NS
         if timed := ctx.began < absent_at <= ctx.deadline:
             ctx.deadline = absent_at
-        yield from keyed(ctx, op, begun=begun)
+        yield from keyed(ctx, op, begun=partial_result)
         if op.suspects:
             yield from recheck(ctx, op)
         for i in op.large:
@@ -506,16 +510,16 @@ class Operations:
         values: Sequence[Parts],
         options: PutOptions,
         timeout: float | None,
-        begun: PartialResult | None,
+        partial_result: PartialResult | None,
     ) -> Operation[list[Any]]:
-        ctx = self.context(timeout, begun)
+        ctx = self.context(timeout, partial_result)
         buckets = yield from self._buckets(ctx, keys)
         op = PutBatch(keys, buckets, values, options, self._writing)
-        left = range(len(keys)) if begun is None else begun.left
+        left = range(len(keys)) if partial_result is None else partial_result.left
         if superseded := op.superseded(left):
             left = [i for i in left if i not in superseded]
         # Large values go one at a time, since a node cannot evict what is not yet committed.
-        for i in (yield from _put_small(ctx, op, left, begun)):
+        for i in (yield from _put_small(ctx, op, left, partial_result)):
             yield from _put_in_place(ctx, op, [i])
             if op.results[i] is None:
                 in_pieces = large_values.put_large(
@@ -609,13 +613,13 @@ class Operations:
         keys: list[bytes],
         body: Callable[[list[bytes]], wire.Body],
         timeout: float | None,
-        begun: PartialResult | None = None,
+        partial_result: PartialResult | None = None,
     ) -> Operation[list[Any]]:
-        ctx = self.context(timeout, begun)
+        ctx = self.context(timeout, partial_result)
         buckets = yield from self._buckets(ctx, keys)
         op = FlagBatch(kind, keys, buckets, body)
         op.any_copy = self.any_copy and kind == Kind.EXISTS
-        yield from keyed(ctx, op, begun=begun)
+        yield from keyed(ctx, op, begun=partial_result)
         if op.on_disk and (left := self.reads.left_on_disk) is not None:
             start = len(self.router.tenant)
             left.update([key[start:] for key in op.on_disk])
@@ -749,12 +753,15 @@ def _raise_if_denied(responses: Iterable[RequestResult], what: str) -> None:
 
 
 def _put_small(
-    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: PartialResult | None = None
+    ctx: CallContext,
+    op: PutBatch,
+    items: Sequence[int],
+    partial_result: PartialResult | None = None,
 ) -> Operation[Sequence[int]]:
     """Puts the values that fit into a message, and returns the other items."""
     bound, sizes = ctx.limits.message_bytes_max, op.sizes
     large = [i for i in items if sizes[i] > bound] if sum(sizes) > bound else ()
-    yield from _run_put(ctx, op, sorted({*items} - {*large}) if large else items, begun)
+    yield from _run_put(ctx, op, sorted({*items} - {*large}) if large else items, partial_result)
     return large
 
 
@@ -766,10 +773,13 @@ def _put_in_place(ctx: CallContext, op: PutBatch, items: Sequence[int]) -> Opera
 
 
 def _run_put(
-    ctx: CallContext, op: PutBatch, items: Sequence[int], begun: PartialResult | None = None
+    ctx: CallContext,
+    op: PutBatch,
+    items: Sequence[int],
+    partial_result: PartialResult | None = None,
 ) -> Operation[None]:
     """Runs a put, and sends each value that arrived corrupt once more."""
-    yield from keyed(ctx, op, items, begun)
+    yield from keyed(ctx, op, items, partial_result)
     if op.corrupt:
         again, op.corrupt = sorted(op.corrupt), []
         yield from keyed(ctx, op, again)

@@ -200,8 +200,8 @@ def first_attempt(
         ctx.deadline = first_ns  # Every call needs time to turn to a backup.
         ctx.hurry(op.hot)
     ctx.deadline, ctx.bucket_count = last_ns, table.bucket_count
-    begun = PartialResult([None] * len(op.keys), (), posted=posted) if posted else None
-    yield from keyed(ctx, op, begun=begun)
+    partial_result = PartialResult([None] * len(op.keys), (), posted=posted) if posted else None
+    yield from keyed(ctx, op, begun=partial_result)
     for i in op.large if isinstance(op, GetBatch) else ():
         op.results[i] = ALONE
     final = Indeterminate, NotEnoughReplicas

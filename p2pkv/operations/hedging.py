@@ -111,7 +111,7 @@ class Hedging:
         self._last_overdue: Peer | None = None
         self.lags: dict[Peer, int] = {}
         """By node, the batches in a row in which it lagged. The dict is replaced, never changed."""
-        self._unwatched = self._watched_ns = self._wary_until_ns = 0
+        self._unwatched = self._watched_ns = self._watch_until_ns = 0
 
     def asked(self, requests: int) -> None:
         self.credit = min(self.credit + EXTRA_FRACTION * requests, CREDIT_MAX)
@@ -139,7 +139,7 @@ class Hedging:
         speeds."""
         self._unwatched += 1
         due = now - self._watched_ns > WATCH_GAP_NS and self._unwatched > WATCH_BATCHES
-        if due or (self.lags and now < self._wary_until_ns):
+        if due or (self.lags and now < self._watch_until_ns):
             self._unwatched, self._watched_ns = 0, now
         return not self._unwatched
 
@@ -153,19 +153,19 @@ class Hedging:
         """Returns the nodes that took far longer than the median node, even allowing for size."""
         if len(flows) < 2:
             return set()
-        usual = sorted(flows.values(), key=lambda f: f.bytes / max(f.ns, 1))[len(flows) // 2]
+        median_flow = sorted(flows.values(), key=lambda f: f.bytes / max(f.ns, 1))[len(flows) // 2]
         return {
             peer
             for peer, flow in flows.items()
-            if (flow.ns - self.delay_ns) * usual.bytes
-            > LAG_FACTOR * usual.ns * max(flow.bytes, usual.bytes)
+            if (flow.ns - self.delay_ns) * median_flow.bytes
+            > LAG_FACTOR * median_flow.ns * max(flow.bytes, median_flow.bytes)
         }
 
     def compare(self, flows: Mapping[Peer, ResponseProgress], now: int) -> None:
         """Notes which nodes lagged in a finished batch, and bypasses those that did so before."""
         if len(flows) < 2:
             return
-        known = self.lags if now < self._wary_until_ns else {}
+        known = self.lags if now < self._watch_until_ns else {}
         lags = {peer: times for peer, times in known.items() if peer not in flows}
         for peer in self.lagging(flows):
             times, length = known.get(peer, 0), 0
@@ -173,7 +173,7 @@ class Hedging:
                 length = min(LAG_BYPASS_NS << times - 1, BYPASS_MAX_NS)
                 self.rests = self.rests | {peer: Bypass(now + length, length)}
             lags[peer] = times + (length < BYPASS_MAX_NS)
-            self._wary_until_ns = max(self._wary_until_ns, now + length + BYPASS_MAX_NS)
+            self._watch_until_ns = max(self._watch_until_ns, now + length + BYPASS_MAX_NS)
         self.lags = lags
 
     def late(self, now: int) -> set[Peer]:

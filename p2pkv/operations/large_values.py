@@ -57,7 +57,7 @@ def get_large(
     again = False
     while True:
         body = wire.Open([key])
-        owner, opened = yield from _ask_owner(ctx, key, Kind.OPEN, body, Kind.OPENED)
+        owner, opened = yield from _request_from_owner(ctx, key, Kind.OPEN, body, Kind.OPENED)
         status = _only_status(opened.statuses)
         if status == Status.MISS:
             return None
@@ -113,7 +113,7 @@ def put_large(
     checksum = checksums_of([value])[0] if checksums else 0
     while True:
         body = wire.Alloc([key], [size_of(value)], options)
-        owner, made = yield from _ask_owner(ctx, key, Kind.ALLOC, body, Kind.ALLOCATED)
+        owner, made = yield from _request_from_owner(ctx, key, Kind.ALLOC, body, Kind.ALLOCATED)
         status = _only_status(made.statuses)
         if status == Status.EXISTS:
             return 0
@@ -192,7 +192,7 @@ def _write_pieces(ctx: CallContext, owner: Member, allocation: int, value: Parts
     return ""
 
 
-def _ask_owner(
+def _request_from_owner(
     ctx: CallContext, key: bytes, kind: Kind, body: wire.Body, response_kind: Kind
 ) -> Operation[tuple[Member, Any]]:
     """Sends a request that is safe to repeat to the key's primary, and retries until it is accepted
@@ -204,19 +204,19 @@ def _ask_owner(
     while not ctx.expired():
         table = yield from ctx.table()
         owner = table.owner(ring.bucket_of(key, table.bucket_count))
-        reason, answered = "no primary", False
+        reason, responded = "no primary", False
         if owner is not None:
             response = yield from ctx.ask(Request(owner, kind, body))
-            answered = isinstance(response, Reply)
+            responded = isinstance(response, Reply)
             if isinstance(response, Lost) or response.kind == Kind.ERROR:
                 reason = reason_of(response)
             else:
-                asked = expect(response, response_kind)
-                status = _only_status(asked.statuses)
+                result = expect(response, response_kind)
+                status = _only_status(result.statuses)
                 if status not in RETRY:
-                    return owner, asked
+                    return owner, result
                 reason = Status(status).name.lower()
-        yield from ctx.try_again(owner, answered, name_of(key))
+        yield from ctx.try_again(owner, responded, name_of(key))
     raise ctx.gave_up(reason, name_of(key))
 
 

@@ -58,8 +58,8 @@ class FailingNodes(dict[str, NodeFailure]):
     """The failing nodes by endpoint. Thread-safe, as each step is a single dict operation."""
 
     def of(self, endpoint: str, now: int) -> NodeFailure | None:
-        absence = self.get(endpoint)
-        return absence if absence and now - absence.tried_ns < FORGET_NS else None
+        failure = self.get(endpoint)
+        return failure if failure and now - failure.tried_ns < FORGET_NS else None
 
     def note(self, endpoint: str, reason: str, unconnected: bool, began: int, now: int) -> None:
         """Records an attempt that began at ``began`` and has failed."""

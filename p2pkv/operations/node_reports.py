@@ -31,7 +31,7 @@ def hosts_of(ctx: CallContext, members: list[Member]) -> Operation[dict[Member, 
     If the client has connected only to 0.5 nodes, which do not support the query, each member gets
     an empty ``NodeHost``.
     """
-    able = [member for member, said in ctx.router.welcomes.of.items() if said.abilities.hosts]
+    able = [member for member, welcome in ctx.router.welcomes.of.items() if welcome.abilities.hosts]
     if not able:
         return dict.fromkeys(members, wire.NodeHost())
     for member in ctx.best_first(able)[:ROUTES_PEERS_MAX]:

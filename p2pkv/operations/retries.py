@@ -625,13 +625,13 @@ class _Run:
         yield from self.ctx.confirm_cut_off(table.members[i] for i in groups if i >= 0)
         for index, items in groups.items():
             owner = table.members[index] if index >= 0 else None
-            absence = self.ctx.cut_off(owner)
+            failure = self.ctx.cut_off(owner)
             for i in items:
-                if absence is None or self.why.get(i) == DEFERRED or self._awaits_copy(i, table):
+                if failure is None or self.why.get(i) == DEFERRED or self._awaits_copy(i, table):
                     still.append(i)
                 else:
                     name = name_of(self.op.keys[i])
-                    self.op.results[i] = out_of_reach(str(owner), absence.reason, name)
+                    self.op.results[i] = out_of_reach(str(owner), failure.reason, name)
         self.pending = still
 
     def _awaits_copy(self, item: int, table: RoutingTable) -> bool:
@@ -647,14 +647,14 @@ class _Run:
         It names the primary's failure, not a backup's.
         """
         owner = table.owner(self.op.buckets[item])
-        absence = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
+        failure = None if owner is None else self.ctx.router.absence(owner, self.ctx.clock())
         name, reason = name_of(self.op.keys[item]), self.why.get(item, DEADLINE)
         if self.hits_only and reason == Status.STALLED.name.lower():
             return unconfirmed_by(owner)  # Another, unresponsive node has used up the time.
-        if absence is not None and absence.unconnected_ns is not None:
-            reason = f"{owner}: {absence.reason}"
-        elif absence is not None and self.op.asks_copies:
-            name = f"{name} (its primary {owner}: {absence.reason})"
+        if failure is not None and failure.unconnected_ns is not None:
+            reason = f"{owner}: {failure.reason}"
+        elif failure is not None and self.op.asks_copies:
+            name = f"{name} (its primary {owner}: {failure.reason})"
         return self.ctx.gave_up(reason, name)
 
     def give_up(self, table: RoutingTable) -> None:

@@ -349,7 +349,7 @@ class Router:
         """Returns the members that failed so recently that their backups should be queried
         first."""
         members = self.table.members if self.table else ()
-        return [m for m in members if (absence := self.absence(m, now)) and absence.rests(now)]
+        return [m for m in members if (failure := self.absence(m, now)) and failure.rests(now)]
 
     def take_unreached(self, now: int) -> list[Member]:
         """Returns the members to report as unreachable: those to which connections have failed for
@@ -508,8 +508,8 @@ class CallContext:
         peer.
         """
         router, now = self.router, self.clock()
-        absence = None if peer is None or router.nowhere else router.absence(peer, now)
-        return absence if absence and absence.outlasts(self.deadline - self.began, now) else None
+        failure = None if peer is None or router.nowhere else router.absence(peer, now)
+        return failure if failure and failure.outlasts(self.deadline - self.began, now) else None
 
     def confirm_cut_off(self, peers: Iterable[Peer | None]) -> Operation[None]:
         """Pings the peers that seem cut off, so that a call does not fail fast on a peer that has
@@ -530,8 +530,8 @@ class CallContext:
         yield from self.backoff()
         newer = yield from self.refresh(NOBODY if owner is None else {owner: answered})
         yield from self.confirm_cut_off([owner])
-        if not newer and (absence := self.cut_off(owner)):
-            raise out_of_reach(str(owner), absence.reason, what)
+        if not newer and (failure := self.cut_off(owner)):
+            raise out_of_reach(str(owner), failure.reason, what)
 
     def count_from(self, began: int) -> None:
         """Restarts the call's timeout at ``began``."""
@@ -547,29 +547,33 @@ class CallContext:
 
         An unresponsive peer's response is a Lost.
         """
-        spared = self._spared(requests) if self.router.failing_nodes else None
-        asked = [r for r in requests if r.to not in spared] if spared else requests
+        skipped = self._peers_to_skip(requests) if self.router.failing_nodes else None
+        to_send = [r for r in requests if r.to not in skipped] if skipped else requests
         began = self.clock()
         silence_ns = self.brief or self.silence_ns
-        if failover := bool(self.router.failing_nodes) and self._await_failover(asked, began):
+        if failover := bool(self.router.failing_nodes) and self._await_failover(to_send, began):
             silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
-        exchange = Exchange(asked, self.deadline, hedge, silence_ns, self.reads.hits_only)
-        responses = (yield from self._with_riders(exchange)) if self.riders else (yield exchange)
-        self._note(asked, responses, began, cut_short=failover)
-        if not spared:
+        exchange = Exchange(to_send, self.deadline, hedge, silence_ns, self.reads.hits_only)
+        responses = (
+            (yield from self._with_piggybacked(exchange)) if self.riders else (yield exchange)
+        )
+        self._note(to_send, responses, began, cut_short=failover)
+        if not skipped:
             return responses
         got = iter(responses)
-        return [spared[r.to] if r.to in spared else next(got) for r in requests]
+        return [skipped[r.to] if r.to in skipped else next(got) for r in requests]
 
-    def _with_riders(self, exchange: Exchange) -> Operation[list[RequestResult]]:
-        asked = exchange.requests
-        peers = {request.to for request in asked}
-        riders = [r for r, response in self.riders.items() if response is None and r.to in peers]
+    def _with_piggybacked(self, exchange: Exchange) -> Operation[list[RequestResult]]:
+        to_send = exchange.requests
+        peers = {request.to for request in to_send}
+        piggybacked = [
+            r for r, response in self.riders.items() if response is None and r.to in peers
+        ]
         responses: list[RequestResult] = yield replace(
-            exchange, requests=[*asked, *riders], hedge=None
+            exchange, requests=[*to_send, *piggybacked], hedge=None
         )
-        self.riders.update(zip(riders, responses[len(asked) :], strict=True))
-        return responses[: len(asked)]
+        self.riders.update(zip(piggybacked, responses[len(to_send) :], strict=True))
+        return responses[: len(to_send)]
 
     def ask(self, request: Request) -> Operation[RequestResult]:
         """Sends one request as ``exchange`` does, and returns its response."""
@@ -583,15 +587,15 @@ class CallContext:
             a and a.awaits_failover(now) for a in failing_nodes
         )
 
-    def _spared(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
+    def _peers_to_skip(self, requests: Sequence[Request]) -> dict[Peer, Lost]:
         """Returns an immediate failure for each cut-off peer that is still in its backoff period.
         Requests to those peers are not sent."""
-        spared = {}
+        skipped = {}
         for request in requests:
-            absence = self.cut_off(request.to)
-            if absence and absence.rests(self.clock()) and not request.begun:
-                spared[request.to] = Lost(absence.reason, unconnected=True)
-        return spared
+            failure = self.cut_off(request.to)
+            if failure and failure.rests(self.clock()) and not request.begun:
+                skipped[request.to] = Lost(failure.reason, unconnected=True)
+        return skipped
 
     def _note(
         self,
@@ -679,19 +683,19 @@ class CallContext:
             router.silent = router.silent.difference(asked)
             return False
         peers = self.best_first(table.reachable() if table else (), asked)
-        failed = yield from self._ask_for_routes(peers[:ROUTES_PEERS_MAX])
+        failed = yield from self._request_routes(peers[:ROUTES_PEERS_MAX])
         if table is None and router.known_nodes:
-            failed = yield from self._ask_known_nodes()
+            failed = yield from self._query_known_nodes()
         if failed is not None and not self.expired():
             yield from self._search()
         elif failed is None and router.table is table:
             router.neighbourhood.note_same_ring((p for p in asked if not asked[p]), self.clock())
         return router.table is not table
 
-    def _ask_known_nodes(self) -> Operation[list[Nowhere] | None]:
+    def _query_known_nodes(self) -> Operation[list[Nowhere] | None]:
         """Queries ``known_nodes`` for the ring, but leaves time for discovery if they hang."""
         until, peers = self.clock() + ROUTES_TIMEOUT_NS, self.best_first(self.router.known_nodes)
-        failed = yield from self._ask_for_routes(p for p in peers if self.clock() < until)
+        failed = yield from self._request_routes(p for p in peers if self.clock() < until)
         self.mismatch = ""  # Another cluster may have taken over a stale address.
         self.router.nowhere = self.router.nowhere or next(iter(failed or ()), None)
         return failed
@@ -734,7 +738,7 @@ class CallContext:
             found = list(found)  # Other calls may share the list.
             self.random.shuffle(found)
             found.sort(key=self._failures)
-            failed = yield from self._ask_for_routes(found)
+            failed = yield from self._request_routes(found)
             if not failed:
                 return
             reasons = "; ".join(sorted(one.why for one in failed)[:ROUTES_PEERS_MAX])
@@ -743,7 +747,7 @@ class CallContext:
         if self.router.nowhere is None or not (found.passing and cut_short):
             self.router.nowhere = found  # A search that had no time must not hide a known cause.
 
-    def _ask_for_routes(self, peers: Iterable[Peer]) -> Operation[list[Nowhere] | None]:
+    def _request_routes(self, peers: Iterable[Peer]) -> Operation[list[Nowhere] | None]:
         """Returns None as soon as a peer returns the ring, or else the failure of each queried
         peer."""
         failed: list[Nowhere] = []

@@ -100,7 +100,7 @@ def _by_node(
     parts: dict[Member, list[_Part]] = {}
     start = 0
     for prompt in prompts:
-        begun: set[Member] = set()
+        started: set[Member] = set()
         for span in prompt:
             if not span.tails:
                 continue
@@ -109,10 +109,10 @@ def _by_node(
             owners = map(table.owner, ring.buckets_of(keys, table.bucket_count))
             for node, alike in groupby(zip(owners, heads, strict=True), itemgetter(0)):
                 if node is not None:
-                    some, begins = [head for _, head in alike], int(node not in begun)
+                    some, begins = [head for _, head in alike], int(node not in started)
                     on_node = replace(span, heads=some, begins=begins)
                     parts.setdefault(node, []).extend(_cut(on_node, start, keys_max // 2))
-                    begun.add(node)
+                    started.add(node)
             start += span.block_count
     return parts
 

@@ -143,7 +143,7 @@ class Balancer:
     def _nodes(
         self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]
     ) -> list[_Node]:
-        usual = median([r.speed for r in reports.values() if r.load > LOAD_MIN / 4] or [1])
+        typical = median([r.speed for r in reports.values() if r.load > LOAD_MIN / 4] or [1])
         nodes, weights = [], specs(view)
         for name, record in view.nodes.items():
             report = reports.get(name, LoadReport())
@@ -155,7 +155,7 @@ class Balancer:
                 continue
             # A nearly idle node spends most of its busy time on wake-ups, so its measured speed is
             # too low. Assume at least the median speed.
-            speed = report.speed if report.load > LOAD_MIN / 4 else max(report.speed, usual)
+            speed = report.speed if report.load > LOAD_MIN / 4 else max(report.speed, typical)
             capacity = report.capacity_bytes or record.capacity_bytes or 1
             level = [(report.work + report.hot_work) / speed, report.inflow / capacity]
             moves = _moves_allowed(
@@ -294,8 +294,8 @@ class _Round:
         """Returns how much the move helps, or 0 if that is little or it overloads the target."""
         line, relief = self._lines[goal], move.amount[goal] / source.capacity[goal]
         gain = min(relief, source.level[goal] - line) - (excess := self._excess(goal, move))
-        usual = line / len(self._planner.placement.held[source.name])
-        return gain if gain > max(usual, excess) / 4 else 0.0
+        typical = line / len(self._planner.placement.held[source.name])
+        return gain if gain > max(typical, excess) / 4 else 0.0
 
     def _make(self, source: _Node, move: _Move) -> None:
         before = {n: _counts(self._planner, n.name) for n in (source, move.target)}

@@ -110,7 +110,7 @@ class ClusterView:
         self._endpoints: list[tuple[str, ...]] = []
         self._departed: list[Member] | None = None
         """The members of the ring that are not registered, or None after the nodes changed."""
-        self._standing: dict[BucketId, Revision] = {}
+        self._outdated_revisions: dict[BucketId, Revision] = {}
         """For each bucket whose cached record must be written back, the revision of the outdated
         record in etcd. The compare-and-swap expects this revision.
         """
@@ -130,7 +130,7 @@ class ClusterView:
         before = history = self.view.history
         if not isinstance(delta.history, msgspec.UnsetType):
             history = delta.history
-            self._standing.clear()
+            self._outdated_revisions.clear()
             for bucket, known in list(current.items()):
                 current[bucket] = self._remember(bucket, known, before, history, delta.newcomer)
             self._ring.take(current)
@@ -196,7 +196,7 @@ class ClusterView:
                 remembered and self._knows_best(known, found.record)
             )
         if better and remembered:
-            self._standing[bucket] = found.mod_revision if found else Revision(0)
+            self._outdated_revisions[bucket] = found.mod_revision if found else Revision(0)
         return better
 
     def _knows_best(self, known: Versioned, found: BucketRecord) -> bool:
@@ -244,7 +244,9 @@ class ClusterView:
         """Returns changes that restore the cached records that etcd lacks (``histories``)."""
         records = self.view.buckets
         return [
-            BucketChange(at, self._standing.get(at, Revision(0)), written_back(records[at]))
+            BucketChange(
+                at, self._outdated_revisions.get(at, Revision(0)), written_back(records[at])
+            )
             for at in self._lost(records if among is None else among)
         ]
 

@@ -84,7 +84,7 @@ async def find(config: ClientConfig, deadline_ns: int) -> Found:
 
 async def _find_in_etcd(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
     try:
-        return await _ask(etcd, origin, cluster, deadline_ns)
+        return await _query_etcd(etcd, origin, cluster, deadline_ns)
     except AuthorityUnavailable as e:
         return Nowhere(f"{e}{whence(cluster, origin)}", passing=_SLOW.search(str(e)) is not None)
     except TimeoutError:
@@ -182,7 +182,7 @@ def _etcd_now(config: ClientConfig, etcd: EtcdConfig) -> tuple[EtcdConfig, str]:
     return etcd, origin
 
 
-async def _ask(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
+async def _query_etcd(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: int) -> Found:
     from p2pkv.placement import (
         authority,  # gRPC is slow to load, and clients with seeds do not need it.
     )

@@ -84,7 +84,7 @@ class EtcdFollower:
         self._remembers = remembers
         self._state = View()
         self._raft_index = 0
-        self._answered = 0
+        self._response_revision = 0
 
     async def run(self, view: View, on_boots: OnBoots) -> AsyncGenerator[Delta, None]:
         """Yields the changes after ``view``, indefinitely. ``view`` itself is not changed.
@@ -161,7 +161,7 @@ class EtcdFollower:
                 await asyncio.sleep(self._rng.uniform(0.05, 0.15))
             found, index = await self._load()
             fresh = self._read_view_once.view(*found, self._state)
-            if not continues(self._state, fresh) or fresh.revision < self._answered:
+            if not continues(self._state, fresh) or fresh.revision < self._response_revision:
                 raise Replaced
             if index >= min(self._raft_index, found.revision + UNREVISED_MIN):
                 self._raft_index = index
@@ -171,7 +171,7 @@ class EtcdFollower:
 
     def note_answer(self, revision: int) -> None:
         """Notes the revision of a change by this node, which the watch may report later."""
-        self._answered = max(self._answered, revision)
+        self._response_revision = max(self._response_revision, revision)
 
     def broken(self) -> None:
         """Notes that the watch has ended, which puts the history in doubt."""
@@ -206,7 +206,7 @@ class EtcdFollower:
         fresh = decoder.view(*found, known)
         if continues(known, fresh) and not replaced:
             return [self._step(fresh)]
-        self._raft_index = self._answered = 0
+        self._raft_index = self._response_revision = 0
         if not self._remembers():
             return [self._step(fresh)]
         steps = []

@@ -139,8 +139,8 @@ class _Link(msgspec.Struct):
 
     def is_well(self, now: int) -> bool:
         """Returns True if the link is trusted, and no probe or challenge is open."""
-        is_answered = self.beacon_ns == self.ping_ns == _NEVER
-        return is_answered and self.trusted_ns <= now and not (self.question or self.asks)
+        has_responded = self.beacon_ns == self.ping_ns == _NEVER
+        return has_responded and self.trusted_ns <= now and not (self.question or self.asks)
 
     @property
     def is_awaited(self) -> bool:
@@ -181,7 +181,7 @@ class LinkMonitor:
         self._ticked_ns = now
         self._last_seen_ns = 0
         """The time at which any peer last responded to a beacon."""
-        self._questions = 0
+        self._challenges = 0
         self._written: LinkReport | None = None
         self._written_ns = 0
         self._alarm_ns = 0
@@ -214,15 +214,15 @@ class LinkMonitor:
         if self._peers.keys() != known.keys():
             self._neighbours = neighbours_of(self._me, self._peers)
         self._crowd = min(CROWD_MAX, max(1, len(self._peers) // PROBES_AT_ONCE))
-        asked = dict(self._reported.unheard) if self._reported else {}
+        challenged = dict(self._reported.unheard) if self._reported else {}
         for member, link in self._peers.items():
-            if asked.get(member) == link.question:
+            if challenged.get(member) == link.question:
                 link.asked_ns = min(link.asked_ns, self._now)
             theirs = self.links.reports.get(member.node)
-            asks = dict(theirs.unheard).get(self._me, 0) if theirs else 0
-            if asks and not link.asks and min(link.beacon_ns, link.ping_ns) == _NEVER:
+            challenge = dict(theirs.unheard).get(self._me, 0) if theirs else 0
+            if challenge and not link.asks and min(link.beacon_ns, link.ping_ns) == _NEVER:
                 self._alarm()
-            link.asks = asks
+            link.asks = challenge
             link.answer = dict(theirs.answers).get(self._me, 0) if theirs else 0
         self._monitored = {
             member: link
@@ -327,11 +327,11 @@ class LinkMonitor:
         return chosen
 
     def _choose_monitored(self, close: Set[Member]) -> None:
-        unwell = {m: link for m, link in self._monitored.items() if not link.is_well(self._now)}
-        if sum(bool(link.question or link.asks) for link in unwell.values()) >= BROKEN_FOR_ALL:
+        unhealthy = {m: link for m, link in self._monitored.items() if not link.is_well(self._now)}
+        if sum(bool(link.question or link.asks) for link in unhealthy.values()) >= BROKEN_FOR_ALL:
             self._monitored = self._peers
             return
-        self._monitored = {m: self._peers[m] for m in close if m in self._peers} | unwell
+        self._monitored = {m: self._peers[m] for m in close if m in self._peers} | unhealthy
 
     def _advance(self, now: int, dozing: bool) -> None:
         """Advances the monitor's clock. ``dozing`` means that ticks are far apart on purpose."""
@@ -385,7 +385,7 @@ class LinkMonitor:
             self._alarm()
         if link.beacon_ns <= mute_since or link.ping_ns <= mute_since:
             if not link.question:
-                self._ask(link)
+                self._challenge(link)
             return
         link.question, link.refuses = 0, False
         if link.trusted_ns == _NEVER and link.probed_ns != -_NEVER and not link.asks:
@@ -395,9 +395,9 @@ class LinkMonitor:
 
     # -- judging
 
-    def _ask(self, link: _Link) -> None:
-        self._questions += 1
-        link.question, link.questioned_ns, link.asked_ns = self._questions, self._now, _NEVER
+    def _challenge(self, link: _Link) -> None:
+        self._challenges += 1
+        link.question, link.questioned_ns, link.asked_ns = self._challenges, self._now, _NEVER
 
     def _judge(self, member: Member, link: _Link, partner: bool) -> LinkVerdict:
         """Returns the verdict on a peer whose link is broken."""
@@ -406,7 +406,7 @@ class LinkMonitor:
         if not link.question or link.answer == link.question:
             link.spoke_ns = min(link.spoke_ns, now + self._head_start(member, link))
             if link.question and partner and now - link.asked_ns > timeouts.slow_ns:
-                self._ask(link)  # The peer may have died since its last acknowledgement.
+                self._challenge(link)  # The peer may have died since its last acknowledgement.
         elif now - link.asked_ns > self._response_time(link):
             link.tried, link.spoke_ns = True, _NEVER
             return LinkVerdict.SILENT
@@ -440,7 +440,7 @@ class LinkMonitor:
         responded to a beacon after the challenge. Reports alone do not show this: a refused
         connection is noticed long before the other links of the same failure are reported.
         """
-        hears_others = self._last_seen_ns > link.questioned_ns or len(self._peers) == 1
-        if hears_others and not self.links.is_cut_off(self._me.node):
+        receives_from_others = self._last_seen_ns > link.questioned_ns or len(self._peers) == 1
+        if receives_from_others and not self.links.is_cut_off(self._me.node):
             return self._timeouts.answer_ns
         return self._timeouts.slow_ns

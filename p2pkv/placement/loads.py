@@ -204,27 +204,29 @@ class Meter:
             inflow=int(inflow),
             capacity_bytes=self._capacity_bytes,
             evicted_age_s=math.ceil(self._age.value),
-            offers=self._offers(
+            offers=self._move_candidates(
                 traffic=work > LOAD_MIN * self._speed.value,
                 memory=self._age.value > 0 and inflow * YOUNG_S > self._capacity_bytes,
             ),
         )
 
-    def _offers(self, *, traffic: bool, memory: bool) -> tuple[MoveCandidate, ...]:
+    def _move_candidates(self, *, traffic: bool, memory: bool) -> tuple[MoveCandidate, ...]:
         """Returns the buckets with the most load per byte, without favouring nearly empty ones."""
         if self._placed.value > PLACED_MAX:
             return ()
         buckets = self._buckets.items()
         size = {n: b.size for n, b in buckets}
         size |= {n: on_disk for n, on_disk in self._disk_bytes.items() if on_disk > size.get(n, 0)}
-        toll = 1 + sum(size.values()) / (1 + 4 * len(buckets))
+        overhead = 1 + sum(size.values()) / (1 + 4 * len(buckets))
         best = []
         if traffic:
             best += nlargest(
-                OFFERS, [((b.serving + b.holding) / (size[n] + toll), n) for n, b in buckets]
+                OFFERS, [((b.serving + b.holding) / (size[n] + overhead), n) for n, b in buckets]
             )
         if memory:
-            best += nlargest(OFFERS // 2, [(b.inflow / (size[n] + toll), n) for n, b in buckets])
+            best += nlargest(
+                OFFERS // 2, [(b.inflow / (size[n] + overhead), n) for n, b in buckets]
+            )
         return tuple(
             MoveCandidate(n, size[n], int(b.serving), int(b.holding), max(0, int(b.inflow)))
             for n, b in {n: self._buckets[n] for worth, n in best if worth > 0}.items()

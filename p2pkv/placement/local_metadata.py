@@ -130,13 +130,13 @@ def caught_up(present: View, taken: OperatorRecords, newer: OperatorRecords) -> 
     ``taken`` is the copy from which etcd was filled. Changes that an operator has made since then
     are kept.
     """
-    count, tenants, noted = present.replication_factor, present.tenants, newer.tenants
-    if taken.tenants not in (tenants, noted) and tenants != noted:
+    count, tenants, saved = present.replication_factor, present.tenants, newer.tenants
+    if taken.tenants not in (tenants, saved) and tenants != saved:
         # Both have changed, so their versions do not say which is more recent.
-        version = max(tenants.version, noted.version) + 1
-        tenants, noted = replace(tenants, version=version), replace(noted, version=version)
+        version = max(tenants.version, saved.version) + 1
+        tenants, saved = replace(tenants, version=version), replace(saved, version=version)
     return OperatorRecords(
-        newer.revision, newer.copies if count == taken.copies else count, recovered(noted, tenants)
+        newer.revision, newer.copies if count == taken.copies else count, recovered(saved, tenants)
     )
 
 

@@ -45,7 +45,7 @@ class MetadataRestore:
         while True:
             await wanted.wait()
             wanted.clear()
-            asked_ns = clock.monotonic()
+            requested_ns = clock.monotonic()
             try:
                 await self._authority.update_node()
                 await self._write_back_tenants()
@@ -59,7 +59,7 @@ class MetadataRestore:
                 wanted.set()
                 await self._pause(0.5)
             if not wanted.is_set():
-                self._authority.affirm(asked_ns)
+                self._authority.affirm(requested_ns)
 
     async def _write_back_tenants(self) -> None:
         known = self._cluster_view

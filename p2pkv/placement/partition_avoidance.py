@@ -47,8 +47,8 @@ class PartitionAvoidance:
 
         Restarting nodes are ignored, since they may be unresponsive while still registered.
         """
-        if away := view.restarting:
-            view = replace(view, nodes={n: r for n, r in view.nodes.items() if n not in away})
+        if restarting := view.restarting:
+            view = replace(view, nodes={n: r for n, r in view.nodes.items() if n not in restarting})
         self._view, self._links, self._now = view, Links(view), now
         self._names = sorted(view.nodes)
         before = self._broken_ns

@@ -155,7 +155,7 @@ class Planner:
         self.is_settled = False
         """Like ``at_rest``, but ignores the buckets that wait for restarting nodes."""
         self._clock = clock
-        self._wished: list[int] = []
+        self._requested_moves: list[int] = []
         self._planning: Iterator[None] = iter(())
         self._settle_ns = seconds(self.limits.settle_s)
         self._rebuild_ns = seconds(self.limits.rebuild_delay_s)
@@ -192,7 +192,7 @@ class Planner:
             return False
         if not _same(nodes, self.target[bucket]):
             self.placement.put(bucket, nodes)
-            self._wished.append(bucket)
+            self._requested_moves.append(bucket)
             self.at_rest = self.is_settled = False
         return True
 
@@ -266,8 +266,8 @@ class Planner:
         return not self.busy
 
     def _follow(self, view: View) -> Iterator[None]:
-        while self._wished:
-            self._compare(view, self._wished.pop())
+        while self._requested_moves:
+            self._compare(view, self._requested_moves.pop())
         for bucket in self.bucket_index.follow(view.buckets):
             if bucket < len(self.target):
                 self._compare(view, bucket)
@@ -288,8 +288,8 @@ class Planner:
 
     def _compare(self, view: View, bucket: int) -> None:
         found = view.buckets.get(BucketId(bucket))
-        astray = found is not None and not _same(self.target[bucket], found.record.assigned)
-        (self.astray.add if astray else self.astray.discard)(bucket)
+        is_misplaced = found is not None and not _same(self.target[bucket], found.record.assigned)
+        (self.astray.add if is_misplaced else self.astray.discard)(bucket)
         (self.missing.discard if found else self.missing.add)(bucket)
 
     def _returning(self, view: View, now: int) -> bool:

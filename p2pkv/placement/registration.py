@@ -111,21 +111,21 @@ class Registration:
 
     async def make_contact(self) -> None:
         """Checks whether the session is alive, as in ``Authority.make_contact``."""
-        lease, asked_ns = self.lease, self._clock()
+        lease, requested_ns = self.lease, self._clock()
         found = await self._client.get(self._keys.node(self._node))
         if found is not None and found.lease == lease:
-            self._alive(asked_ns)
+            self._alive(requested_ns)
 
-    def _alive(self, asked_ns: int) -> None:
-        """Notes that a request sent at ``asked_ns`` found the session alive.
+    def _alive(self, requested_ns: int) -> None:
+        """Notes that a request sent at ``requested_ns`` found the session alive.
 
         After a gap longer than the TTL, the contact counts only once an etcd rollback has been
         ruled out. A restored backup may have revived an expired session, after the node was
         declared lost.
         """
-        recent = asked_ns - self.contact_ns <= seconds(self._ttl_s)
+        recent = requested_ns - self.contact_ns <= seconds(self._ttl_s)
         if self._affirmed and (recent or self._trusted()):
-            self.contact_ns = max(self.contact_ns, asked_ns)
+            self.contact_ns = max(self.contact_ns, requested_ns)
 
     # -- registration and deregistration
 
@@ -236,7 +236,7 @@ class Registration:
         lease = await self._client.grant(self._ttl_s)
         claimed = msgspec.structs.replace(record, boot=await self._next_boot(found.boot))
         boot_key, node_key = self._keys.boot(self._node), self._keys.node(self._node)
-        asked_ns = self._clock()
+        requested_ns = self._clock()
         value = claimed.encode()
         puts = [put(boot_key, b"%d" % claimed.boot), put(node_key, value, lease.id)]
         try:
@@ -251,7 +251,7 @@ class Registration:
             await self._client.revoke(lease.id)
             return False
         self._record, self._lease = claimed, lease
-        self._alive(asked_ns)
+        self._alive(requested_ns)
         return True
 
     async def _next_boot(self, highest: BootId) -> BootId:

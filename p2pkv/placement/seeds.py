@@ -49,8 +49,8 @@ def _look_up(seed: str) -> Lookup:
     if not is_host_name(host):
         lookup.set_result([f"tcp://{parts.netloc}"])
         return lookup
-    if (begun := _lookups.get((os.getpid(), seed))) is not None:
-        return begun
+    if (in_flight := _lookups.get((os.getpid(), seed))) is not None:
+        return in_flight
     threading.Thread(
         target=lambda: lookup.set_result(_endpoints(host, port)), name="p2pkv-resolve", daemon=True
     ).start()

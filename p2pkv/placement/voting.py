@@ -116,11 +116,11 @@ class Voting:
             return is_recorded
         self.lost(clock.monotonic())  # This begins the proof, and keeps the heartbeats going.
         for member in self._fencing.unread_voters():
-            asked_ns = clock.monotonic()
+            requested_ns = clock.monotonic()
             voters = await self._authority.voters.read(member)
             if voters is None and self._authority.voters.is_allowed:
                 voters = self._provisional.former_voters(member)
-            self._fencing.note_voters(member, voters, asked_ns, clock.monotonic())
+            self._fencing.note_voters(member, voters, requested_ns, clock.monotonic())
         return is_recorded and all(member.node in view.nodes for member in self._bucket_index.held)
 
     async def _record(self, view: View) -> bool:

@@ -28,7 +28,7 @@ class Welcomes:
 
     def add(self, welcome: Welcome, members: Container[Member]) -> None:
         """Stores a WELCOME, and forgets those of nodes that are no longer among the ``members``."""
-        kept = {member: said for member, said in self.of.items() if member in members}
+        kept = {member: welcome for member, welcome in self.of.items() if member in members}
         self.of = kept | {welcome.member: welcome}
 
     def within(self, own: Limits) -> Limits:
@@ -47,8 +47,8 @@ class Welcomes:
 
 def limit_of(welcome: Welcome | None, name: str, own: Limits) -> int:
     """Returns a node's limit, or the client's ``own`` if the node has not reported one."""
-    told = 0 if welcome is None else int(getattr(welcome.abilities, name))
-    return told if told > 0 else int(getattr(own, name))
+    advertised = 0 if welcome is None else int(getattr(welcome.abilities, name))
+    return advertised if advertised > 0 else int(getattr(own, name))
 
 
 def for_responses(welcome: Welcome, own: Limits) -> Limits:

@@ -27,9 +27,9 @@ def split(figure: str) -> tuple[str, str] | None:
 def summed(nodes: Iterable[Mapping[str, float]]) -> list[dict[str, str | int]]:
     """Returns the name and the summed metrics of each tenant, given the metrics of each node."""
     sums: dict[str, Counter[str]] = defaultdict(Counter)
-    for figures in nodes:
-        for figure, value in figures.items():
-            if found := split(figure):
+    for metrics in nodes:
+        for full_name, value in metrics.items():
+            if found := split(full_name):
                 tenant, metric = found
                 sums[tenant][metric] += int(value)
                 if metric.startswith("refused_"):

@@ -220,13 +220,13 @@ class AntiEntropy:
         copies = ComparedCopies(note, {}, {}, primary_epoch)
         waiting = list(members)
         for _ in range(ASKED_MAX):
-            waiting = await self._ask(bucket, copies, waiting)
+            waiting = await self._query(bucket, copies, waiting)
             if not waiting:
                 break
             await asyncio.sleep(self._config.beacon_s / 4)
         return copies
 
-    async def _ask(
+    async def _query(
         self, bucket: int, copies: ComparedCopies, members: Sequence[Member]
     ) -> list[Member]:
         """Adds the members' digests to ``copies``. Returns the members that have none yet."""

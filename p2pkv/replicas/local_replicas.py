@@ -117,7 +117,7 @@ class Replicas:
         self.promotions = 0
         self.lost_buckets = 0
         self._settings = settings
-        self._pace = pace
+        self._options = pace
         self._objects = objects
         self._member_of = member_of
         self._may_grant = may_grant
@@ -127,7 +127,7 @@ class Replicas:
         self._commit_unacked: dict[Member, dict[int, int]] = {}
         """When that index was first sent. It is sent again in every round of beacons, until the
         follower responds to a beacon sent at or after this time."""
-        self._heard: dict[Member, int] = {}
+        self._last_seen_ns: dict[Member, int] = {}
         self._buckets_by_peer = BucketsByPeer()
         self._committed: Sequence[int] = ()
         self._informed: set[Member] = set()
@@ -144,7 +144,7 @@ class Replicas:
         self._beacon_ns = self._swept_ns = 0
         self._fenced_ns = -(1 << 62)
         """When this node was last seen to be fenced."""
-        self._restless: set[int] = set()
+        self._with_pending_change: set[int] = set()
         """The buckets with a pending activation or member change (``Replica.restless``)."""
         self._ticking: set[int] = set()
         """The restless buckets that need ticks, as opposed to only waiting to be copied."""
@@ -152,7 +152,7 @@ class Replicas:
         """The ticking buckets that wait for a copy to start, least recently ticked first."""
         self._copying: set[int] = set()
         """Buckets that are being copied from here."""
-        self._unheard: set[int] = set()
+        self._with_silent_follower: set[int] = set()
         """The buckets with a follower that grants no leases, and may have to be removed."""
 
     # -- queries
@@ -209,7 +209,10 @@ class Replicas:
     @property
     def calm(self) -> bool:
         """True if the next tick has nothing to do but renew leases."""
-        return not (self._restless or self._unheard or self.dead) and self._writing_ticks < 2
+        return (
+            not (self._with_pending_change or self._with_silent_follower or self.dead)
+            and self._writing_ticks < 2
+        )
 
     def has_backups(self, bucket: int) -> bool:
         """Returns True if other members hold copies of the bucket that could be promoted."""
@@ -234,7 +237,9 @@ class Replicas:
     @property
     def await_learners(self) -> bool:
         """True if a bucket that this node leads has a backup that is still catching up."""
-        return any(self.by_bucket[b].awaits_learner(self._verdicts) for b in self._restless)
+        return any(
+            self.by_bucket[b].awaits_learner(self._verdicts) for b in self._with_pending_change
+        )
 
     # -- records
 
@@ -314,10 +319,16 @@ class Replicas:
         return None if member in self.dead else member
 
     def _follow_up(self, replica: Replica) -> None:
-        restless = replica.restless
-        (self._restless.add if restless else self._restless.discard)(replica.bucket)
+        has_pending_change = replica.restless
+        (
+            self._with_pending_change.add
+            if has_pending_change
+            else self._with_pending_change.discard
+        )(replica.bucket)
         candidates_restart = self._settings.restarting and replica.grantors
-        ticks = restless and (replica.followers or not replica.serving or candidates_restart)
+        ticks = has_pending_change and (
+            replica.followers or not replica.serving or candidates_restart
+        )
         (self._ticking.add if ticks else self._ticking.discard)(replica.bucket)
         self._queued.pop(replica.bucket, None)
         is_busy = replica.copying or replica.proposing or candidates_restart
@@ -338,7 +349,7 @@ class Replicas:
 
     def note_staged(self, to: Member, bucket: int, seq: int, filled: int, now: int) -> bool:
         """Notes the progress of a staged value. Returns False if it need not be sent further."""
-        self._hear(to, now)
+        self._mark_seen(to, now)
         return self.by_bucket[bucket].note_staged(to, seq, filled, now)
 
     def note_arrival(self, to: Member, now: int) -> None:
@@ -347,7 +358,7 @@ class Replicas:
             self.by_bucket[bucket].note_arrival(to, now)
 
     def take_prepare_acks(self, sender: Member, acks: Sequence[PrepareAck], now: int) -> None:
-        self._hear(sender, now)
+        self._mark_seen(sender, now)
         self.logs.take_acks(sender, acks, now)
         self.settle(now)
 
@@ -361,7 +372,7 @@ class Replicas:
         sender, by_bucket = control_message.sender, self.by_bucket
         if control_message.to != self.me:
             return
-        self._hear(sender, now)
+        self._mark_seen(sender, now)
         for commit in control_message.commits:
             if (replica := by_bucket.get(commit.bucket)) is not None:
                 replica.take_commit(sender, commit.epoch, commit.commit, now)
@@ -438,18 +449,18 @@ class Replicas:
         self._verdicts = verdicts
         if self.dead:
             self._forget_suspicions(now)
-        self._note_unheard(now)
+        self._note_silent_followers(now)
         sent_until = now - self._settings.timing.resend_ns
         written = self.logs.resend(sent_until) if self.shared else []
         self._writing_ticks = self._writing_ticks + 1 if written else 0
         ticking = self._ticking
         if len(self._queued) > QUEUED_TICKS_MAX:
             ticking = ticking.difference(islice(self._queued, QUEUED_TICKS_MAX // 4, None))
-        for bucket in ticking.union(self._copying, written, self._unheard):
+        for bucket in ticking.union(self._copying, written, self._with_silent_follower):
             replica = self.by_bucket[bucket]
             replica.tick(now, self.dead, etcd_responds, verdicts)
             self._follow_up(replica)
-        if self._renewing or now - self._beacon_ns >= self._pace.beacon_ns:
+        if self._renewing or now - self._beacon_ns >= self._options.beacon_ns:
             self._beacon_ns = now
             self._send_beacons(now, to_all=self._renewing or not idle)
             self._renewing = False
@@ -461,21 +472,21 @@ class Replicas:
         """Makes the next tick send a beacon to every follower."""
         self._renewing = True
 
-    def _note_unheard(self, now: int) -> None:
+    def _note_silent_followers(self, now: int) -> None:
         """Collects the buckets that have an unresponsive follower, so that they get a tick.
 
         A dead follower must be removed even from a bucket without writes. Without its read lease,
         the primary cannot serve reads, and no write would start that could detect the failure.
         """
         slow_ns = self._settings.timing.slow_ns
-        self._unheard.clear()
+        self._with_silent_follower.clear()
         for member, claims in self._buckets_by_peer.claimed.items():
             overdue = member in self.dead or now - self.leases.last_seen_ns(member) > slow_ns
             if goes_on_without(self._verdicts.get(member), primary=True, overdue=overdue):
-                self._unheard.update(claims)
+                self._with_silent_follower.update(claims)
 
-    def _hear(self, member: Member, now: int) -> None:
-        self._heard[member] = now
+    def _mark_seen(self, member: Member, now: int) -> None:
+        self._last_seen_ns[member] = now
         if member in self.dead:
             self.dead.discard(member)
             self._suspected.pop(member, None)
@@ -556,13 +567,13 @@ class Replicas:
 
     def allow_copies(self, count: int) -> None:
         """Raises the limit on concurrent copies to ``count``."""
-        self._pace = msgspec.structs.replace(
-            self._pace, copies_max=max(count, self._pace.copies_max)
+        self._options = msgspec.structs.replace(
+            self._options, copies_max=max(count, self._options.copies_max)
         )
 
     def _start_copies(self, now: int) -> None:
-        for bucket in self._restless:
-            if len(self._copying) >= self._pace.copies_max:
+        for bucket in self._with_pending_change:
+            if len(self._copying) >= self._options.copies_max:
                 return
             replica = self.by_bucket[bucket]
             if replica.copying is None and replica.start_copy(now, self._verdicts):
@@ -611,8 +622,12 @@ class Replicas:
 
     def silent(self, now: int, limit_ns: int) -> list[Member]:
         """Returns the unsuspected partners that were unresponsive for over ``limit_ns``."""
-        heard = self._heard
-        return [m for m in self.partners if now - heard.get(m, 0) > limit_ns and m not in self.dead]
+        last_seen_ns = self._last_seen_ns
+        return [
+            m
+            for m in self.partners
+            if now - last_seen_ns.get(m, 0) > limit_ns and m not in self.dead
+        ]
 
     @property
     def partners(self) -> set[Member]:
@@ -622,7 +637,9 @@ class Replicas:
     @property
     def learners(self) -> set[Member]:
         """The members to which this node has to copy a bucket next."""
-        missing = (self.by_bucket[bucket].missing(self._verdicts) for bucket in self._restless)
+        missing = (
+            self.by_bucket[bucket].missing(self._verdicts) for bucket in self._with_pending_change
+        )
         return {member for member in missing if member is not None}
 
     def late(self, now: int, limit_ns: int) -> set[Member]:
@@ -646,12 +663,12 @@ class Replicas:
     @property
     def remembered(self) -> set[Member]:
         """The members about which any state is kept here."""
-        return {*self._heard, *self._commit_sent, *self.dead, *self.leases.members}
+        return {*self._last_seen_ns, *self._commit_sent, *self.dead, *self.leases.members}
 
     def forget(self, members: Collection[Member]) -> None:
         """Drops all state about these members, except the leases that they may still be using."""
         for member in members:
-            self._heard.pop(member, None)
+            self._last_seen_ns.pop(member, None)
             self._commit_sent.pop(member, None)
             self._commit_unacked.pop(member, None)
             self.dead.discard(member)

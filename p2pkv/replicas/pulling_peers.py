@@ -59,7 +59,7 @@ class PullingPeers:
         if not (known.up or known.asking) and now >= known.asked_ns + known.pause_ns:
             doubled = 2 * known.pause_ns if now - known.asked_ns < CALM_NS else 0
             known.pause_ns = min(max(doubled, PAUSE_MIN_NS), PAUSE_MAX_NS)
-            self._ask(known, now)
+            self._query_route(known, now)
         return known.up
 
     def note_failure(self, member: Member) -> None:
@@ -74,7 +74,7 @@ class PullingPeers:
         """
         known = self._of(member)
         if not known.asking and now >= max(since, known.asked_ns) + WATCH_NS:
-            self._ask(known, now)
+            self._query_route(known, now)
         return known.busy_ns
 
     def _of(self, member: Member) -> _Known:
@@ -83,7 +83,7 @@ class PullingPeers:
             known = self._known[member.node] = _Known(member)
         return known
 
-    def _ask(self, known: _Known, now: int) -> None:
+    def _query_route(self, known: _Known, now: int) -> None:
         """Queries the state of the route. A peer whose abilities are not known is only pinged."""
         assert self._welcome_of is not None
         member, known.asked_ns = known.member, now

@@ -119,7 +119,7 @@ class QuorumLeases:
         self._term_min_ns = term_ns
         self._round = 0
         self._promise: QuorumPromise | None = None
-        self._heard: dict[Member, tuple[LeaseMessage, int]] = {}
+        self._last_received: dict[Member, tuple[LeaseMessage, int]] = {}
         """The last lease message of each member, and when it arrived."""
         self._sent_state: object = None
         self._last_sent_ns = 0
@@ -143,7 +143,9 @@ class QuorumLeases:
             self._work_off(self._promise, view, now)
         if self._promise is None:
             term_ns = self._term_among(len(view.nodes))
-            self._heard = {m: h for m, h in self._heard.items() if now - h[1] < term_ns}
+            self._last_received = {
+                m: h for m, h in self._last_received.items() if now - h[1] < term_ns
+            }
             if not self._lacks_etcd(view, now):
                 self._sent_state = None
                 return []
@@ -180,10 +182,10 @@ class QuorumLeases:
 
     def take(self, lease_message: LeaseMessage, view: View, now: int) -> list[LeaseMessage]:
         """Handles another node's lease message, and returns the messages to send in response."""
-        last = self._heard.get(lease_message.sender)
+        last = self._last_received.get(lease_message.sender)
         if lease_message.to != self._me or (last and lease_message.sent_ns < last[0].sent_ns):
             return []
-        self._heard[lease_message.sender] = lease_message, now
+        self._last_received[lease_message.sender] = lease_message, now
         self._round = max(self._round, lease_message.round)
         self._uncounted += 1
         # A tick looks at every witness, so a large cluster cannot afford one for each message.
@@ -197,7 +199,7 @@ class QuorumLeases:
     def _lease_message(
         self, to: Member, now: int, asks: bool, circle: int, records: dict[int, int]
     ) -> LeaseMessage:
-        echo_ns = self._heard[to][0].sent_ns if to in self._heard else 0
+        echo_ns = self._last_received[to][0].sent_ns if to in self._last_received else 0
         return LeaseMessage(self._me, to, now, echo_ns, self._round, asks, circle, records)
 
     def _lease_message_of(self, member: Member, circle: int) -> LeaseMessage | None:
@@ -206,7 +208,7 @@ class QuorumLeases:
         ``circle`` is a hash of the witnesses and the lease duration. A member sends it only while
         it cannot reach etcd.
         """
-        lease_message = self._heard[member][0] if member in self._heard else None
+        lease_message = self._last_received[member][0] if member in self._last_received else None
         return (
             lease_message
             if lease_message
@@ -267,7 +269,9 @@ class QuorumLeases:
         """Returns True if the witness no longer responds in the bond's round."""
         if member == self._me or view.boots.get(member.node, 0) > member.boot:
             return True
-        return member in self._heard and self._heard[member][0].round > promise.round
+        return (
+            member in self._last_received and self._last_received[member][0].round > promise.round
+        )
 
     # -- reading
 

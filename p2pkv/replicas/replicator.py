@@ -92,7 +92,7 @@ class Replicator:
         self._config = config
         self._replicas = replicas
         self._threads = threads
-        self._learning = learning
+        self._snapshot_receiver = learning
         self._cluster_view = cluster_view
         self._driver = driver
         self._sockets = sockets
@@ -135,7 +135,7 @@ class Replicator:
                 (timer_coalescer.beat_s if timer_coalescer.idle else beacon_s)
                 + LATE_BEACONS * beacon_s,
             )
-        self._learning.reap(now)
+        self._snapshot_receiver.reap(now)
         for member in self._senders.keys() - self._replicas.partners:
             self._senders.pop(member).close()
         if self._pulling.possible and self._group is not None:

@@ -117,7 +117,7 @@ class BatchSender:
         self._drained: asyncio.Event | None = None
         """Set when all batches in flight are done. A new stream waits for it to preserve order."""
         self._posted: list[Call] = []
-        self._answered = 0
+        self._response_count = 0
         self._staging: set[int] = set()
         """The buckets of which a value is being sent in pieces."""
         self._pieces_arrived = 0
@@ -183,7 +183,7 @@ class BatchSender:
         now = clock.monotonic()
         self._logs.release(batch)
         self._posted = [call for call in self._posted if not call.ended]
-        self._answered += 1
+        self._response_count += 1
         if self._drained and not self._posted:
             self._drained.set()
         self._wake()
@@ -293,4 +293,6 @@ class BatchSender:
         queued = arrived = 0
         with suppress(OSError):  # The connection reports its errors through its own events.
             queued, arrived = self._driver.sent_to(self._to) if self._posted else (0, 0)
-        return BatchProgress(self._answered + len(self._posted), self._answered, queued, arrived)
+        return BatchProgress(
+            self._response_count + len(self._posted), self._response_count, queued, arrived
+        )

@@ -81,8 +81,8 @@ def send_staged(
         if any(s is not None and s.status == Status.OUT_OF_MEMORY for s in staged):
             return True
         reached = max((s.filled for s in staged if s is not None and not s.status), default=-1)
-        asked = pieces == [(0, 0)]
-        if not (reached > filled or (asked and reached == 0)) or not still(reached):
+        is_query = pieces == [(0, 0)]
+        if not (reached > filled or (is_query and reached == 0)) or not still(reached):
             return False
         filled = reached
         if filled >= len(value):

@@ -130,7 +130,7 @@ class Journal:
         self._pins = pins
         self._clock = clock
         self._range_chunks = RangeChunks()
-        self._unpassed: dict[int, list[tuple[bytes, bytes]]] = {}
+        self._unsent_pins: dict[int, list[tuple[bytes, bytes]]] = {}
         """For each bucket, the owner and key of the pins that a learner has yet to be sent."""
         self._pins_refused: set[int] = set()
         self.copies_dropped = 0
@@ -265,8 +265,8 @@ class Journal:
     def copied(self, bucket: int) -> None:
         """Replicates the bucket's pins after a snapshot or repair, since neither carries pins."""
         # If chunks are in flight, they continue with the new list.
-        idle = bucket not in self._unpassed
-        self._unpassed[bucket] = self._pins.of_bucket(bucket)
+        idle = bucket not in self._unsent_pins
+        self._unsent_pins[bucket] = self._pins.of_bucket(bucket)
         if idle:
             self._pass_pins(bucket, progress=True)
         self.wake()
@@ -277,7 +277,7 @@ class Journal:
         Each pin's current state is looked up, because an UNPIN may have entered the log since the
         list was built.
         """
-        left, now = self._unpassed[bucket], self._clock()
+        left, now = self._unsent_pins[bucket], self._clock()
         replica = self.replicas.by_bucket.get(BucketId(bucket))
         chunk: list[tuple[int, bytes, bytes]] = []
         while replica and replica.followers and left and len(chunk) < PINS_PER_CHUNK:
@@ -287,12 +287,12 @@ class Journal:
         if replica and (progress or not chunk):
             replica.stays_until_ns = now + PINS_TIMEOUT_NS if chunk else 0
         if not chunk:
-            del self._unpassed[bucket]
+            del self._unsent_pins[bucket]
             return
 
         def passed(outcome: RequestOutcome) -> None:
             refused = [pin[1:] for pin in compress(chunk, outcome.statuses)]
-            self._unpassed[bucket] += refused
+            self._unsent_pins[bucket] += refused
             if len(refused) < len(chunk):
                 self._pass_pins(bucket, progress=True)
             else:

@@ -68,7 +68,7 @@ _poll: Final = builtin("p2pkv_py_server_poll")
 _events: Final = builtin("p2pkv_py_server_events")
 _admit_alloc: Final = builtin("p2pkv_py_server_admit_alloc")
 _resume: Final = builtin("p2pkv_py_server_resume")
-_answer: Final = builtin("p2pkv_py_server_answer")
+_native_respond: Final = builtin("p2pkv_py_server_answer")
 _drop: Final = builtin("p2pkv_py_server_drop")
 _drop_unless_sharing: Final = builtin("p2pkv_py_server_drop_unless_sharing")
 _introduce: Final = builtin("p2pkv_py_server_introduce")
@@ -471,7 +471,7 @@ class _Peer:
             self._begin(event, now)
         elif isinstance(event, events.Sealed):
             response = self._handlers.take_sealed(event, now)
-            self._answer(event.request, response)
+            self._native_respond(event.request, response)
             self._handlers.traffic.count(event.kind, event, self._over, now, response)
         elif isinstance(event, events.Arrived):
             self._finish(now)
@@ -538,7 +538,9 @@ class _Peer:
         head, frames = self._head, self._targets
         self._targets = []
         if isinstance(head, _BadRequest):
-            self._answer(head.request, self._handlers.refuse(wire.Fault.BAD_REQUEST, head.why))
+            self._native_respond(
+                head.request, self._handlers.refuse(wire.Fault.BAD_REQUEST, head.why)
+            )
             return
         response = self._handlers.respond(self.session, head, frames, now, self._shared)
         refused = not isinstance(response, Deferred) and response[0] == wire.Kind.ERROR
@@ -550,18 +552,18 @@ class _Peer:
                 return
             why = f"ALLOC is malformed, or exceeds {ALLOCS_MAX} allocations on one connection"
             response = self._handlers.refuse(wire.Fault.BAD_REQUEST, why)
-        self._answer(head.request, response)
+        self._native_respond(head.request, response)
         attached = self._handlers.is_attached(self.session)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response, attached)
 
     def answer_after_sync(self, event: events.Unsynced) -> None:
         assert self._handlers.disk
         response = wire.Kind.STATUSES, event.response, ()
-        self._answer(event.request, self._handlers.disk.after_sync(event.sync, response))
+        self._native_respond(event.request, self._handlers.disk.after_sync(event.sync, response))
 
-    def _answer(self, request: int, response: Response | Deferred) -> None:
+    def _native_respond(self, request: int, response: Response | Deferred) -> None:
         if isinstance(response, Deferred):
-            response.then(partial(self._answer, request))
+            response.then(partial(self._native_respond, request))
             return
         kind, body, payload = response
         if not self._server:
@@ -571,7 +573,7 @@ class _Peer:
         if payload:
             self._borrowed.append(payload)
         views = [piece.view if isinstance(piece, ArenaRun) else piece for piece in payload]
-        _answer(self._server, self._id, kind, request, encode(body), views)
+        _native_respond(self._server, self._id, kind, request, encode(body), views)
 
     def _release_views(self) -> None:
         self._handlers.sharing.release_views(self._shared, list(self._shared))

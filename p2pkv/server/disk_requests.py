@@ -331,7 +331,7 @@ class DiskRequests:
         Blocks from the primary's disk are acknowledged once this disk has them, or else reported as
         dropped.
         """
-        ack, answer = run(self._handlers[kind], now), Deferred()
+        ack, deferred = run(self._handlers[kind], now), Deferred()
         whole = [e for e in body.entries if e.size >= 0 and e.piece in (-1, e.size - e.start)]
         self._tier.take_moves(body.bucket, [entry.key for entry in whole], now)
         blocks = [entry for entry in whole if entry.flags & COLD]
@@ -344,8 +344,8 @@ class DiskRequests:
                 return response
             find, later = self._tier.disk.find, monotonic()
             waited_ms = (later - now) // MILLISECOND_NS + 1
-            lasting = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
-            lacking = sum(not find(body.bucket, entry.key, later) for entry in lasting)
+            unexpired = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
+            lacking = sum(not find(body.bucket, entry.key, later) for entry in unexpired)
             return response_kind, replace(content, dropped=max(content.dropped, lacking)), payload
 
         def poll(queued: int) -> None:
@@ -354,7 +354,7 @@ class DiskRequests:
             if self._tier.counts().moves_taken < queued and monotonic() - now < BACKLOG_NS:
                 asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll, queued)
             else:
-                answer.follow(mapped(ack, amend))
+                deferred.follow(mapped(ack, amend))
 
         poll(self._tier.counts().moves_queued)
-        return answer
+        return deferred

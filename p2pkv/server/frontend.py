@@ -125,7 +125,7 @@ class Frontend:
         """Reports to each client which of its writes have not run. None may begin afterwards."""
         for session in filter(None, map(self._sessions.get, self._server.names())):
             if session.member is None:
-                self._answer(session.id, session.bye_number, (Kind.BYE, wire.Empty(), ()))
+                self._respond(session.id, session.bye_number, (Kind.BYE, wire.Empty(), ()))
 
     def on_message(self, session_id: bytes, frames: list[wire.Buffer]) -> None:
         """Responds to a ZeroMQ message, now or later."""
@@ -150,11 +150,11 @@ class Frontend:
             self._handlers.traffic.count(head.kind, head.body, "zmq", now, response)
         trailers = session is not None and session.trailers
         if isinstance(response, Deferred):
-            response.then(lambda answer: self._answer(session_id, head.request, answer, trailers))
+            response.then(lambda result: self._respond(session_id, head.request, result, trailers))
         else:
-            self._answer(session_id, head.request, response, trailers)
+            self._respond(session_id, head.request, response, trailers)
 
-    def _answer(
+    def _respond(
         self, session_id: bytes, request: int, response: Response, trailers: bool = False
     ) -> None:
         kind, body, payload = response
@@ -180,7 +180,7 @@ class Frontend:
         """Rejects a peer of version 0.1, whose first heartbeat may come after its HELLO."""
         if (session := self._sessions.get(session_id)) is not None:
             self._sessions.end(session)
-        self._answer(session_id, 0, _TOO_OLD)
+        self._respond(session_id, 0, _TOO_OLD)
 
     def _is_local(self, session_id: bytes, hello: wire.Head) -> bool:
         """Returns True if the HELLO comes from a client on this host.

@@ -21,7 +21,7 @@ class OomCauses:
 
     def __init__(self, store: Store, sharing: SharedExtents) -> None:
         self._store = store
-        self._sharing = sharing
+        self._shared_extents = sharing
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
@@ -68,7 +68,7 @@ class OomCauses:
 
     def _immovable(self, obstacle: OomCause, stats: StoreStats) -> tuple[str, str]:
         """Returns a description of the obstacle, and what a user can do about it."""
-        views, quarantine = self._sharing.views, self._sharing.quarantine.held_bytes
+        views, quarantine = self._shared_extents.views, self._shared_extents.quarantine.held_bytes
         if obstacle is OomCause.RESERVATION:
             reserved = f"the {stats.reserved_bytes} bytes that clients on its host have reserved"
             return reserved, "close some of these clients"

@@ -70,7 +70,7 @@ class Pulls:
         self.silence_ns = slow_ns // SILENCES_PER_SLOW
         self._store = store
         self._driver = driver
-        self._learning = learning
+        self._snapshot_receiver = learning
         self._is_pulling = is_pulling
         self._threads = ThreadPool(THREADS, "p2pkv-pull")
         self._in_flight: dict[asyncio.Future[int], Any] = {}
@@ -125,26 +125,26 @@ class Pulls:
             raise ProtocolError("entries, offsets and versions differ in number")
         if (route := self.route_to(sender)) is None:
             return _not_pulled(piece)
-        made = self._learning.allocate(piece, sender, now)
+        made = self._snapshot_receiver.allocate(piece, sender, now)
         if isinstance(made, wire.SnapshotAck):
             return Kind.SNAPSHOT_ACK, made, ()
         rows = zip(made, body.offsets, body.versions, strict=True)
         values = [(at, i.offset, i.size, version) for i, at, version in rows if i and i.size]
-        answer = Deferred()
+        deferred = Deferred()
 
         def finish(pull: asyncio.Future[int]) -> None:
             response = _not_pulled(piece)
             try:
                 if not (self._closed or pull.result()):
-                    ack = self._learning.take(piece, sender, (), now, made)
+                    ack = self._snapshot_receiver.take(piece, sender, (), now, made)
                     response = Kind.SNAPSHOT_ACK, ack, ()
             finally:
                 self._store.abort_batch(filter(None, made))
                 self._store.release_batch(filter(None, made))
-                answer.complete(response)
+                deferred.complete(response)
 
         self._pull(route, made, values).add_done_callback(finish)
-        return answer
+        return deferred
 
     def _pull(
         self, route: Route, made: Sequence[Object | None], values: list[tuple[int, int, int, int]]

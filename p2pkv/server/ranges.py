@@ -67,7 +67,7 @@ class Ranges:
         """Calls ``step`` with the time, once in each loop iteration, until it has a response."""
         if (first := step(now)) is not None:
             return first
-        answer, loop = Deferred(), asyncio.get_running_loop()
+        deferred, loop = Deferred(), asyncio.get_running_loop()
 
         def go_on() -> None:
             if not self._store.address:
@@ -75,10 +75,10 @@ class Ranges:
             if (response := step(monotonic())) is None:
                 loop.call_soon(go_on)
             else:
-                answer.follow(response)
+                deferred.follow(response)
 
         loop.call_soon(go_on)
-        return answer
+        return deferred
 
     def _page(self, body: wire.Scan, now: int) -> Response:
         found: list[Object] = []
@@ -136,11 +136,11 @@ class Ranges:
         count, finished, limit = 0, 0, min(body.limit, self._keys_max)
         status = Status.OK
 
-        def answer(outcome: RequestOutcome) -> Response:
+        def respond(outcome: RequestOutcome) -> Response:
             ended = Status(outcome.statuses[0]) or status
             return Kind.DELETED, wire.Deleted(count, finished, ended), ()
 
-        outcome, began = RequestOutcome(1, answer), now
+        outcome, began = RequestOutcome(1, respond), now
 
         def step(now: int) -> Response | Deferred | None:
             nonlocal count, finished, status, stored

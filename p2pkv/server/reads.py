@@ -33,7 +33,7 @@ class ReadHandlers:
     ) -> None:
         self._admission = admission
         self._limits = admission.limits
-        self._sharing = sharing
+        self._shared_extents = sharing
         self._core = core
         self._store = core.store
         self._sessions = sessions
@@ -58,7 +58,7 @@ class ReadHandlers:
         starts, lengths = len(body.starts), len(body.lengths)
         if starts != lengths or starts not in (0, len(body.keys)):
             raise ProtocolError(f"{starts} starts, {lengths} lengths for {len(body.keys)} keys")
-        kind, values, held = self._ask_core(session, Kind.GET, body, now)
+        kind, values, held = self._query_core(session, Kind.GET, body, now)
         if isinstance(held, bytes):
             return kind, values, (held,) if held else ()
         with self._releasing(held):
@@ -71,7 +71,7 @@ class ReadHandlers:
         join_max = FRAME_JOIN_MAX if session.shared is None else STREAM_JOIN_MAX
         return payload_of(self._store, spans, join_max)
 
-    def _ask_core(
+    def _query_core(
         self, session: Session, kind: Kind, body: Any, now: int
     ) -> tuple[int, Any, Found]:
         _, refused = self._admission.admit_reads(body.keys, now, of_copies=True)
@@ -85,13 +85,13 @@ class ReadHandlers:
             self._store.release_batch(filter(None, held))
 
     def _exists(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        kind, response, _ = self._ask_core(session, Kind.EXISTS, body, now)
+        kind, response, _ = self._query_core(session, Kind.EXISTS, body, now)
         if body.any_copy and response.statuses.strip(_HIT_OR_MISS):
             return responses.statuses(self._with_copies(session, body.keys, response.statuses, now))
         return kind, response, ()
 
     def _match(self, session: Session, body: wire.Exists, frames: Frames, now: int) -> Response:
-        kind, response, _ = self._ask_core(session, Kind.MATCH, body, now)
+        kind, response, _ = self._query_core(session, Kind.MATCH, body, now)
         if body.any_copy and response.status not in _HIT_OR_MISS:
             rest = self._exists(session, body, frames, now)[1].statuses.lstrip(b"\0")
             response = wire.Matched(len(body.keys) - len(rest), rest[0] if rest else Status.MISS)
@@ -136,7 +136,7 @@ class ReadHandlers:
         if body.view:
             if session.shared is None:  # Without shared memory the client is sent the values.
                 return self._get(session, wire.Get(body.keys), (), now)
-            return self._sharing.view(session, body, now)
+            return self._shared_extents.view(session, body, now)
         if len(session.tokens) + len(body.keys) > TOKENS_MAX:
             raise ProtocolError(f"more than {TOKENS_MAX} open objects in one session")
         ids, sizes, sums = [0] * len(body.keys), [0] * len(body.keys), [0] * len(body.keys)
@@ -165,7 +165,7 @@ class ReadHandlers:
         return Kind.VALUES, wire.Values(b"", [body.length], []), payload
 
     def _release(self, session: Session, body: wire.Release, frames: Frames, now: int) -> Response:
-        if session.shared and self._sharing.release_views(session.shared, body.tokens):
+        if session.shared and self._shared_extents.release_views(session.shared, body.tokens):
             return responses.statuses(())
         return responses.statuses(self._sessions.release(session, body.tokens))
 

@@ -309,9 +309,9 @@ class Sessions:
         self.alloc_ns = alloc_ns
         self._read_ns = read_ns
         self.sessions_max = sessions_max
-        self._answers_max = answers_max
+        self._responses_max = answers_max
         self._by_id: dict[bytes, Session] = {}
-        self._unborn: OrderedDict[bytes, tuple[list[int], int]] = OrderedDict()
+        self._early_cancellations: OrderedDict[bytes, tuple[list[int], int]] = OrderedDict()
         """Cancellations for sessions that do not exist yet: the request numbers and the time.
 
         The session's HELLO, followed by the cancelled writes, may still be queued in a socket.
@@ -379,8 +379,10 @@ class Sessions:
                     if len(self) >= self.sessions_max:
                         self.refused_ns = now
                     return None
-            session = self._by_id[id] = Session(self._table, id, used, self._answers_max, of_tenant)
-            session.cancel(self._unborn.pop(id, ((), 0))[0])
+            session = self._by_id[id] = Session(
+                self._table, id, used, self._responses_max, of_tenant
+            )
+            session.cancel(self._early_cancellations.pop(id, ((), 0))[0])
         session.member, session.is_local = member, is_local
         session.keep_alive(now)
         return session
@@ -439,16 +441,18 @@ class Sessions:
         if session is not None:
             session.cancel(requests)
             return
-        before, _ = self._unborn.pop(id, ([], 0))
+        before, _ = self._early_cancellations.pop(id, ([], 0))
         slot, tenants = slot_of_session(id), self.guard.tenants
-        if slot and not tenant_limits.has_place(tenants, self.sessions_max, self._unborn, id):
+        if slot and not tenant_limits.has_place(
+            tenants, self.sessions_max, self._early_cancellations, id
+        ):
             # A tenant displaces its own oldest cancellation, and not that of somebody else.
-            self._unborn.pop(
-                next((i for i in self._unborn if slot_of_session(i) == slot), id), None
+            self._early_cancellations.pop(
+                next((i for i in self._early_cancellations if slot_of_session(i) == slot), id), None
             )
-        self._unborn[id] = [*before, *requests][-CANCELS_MAX:], now
-        if len(self._unborn) > self.sessions_max:
-            self._unborn.popitem(last=False)
+        self._early_cancellations[id] = [*before, *requests][-CANCELS_MAX:], now
+        if len(self._early_cancellations) > self.sessions_max:
+            self._early_cancellations.popitem(last=False)
 
     @property
     def asked_ns(self) -> int:
@@ -589,8 +593,11 @@ class Sessions:
                 self.abort(session, late)
             if session.tokens:
                 self.release(session, [i for i, t in session.tokens.items() if t.deadline <= now])
-        while self._unborn and now - next(iter(self._unborn.values()))[1] > self.ttl_ns:
-            self._unborn.popitem(last=False)
+        while (
+            self._early_cancellations
+            and now - next(iter(self._early_cancellations.values()))[1] > self.ttl_ns
+        ):
+            self._early_cancellations.popitem(last=False)
         self.pins.reap(now)
 
 

@@ -51,7 +51,7 @@ class BucketBacklog:
 
     def add(self, bucket: int, job: Job) -> None:
         jobs = self._jobs.setdefault(bucket, deque())
-        jobs.append(self._paced(job))
+        jobs.append(self._throttled(job))
         if len(jobs) == 1:
             self._advance(bucket)
 
@@ -75,7 +75,7 @@ class BucketBacklog:
         """Forgets all jobs, which leaves the disk as a crash would."""
         self._jobs.clear()
 
-    def _paced(self, job: Job) -> Job:
+    def _throttled(self, job: Job) -> Job:
         """Wraps a job so that it yields only when this loop iteration's budget is used up."""
         for values in job:
             while values and self.call_soon and self._passed >= self.values_max:

@@ -27,17 +27,17 @@ class BucketJobs(NamedTuple):
     recovered: dict[int, int]
 
     def open(self, bucket: int, epoch: int) -> Job:
-        heirs = []
+        inheriting = []
         for recovery in self.recoveries:
             if (yield from recovery.prepare(bucket, epoch)):
-                heirs.append(recovery)
+                inheriting.append(recovery)
         # If this node inherits no values from its previous process (see ``recovery``), another node
         # may rejoin later with old values, so record tombstones.
-        self._open(bucket, tombstones_since=epoch if epoch > 1 and not heirs else 0)
+        self._open(bucket, tombstones_since=epoch if epoch > 1 and not inheriting else 0)
         self.recovered.pop(bucket, None)
-        for recovery in heirs:
+        for recovery in inheriting:
             yield from recovery.inherit(bucket)
-        if heirs and (summary := self.call("summary", bucket)):
+        if inheriting and (summary := self.call("summary", bucket)):
             on_disk = self.tier.disk.count(bucket) if self.tier else 0
             self.recovered[bucket] = max(on_disk, summary.objects)
 

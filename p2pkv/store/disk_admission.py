@@ -85,20 +85,22 @@ class DiskAdmission:
         needs: list[int] = list(self._call("prompt_needs", now, rows))
         if Status.DEFERRED not in needs or not (backlog := self.behind().get(slot_of(rows[0][1]))):
             return needs
-        standing = AdmissionClass.RETURNED if has_returned else AdmissionClass.NEW
+        admission_class = AdmissionClass.RETURNED if has_returned else AdmissionClass.NEW
         if 2 * needs.count(Status.OK) > len(needs):
-            standing = AdmissionClass.STORED
-        if self._verdict(name, standing, backlog, now):
+            admission_class = AdmissionClass.STORED
+        if self._verdict(name, admission_class, backlog, now):
             return needs
         return [Status.QUOTA] * len(needs)
 
     def _verdict(
-        self, name: bytes, standing: AdmissionClass, backlog: PromptBacklog, now: int
+        self, name: bytes, admission_class: AdmissionClass, backlog: PromptBacklog, now: int
     ) -> bool:
         is_taken, until = self._verdicts.pop((backlog.slot, name), (False, now))
         if until <= now:
-            is_wanted = self._takes_new or standing is not AdmissionClass.NEW
-            is_taken = is_wanted and takes(standing, backlog.debt_ms / 1000, backlog.fraction)
+            is_wanted = self._takes_new or admission_class is not AdmissionClass.NEW
+            is_taken = is_wanted and takes(
+                admission_class, backlog.debt_ms / 1000, backlog.fraction
+            )
             until = now + VERDICT_NS
         self._verdicts[backlog.slot, name] = is_taken, until
         if len(self._verdicts) > VERDICTS_MAX:

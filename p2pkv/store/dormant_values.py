@@ -71,8 +71,10 @@ class DormantValues:
 
     def adopt(self, earlier: Earlier) -> None:
         """Takes an earlier store's values into this new one. Raises MemoryError if that fails."""
-        lent = sorted(earlier.lent)
-        self._set_aside = dict(zip(lent, self._call("set_aside", lent), strict=True))
+        stale_mappings = sorted(earlier.lent)
+        self._set_aside = dict(
+            zip(stale_mappings, self._call("set_aside", stale_mappings), strict=True)
+        )
         if not all(self._set_aside.values()):
             raise MemoryError("the memory that clients still access could not be set aside")
         place = earlier.address, earlier.size, earlier.version, earlier.listed_at

@@ -97,12 +97,12 @@ class Loads:
 
     def late(self, sizes: Mapping[Place, int], within_ns: int) -> list[Place]:
         """Returns the blocks that are estimated to miss ``within_ns`` if read in this order."""
-        estimate_ns, begun = self._disk.estimate_ns, self._load_of
+        estimate_ns, in_flight = self._disk.estimate_ns, self._load_of
         if estimate_ns(self._waiting_bytes + sum(sizes.values())) <= within_ns:
             return []
         if estimate_ns(0) > within_ns:
             return list(sizes)
-        new = [place for place in sizes if place not in begun]
+        new = [place for place in sizes if place not in in_flight]
         ends = list(accumulate(map(sizes.__getitem__, new), initial=self._waiting_bytes))[1:]
         return new[bisect_right(ends, within_ns, key=estimate_ns) :]
 

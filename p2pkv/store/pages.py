@@ -112,7 +112,7 @@ class PageReserve:
         self._warned = warned
         if self.taken:
             with self._changed:
-                self._ask(0)  # The thread maps the pages that are there.
+                self._request_allocation(0)  # The thread maps the pages that are there.
         else:
             self._take()
             self.reach(0)
@@ -148,7 +148,7 @@ class PageReserve:
         """
         if self.taken < min(self.size, end + self._ahead // 2):
             with self._changed:
-                self._ask(end)
+                self._request_allocation(end)
                 until = time.monotonic() + WAIT_MAX_S
                 while end > self.taken and self._running and time.monotonic() < until:
                     self._needed = max(self._needed, end)
@@ -165,7 +165,7 @@ class PageReserve:
         if self.short or min(end, self.size) <= self.taken + SOON_BYTES:
             return False
         with self._changed:
-            self._ask(end)
+            self._request_allocation(end)
             if self._running:
                 self._needed = max(self._needed, end)
             return self._running
@@ -173,7 +173,7 @@ class PageReserve:
     def retry(self) -> None:
         """Lets the thread try to get memory again, unless an attempt has just failed."""
         with self._changed:
-            self._ask(self.taken + STEP_BYTES - self._ahead)
+            self._request_allocation(self.taken + STEP_BYTES - self._ahead)
 
     def close(self) -> None:
         """Stops allocating, and waits for the step in progress."""
@@ -181,7 +181,7 @@ class PageReserve:
             self._closed = True
             self._changed.wait_for(lambda: not self._running, WAIT_MAX_S)
 
-    def _ask(self, end: int) -> None:
+    def _request_allocation(self, end: int) -> None:
         """Lets the thread allocate ahead of ``end``, unless an attempt has just failed."""
         self._wanted = max(self._wanted, min(self.size, end + self._ahead))
         if self._running or self._closed or time.monotonic() < self._retry_at:

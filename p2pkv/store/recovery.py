@@ -162,7 +162,7 @@ class Recovery:
         self._log_at = 0
         self._lineage = lineage
         self._unseen = range(buckets)
-        self._before_learning: dict[int, bytes] = {}
+        self._before_snapshot: dict[int, bytes] = {}
         """Each bucket's note from before this node became a learner. Survives snapshot retries."""
 
     def take_incomparable(self) -> list[int]:
@@ -194,7 +194,7 @@ class Recovery:
         if not epoch:
             yield from self.hide(bucket)
             if served_in(note):
-                self._before_learning[bucket] = note
+                self._before_snapshot[bucket] = note
         elif not inherits:
             yield from self.drop(bucket)
         place.set_note(bucket, next_note)
@@ -258,7 +258,7 @@ class Recovery:
         restarted in the meantime, they no longer cover this node's absence, so the remaining values
         are dropped.
         """
-        note, since = self._before_learning.pop(bucket, NO_NOTE), tombstones_since()
+        note, since = self._before_snapshot.pop(bucket, NO_NOTE), tombstones_since()
         if is_heir(note, since) and is_comparable(note, self._lineage()):
             for step in self._revive(bucket):
                 yield step
@@ -275,7 +275,7 @@ class Recovery:
     def drop(self, bucket: int) -> Job:
         """Drops the dormant values of a bucket that is not open, or just opened."""
         self.outdated += self._place.count(bucket)
-        self._before_learning.pop(bucket, None)
+        self._before_snapshot.pop(bucket, None)
         yield from self._place.drop(bucket)
 
     def log_outcome(self, now: int) -> None:

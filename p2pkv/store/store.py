@@ -179,8 +179,8 @@ class Store:
             pages = arena.reserve
             # Adoption copies values out of regions that old clients still view, which needs
             # additional pages.
-            if lent_bytes := sum(length for _, length in earlier.lent):
-                pages.reach(min(pages.size, pages.taken + lent_bytes))
+            if stale_mapped_bytes := sum(length for _, length in earlier.lent):
+                pages.reach(min(pages.size, pages.taken + stale_mapped_bytes))
             self._extend(pages.taken)
             self._call("set_tenants", _shares_of(tenants or Tenants()), b"")
             self.dormant.adopt(earlier)

@@ -310,8 +310,8 @@ class CudaDriver:
         if error:
             text = ctypes.c_char_p()
             self._cuda.cuGetErrorString(error, ctypes.byref(text))
-            said = (text.value or b"unknown error").decode()
-            raise DeviceError(f"{name}: {said} (CUDA error {error})")
+            message = (text.value or b"unknown error").decode()
+            raise DeviceError(f"{name}: {message} (CUDA error {error})")
 
 
 def _columns(runs: Runs) -> tuple[array[int], array[int], array[int]]:

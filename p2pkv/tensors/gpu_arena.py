@@ -342,9 +342,14 @@ def of(mapping: Mapped) -> GpuArena:
 def _new_arena(mapping: Mapped, driver: GpuDriver) -> GpuArena:
     if _relieved is not None and mapping.pages_id:
         with suppress(OSError):  # Else use the regular mapping, valid until the node restarts.
-            lasting = mapping.map_lasting()
+            persistent = mapping.map_lasting()
             return GpuArena(
-                lasting.view, driver, lasting.taken, lasting.is_kept, mapping.pages_id, lasting.file
+                persistent.view,
+                driver,
+                persistent.taken,
+                persistent.is_kept,
+                mapping.pages_id,
+                persistent.file,
             )
     mapping.allow_writes()
     return GpuArena(mapping.view, driver, mapping.taken, mapping.is_kept)

@@ -70,9 +70,9 @@ class StepThrottle:
         ended = self._timer()
         self._steps_s.append(ended - began)
         # Use the median, since a single step may have waited for the driver's lock or the GIL.
-        usual_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
+        median_s = min(max(1e-6, median_high(self._steps_s)), STEP_MAX_S)
         ranks = 1 if is_urgent else self._gpus
-        rest_s = usual_s * (ranks / HELD_FRACTION - 1)
+        rest_s = median_s * (ranks / HELD_FRACTION - 1)
         self._rests_until = ended + rest_s
         return rest_s
 

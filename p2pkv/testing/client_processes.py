@@ -74,9 +74,9 @@ class ClientProcess:
     def _listen(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            told: dict[str, Any] = json.loads(line)
-            self.operations, self.errors = told["operations"], told["errors"]
-            self.failures += told.get("failures", [])
+            message: dict[str, Any] = json.loads(line)
+            self.operations, self.errors = message["operations"], message["errors"]
+            self.failures += message.get("failures", [])
 
     def _listen_to_errors(self) -> None:
         assert self._process.stderr is not None

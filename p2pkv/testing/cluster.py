@@ -390,10 +390,10 @@ class Cluster:
         record = asyncio.run(write())
         view = self.view()
         silent = {n.name for n in self} - {n.name for n in self if n.serves and not n.paused}
-        asked = [r.control[0] for name, r in view.nodes.items() if name not in silent]
+        queried = [r.control[0] for name, r in view.nodes.items() if name not in silent]
         config = self.client_config()
         self.wait(
-            lambda: all(v >= record.version for v in tenant_versions(config, asked).values()),
+            lambda: all(v >= record.version for v in tenant_versions(config, queried).values()),
             "the nodes know the tenants",
         )
         return record

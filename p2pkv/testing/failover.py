@@ -402,9 +402,9 @@ class HarnessRun:
     def _report(self, done: list[Injected], failures: list[str]) -> Report:
         records = list(history.read(self._directory))
         evicted = int(sum(self._evicted.values()))
-        troubles = [trouble for injected in done for trouble in injected.troubles]
+        fault_periods = [period for injected in done for period in injected.troubles]
         histories = sole_copies.excused(
-            history.by_key(records), troubles, self._observer.bucket_count()
+            history.by_key(records), fault_periods, self._observer.bucket_count()
         )
         verdict = judge.judge(histories, evicted=evicted > 0 and not self._plan.full)
         seconds = (self._ended_ns - self._began_ns) / 1e9
@@ -462,7 +462,7 @@ def shortcomings(done: Sequence[Injected], within_s: float) -> Iterator[str]:
     for number, injected in enumerate(done, 1):
         where = f"round {number}, {injected.kind.value} of {injected.victim}"
         yield from (f"{where}: {what}" for what in injected.broken)
-        died = {trouble.bucket for trouble in injected.troubles if trouble.emptied}
+        died = {period.bucket for period in injected.troubles if period.emptied}
         if injected.emptied > len(died):
             yield f"{where}: {injected.emptied - len(died)} buckets started again empty"
         if injected.unanswered:

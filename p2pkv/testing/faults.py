@@ -37,19 +37,19 @@ def _kill(this: Round) -> None:
 
 def _kill_most(this: Round) -> None:
     nodes = this.scene.target.nodes()
-    doomed = [this.victim, *(n for n in nodes if n != this.victim)][: (len(nodes) + 1) // 2]
-    this.begin(", ".join(doomed))
+    victims = [this.victim, *(n for n in nodes if n != this.victim)][: (len(nodes) + 1) // 2]
+    this.begin(", ".join(victims))
     this.kill(this.victim)
     probe = this.probe()
     if this.scene.sole_copies:
         probe.join()  # Finish probing first: the buckets may be recreated on the next victim.
     killed = 1
-    while (whole := this.scene.whole()) and killed < len(doomed):
-        this.kill(doomed[killed])
+    while (whole := this.scene.whole()) and killed < len(victims):
+        this.kill(victims[killed])
         killed += 1
     this.expect(whole, f"no copies were made with {killed} of {len(nodes)} nodes dead")
     this.last()
-    for node in doomed[:killed]:
+    for node in victims[:killed]:
         this.scene.target.start_node(node)
     this.scene.registered(*nodes)
 

@@ -45,11 +45,11 @@ class Anomaly(msgspec.Struct, frozen=True, kw_only=True):
     """The write that was lost, or the one that had replaced the value."""
 
     def __str__(self) -> str:
-        because = f"\n    since {_told(self.write)}" if self.write else ""
-        return f"{self.what}: {self.key}\n    {_told(self.operation)}{because}"
+        because = f"\n    since {_describe(self.write)}" if self.write else ""
+        return f"{self.what}: {self.key}\n    {_describe(self.operation)}{because}"
 
 
-def _told(record: Record) -> str:
+def _describe(record: Record) -> str:
     outcome = record.error or f"-> {record.result}"
     times = f"{record.called / 1e9:.6f} to {record.returned / 1e9:.6f} s"
     return f"{times}  {record.client}  {record.kind.value} {record.value} {outcome}".rstrip()

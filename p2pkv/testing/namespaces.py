@@ -156,8 +156,8 @@ class Namespaces:
         self._stack.enter_context(holder)
         self._stack.callback(holder.kill)
         assert holder.stdout is not None
-        if (said := holder.stdout.readline().strip()) != "ready":
-            raise ConfigError(f"a host cannot be made: {said}")
+        if (line := holder.stdout.readline().strip()) != "ready":
+            raise ConfigError(f"a host cannot be made: {line}")
         return holder.pid
 
     def _plug(self, pid: int, *addresses: str) -> None:

@@ -45,7 +45,7 @@ class Pressure:
         self._kv = kv
         self._recorded = recorded
         self._numbers = count()
-        memory = [told.figures["memory_limit_bytes"] for told in kv.stats().values()]
+        memory = [stats.figures["memory_limit_bytes"] for stats in kv.stats().values()]
         self._capacity_bytes = int(sum(memory)) // min(copies, len(memory))
 
     def fill(self) -> None:

@@ -166,22 +166,22 @@ class Round:
             done.unanswered = probe.unanswered
         done.emptied = len(self.scene.observer.generations().items() - self._generations.items())
         if self.scene.sole_copies:
-            done.troubles = self._troubles()
+            done.troubles = self._fault_periods()
         return done
 
-    def _troubles(self) -> list[Trouble]:
+    def _fault_periods(self) -> list[Trouble]:
         """Returns the periods during which a bucket's primary was affected by this fault."""
-        observer, troubles = self.scene.observer, []
+        observer, fault_periods = self.scene.observer, []
         # Read the current primaries before the past ones (term_ends). A bucket that changes its
         # primary between the two reads then appears in both, instead of in neither.
         for bucket, primary in observer.primaries().items():
             if primary.node in self.troubled:
-                troubles.append(Trouble(bucket, self._at_ns, clock.monotonic()))
+                fault_periods.append(Trouble(bucket, self._at_ns, clock.monotonic()))
         for end in observer.term_ends(self._at_ns):
             if end.primary.node in self.troubled:
                 died = end.emptied and end.primary in self.scene.dead
-                troubles.append(Trouble(end.bucket, self._at_ns, end.seen_ns, died))
-        return troubles
+                fault_periods.append(Trouble(end.bucket, self._at_ns, end.seen_ns, died))
+        return fault_periods
 
 
 __all__ = ["Injected", "Round", "Scene"]

@@ -41,26 +41,26 @@ def excused(
     failed because the bucket's node was faulty.
     """
     by_bucket: dict[int, list[Trouble]] = {}
-    for trouble in troubles:
-        by_bucket.setdefault(trouble.bucket, []).append(trouble)
+    for period in troubles:
+        by_bucket.setdefault(period.bucket, []).append(period)
     result = {}
     for key, records in histories.items():
         of_key = by_bucket.get(ring.bucket_of(key.encode(), bucket_count), [])
         kept = [record for record in records if not _may_fail(record, of_key)]
-        kept += [_reset(key, trouble) for trouble in of_key if trouble.emptied]
+        kept += [_reset(key, period) for period in of_key if period.emptied]
         result[key] = sorted(kept, key=lambda record: record.called)
     return result
 
 
-def _reset(key: str, trouble: Trouble) -> Record:
+def _reset(key: str, period: Trouble) -> Record:
     return Record(
-        client=RESET, kind=Kind.DELETE, key=key, called=trouble.began_ns, returned=trouble.ended_ns
+        client=RESET, kind=Kind.DELETE, key=key, called=period.began_ns, returned=period.ended_ns
     )
 
 
-def _may_fail(record: Record, troubles: Sequence[Trouble]) -> bool:
-    """Returns True for a read that got no response and overlapped one of the ``troubles``."""
+def _may_fail(record: Record, fault_periods: Sequence[Trouble]) -> bool:
+    """Returns True for a read that got no response and overlapped one of the ``fault_periods``."""
     if record.kind is not Kind.GET or record.error in ("", "CorruptValue"):
         return False
     called_ns = record.called - REST_MAX_NS
-    return any(t.began_ns <= record.returned and called_ns <= t.ended_ns for t in troubles)
+    return any(t.began_ns <= record.returned and called_ns <= t.ended_ns for t in fault_periods)

@@ -132,7 +132,7 @@ class ViewConnection:
 
     def _take_late_response(self) -> None:
         try:
-            reply = self._answer(self._opening, monotonic() + LATE_LOOK_NS)
+            reply = self._await_response(self._opening, monotonic() + LATE_LOOK_NS)
         except TimeoutError:
             return
         except (OSError, ProtocolError):
@@ -156,11 +156,11 @@ class ViewConnection:
     def _open(self, keys: list[bytes], deadline_ns: int) -> Reply:
         self._send(Kind.OPEN, wire.Open(keys, True), deadline_ns)
         self._opening = self._number
-        reply = self._answer(self._opening, deadline_ns)
+        reply = self._await_response(self._opening, deadline_ns)
         self._opening = 0
         return reply
 
-    def _answer(self, number: int, deadline_ns: int) -> Reply:
+    def _await_response(self, number: int, deadline_ns: int) -> Reply:
         while (response := self._protocol.next_response()) is None or response[0] != number:
             if response is None:
                 self._wait_until(deadline_ns)

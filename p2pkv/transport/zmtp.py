@@ -304,11 +304,11 @@ class _Peer(Connection):
     def _say_ready(self, own: bytes) -> None:
         self._queue(OutgoingMessage(command(b"READY", own)))
 
-    def _introduce(self, said: dict[bytes, bytes]) -> None:
+    def _introduce(self, peer_properties: dict[bytes, bytes]) -> None:
         """Checks the properties that the peer has sent, and responds with READY."""
         role, wanted = self._server.role.value
-        name = said.get(b"identity", b"")
-        if said.get(b"socket-type") not in wanted:
+        name = peer_properties.get(b"identity", b"")
+        if peer_properties.get(b"socket-type") not in wanted:
             raise ProtocolError(f"the peer's socket type is incompatible with {role.decode()}")
         if self._last and self._server.role is SocketRole.ROUTER and name[:1] != NODE:
             raise ProtocolError("the remaining file descriptors are reserved for nodes")
@@ -420,8 +420,8 @@ class _GuardedPeer(_Peer):
             if self._keyless and name == b"READY":
                 self._admit(None, body)
             elif self._curve and name == b"INITIATE":
-                said = self._curve.initiate(body, self._server.guard.tenant_keys)
-                self._admit(self._curve.key, said)
+                peer_properties = self._curve.initiate(body, self._server.guard.tenant_keys)
+                self._admit(self._curve.key, peer_properties)
             elif not (self._keyless or self._curve) and name == b"HELLO":
                 self._curve = CurveConnection(self._server.guard.keys, body)
                 self._queue(OutgoingMessage(command(b"WELCOME", self._curve.welcome)))
@@ -437,10 +437,10 @@ class _GuardedPeer(_Peer):
                 raise ConnectionAbortedError("the node is starting") from None
             self._refuse(e.reason)
 
-    def _admit(self, key: Key | None, said: bytes) -> None:
+    def _admit(self, key: Key | None, peer_properties: bytes) -> None:
         if not self._server.guard.accepts(key):
             raise Refused(Refusal.WRONG_KEY if key else Refusal.NO_KEY)
-        introduction = dict(properties(said))
+        introduction = dict(properties(peer_properties))
         self._server.check_name(key, introduction.get(b"identity", b""))
         self.key = key
         self._buffer = memoryview(bytearray(self._buffer).ljust(BUFFER_BYTES))

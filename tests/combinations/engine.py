@@ -159,7 +159,7 @@ class Engine:
         self._sent_saves.intersection_update(self._ours._held_blocks.jobs)
         is_delayed, self._delays.count = self._delays.count > 0, 0
         # A write-back may be queued behind its request's last save.
-        writes_back = self._ours._saving.write_back_blocks and self._sent_saves
+        writes_back = self._ours._in_flight_saves.write_back_blocks and self._sent_saves
         counts["delays"] += is_delayed
         counts["endless_delays"] += is_delayed and not (writes_back or self._scheduler.running)
         if step.total_num_scheduled_tokens or self._transfers.are_awaited:

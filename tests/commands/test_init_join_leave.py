@@ -173,14 +173,14 @@ def test_a_temporary_ipv6_address_is_skipped():
     exec "$@" """
     program = """if True:
         import socket
-        from p2pkv.commands.hosts.addresses import _lasting_address
+        from p2pkv.commands.hosts.addresses import _stable_address
         from p2pkv.testing.waiting import wait_for
         def connection():
             made = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
             made.connect(("fd00::1", 1))
             return made
         wait_for(lambda: connection().getsockname()[0] != "fd00::2", "a temporary address")
-        print(_lasting_address(connection()))"""
+        print(_stable_address(connection()))"""
     inside = ["unshare", "--map-root-user", "--net", "sh", "-ec", network, "-"]
     if subprocess.run([*inside, "true"], capture_output=True).returncode:
         pytest.skip("ip and a network namespace with IPv6 are needed")

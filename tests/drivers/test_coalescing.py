@@ -176,7 +176,7 @@ async def test_a_prompt_response_needs_no_retry_loop(kv, monkeypatch):
     monkeypatch.delattr(type(kv._ops), "context")
     calls = kv.put(A[0], b"v"), kv.get(A[0]), kv.get(A[1]), kv.exists(A[1]), kv.delete(A[0])
     assert await gather(*calls) == [2, b"v", None, False, True]
-    assert kv._driver.deadlines == kv._driver._begun == {}
+    assert kv._driver.deadlines == kv._driver._started_calls == {}
 
 
 async def test_bad_arguments_fail_only_their_own_call(kv, a):

@@ -87,7 +87,7 @@ class Caller:
         if not way.index:
             client._ops.router.published.close()
         if not way.native:
-            client._direct._ask = lambda *_: None
+            client._direct._request = lambda *_: None
         if way.coalesced:
             client._driver.count_calling_tasks = lambda: 1000
             client._driver.time_slice_is_over = lambda: False

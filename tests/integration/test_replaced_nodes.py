@@ -18,7 +18,7 @@ BY_NAME = {
 BOUNDED = {
     "Fencing._registrations",  # DEPARTED_MAX bounds these three.
     "Fencing._peers",
-    "Fencing._ask_order",
+    "Fencing._query_order",
     "Router.failing_nodes",  # These two expire after FORGET_NS.
     "Router.failures",
     "RoutingTable.backups",  # It includes the copies of moves in progress.

@@ -383,7 +383,7 @@ def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypa
     first.fill(KEYS)
     with first.map_as_client() as mapping:
         lent, before = slice(8 * KIB, 12 * KIB), bytes(mapping)
-        first.warm_restart._lent.add([(lent.start, 4 * KIB)], first.boot)
+        first.warm_restart._stale_mappings.add([(lent.start, 4 * KIB)], first.boot)
         first.arena.path.unlink()
         first.stop()
         assert mapping[lent] == before[lent]

@@ -524,8 +524,8 @@ class SeesNow(Fencing):
 class TakesOldNews(Fencing):
     """Dates a heartbeat by its arrival."""
 
-    def _answered(self, peer: Any, report: Any, now: int) -> None:
-        super()._answered(peer, report, now)
+    def _record_response(self, peer: Any, report: Any, now: int) -> None:
+        super()._record_response(peer, report, now)
         peer.echo_ns = now
 
 

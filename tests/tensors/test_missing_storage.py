@@ -157,7 +157,7 @@ def test_a_failed_copy_into_shared_memory_is_raised_and_not_retried(node, monkey
     with a_client(node, "auto") as kv:
         with monkeypatch.context() as patch:
             patch.setattr(SharedArena, "write", fail)
-            patch.setattr(kv._direct, "_ask", lambda *_: None)
+            patch.setattr(kv._direct, "_request", lambda *_: None)
             with pytest.raises(InvalidArgument, match="copy: failed"):
                 kv.put("copied", bytes(800 * KIB))
         assert len(attempts) == 1

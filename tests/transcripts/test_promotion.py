@@ -282,7 +282,7 @@ def test_an_old_confirmation_does_not_keep_an_eligible_member_out(stale: str) ->
     a.replicas.suspect(b.me)
     cluster.tick("a")
     cluster.decide(a)
-    a.replica._take_back(b.me, cluster.now)
+    a.replica._readmit(b.me, cluster.now)
     epoch = a.replica.primary_epoch
     last, session = (0, b.replica.session) if stale == "last" else (1, SyncSession(epoch))
     a.replica.take_new_epoch_ack(b.me, NewEpochAck(BUCKET, epoch, last, session), cluster.now)
@@ -301,7 +301,7 @@ def test_a_member_that_is_no_longer_eligible_is_not_readmitted() -> None:
     a.replicas.suspect(b.me)
     cluster.tick("a")
     cluster.decide(a)
-    a.replica._take_back(b.me, cluster.now)
+    a.replica._readmit(b.me, cluster.now)
     a.replicas.settle(cluster.now)
     cluster.drain_control_messages("ab")
     assert a.replica.followers[b.me].confirmed

@@ -111,9 +111,9 @@ class SimulatedPeer(Node):
             socket._handlers = {k: partial(self._mirror, socket, port, k) for k in socket._handlers}
             socket._on_broken = lambda _: None
         listeners.start(self._frontend, self._handlers)
-        return [self._keep_house()]
+        return [self._run_housekeeping()]
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         while True:
             self._replicator.flush()
             self._sessions.reap(clock.monotonic())

@@ -16,7 +16,7 @@ class DiskPrefetcher:
     """Thread-safe."""
 
     def __init__(self, cache: Cache) -> None:
-        self.cache, self._notices = cache, FailureLog(log)
+        self.cache, self._failure_log = cache, FailureLog(log)
 
     def prefetch(self, keys: Sequence[bytes], within: float | None, spare_s: float = 0) -> bool:
         """Prefetches a hit's keys from disk, unless their nodes decline. Returns False if one does.
@@ -27,7 +27,7 @@ class DiskPrefetcher:
         if within is not None:
             options = {"within": within, "hit_keys": len(keys), "spare_ms": int(1000 * spare_s)}
             if False in self.cache.present(keys[:LOOKUP_KEYS_MAX], prefetch=True, **options):
-                self._notices.report_declined()
+                self._failure_log.report_declined()
                 return False
             keys = keys[LOOKUP_KEYS_MAX:]
         if keys:

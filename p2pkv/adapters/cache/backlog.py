@@ -52,8 +52,8 @@ class Backlog(Generic[T]):
         A single job may be larger than ``bytes_max`` if no other job is queued or running.
         """
         limits = self._limits
-        crowded = self.jobs and self.bytes + size > limits.bytes_max
-        if not self._open or crowded or self.jobs >= limits.jobs_max:
+        is_full = self.jobs and self.bytes + size > limits.bytes_max
+        if not self._open or is_full or self.jobs >= limits.jobs_max:
             self.dropped_full_total += 1
             return False
         self._waiting.append(BacklogEntry(job, size, now))

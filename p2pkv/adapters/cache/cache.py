@@ -144,7 +144,7 @@ class Cache:
         if owned and write_once:
             self._access.limit_connections(RANK_DESCRIPTORS_MAX)
         self._measures = measures
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._misses = MissExplainer(client, config.history_keys_max)
         self._lock = threading.Lock()
         """Guards ``pace`` and ``_hits``."""
@@ -228,8 +228,8 @@ class Cache:
     def _exists(
         self, keys: Sequence[Key], request: Hashable, within: float | None = None, **options: Any
     ) -> list[Any]:
-        ask = partial(self.present, keys, prefetch=True, **options)
-        return self.exists_by(lambda s: (keys, ask(within=s)), len(keys), request, within)
+        query = partial(self.present, keys, prefetch=True, **options)
+        return self.exists_by(lambda s: (keys, query(within=s)), len(keys), request, within)
 
     def count(
         self,
@@ -255,7 +255,7 @@ class Cache:
         each = len(keys_of_one) or max(1, len(keys) // max(1, len(outcomes)))
         self.usage.count(keys_of_one or keys, found=found * each, missed=missed * each)
         if unavailable:
-            self._notices.report_outcomes(
+            self._failure_log.report_outcomes(
                 "lookup", [o for o in outcomes if type(o) is not NotAsked]
             )
         if report:
@@ -533,12 +533,12 @@ class Cache:
         done: Done,
     ) -> bool:
         def drop(why: str) -> None:
-            self._notices.report_dropped("read", why)
+            self._failure_log.report_dropped("read", why)
             done([NotAsked(f"the read was dropped: {why}")] * len(keys))
 
         taken = pool.submit(Job(lambda: done(attempt(keys, call)), drop), size)
         if not taken:
-            self._notices.report_dropped("read", "the queue was full")
+            self._failure_log.report_dropped("read", "the queue was full")
         return taken
 
     # -- custom calls
@@ -569,7 +569,7 @@ class Cache:
 
     def _dropped(self, keys: Sequence[Key], why: str) -> None:
         self.usage.count(keys, dropped=len(keys))
-        self._notices.report_dropped("put", why)
+        self._failure_log.report_dropped("put", why)
         self._misses.dropped(keys, why)
 
     def why_miss(self, key: Key) -> WhyMiss:
@@ -594,14 +594,14 @@ class Cache:
         Counters end in ``_total``. Hits and misses are counted in KV blocks, and ``exists`` and
         ``match`` count each key as one block.
         """
-        hits, health = self._hits, self.calls.health
+        hits, breakers = self._hits, self.calls.health
         return {
             "hits_total": hits.hits_total,
             "misses_total": hits.misses_total,
             "misses_unavailable_total": hits.unavailable_total,
             **self.savings.figures(),
-            "peers_refused": len(health.failing),
-            "breakers_opened_total": health.left_healthy_total,
+            "peers_refused": len(breakers.failing),
+            "breakers_opened_total": breakers.left_healthy_total,
             **self.client.rdma_metrics(),
             **{f"stores_{name}": n for name, n in self.store_pool.figures().items()},
             **{f"loads_{name}": n for name, n in self.load_pool.figures().items()},
@@ -643,7 +643,7 @@ class Cache:
         self._misses.looked_up(hits, declined, missed if within else (), now)
         if not declined:
             return outcomes
-        self._notices.report_declined()
+        self._failure_log.report_declined()
         loaded = set(map(as_bytes, hits))
         return [as_bytes(key) in loaded for key in keys]
 
@@ -674,12 +674,12 @@ class Cache:
         hit_keys = options.pop("hit_keys", len(keys) if options.get("within") else 0)
         spare_ms = options.pop("spare_ms", 0)
 
-        def ask(client: Client, some: list[Key], timeout: float) -> Sequence[Any]:
+        def query(client: Client, some: list[Key], timeout: float) -> Sequence[Any]:
             return client.batch_exists(some, timeout=timeout, **options)
 
         if len(keys) > NEIGHBOURS:  # Blocks that are placed by hash need the same nodes each time.
             self._access.keep_connections(keys, nodes_min=NEIGHBOURS + 1)
-        return self._in_parts(keys, ask, timeout_s, left_on_disk, hit_keys, spare_ms)
+        return self._in_parts(keys, query, timeout_s, left_on_disk, hit_keys, spare_ms)
 
     def peek(self, keys: Sequence[Key], timeout: float | None = None) -> list[Any]:
         """Gets small values and returns the outcomes. A value on a busy disk misses immediately."""
@@ -694,26 +694,26 @@ class Cache:
     def _in_parts(
         self,
         keys: Sequence[Key],
-        ask: Callable[[Client, list[Key], float], Sequence[Any]],
+        query: Callable[[Client, list[Key], float], Sequence[Any]],
         timeout_s: float | None,
         left_on_disk: set[bytes] | None = None,
         hit_keys: int = 0,
         spare_ms: int = 0,
     ) -> list[Any]:
         """Queries LOOKUP_KEYS_MAX keys at a time, and gives each part the same timeout."""
-        usual_s, outcomes = self.config.lookup_timeout_s, []
-        timeout = min(usual_s, timeout_s or usual_s)
+        default_s, outcomes = self.config.lookup_timeout_s, []
+        timeout = min(default_s, timeout_s or default_s)
         for start in range(0, len(keys), LOOKUP_KEYS_MAX):
             part = keys[start : start + LOOKUP_KEYS_MAX]
 
             def call(client: Client, items: Sequence[int], part: Sequence[Key] = part) -> Any:
-                return ask(client, _of(part, items), timeout)
+                return query(client, _of(part, items), timeout)
 
             outcomes += self.calls.read(
                 part,
                 call,
                 left_on_disk,
-                is_hasty=timeout < usual_s / 2,
+                is_hasty=timeout < default_s / 2,
                 hit_percent=100 * hit_keys // len(part),
                 spare_ms=spare_ms,
             )
@@ -727,7 +727,7 @@ class Cache:
         """
 
         def drop(why: str) -> None:
-            self._notices.report_dropped("read", why)
+            self._failure_log.report_dropped("read", why)
             job.drop(why)
 
         if not (self._prefetches if ahead else self._lookups).submit(Job(job.run, drop)):

@@ -177,6 +177,6 @@ class GuardedCalls:
 def _outcomes(keys: int, call: Call, refused: Mapping[int, NotAsked]) -> list[Any]:
     if not refused:
         return outcomes_of(call, range(keys))
-    asked = [i for i in range(keys) if i not in refused]
-    responses = iter(outcomes_of(call, asked) if asked else ())
+    requested = [i for i in range(keys) if i not in refused]
+    responses = iter(outcomes_of(call, requested) if requested else ())
     return [refused.get(i) or next(responses) for i in range(keys)]

@@ -29,9 +29,9 @@ class LoadPool(JobPool):
         return _all_within(timeout_s, super().close, self._local.close)
 
     def figures(self) -> dict[str, int]:
-        figures = Counter(super().figures())
-        figures.update(self._local.figures())
-        return dict(figures)
+        metrics = Counter(super().figures())
+        metrics.update(self._local.figures())
+        return dict(metrics)
 
 
 def _all_within(timeout_s: float, *waits: Callable[[float], bool]) -> bool:

@@ -47,7 +47,7 @@ class Prober:
         self.health = CircuitBreakers(config, Random())
         self._client, self._config = client, config
         self._reads, self._recovered = reads, recovered
-        self._reminders = FailureLog(log, REMIND_NS)
+        self._failure_log = FailureLog(log, REMIND_NS)
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -144,7 +144,7 @@ class Prober:
             name = f"the replacement for node {peer}" if has_left else _name(peer)
             log.info("%s responded to a probe; loads and saves resume", name)
             if not self.health.failing:
-                self._reminders = FailureLog(log, REMIND_NS)  # Log the next failure immediately.
+                self._failure_log = FailureLog(log, REMIND_NS)  # Log the next failure immediately.
             self._recovered()
         elif not self._closed:
             state = NodeState.READ_ONLY if type(outcome) is Unconfirmed else NodeState.UNAVAILABLE
@@ -154,7 +154,7 @@ class Prober:
                 return
             effect = "misses" if state is NodeState.UNAVAILABLE else "not saved"
             text = f"keys of {_name(peer)} are still {effect}: {_reason(outcome)}"
-            self._reminders.report("probe", type(outcome).__name__, text)
+            self._failure_log.report("probe", type(outcome).__name__, text)
 
 
 @lru_cache

@@ -46,7 +46,7 @@ class Ledger:
         self._gone: set[tuple[bytes, str]] = set()
         """The removals that have not been sent to routers yet, each as a block and its medium."""
         self._unverified: OrderedDict[bytes, None] = OrderedDict()
-        self._asked: set[bytes] = set()
+        self._queried: set[bytes] = set()
         self._missing: set[bytes] = set()
         """The store lacks these blocks. They are removed with the next events."""
         self._silent_since: dict[bytes, int] = {}
@@ -73,7 +73,7 @@ class Ledger:
     def _add(self, block: bytes, keys: Keys, medium: str) -> bool:
         if block in self._keys:
             same = self._keys[block] == keys and self._media[block] == medium
-            if same and block not in self._asked and block not in self._missing:
+            if same and block not in self._queried and block not in self._missing:
                 self._keys.move_to_end(block)
                 return False
             self._remove(block)  # This also drops a pending result, which may predate the save.
@@ -89,7 +89,7 @@ class Ledger:
         for key in self._keys.pop(block):
             self._by_hash.pop(key_hash(self._prefix + key), None)
         self._unverified.pop(block, None)
-        self._asked.discard(block)
+        self._queried.discard(block)
         self._missing.discard(block)
         self._silent_since.pop(block, None)
         self._gone.add((block, self._media.pop(block)))
@@ -98,7 +98,13 @@ class Ledger:
         self._gone.update(self._media.items())
         self._media.clear()
         self._missing.clear()
-        for part in (self._keys, self._by_hash, self._unverified, self._asked, self._silent_since):
+        for part in (
+            self._keys,
+            self._by_hash,
+            self._unverified,
+            self._queried,
+            self._silent_since,
+        ):
             part.clear()
 
     def take_gone(self, comes_back: Callable[[bytes], bool] | None = None) -> dict[str, set[bytes]]:
@@ -140,15 +146,15 @@ class Ledger:
 
     def ask(self, most: int) -> dict[bytes, Keys]:
         """Returns up to ``most`` unverified blocks. Look them up, and call ``answered`` next."""
-        self._asked = set(islice(self._unverified, most))
-        for block in self._asked:
+        self._queried = set(islice(self._unverified, most))
+        for block in self._queried:
             del self._unverified[block]
-        return {block: self._keys[block] for block in self._asked}
+        return {block: self._keys[block] for block in self._queried}
 
     def answered(self, there: Mapping[bytes, object], now: int) -> None:
         """Takes the lookup's outcome by key: True, False, or anything else for a failure."""
-        asked, self._asked = self._asked, set()
-        for block in asked:
+        queried, self._queried = self._queried, set()
+        for block in queried:
             outcomes = [there.get(key) for key in self._keys[block]]
             if outcomes.count(True) == len(outcomes):
                 self._silent_since.pop(block, None)

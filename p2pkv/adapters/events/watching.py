@@ -114,8 +114,8 @@ class Watcher:
 
     def _check(self) -> None:
         with self._lock:
-            asked = self._ledger.ask(CHUNK)
-        keys = [key for of_block in asked.values() for key in of_block]
+            queried = self._ledger.ask(CHUNK)
+        keys = [key for of_block in queried.values() for key in of_block]
         there = self._exists(keys)
         if self._client.router.table:
             buckets = ClientAccess(self._client).buckets(keys)

@@ -77,13 +77,13 @@ class Announcer:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._notices = FailureLog(log, REMIND_NS)
+        self._failure_log = FailureLog(log, REMIND_NS)
         self._settings: Mapping[str, str] = {}
         self._blocks_per_group: int | None = None
         self._updated = False
         self._compared = False
         self._may_write = True
-        self._told: set[str] = set()
+        self._logged_lines: set[str] = set()
         """The lines of the last comparison."""
         self._due = threading.Event()
         self._thread: threading.Thread | None = None
@@ -100,7 +100,7 @@ class Announcer:
         log.info("fingerprint %s: %s", mine.digest(), mine)
         self._mine, self._settings, self._compared = mine, shown(settings), False
         self._blocks_per_group = blocks_per_group
-        self._told = set()
+        self._logged_lines = set()
         if wait:
             self._renew()
         else:
@@ -162,7 +162,7 @@ class Announcer:
             groups = self._read_other_groups(mine)
         except P2PKVError as e:
             self._compared = False
-            self._notices.report(
+            self._failure_log.report(
                 "cannot compare fingerprints with other engines yet", type(e).__name__, str(e)
             )
             return
@@ -177,9 +177,9 @@ class Announcer:
             lines[line] = logging.WARNING
         if others := with_other_weights(mine, records):
             lines[f"engines that differ only in their weights: {', '.join(others)}"] = logging.INFO
-        self._notify({self._standing(mine, records): logging.INFO} | lines)
+        self._notify({self._describe_status(mine, records): logging.INFO} | lines)
 
-    def _standing(self, mine: Fingerprint, records: Mapping[str, Fingerprint]) -> str:
+    def _describe_status(self, mine: Fingerprint, records: Mapping[str, Fingerprint]) -> str:
         if self._may_write or mine.digest() in records:
             return f"fingerprint {mine.digest()} is on record, one of {len(records)}"
         return (
@@ -190,9 +190,9 @@ class Announcer:
     def _notify(self, lines: Mapping[str, int]) -> None:
         """Logs each line at its level. A read-only engine skips the lines that it logged last."""
         for line, level in lines.items():
-            if self._may_write or line not in self._told:
+            if self._may_write or line not in self._logged_lines:
                 log.log(level, "%s", line)
-        self._told = set(lines)
+        self._logged_lines = set(lines)
 
     def _write(self, mine: Fingerprint) -> bool:
         """Writes the record unless the client is read-only. Returns True if it was missing.

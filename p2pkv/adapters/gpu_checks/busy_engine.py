@@ -67,7 +67,7 @@ def check_busy(rank: GpuRank) -> None:
     for rounds, endpoint in [(without, ""), (ours, rank.setup.endpoint)] * load.pairs:
         subprocess.run([*python_command(__name__), model, endpoint, result], check=True)
         rounds += msgspec.json.decode(result.read_bytes(), type=list[BusyRound])
-    before, after = _figures(without), _figures(ours)
+    before, after = _metrics(without), _metrics(ours)
     rank.add("busy vLLM, without the connector", 0, **before, requests=load.requests)
     rank.add("busy vLLM, with the connector", 0, **after, requests=load.requests)
     saved = int(sum(each.saved_blocks for each in ours))
@@ -83,7 +83,7 @@ def check_busy(rank: GpuRank) -> None:
     )
 
 
-def _figures(rounds: list[BusyRound]) -> dict[str, Any]:
+def _metrics(rounds: list[BusyRound]) -> dict[str, Any]:
     rates = [each.tokens_per_s for each in rounds]
     return {
         "tokens_per_s": median(rates),

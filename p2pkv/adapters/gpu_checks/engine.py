@@ -44,7 +44,7 @@ SMALL = ModelShape(layers=4, heads=4, kv_heads=2, mlp=512)
 """With this shape, one KV head of a 16-token block has 32 KiB, enough to use the mirrored path."""
 
 
-class _Answer(NamedTuple):
+class _Output(NamedTuple):
     tokens: list[int]
     cached: int
 
@@ -130,12 +130,12 @@ def start(folder: Path, transfer: dict[str, Any] | None, requests: int, **on_gpu
     )
 
 
-def _ask(llm: Any, prompt: list[int], tokens: int = OUTPUT_TOKENS) -> _Answer:
+def _generate(llm: Any, prompt: list[int], tokens: int = OUTPUT_TOKENS) -> _Output:
     sampling = import_module("vllm").SamplingParams(
         temperature=0, max_tokens=tokens, ignore_eos=True, detokenize=False
     )
     (output,) = llm.generate([{"prompt_token_ids": prompt}], sampling, use_tqdm=False)
-    return _Answer(list(output.outputs[0].token_ids), output.num_cached_tokens or 0)
+    return _Output(list(output.outputs[0].token_ids), output.num_cached_tokens or 0)
 
 
 def _forget(llm: Any) -> None:
@@ -144,7 +144,7 @@ def _forget(llm: Any) -> None:
     The reset fails while saves pin blocks, and only a later step unpins them. So this runs dummy
     requests until the reset succeeds.
     """
-    if not comes_true(lambda: _ask(llm, [3], 1) and llm.reset_prefix_cache()):
+    if not comes_true(lambda: _generate(llm, [3], 1) and llm.reset_prefix_cache()):
         raise DeadlineExceeded("the engine's saves did not release their blocks")
 
 
@@ -153,30 +153,30 @@ def check_hit(rank: GpuRank) -> None:
     # Force loads. Otherwise the cost model would skip them, since this model prefills so fast.
     transfer = connector(rank.setup.endpoint, cache={"compute_bytes_per_s": 0})
     llm, chance = start(folder, transfer, requests=4, gpu_memory_utilization=0.3), Random(0)
-    hits, same, are_telling, end = 0, True, True, time.monotonic() + HITS_S
+    hits, same, are_conclusive, end = 0, True, True, time.monotonic() + HITS_S
     while hits < ROUNDS and time.monotonic() < end:
         prefix, other = (chance.choices(range(3, VOCABULARY), k=PREFIX_TOKENS) for _ in range(2))
         tail = chance.choices(range(3, VOCABULARY), k=TAIL_TOKENS)
-        _ask(llm, prefix + tail)
-        own = _ask(llm, prefix + tail)
+        _generate(llm, prefix + tail)
+        own = _generate(llm, prefix + tail)
         _forget(llm)
         # An unrelated prompt overwrites the blocks that vLLM allocates first, so that leftover KV
         # data cannot hide a broken load. It also verifies that the output depends on the prefix.
-        unrelated = _ask(llm, other + tail)
-        loaded = _ask(llm, prefix + tail)
+        unrelated = _generate(llm, other + tail)
+        loaded = _generate(llm, prefix + tail)
         if loaded.cached == own.cached > 0:
             hits += 1
             same = same and loaded.tokens == own.tokens
-            are_telling = are_telling and unrelated.tokens != own.tokens
+            are_conclusive = are_conclusive and unrelated.tokens != own.tokens
     rank.add(
         "vLLM's tokens after a hit",
         0,
         device="GPU" if has_gpu() else "CPU",
         hits=hits,
         same_tokens=same,
-        prefix_matters=are_telling,
+        prefix_matters=are_conclusive,
         metrics=metrics(llm),
-        right=hits == ROUNDS and same and are_telling,
+        right=hits == ROUNDS and same and are_conclusive,
     )
 
 

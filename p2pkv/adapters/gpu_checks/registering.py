@@ -84,14 +84,14 @@ def check_launches(rank: GpuRank) -> None:
             stop.set()
         registering.result()
         seconds, size = time.perf_counter() - began, gpu_arena.covered_bytes()
-        figures = {
+        metrics = {
             "longest_ms": 1000 * max(busy),
             "longest_when_idle_ms": 1000 * max(idle),
             "held_share": sum(each for each in busy if each >= HELD_S_MIN) / seconds,
         }
         if size:
-            figures["for_512_gib_minutes"] = 512 * GIB / size * seconds / 60
-        rank.add("launches beside registering", 0, **figures)
+            metrics["for_512_gib_minutes"] = 512 * GIB / size * seconds / 60
+        rank.add("launches beside registering", 0, **metrics)
         rank.together()  # Closing the client unregisters its memory without pauses.
 
 

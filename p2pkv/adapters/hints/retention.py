@@ -59,7 +59,7 @@ class Retention:
         self._timeout_s = cache.config.unsized_timeout_s
         """Pinning a value on disk waits for it to be read, so pins use a load's timeout."""
         self._report = count
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._leases = PinLeases(cache.config.retain_bytes_max, cache.config.retain_ttl_max_s)
         """Only the background thread accesses the leases, so they need no lock."""
         self._changed = threading.Condition()
@@ -107,7 +107,7 @@ class Retention:
         given = hints.parse(envelope)
         self._count(hints=1, hints_ignored=len(given.ignored))
         for reason in given.ignored:
-            self._notices.report("a hint is ignored", reason, reason)
+            self._failure_log.report("a hint is ignored", reason, reason)
         return given
 
     def _submit(self, releases: Sequence[str], retains: Mapping[str, float], keys: Keys) -> None:
@@ -126,7 +126,7 @@ class Retention:
                 self._thread.start()
         if not taken:
             self._count(hints_ignored=len(releases) + len(retains))
-            self._notices.report_dropped("hint", "the queue was full")
+            self._failure_log.report_dropped("hint", "the queue was full")
 
     def _count(self, **counts: int) -> None:
         with self._changed:
@@ -169,7 +169,7 @@ class Retention:
                 self._refuse(keys[len(keys) - refused :], "there are too many leases or keys")
         before = leases.pinned_bytes
         while keys := leases.to_unpin(clock.monotonic()):
-            outcomes = self._ask(self._cache.client.unpin, keys)
+            outcomes = self._request(self._cache.client.unpin, keys)
             leases.unpinned(keys, [isinstance(outcome, bool) for outcome in outcomes])
         self._count(released_bytes=before - leases.pinned_bytes)
         before = leases.pinned_bytes
@@ -185,7 +185,7 @@ class Retention:
         admitted, refused = self._leases.admit(lease, keys, sizes)
         self._refuse(refused, "the engine's leases have reached cache.retain_bytes_max")
         left_ns = max(lease.ends_at - clock.monotonic(), clock.MILLISECOND_NS)
-        responses = self._ask(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
+        responses = self._request(self._cache.client.pin, admitted, ttl=left_ns / clock.SECOND_NS)
         outcomes, over_quota = {}, []
         for key, response in zip(admitted, responses, strict=True):
             if isinstance(response, QuotaExceeded):
@@ -202,9 +202,11 @@ class Retention:
         if keys:
             self._cache.submit_prefetch(keys)
             self._count(retain_refused_values=len(keys))
-            self._notices.report("blocks are not retained", why, why)
+            self._failure_log.report("blocks are not retained", why, why)
 
-    def _ask(self, call: Callable[..., Any], keys: Sequence[bytes], **options: Any) -> list[Any]:
+    def _request(
+        self, call: Callable[..., Any], keys: Sequence[bytes], **options: Any
+    ) -> list[Any]:
         def some(items: Sequence[int]) -> Any:
             return call([keys[i] for i in items], timeout=self._timeout_s, **options)
 

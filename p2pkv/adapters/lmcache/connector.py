@@ -49,7 +49,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         self._memory = local_cpu_backend
         self._header_bytes = self.remote_metadata_bytes if self.save_chunk_meta else 0
         serde = str(config.remote_serde or "naive")
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._cache: Cache = options.open(log)
         tenant_prefix = self._cache.client.tenant_prefix
         self._names = EngineNames(options.namespace, serde, self.save_chunk_meta, tenant_prefix)
@@ -104,7 +104,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
 
         def submit(done: Callable[[Sequence[Any]], None]) -> bool:
             def take(outcomes: Sequence[Any]) -> None:
-                self._notices.report_outcomes("load", outcomes)
+                self._failure_log.report_outcomes("load", outcomes)
                 found[:] = map(self._take, objects, headers, outcomes)
                 done(outcomes)
 
@@ -144,7 +144,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
                 if shaped is not None:
                     return shaped
         except Exception as e:
-            self._notices.report(
+            self._failure_log.report(
                 "load", type(e).__name__, f"the value is not an LMCache chunk: {e}"
             )
         object_.ref_count_down()
@@ -187,7 +187,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
 
         def submit(done: Callable[[Sequence[Any]], None]) -> bool:
             def take(outcomes: Sequence[Any]) -> None:
-                self._notices.report_outcomes("store", outcomes)
+                self._failure_log.report_outcomes("store", outcomes)
                 _release(memory_objs)
                 done(outcomes)
 
@@ -257,7 +257,7 @@ class P2PKVConnector(RemoteConnector):  # type: ignore[misc]
         try:
             await asyncio.to_thread(self._cache.connect, PING_TIMEOUT_S)
         except P2PKVError as e:
-            self._notices.report("ping", type(e).__name__, str(e))
+            self._failure_log.report("ping", type(e).__name__, str(e))
             return -1
         return 0
 

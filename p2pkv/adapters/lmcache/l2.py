@@ -48,7 +48,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
     def __init__(self, params: Mapping[str, Any], l1_memory_desc: Any = None) -> None:
         super().__init__()
         self._options = options = read(params)
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         ids = itertools.count(1)
         self._stores: Tasks[Any] = Tasks(create_event_notifier(), ids)
         self._lookups: Tasks[Any] = Tasks(create_event_notifier(), ids)
@@ -84,7 +84,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         sizes = [int(o.get_size()) for o in objects]
 
         def done(outcomes: Sequence[Any]) -> None:
-            self._notices.report_outcomes("store", outcomes)
+            self._failure_log.report_outcomes("store", outcomes)
             new = [i for i, o in enumerate(outcomes) if isinstance(o, int) and o > 0]
             self._notify_keys_stored([keys[i] for i in new], [sizes[i] for i in new])
             failed = any(isinstance(outcome, P2PKVError) for outcome in outcomes)
@@ -130,7 +130,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         release the lock of another lookup.
         """
         outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
-        self._notices.report_outcomes("lock", outcomes)
+        self._failure_log.report_outcomes("lock", outcomes)
         with self._lock:
             self._locks.lock(names, clock.monotonic())
 
@@ -186,7 +186,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         sizes = [int(o.get_size()) for o in objects]
 
         def done(outcomes: Sequence[Any]) -> None:
-            self._notices.report_loads(outcomes, sizes)
+            self._failure_log.report_loads(outcomes, sizes)
             there = [o == size for o, size in zip(outcomes, sizes, strict=True)]
             self._notify_keys_accessed([k for k, hit in zip(keys, there, strict=True) if hit])
             self._loads.finish(task, bitmap(there))
@@ -216,7 +216,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
                 else:
                     found.append(memoryview(each.byte_array).cast("B"))
         except (NotImplementedError, TypeError, RuntimeError) as e:
-            self._notices.report(
+            self._failure_log.report(
                 "memory", type(e).__name__, f"the objects are not in host memory: {e}"
             )
             return None
@@ -228,7 +228,7 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         names = list(map(self._names.of, keys))
         sizes = self._cache.sizes(names)
         outcomes = self._cache.delete(names)
-        self._notices.report_outcomes("delete", outcomes)
+        self._failure_log.report_outcomes("delete", outcomes)
         gone = [i for i, o in enumerate(outcomes) if o is True and isinstance(sizes[i], int)]
         self._notify_keys_deleted([keys[i] for i in gone], [sizes[i] for i in gone])
 

@@ -56,7 +56,7 @@ class Base:
         self._key_bytes_max = self._limits.key_bytes_max
         self._memory = CallerMemory()
         self._notices = FailureLog(log)
-        self._untold: Sequence[str] = WITHOUT_EFFECT
+        self._unreported_fields: Sequence[str] = WITHOUT_EFFECT
 
     def _ready(self) -> Cache:
         if self._cache is None:
@@ -196,8 +196,10 @@ class Base:
                 f"replica_num = {config.replica_num} is ignored; set the cluster's number of "
                 "copies with `p2pkv replicas`",
             )
-        if unused := [name for name in self._untold if getattr(config, name, None)]:
-            self._untold = [name for name in self._untold if name not in unused]
+        if unused := [name for name in self._unreported_fields if getattr(config, name, None)]:
+            self._unreported_fields = [
+                name for name in self._unreported_fields if name not in unused
+            ]
             log.warning("ReplicateConfig: these fields have no effect: %s", ", ".join(unused))
         return {"soft_pin": self._pin_rules(config), "hard_pin": bool(config.with_hard_pin)}
 

@@ -125,8 +125,8 @@ class ValueCalls(Base):
 
     def _exist(self, keys: Sequence[str], *, touches: bool) -> list[int]:
         def look_up(cache: Cache, names: list[bytes], _: list[Any]) -> list[bool]:
-            ask = partial(self._touch_and_look_up, cache) if touches else cache.present
-            found = cache.exists_by(lambda within: (names, ask(names, within=within)), len(names))
+            query = partial(self._touch_and_look_up, cache) if touches else cache.present
+            found = cache.exists_by(lambda within: (names, query(names, within=within)), len(names))
             return [outcome is True for outcome in found]
 
         outcomes = self._batch("is_exist", keys, NOTHING, None, look_up)

@@ -79,17 +79,17 @@ class MemoryReport(NamedTuple):
 
     @classmethod
     def of(cls, stats: NodeStats) -> MemoryReport:
-        figures = stats.figures
+        metrics = stats.figures
         sizes = ("memory_obtainable_bytes", "memory_max_bytes", "memory_limit_bytes")
         return cls(
-            size=max(1, next((figures[name] for name in sizes if name in figures), 1)),
-            used=figures.get("memory_bytes", figures.get("memory_used_bytes", 0)),
-            evicted=figures.get("evicted_bytes_total", 0),
-            lifetime_s=figures.get("memory_lifetime_s") or None,
-            overflow_ratio=figures.get("memory_overflow_ratio", 0),
-            uptime_s=figures.get("uptime_s", 0),
+            size=max(1, next((metrics[name] for name in sizes if name in metrics), 1)),
+            used=metrics.get("memory_bytes", metrics.get("memory_used_bytes", 0)),
+            evicted=metrics.get("evicted_bytes_total", 0),
+            lifetime_s=metrics.get("memory_lifetime_s") or None,
+            overflow_ratio=metrics.get("memory_overflow_ratio", 0),
+            uptime_s=metrics.get("uptime_s", 0),
             zone=stats.labels.get("zone", ""),
-            is_leaving=bool(figures.get("draining")) or stats.labels.get("stopping") == "true",
+            is_leaving=bool(metrics.get("draining")) or stats.labels.get("stopping") == "true",
         )
 
     @property
@@ -172,9 +172,9 @@ def _busy_above(loads: Iterable[float]) -> float:
     others = sorted(loads)[:-1]
     if not others:
         return math.inf
-    usual = median(others)
-    deviation = median(abs(load - usual) for load in others)
-    return min(BUSY * usual + BUSY_DEVIATIONS * deviation, BUSY_ANYWAY)
+    typical = median(others)
+    deviation = median(abs(load - typical) for load in others)
+    return min(BUSY * typical + BUSY_DEVIATIONS * deviation, BUSY_ANYWAY)
 
 
 def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, _Turnover]:
@@ -186,7 +186,7 @@ def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, _Turnover
     rates = {node: 1 / r.lifetime_s for node, r in reports.items() if r.lifetime_s is not None}
     if not rates:
         return {}
-    usual_uptime_s = max(1e-3, median_high(reports[node].uptime_s for node in rates))
+    median_uptime_s = max(1e-3, median_high(reports[node].uptime_s for node in rates))
 
     def mean_rate(new_s: float) -> tuple[float, dict[Member, float]]:
         """Gives nodes younger than ``new_s`` less weight, so that their initial bucket transfers do
@@ -195,8 +195,8 @@ def _turnovers(reports: Mapping[Member, MemoryReport]) -> dict[Member, _Turnover
         weights = {node: reports[node].size * max(1e-3, grown[node]) for node in rates}
         return sum(rates[node] * weights[node] for node in rates) / sum(weights.values()), grown
 
-    usual_lifetime_s = 1 / mean_rate(usual_uptime_s)[0]
-    mean, grown = mean_rate(min(usual_uptime_s, NEW_LIFETIMES * usual_lifetime_s))
+    typical_lifetime_s = 1 / mean_rate(median_uptime_s)[0]
+    mean, grown = mean_rate(min(median_uptime_s, NEW_LIFETIMES * typical_lifetime_s))
     turnovers = {}
     for node, rate in rates.items():
         report = reports[node]

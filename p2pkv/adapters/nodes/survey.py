@@ -67,7 +67,7 @@ class NodeSurvey:
         self.own_zone: str | None = None
         """The zone of the local nodes, even while they are unavailable. None if there never was a
         local node."""
-        self._asked_at: dict[Member, int] = {}
+        self._queried_at: dict[Member, int] = {}
         self._hosts: dict[Member, NodeHost] = {}
         self._planned: tuple[RoutingTable | None, set[Member]] = None, set()
         """The last round's ring (None if some nodes' hosts were unknown), and polled nodes."""
@@ -145,10 +145,10 @@ class NodeSurvey:
 
     def ask(self) -> None:
         """Runs one polling round."""
-        asked, stats = set[Member](), dict[str, NodeStats]()
+        queried, stats = set[Member](), dict[str, NodeStats]()
         with suppress(P2PKVError):
-            asked, stats = self._access.run(self._round, self._timeout_s)
-        self.take(stats, asked if stats else ())
+            queried, stats = self._access.run(self._round, self._timeout_s)
+        self.take(stats, queried if stats else ())
 
     def _round(self, ctx: CallContext) -> Operation[tuple[set[Member], dict[str, NodeStats]]]:
         table = yield from ctx.newest_table()
@@ -160,16 +160,16 @@ class NodeSurvey:
             hosts |= yield from hosts_of(ctx, unknown)
             is_complete = hosts.keys() >= set(unknown)
         self._hosts = hosts
-        asked = self._next_round(table)
-        self._planned = table if is_complete else None, asked
-        return asked, (yield from stats_of(ctx, list(asked)))
+        queried = self._next_round(table)
+        self._planned = table if is_complete else None, queried
+        return queried, (yield from stats_of(ctx, list(queried)))
 
     def _next_round(self, table: RoutingTable) -> set[Member]:
         written, self.written = self.written, set()
-        members, hosts, asked_at = set(table.reachable()), self._hosts, self._asked_at
+        members, hosts, queried_at = set(table.reachable()), self._hosts, self._queried_at
         # Only a node's own response settles whether it is on this host.
-        unreported = asked_at.keys() - self._reports.keys()
-        unsettled = (m for m in hosts if m not in asked_at or m in unreported)
+        unreported = queried_at.keys() - self._reports.keys()
+        unsettled = (m for m in hosts if m not in queried_at or m in unreported)
         own = self._host.nodes.union(m for m in unsettled if self._host.may_be(hosts[m]))
         zones = {hosts[m].zone for m in own if m in hosts} or {self.own_zone or ""}
         in_zone = {member for member, host in hosts.items() if host.zone in zones}
@@ -180,13 +180,13 @@ class NodeSurvey:
         if rest and written <= own:
             backups = self._backups_with_disks(table, written)
             rest = [member for member in rest if member in backups]
-        in_turn = sorted(rest, key=lambda member: asked_at.get(member, 0))[:IN_TURN]
+        in_turn = sorted(rest, key=lambda member: queried_at.get(member, 0))[:IN_TURN]
         return members & followed.union(written, in_turn)
 
     def _backups_with_disks(self, table: RoutingTable, primaries: set[Member]) -> set[Member]:
         """Returns the backups of these nodes, if the cluster has disks that could have a
         backlog."""
-        if not any(said.abilities.disk for said in self._client.router.welcomes.of.values()):
+        if not any(welcome.abilities.disk for welcome in self._client.router.welcomes.of.values()):
             return set()
         rows = enumerate(table.backups)
         return {table.members[i] for b, some in rows if table.owner(b) in primaries for i in some}
@@ -202,11 +202,13 @@ class NodeSurvey:
         self._silent(silent)
         with self._lock:
             self._host.learn(stats.values())
-            latest = max(self._asked_at.values(), default=0)
-            last_round = {m: r for m, r in self._reports.items() if self._asked_at[m] == latest}
-            asked_at = self._asked_at | dict.fromkeys([*asked, *reports], now)
-            self._asked_at = {member: at for member, at in asked_at.items() if member in in_ring}
-            members = {member for member, at in self._asked_at.items() if now - at < STALE_NS}
+            latest = max(self._queried_at.values(), default=0)
+            last_round = {m: r for m, r in self._reports.items() if self._queried_at[m] == latest}
+            queried_at = self._queried_at | dict.fromkeys([*asked, *reports], now)
+            self._queried_at = {
+                member: at for member, at in queried_at.items() if member in in_ring
+            }
+            members = {member for member, at in self._queried_at.items() if now - at < STALE_NS}
             self._access.note_own(self._host.nodes)
             kept = members - silent
             behind = (node.member for node in stats.values() if node.figures.get("disk_behind"))

@@ -46,7 +46,7 @@ class EntryWriter:
         self, cache: Cache, engine: int, ttl_s: float | None, lost: Callable[[int], None]
     ) -> None:
         self._cache, self._engine, self._ttl_s, self._lost = cache, engine, ttl_s, lost
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._jobs = JoinedJobs(cache.store_pool, self._write, self._drop)
         self._replacements = JoinedJobs(cache.store_pool.deletes, self._write, self._drop)
 
@@ -54,7 +54,7 @@ class EntryWriter:
         (self._replacements if entries.stale else self._jobs).submit(entries)
 
     def _drop(self, waiting: Sequence[NewEntries], why: str) -> None:
-        self._notices.report_dropped("directory entry", why)
+        self._failure_log.report_dropped("directory entry", why)
         self._lost(sum(len(each.keys) for each in waiting))
 
     def _write(self, waiting: Sequence[NewEntries]) -> None:
@@ -76,7 +76,7 @@ class EntryWriter:
         spares = self._spares([key for key in failed if isinstance(errors[key], TROUBLE)])
         again = self._put({s: values[key] for s, key in spares.items()}, [*spares])
         if lost := len(failed) - len(spares) + len(again):
-            self._notices.report_outcomes("directory entry", [errors[key] for key in failed])
+            self._failure_log.report_outcomes("directory entry", [errors[key] for key in failed])
             self._lost(lost)
 
     def _spares(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -105,8 +105,8 @@ class EntryWriter:
             return cache.client.batch_delete(some, timeout=cache.config.transfer_timeout_s)
 
         # A replacement times out if the node's drive is slow, which must not suspend the saves.
-        ask = cache.calls.write_uncounted if stale else cache.ask
+        send = cache.calls.write_uncounted if stale else cache.ask
         if stale:
-            attempt(stale, lambda: ask(stale, delete))
-        outcomes = attempt(keys, lambda: ask(keys, put)) if keys else []
+            attempt(stale, lambda: send(stale, delete))
+        outcomes = attempt(keys, lambda: send(keys, put)) if keys else []
         return {k: o for k, o in zip(keys, outcomes, strict=True) if isinstance(o, P2PKVError)}

@@ -73,7 +73,7 @@ class BlockFinder:
         for search in searches:
             plan, runs = SearchPlan(search, self._own), cut_at_runs(search.blocks, search.chain.run)
             queries += [BlockQuery(plan, run.start, run.stop, HASHED) for run in runs]
-        self._ask(queries)
+        self._run_queries(queries)
 
     def find(
         self, searches: Sequence[Search], has_hit: Callable[[], bool] | None, compute_s: float
@@ -144,25 +144,25 @@ class BlockFinder:
         plans = [SearchPlan(search, self._own, guesses=guesses) for search in searches]
         self.plans += plans
         self._elsewhere_s, is_first_read = math.inf, True
-        self._ask_this_host(plans)
+        self._query_this_host(plans)
         if plans and compute_s < math.inf:
             extends_hit = has_hit and has_hit()
             rest = max(plan.rest_after_found if extends_hit else plan.rest for plan in plans)
             self._elsewhere_s = rest * compute_s + MARGIN_S
         while self._elsewhere_s > 0 and self._left_s > 0:
             if queries := [query for plan in plans for query in plan.elsewhere()]:
-                self._ask(queries)
+                self._run_queries(queries)
             else:
                 check = self._to_check if is_first_read else lambda _: None
                 runs = {plan: plan.runs_to_read(check(plan)) for plan in plans}
                 if any(runs.values()):
                     self._read(runs)
                 elif queries := [query for plan in plans for query in plan.superseded()]:
-                    self._ask(queries)
+                    self._run_queries(queries)
                 else:
                     return plans
                 is_first_read = False
-            self._ask_this_host(plans)
+            self._query_this_host(plans)
         for plan in plans:
             plan.give_up(self._too_late)
         return plans
@@ -200,8 +200,8 @@ class BlockFinder:
         self, call: Callable[..., list[Any]], keys: list[bytes], part: float = 1.0
     ) -> list[Any]:
         """Runs a call within the fraction ``part`` of the remaining time. Returns the outcomes."""
-        is_hasty = self._elsewhere_s < self._left_s and not all(self._cache.host.has(keys))
-        timeout = self._elsewhere_s if is_hasty else self._left_s
+        has_short_timeout = self._elsewhere_s < self._left_s and not all(self._cache.host.has(keys))
+        timeout = self._elsewhere_s if has_short_timeout else self._left_s
         if timeout <= 0 or not keys:
             return [self._too_late] * len(keys)
         began = time.perf_counter()
@@ -209,7 +209,7 @@ class BlockFinder:
         # The timeout applies per LOOKUP_KEYS_MAX keys, so deduct only the mean time per batch.
         waited_s = (time.perf_counter() - began) / math.ceil(len(keys) / LOOKUP_KEYS_MAX)
         self._left_s -= waited_s
-        if not is_hasty:
+        if not has_short_timeout:
             return outcomes
         self._elsewhere_s -= waited_s
         if DeadlineExceeded not in map(type, outcomes):
@@ -219,14 +219,14 @@ class BlockFinder:
 
     # -- blocks
 
-    def _ask_this_host(self, plans: Sequence[SearchPlan]) -> None:
+    def _query_this_host(self, plans: Sequence[SearchPlan]) -> None:
         while queries := [query for plan in plans for query in plan.on_this_host()]:
             if self._cache.client.router.published:
                 pairs = zip(queries, self._read_indexes(queries), strict=True)
                 unknown = {ASK} if self._options.get("skips_disks") else {ASK, NOT_IN_MEMORY}
                 queries = [query for query, states in pairs if not unknown.isdisjoint(states)]
             if queries:
-                self._ask(queries)
+                self._run_queries(queries)
 
     def _read_indexes(self, queries: Sequence[BlockQuery]) -> list[bytes]:
         """Records the queries' hits in local memory, and returns the states of their blocks."""
@@ -241,7 +241,7 @@ class BlockFinder:
                 query.plan.note_hit(query)
         return rows
 
-    def _ask(self, queries: Sequence[BlockQuery]) -> None:
+    def _run_queries(self, queries: Sequence[BlockQuery]) -> None:
         keys: list[bytes] = []
         parts: list[slice] = []
         for query in queries:
@@ -313,7 +313,7 @@ def _note_on_disk(query: BlockQuery, of_keys: list[bool]) -> None:
 
 def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
     into, now_ns = plan.search.into, time.time_ns()
-    answered, entries = dict.fromkeys(read, True), {}
+    responded, entries = dict.fromkeys(read, True), {}
     for run, values in read.items():
         for at, value in values.items():
             if type(value) is bytes:
@@ -321,7 +321,7 @@ def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
                 if entry := DirectoryEntry.decode(value):
                     entries[at] = entry
             elif value is not None:
-                answered[run] = False
+                responded[run] = False
                 # A timed-out directory read is not an error, since the following runs' entries also
                 # record these blocks' locations.
                 if type(value) is NotAsked and at not in into.found:
@@ -329,7 +329,7 @@ def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
     into.newest_ns = max([into.newest_ns, *[entry.written_ns for entry in entries.values()]])
     into.last_entry = max([into.last_entry, *[(at, e.engine) for at, e in entries.items()]])
     into.announced.update(at for at, entry in entries.items() if entry.announces(now_ns))
-    plan.note_entries(answered, entries)
+    plan.note_entries(responded, entries)
 
 
 def _passes(searches: Sequence[Search], leading: Sequence[SearchPlan]) -> Iterator[list[Search]]:

@@ -67,8 +67,8 @@ class RecentRuns:
                 if (is_long or is_remote) and max(some) < INTERIM_HOME_MIN:
                     entries = found.entries.intersection(range(start, stop))
                     lookups = _lookups_of(last, chain, now) if is_remote else 0
-                    asked_by = len(chain.names), chain.names[-1]
-                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, asked_by)
+                    queried_by = len(chain.names), chain.names[-1]
+                    self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, queried_by)
         _trim(self._runs, lambda run: run.until <= now)
 
     def recall(self, chain: Chain, own: int, into: BlockLocations, now: int) -> int:

@@ -126,7 +126,7 @@ class SearchPlan:
         """The blocks that were not found, for each run that has any."""
         self._hits: dict[range, list[int]] = {}
         """For each run, the homes in which any of its blocks were found, in discovery order."""
-        self._asked: dict[tuple[range, int, bool], list[range]] = defaultdict(list)
+        self._queried: dict[tuple[range, int, bool], list[range]] = defaultdict(list)
         self._entries: dict[int, DirectoryEntry] = {}
         self._leads: dict[range, list[Lead]] = {}
         self._read: dict[range, bool] = {}
@@ -357,9 +357,9 @@ class SearchPlan:
         self, run: range, blocks: list[int], home: int, *, first_shard_only: bool = False
     ) -> Iterator[BlockQuery]:
         first_shard_only = first_shard_only and len(self.search.chain.shards) > 1
-        asked = self._asked[run, home, first_shard_only]
-        if blocks and not any(blocks[0] in span and blocks[-1] in span for span in asked):
-            asked.append(range(blocks[0], blocks[-1] + 1))
+        queried = self._queried[run, home, first_shard_only]
+        if blocks and not any(blocks[0] in span and blocks[-1] in span for span in queried):
+            queried.append(range(blocks[0], blocks[-1] + 1))
             yield BlockQuery(self, blocks[0], blocks[-1] + 1, home, first_shard_only)
 
     # -- entries

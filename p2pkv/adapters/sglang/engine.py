@@ -68,7 +68,7 @@ class Engine:
         """The longest hit that fits into SGLang's host pool."""
         self._knows_host_pool = False
         self._why_inclusive = ""
-        self._tells = True
+        self._is_logging_rank = True
         """True for the one rank that logs on behalf of all ranks."""
         self.float8: Any = None
         """The float8 dtype of KV caches stored as bytes, or None unless all such models use the
@@ -82,7 +82,7 @@ class Engine:
         """Each backend's callback, and whether it has asked for the legacy naming."""
         self._request_keys = RequestKeys(sampled=self._sampled)
         self._completes_keys = False
-        self._offers: OfferBudget | None = None
+        self._admission_budget: OfferBudget | None = None
         """The rate limit for saving cached prefixes again (see ``own_prefixes``). It is None
         without the zero-copy interface, where each such save would copy the pages."""
         self._is_off = False
@@ -232,16 +232,16 @@ class Engine:
         is_first_rank: bool = True,
     ) -> None:
         """Calls the listener with the state, now and after every change."""
-        self._tells = is_first_rank
+        self._is_logging_rank = is_first_rank
         by_host = direct and places_by_host(options.placement, options.naming)
         self._why_inclusive = "" if by_host else NOT_BY_HOST
         if not options.late_saves:
             self._why_inclusive = TURNED_OFF
-        self._offers = OfferBudget() if direct else None
+        self._admission_budget = OfferBudget() if direct else None
         self._scheduler.queue.is_wanted = True
         legacy = self._listeners[listener] = options.naming == "legacy"
-        asked = options.naming != "content", options.harmless_settings
-        if not legacy and asked != (self._sampled, self._harmless):
+        requested = options.naming != "content", options.harmless_settings
+        if not legacy and requested != (self._sampled, self._harmless):
             log.warning(
                 "the options naming and harmless_settings have no effect: the values from this "
                 "engine's first backend apply until the engine restarts"
@@ -253,7 +253,7 @@ class Engine:
     def detach(self, listener: Callable[[EngineState], None]) -> None:
         self._listeners.pop(listener, None)
         if not self._listeners:
-            self._offers, self._scheduler.queue.is_wanted = None, False
+            self._admission_budget, self._scheduler.queue.is_wanted = None, False
             self._knows_host_pool = False
             self.late_saves.end()
 
@@ -346,10 +346,10 @@ class Engine:
 
     def admits(self, request: internals.SGLangRequest) -> None:
         with self._guarded():  # SGLang 1.0 creates its offload manager after our other patches.
-            self._scheduler.restrict_offloads(warns=self._tells)
+            self._scheduler.restrict_offloads(warns=self._is_logging_rank)
         if self._listeners and not self._knows_host_pool:
             self._note_host_pool()
-        if self._listeners and self._tells:
+        if self._listeners and self._is_logging_rank:
             self.late_saves.report_request()
         if not self._is_known and not self._is_off and self._update_began_at is None:
             with self._guarded():
@@ -361,7 +361,7 @@ class Engine:
 
     def has_matched(self, request: internals.SGLangRequest) -> None:
         # This also runs when nothing may be saved, since all ranks must offer the same pages.
-        if self._offers is not None and self._offers.allows_offer():
+        if self._admission_budget is not None and self._admission_budget.allows_offer():
             with self._guarded():
                 copied = self._scheduler.lacks_host_cache
                 # Write-backs restore evicted pages, so only shared prefixes, which stay on the GPU
@@ -369,7 +369,7 @@ class Engine:
                 pages = request.offer_own_pages(
                     from_gpu=copied, only_shared=self.late_saves.writes_back
                 )
-                self._offers.offered(pages, are_copied=copied)
+                self._admission_budget.offered(pages, are_copied=copied)
 
     def _note_host_pool(self) -> None:
         """Reads the host pool's limits, and starts the caching policy.
@@ -391,9 +391,9 @@ class Engine:
             return
         self.hit_tokens_max = pool.hit_max
         self.late_saves.begin(self._why_inclusive if self.passes_prefixes else NOT_BY_HOST)
-        if self._tells and (why := host_pool.warning(pool)):
+        if self._is_logging_rank and (why := host_pool.warning(pool)):
             log.warning("%s", why)
-        if self._tells and pool.hit_max:
+        if self._is_logging_rank and pool.hit_max:
             log.info("SGLang's host pool fits hits of up to %d tokens", pool.hit_max)
 
     def _note_complete_loads(self) -> bool:

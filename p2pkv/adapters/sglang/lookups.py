@@ -42,7 +42,12 @@ class PageLookups:
         by_host: Callable[[], bool],
     ) -> None:
         self._counters, self._disks = counters, DiskPrefetcher(cache)
-        self._cache, self._locator, self._notices, self._by_host = cache, locator, notices, by_host
+        self._cache, self._locator, self._failure_log, self._by_host = (
+            cache,
+            locator,
+            notices,
+            by_host,
+        )
 
     def find(
         self,
@@ -149,7 +154,7 @@ class PageLookups:
         if tokens_max is None or pages * page <= tokens_max:
             return pages
         warning = host_pool.cut_hit(pages * page, tokens_max // page * page)
-        self._notices.report("lookup", "cut", warning)
+        self._failure_log.report("lookup", "cut", warning)
         return tokens_max // page
 
 

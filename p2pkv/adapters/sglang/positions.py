@@ -37,7 +37,7 @@ def correct_save_prefixes(cache: Any) -> None:
     """
     if (pipeline := getattr(cache, "buffer_pipeline", None)) is None:
         return
-    write, notices = cache.cache_controller.write_storage, FailureLog(log)
+    write, failure_log = cache.cache_controller.write_storage, FailureLog(log)
     signature = inspect.signature(write)
     signature.bind_partial(hash_value=None, prefix_keys=None, extra_pools=None)  # Fail at startup.
     sequence: list[str] = []  # All pages up to the end of the node that is being saved.
@@ -47,7 +47,7 @@ def correct_save_prefixes(cache: Any) -> None:
             node = pipeline.ongoing_write_through[arguments[0]].intent.snapshot
             sequence[:] = () if node.prefix_keys is None else (*node.prefix_keys, *node.hash_values)
         except Exception as error:
-            notices.report(
+            failure_log.report(
                 "store",
                 "position",
                 f"states and windows are placed by hash, so their loads may be remote: {error!r}",

@@ -57,6 +57,6 @@ def common_share(layers: Iterable[HeadShare | None]) -> HeadShare | None:
     if not shares or None in shares:
         return None
     # A layer in which all ranks have the same heads distinguishes no ranks.
-    telling = [share for share in shares if share and share.copies < share.ranks]
-    ranks = math.lcm(*(share.ranks for share in telling))
-    return HeadShare(ranks, math.gcd(ranks, *(share.copies for share in telling)))
+    sharded = [share for share in shares if share and share.copies < share.ranks]
+    ranks = math.lcm(*(share.ranks for share in sharded))
+    return HeadShare(ranks, math.gcd(ranks, *(share.copies for share in sharded)))

@@ -103,7 +103,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._saved_pools: dict[str, bool] = {}
         """Maps each pool that this rank saves to its ``PoolJob.needs_all``. Disk admission and
         recency updates cover only these pools, since another rank may still be saving the rest."""
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._counters = SGLangCounters(storage_config)
         self._cache: Cache = options.open(log)
         self._cache.usage.model = name
@@ -117,7 +117,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         self._may_place = self._direct and places_by_host(options.placement, options.naming)
         self._engine = Engine.of_caller(options)
         self._lookups = PageLookups(
-            self._cache, self._locator, self._notices, self._counters, self._by_host
+            self._cache, self._locator, self._failure_log, self._counters, self._by_host
         )
         late = self._engine.late_saves if self._engine else None
         if late is not None:
@@ -128,7 +128,9 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
                 reporter,
                 self._locator.disk_pages,
             )
-        self._ageing = PageEvictionOrder(self._locator, late, self._saved_pools, self._by_host)
+        self._eviction_order = PageEvictionOrder(
+            self._locator, late, self._saved_pools, self._by_host
+        )
         self._parallelism = self._engine.parallelism if self._engine else Parallelism()
         self._ranks_per_host = self._engine.ranks_per_host if self._engine else 1
         if self._engine is not None:
@@ -359,7 +361,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
                 if pool:
                     pool.pages.loaded(job.indices, keep, there)
                 if pool and job.name == KV:
-                    self._ageing.loaded(
+                    self._eviction_order.loaded(
                         view, pool.span(job.pages[: hits.leading(there)], job.ahead)
                     )
             count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
@@ -402,7 +404,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             again = self._cache.load([keys[i] for i in lost], [targets[i] for i in lost])
             for i, outcome in zip(lost, again, strict=True):
                 outcomes[i] = outcome
-        self._notices.report_loads(outcomes, sizes)
+        self._failure_log.report_loads(outcomes, sizes)
         is_current = self._view.state is view.state
         whole = [is_current and o == size for o, size in zip(outcomes, sizes, strict=True)]
         if (came := hits.leading(whole)) < len(whole):
@@ -440,7 +442,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             self._locator.offers.add(span.ahead, span.pages, partial(self._spans_to_offer, view))
         saved = (job.name for pool, job in zip(pools, jobs, strict=True) if pool)
         for name, span in zip(saved, spans, strict=True):
-            self._ageing.saved(view, name, span, wrote=wrote)
+            self._eviction_order.saved(view, name, span, wrote=wrote)
         return results
 
     def _spans_to_offer(self, view: PoolView, pages: Sequence[str]) -> list[PromptSpan]:
@@ -490,14 +492,14 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             return len(there)
         self._counters.skip(NotSaved.NONFINITE, len(dropped))
         remedy = "SGLang's own cache keeps them until /flush_cache"
-        self._notices.report("store", "nonfinite", f"{finite.warning(len(dropped))}. {remedy}")
+        self._failure_log.report("store", "nonfinite", f"{finite.warning(len(dropped))}. {remedy}")
         return dropped[0]
 
     def _put(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
         if not keys:
             return []
         outcomes = self._cache.store(keys, values, ttl=self._options.ttl_s, write_once=True)
-        self._notices.report_outcomes("store", outcomes)
+        self._failure_log.report_outcomes("store", outcomes)
         return outcomes
 
     def _by_page(
@@ -610,10 +612,10 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         try:
             return call()
         except P2PKVError as e:
-            self._notices.report(what, type(e).__name__, str(e))
+            self._failure_log.report(what, type(e).__name__, str(e))
         except Exception as e:
             log.exception("%s failed", what)
-            self._notices.report(what, type(e).__name__, str(e))
+            self._failure_log.report(what, type(e).__name__, str(e))
         return otherwise
 
 

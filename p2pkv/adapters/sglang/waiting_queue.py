@@ -148,8 +148,8 @@ class WaitingQueue:
             # Two cases are not deferred. Decode engines have their own lookup. Under pipeline
             # parallelism, the first stage's result travels to the other stages with the arriving
             # request.
-            is_usual = scheduler.disaggregation_mode.name != "DECODE"
-            if is_usual and self.is_wanted and scheduler.tree_cache.pp_size == 1:
+            does_prefill = scheduler.disaggregation_mode.name != "DECODE"
+            if does_prefill and self.is_wanted and scheduler.tree_cache.pp_size == 1:
                 request.p2pkv_waiting = self._withheld[request.rid] = _Request(request, scheduler)
 
         if self._works:

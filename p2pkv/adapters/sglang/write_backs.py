@@ -79,12 +79,12 @@ class PageWriteBacks:
         memory = import_module("sglang.srt.runtime_context").get_memory()
         if cache.buffer_pipeline is None:
             return
-        obstacles = {
+        blockers = {
             "the engine has pipeline stages": cache.pp_size > 1,
             "the model is hybrid": cache.supports_swa() or cache.supports_mamba(),
             "--radix-eviction-policy is not lru": memory.radix_eviction_policy != "lru",
         }
-        if why := disabled_by or next(filter(obstacles.get, obstacles), ""):
+        if why := disabled_by or next(filter(blockers.get, blockers), ""):
             self.end(why)
             return
         if not self._is_wrapped:

@@ -107,7 +107,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         self._options.check_events(vllm_config.kv_events_config)
         self._events: Events | None = None
         self._tally = Tally()
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._worker: ConnectorWorker | None = None
         self._failed_blocks: set[int] = set()
         self._scheduler: ConnectorScheduler | None = None
@@ -405,8 +405,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
     def take_events(self) -> list[Any]:
         if self._events is None or self._scheduler is None:
             return []
-        ageing = self._scheduler.ageing
-        is_exclusive = ageing is not None and ageing.policy.is_exclusive
+        eviction_order = self._scheduler.ageing
+        is_exclusive = eviction_order is not None and eviction_order.policy.is_exclusive
         return self._events.take(self._scheduler.take_stored(), is_exclusive)
 
     def request_finished(
@@ -684,11 +684,11 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
                 self._tally.skip(reason, blocks)
         if dropped := unsaved[NotSaved.TOO_SLOW] + unsaved[NotSaved.AFTER_GAP]:
             why = "its request finished while earlier saves were slow or had failed"
-            self._notices.report_dropped("save", why)
+            self._failure_log.report_dropped("save", why)
             self._tally.add(save_failed_blocks=dropped)
             self._cache.usage.add("dropped", dropped, dropped)
         if declined := unloaded[NotLoaded.SLOWER]:
-            self._notices.report_declined()
+            self._failure_log.report_declined()
             self._tally.add(declined_blocks=declined)
 
     @classmethod

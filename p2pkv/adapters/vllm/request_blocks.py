@@ -39,7 +39,7 @@ class RequestBlocks:
         self._placer = placer
         self._keys = keys
         self._layers = keys.layers
-        self._known = {group.number: BlockLocations() for group in keys.layers.groups}
+        self._locations = {group.number: BlockLocations() for group in keys.layers.groups}
         self._is_declined = False
         """True if disk admission has rejected the prompt. Its output is then not offered either."""
 
@@ -74,7 +74,7 @@ class RequestBlocks:
     def _searches(self, hashes: Sequence[bytes], own_tokens: int) -> list[Search]:
         searches = []
         for group in self._layers.groups:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             blocks, own = range(len(chain.names)), own_tokens // self._layers.name_tokens(group)
             searches.append(Search(chain, blocks, known, own, has_gaps=self._has_gaps(group)))
         return searches
@@ -91,7 +91,7 @@ class RequestBlocks:
         """Marks the blocks that a hit needs as used. Returns their keys on other hosts."""
         keys: list[bytes] = []
         for group in self._layers.groups:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             names = self._layers.needed(group, 0, tokens).names
             keys += self._placer.mark(
                 chain, known, [*filterfalse(known.on_disk.__contains__, names)]
@@ -104,7 +104,7 @@ class RequestBlocks:
         for group in self._layers.groups:
             names = self._layers.needed(group, start, end).names
             keys += self.keys(
-                group, hashes, sorted(self._known[group.number].on_disk.intersection(names))
+                group, hashes, sorted(self._locations[group.number].on_disk.intersection(names))
             )
         return keys
 
@@ -113,20 +113,22 @@ class RequestBlocks:
         rows = [list(names) for names in there]
         for group, row in zip(self._layers.groups, rows, strict=True):
             loaded = self._layers.needed(group, start, end).names
-            for name in self._known[group.number].on_disk.difference(loaded):
+            for name in self._locations[group.number].on_disk.difference(loaded):
                 row[name] = False
         return rows
 
     def forget_disks(self) -> None:
         """Forgets the blocks that were found on disk, so that ``find`` looks for them elsewhere."""
-        for known in self._known.values():
+        for known in self._locations.values():
             while known.on_disk:
                 known.found.pop(known.on_disk.pop(), None)
 
     def needing_no_save(self, there: Presence) -> Presence:
         """Returns ``there`` with the blocks that must be saved again on this host marked as
         missing."""
-        leaving = [self._placer.to_bring_home(self._known[g.number]) for g in self._layers.groups]
+        leaving = [
+            self._placer.to_bring_home(self._locations[g.number]) for g in self._layers.groups
+        ]
         if not any(leaving):
             return there
         rows = [list(names) for names in there]
@@ -139,20 +141,22 @@ class RequestBlocks:
         """Returns the errors of ``find``, by the block of the sequence."""
         layers, errors = self._layers, {}
         for group in layers.groups:
-            for name, error in self._known[group.number].errors.items():
+            for name, error in self._locations[group.number].errors.items():
                 errors[name * layers.name_tokens(group) // layers.block_tokens] = error
         return errors
 
     def wait_for_own_node(self, hashes: Sequence[bytes]) -> bool:
         """Returns True if nothing of the request should be saved; see ``waits_for_own_node``."""
         return any(
-            self._placer.waits_for_own_node(self._keys.chain(g, hashes), self._known[g.number])
+            self._placer.waits_for_own_node(self._keys.chain(g, hashes), self._locations[g.number])
             for g in self._layers.groups
         )
 
     def keys(self, group: LayerGroup, hashes: Sequence[bytes], names: Sequence[int]) -> list[bytes]:
         """Returns the keys of these names of a group, ordered by block and then by shard."""
-        return self._placer.keys(self._keys.chain(group, hashes), self._known[group.number], names)
+        return self._placer.keys(
+            self._keys.chain(group, hashes), self._locations[group.number], names
+        )
 
     def keys_of_hit(self, hashes: Sequence[bytes], tokens: int, start: int = 0) -> list[bytes]:
         """Returns the keys that a hit of this many tokens needs, from the token ``start`` on."""
@@ -166,7 +170,7 @@ class RequestBlocks:
         keys: list[bytes] = []
         for group in self._layers.groups:
             chain = self._keys.chain(group, hashes)
-            keys += self._placer.entry_keys(chain, self._known[group.number])
+            keys += self._placer.entry_keys(chain, self._locations[group.number])
         return keys
 
     @property
@@ -177,7 +181,7 @@ class RequestBlocks:
         that it shares with earlier prompts, even evicted ones.
         """
         group = self._layers.groups[0]
-        entries = self._known[group.number].entries
+        entries = self._locations[group.number].entries
         return (max(entries, default=-1) + 1) * self._layers.name_tokens(group)
 
     @property
@@ -193,7 +197,7 @@ class RequestBlocks:
         def describe() -> PromptOffer:
             spans: list[PromptSpan] = []
             for group in self._layers.groups:
-                chain, known = self._keys.chain(group, hashes), self._known[group.number]
+                chain, known = self._keys.chain(group, hashes), self._locations[group.number]
                 names = self._worth_keeping(group, tokens, ends)
                 spans += self._placer.spans_to_offer(chain, known, names)
             return PromptOffer(hashes[-1], has_returned, spans)
@@ -204,7 +208,7 @@ class RequestBlocks:
         self._is_declined = True
 
     def _worth_keeping(self, group: LayerGroup, tokens: int, ends: Sequence[int]) -> list[int]:
-        layers, known = self._layers, self._known[group.number]
+        layers, known = self._layers, self._locations[group.number]
         start = tokens if group.kind is LayerKind.FULL else 0
         names = set(layers.needed(group, 0, start).names)
         for end in {end - end % layers.hit_tokens for end in ends}:
@@ -227,7 +231,7 @@ class RequestBlocks:
         """
         prompts, is_redundant = [], how is Touching.REDUNDANT
         for group in self._layers.full if is_redundant else self._layers.groups:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             each = self._layers.block_tokens // self._layers.name_tokens(group)
             spans: list[TouchSpan] = []
             names: Sequence[int] = range(start * each, len(chain.names))
@@ -254,7 +258,7 @@ class RequestBlocks:
         limit, steps = len(hashes) * layers.hash_tokens, (layers.hit_tokens, layers.block_tokens)
         hits = {end - end % step for end in ends for step in steps}
         for group in () if layers.names_are_blocks else layers.groups:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             names: set[int] = set()
             for end in (end for end in hits if 0 < end <= limit):
                 start = end - end % group.block_tokens if group.kind is LayerKind.FULL else 0
@@ -266,7 +270,7 @@ class RequestBlocks:
 
     def known_runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns the runs of those blocks that were found or saved."""
-        names = self._known[group.number].with_home(list(blocks))
+        names = self._locations[group.number].with_home(list(blocks))
         known = blocks if len(names) == len(blocks) else {name: blocks[name] for name in names}
         return self.runs(group, hashes, known)
 
@@ -274,7 +278,7 @@ class RequestBlocks:
         """Returns a ``Run`` with only block ``block - 1`` of the first group, or None if that
         block's location is unknown."""
         group = self._layers.groups[0]
-        is_known = self._known[group.number].with_home([block - 1])
+        is_known = self._locations[group.number].with_home([block - 1])
         return self.runs(group, hashes, {block - 1: -1})[0] if is_known else None
 
     def foreign_tokens(self, own_tokens: int) -> int:
@@ -284,7 +288,7 @@ class RequestBlocks:
         that entry, or if its prefix cache hit of ``own_tokens`` reaches that far.
         """
         group = self._layers.groups[0]
-        blocks = self._placer.foreign_blocks(self._known[group.number])
+        blocks = self._placer.foreign_blocks(self._locations[group.number])
         tokens = blocks * self._layers.name_tokens(group)
         return tokens if tokens > own_tokens else 0
 
@@ -306,7 +310,7 @@ class RequestBlocks:
 
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks at the locations where they were found or saved."""
-        chain, known = self._keys.chain(group, hashes), self._known[group.number]
+        chain, known = self._keys.chain(group, hashes), self._locations[group.number]
         names, ids = list(blocks), iter(blocks.values())
         return [
             Run(
@@ -322,23 +326,23 @@ class RequestBlocks:
 
     def saved(self, group: LayerGroup) -> Container[int]:
         """Returns the names of a group that were saved since the lookup."""
-        return self._known[group.number].saved
+        return self._locations[group.number].saved
 
     def note_saved(self, group: LayerGroup, homes: Mapping[int, int]) -> None:
         """Records where these names of a group are being saved for another request."""
-        self._known[group.number].saved.update(homes)
+        self._locations[group.number].saved.update(homes)
 
     def announce(self, hashes: Sequence[bytes], tokens: int) -> None:
         """Announces to other engines that the blocks after ``tokens`` will be saved later."""
         group = self._layers.groups[0]
         # No hit ends within the output of a recurrent model, so nobody should wait for one.
         if group.kind is LayerKind.FULL and not self._layers.recurrent:
-            chain, known = self._keys.chain(group, hashes), self._known[group.number]
+            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             self._placer.announce(chain, known, self._name_behind(tokens))
 
     def is_announced(self, tokens: int) -> bool:
         """Returns True if the lookup found an ``announce`` for the blocks after ``tokens``."""
-        return self._name_behind(tokens) in self._known[self._layers.groups[0].number].announced
+        return self._name_behind(tokens) in self._locations[self._layers.groups[0].number].announced
 
     def _name_behind(self, tokens: int) -> int:
         group = self._layers.groups[0]
@@ -347,7 +351,9 @@ class RequestBlocks:
     def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Chooses where blocks are saved, and returns a plan's runs for them."""
         chain, names = self._keys.chain(group, hashes), list(blocks)
-        self._placer.place(chain, self._known[group.number], names, has_gaps=self._has_gaps(group))
+        self._placer.place(
+            chain, self._locations[group.number], names, has_gaps=self._has_gaps(group)
+        )
         if not self._placer.by_host:
             self.note_saved(group, dict.fromkeys(names, HASHED))
         return self.runs(group, hashes, blocks)

@@ -60,8 +60,8 @@ def joined(found: Sequence[tuple[int, GpuRow]]) -> list[GpuRow]:
     """
     alike: dict[tuple[str, int], list[GpuRow]] = {}
     for gpu, row in found:
-        figures = {name: value for name, value in row.items() if name not in ("check", "bytes")}
-        alike.setdefault((row["check"], row["bytes"]), []).append({"gpu": gpu, **figures})
+        metrics = {name: value for name, value in row.items() if name not in ("check", "bytes")}
+        alike.setdefault((row["check"], row["bytes"]), []).append({"gpu": gpu, **metrics})
     rows = []
     for (check, count), each in alike.items():
         each.sort(key=lambda own: own["gpu"])

@@ -127,7 +127,7 @@ def reach_etcd(endpoints: Sequence[str]) -> str:
     return reach(endpoints[-1], "etcd")
 
 
-def _lasting_address(connection: socket.socket) -> str:
+def _stable_address(connection: socket.socket) -> str:
     """Returns a stable local address on the route to the connection's peer.
 
     An IPv6 connection may use a temporary (privacy) source address, which expires within days.
@@ -148,7 +148,7 @@ def reach(url: str, owner: str) -> str:
     place = urlsplit(url)
     try:
         with socket.create_connection((place.hostname, place.port or 0), CONNECT_S) as connection:
-            return _lasting_address(connection)
+            return _stable_address(connection)
     except OSError as e:
         raise Failure(
             f"cannot reach {owner} at {place.netloc} ({e.strerror or e}): check that it is "

@@ -97,12 +97,12 @@ def init(
         "bucket_count": bucket_count,
         "etcd.endpoints": etcd,
     }
-    wishes: dict[joining.EtcdTask, bool] = {
+    requested: dict[joining.EtcdTask, bool] = {
         "--renew": renew,
         "--revoke": revoke,
         "--take-over": take_over,
     }
-    tasks = [task for task, is_wanted in wishes.items() if is_wanted]
+    tasks = [task for task, is_wanted in requested.items() if is_wanted]
     if len(tasks) > 1:
         raise Failure(f"{' and '.join(tasks)}: pass one at a time", USAGE)
     host = joining.init(flags, user, etcd_only=etcd_only, task=next(iter(tasks), None), yes=yes)

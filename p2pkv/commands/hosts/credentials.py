@@ -26,7 +26,7 @@ def make(host: Installation, config: NodeConfig) -> None:
     """Creates and installs a new CA, and a new private key and certificate for etcd."""
     host.write(AUTHORITY_KEY, certificates.new_private_key())
     authority = certificates.new_authority(host.path(AUTHORITY_KEY))
-    with _notes_signed_again(config):
+    with _local_metadata_signed_again(config):
         key = certificates.new_private_key()
         host.write_shared({"etcd.ca_file": authority, "etcd.key_file": key})
     renew(host, config)
@@ -98,7 +98,7 @@ def take(host: Installation, config: NodeConfig, ticket: JoinTicket) -> bool:
         host.path(AUTHORITY_KEY).unlink(missing_ok=True)
     if AUTHORITY_KEY in ticket.files:
         files[AUTHORITY_KEY] = ticket.files[AUTHORITY_KEY]
-    with _notes_signed_again(config):
+    with _local_metadata_signed_again(config):
         host.write_shared(files)
     return not is_stopped
 
@@ -124,7 +124,7 @@ def _listens(config: NodeConfig) -> bool:
 
 
 @contextmanager
-def _notes_signed_again(config: NodeConfig) -> Iterator[None]:
+def _local_metadata_signed_again(config: NodeConfig) -> Iterator[None]:
     files = TermFiles(config.etcd)
     term, peers, records = files.term(), files.peers(), files.noted(RECORDS_FILE, LocalMetadata)
     try:

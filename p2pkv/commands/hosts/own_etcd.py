@@ -192,8 +192,8 @@ def _follow_the_host(host: Installation, config: NodeConfig) -> NodeConfig:
         return config
     exchange = TermExchange(config)
     if addresses.is_own(_address_in(url)):
-        said = asyncio.run(exchange.ask(exchange.files.peers().of_voters, Term()))
-        for place, why in said.items():
+        responses = asyncio.run(exchange.ask(exchange.files.peers().of_voters, Term()))
+        for place, why in responses.items():
             if isinstance(why, str):
                 say(f"p2pkv: warning: etcd stays at {url}, because the node at {place} {why}")
                 return config

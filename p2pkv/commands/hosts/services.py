@@ -351,8 +351,8 @@ class BackgroundServices:
 
     def _running(self, name: str) -> ProcessIdentity | None:
         try:
-            noted = (self._folder / f"{name}.json").read_bytes()
-            process = msgspec.json.decode(noted, type=ProcessIdentity)
+            saved = (self._folder / f"{name}.json").read_bytes()
+            process = msgspec.json.decode(saved, type=ProcessIdentity)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
         return process if process.alive else None

@@ -68,8 +68,8 @@ def compose(flags: Mapping[str, Any], taken: set[int]) -> NodeConfig:
     # Persist node_id, which defaults to the host name. Kept memory and the disk tier are tied to
     # the id, so renaming the host must not change it.
     chosen: dict[str, Any] = {"cluster": config.cluster, "node_id": config.node_id}
-    for name, usual in NODE_PORTS.items():
-        chosen[name] = getattr(config, name) or free_port(config.bind, usual, taken)
+    for name, default_port in NODE_PORTS.items():
+        chosen[name] = getattr(config, name) or free_port(config.bind, default_port, taken)
     if "http_address" not in given:
         port = free_port(config.bind, HTTP_PORT, taken)
         chosen["http_address"] = with_port(config.bind, port)

@@ -54,11 +54,11 @@ Values that only they hold are lost. The other nodes keep their write-once value
 can return if only a dead node saw it deleted. Other values are dropped from buckets that had a copy
 on a dead node, or were fenced for long. If the old etcd's host is only partitioned, it
 serves stale values to its own clients until it reaches another host."""
-_FROM_NOTES = """\
+_FROM_LOCAL_METADATA = """\
 No node responds, so the cluster is recreated from this host's copy of the metadata, with its
 tenants and replication factor. Disks keep only their write-once values. Such a value, or a
 tenant's key, can reappear if only absent hosts saw it removed."""
-_WITHOUT_NOTES = """\
+_WITHOUT_LOCAL_METADATA = """\
 No node responds, and this host has no copy of the cluster's metadata, although another host may.
 If you continue here, the cluster will start empty and without tenants, and each disk tier will
 need `p2pkv disk forget`."""
@@ -164,11 +164,11 @@ def _begin_term(host: Installation, config: NodeConfig, others_are_off: bool) ->
     descriptors.raise_limit()  # Each queried node needs several descriptors.
     with progress("querying the nodes"):
         roll = _call_the_roll(host, config, exchange, others_are_off)
-    has_notes = LocalCopy.read(config).records is not None
-    starts_empty = not (roll.present or has_notes)
+    has_local_metadata = LocalCopy.read(config).records is not None
+    starts_empty = not (roll.present or has_local_metadata)
     if starts_empty and (others := roll.voters - {config.node_id}):
         _require_consent_to_start_empty(exchange, others, others_are_off)
-    _require_consent(roll, others_are_off, has_notes)
+    _require_consent(roll, others_are_off, has_local_metadata)
 
     if host.record.has_node and config.node_id not in roll.present:
         # Stop systemd's restart loop. Otherwise the later start request could join a start attempt
@@ -191,22 +191,22 @@ def _call_the_roll(
     host: Installation, config: NodeConfig, exchange: TermExchange, others_are_off: bool
 ) -> RollCall:
     """Queries every known node. Raises Failure if a node is not ready for a take-over."""
-    term, noted, view = exchange.files.term(), exchange.files.peers(), _read_view_once(config)
-    places = {*(noted.of_voters or term.founders.values())}
+    term, saved_peers, view = exchange.files.term(), exchange.files.peers(), _read_view_once(config)
+    places = {*(saved_peers.of_voters or term.founders.values())}
     places.update(record.control[0] for record in view.nodes.values() if record.control)
     if host.record.has_node:
         places.add(endpoint_of(config.advertised, config.control_port))
     if not places:
         raise Failure("this host knows of no node: run this on a host that has one", USAGE)
-    said: dict[str, TermReport | str] = {}
-    asked: set[str] = set()
-    while due := places - asked:
-        asked |= due
+    responses: dict[str, TermReport | str] = {}
+    queried: set[str] = set()
+    while due := places - queried:
+        queried |= due
         # Send the lowest term, so that this query cannot change any node's term.
-        said |= asyncio.run(exchange.ask(due, Term(), ROLL_CALL_S))
-        reports = {place: r for place, r in said.items() if not isinstance(r, str)}
+        responses |= asyncio.run(exchange.ask(due, Term(), ROLL_CALL_S))
+        reports = {place: r for place, r in responses.items() if not isinstance(r, str)}
         places.update(*(report.peers.of_voters for report in reports.values()))
-    for place, report in said.items():
+    for place, report in responses.items():
         _require_fit(config, place, report, others_are_off)
     term = highest(term, *(report.term for report in reports.values()))
     present = {
@@ -231,7 +231,7 @@ def _call_the_roll(
     voters = set[str]().union(
         view.nodes, _absent(view), *(r.peers.voters for r in reports.values())
     )
-    return RollCall(term, present, voters or set(noted.voters))
+    return RollCall(term, present, voters or set(saved_peers.voters))
 
 
 def _require_fit(config: NodeConfig, place: str, report: TermReport | str, is_told: bool) -> None:
@@ -292,14 +292,14 @@ def _require_consent_to_start_empty(
         raise Failure("nothing was changed")
 
 
-def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> None:
+def _require_consent(roll: RollCall, others_are_off: bool, has_local_metadata: bool) -> None:
     absent = roll.voters - roll.present.keys()
     if roll.present and not absent:
         return
-    nobody = _FROM_NOTES if has_notes else _WITHOUT_NOTES
+    nobody = _FROM_LOCAL_METADATA if has_local_metadata else _WITHOUT_LOCAL_METADATA
     warning = _ABSENT.format(nodes=", ".join(sorted(absent))) if roll.present else nobody
-    asks = sys.stdin.isatty() and not others_are_off
-    if not (asks or others_are_off or is_majority(roll.present.keys(), roll.voters)):
+    is_interactive = sys.stdin.isatty() and not others_are_off
+    if not (is_interactive or others_are_off or is_majority(roll.present.keys(), roll.voters)):
         raise Failure(
             f"nothing was changed, because only {len(roll.present)} of "
             f"{len(roll.present) + len(absent)} nodes respond, and {', '.join(sorted(absent))} "
@@ -308,7 +308,7 @@ def _require_consent(roll: RollCall, others_are_off: bool, has_notes: bool) -> N
             USAGE,
         )
     say(warning)
-    if asks and not typer.confirm(
+    if is_interactive and not typer.confirm(
         "Are the absent nodes stopped, or their hosts powered off?", err=True
     ):
         raise Failure("nothing was changed")
@@ -325,7 +325,7 @@ def _notify_founders(exchange: TermExchange, term: Term) -> None:
         for report in asyncio.run(exchange.ask(left.values(), term, ROLL_CALL_S)).values():
             if not isinstance(report, str) and report.term.rank >= term.rank:
                 if report.term.mark != term.mark:
-                    raise _outrun_by(report.term)
+                    raise _superseded_by(report.term)
                 left.pop(report.node, None)
         if left and time.monotonic() > deadline:
             raise Failure(
@@ -340,10 +340,10 @@ def _require_winning(host: Installation, config: NodeConfig) -> None:
     term = term_of(config.etcd)
     if term.mark != host.record.etcd_term.mark:
         own_etcd.remove(host)
-        raise _outrun_by(term)
+        raise _superseded_by(term)
 
 
-def _outrun_by(term: Term) -> Failure:
+def _superseded_by(term: Term) -> Failure:
     return Failure(f"another take-over has won, and the cluster's etcd is at {term.url}")
 
 

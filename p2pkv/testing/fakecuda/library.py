@@ -199,10 +199,10 @@ class FakeLibcuda:
 
         Used by the calls that CUDA forbids during a capture, unless the thread is in relaxed mode.
         """
-        spoils = self.is_capturing and self.thread.capture_mode != _RELAXED_CAPTURE
-        if spoils:
+        invalidates_capture = self.is_capturing and self.thread.capture_mode != _RELAXED_CAPTURE
+        if invalidates_capture:
             self.faults.append(f"{threading.current_thread().name} has spoiled a graph's capture")
-        return spoils
+        return invalidates_capture
 
     def _outside_captures(self) -> None:
         self._current()

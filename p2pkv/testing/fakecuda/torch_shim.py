@@ -212,10 +212,10 @@ class FakeTorchGpu:
         flat = _bytes_at(value.data_ptr() - allocation.shift, size).view(value.dtype)
         return flat.as_strided(value.shape, value.stride())
 
-    def _as_tensor(self, usual: Any, data: Any, *arguments: Any, **options: Any) -> Any:
+    def _as_tensor(self, original: Any, data: Any, *arguments: Any, **options: Any) -> Any:
         """Also wraps the bytes that a CUDA array interface describes."""
         if isinstance(data, torch.Tensor) or not hasattr(data, "__cuda_array_interface__"):
-            return usual(data, *arguments, **options)
+            return original(data, *arguments, **options)
         interface = data.__cuda_array_interface__
         if (interface["typestr"], options.get("device")) != ("|u1", self.device):
             raise DeviceError("the mock wraps only bytes, on their own GPU")
@@ -247,8 +247,8 @@ class FakeTorchGpu:
         """Implements ``__torch_function__``: emulates one torch operator on the mock GPU."""
         name, kwargs = call.__name__, kwargs or {}
         if name in _VIEWS:
-            usual = vars(torch.Tensor)["__torch_function__"].__func__
-            return usual(self._tensor_class, call, types, args, kwargs)
+            original = vars(torch.Tensor)["__torch_function__"].__func__
+            return original(self._tensor_class, call, types, args, kwargs)
         if name == "copy_":
             self._copy(*args, **kwargs)
         elif name in _KERNELS:

@@ -162,8 +162,8 @@ class LoadWorld:
     def _report(self) -> None:
         for name, node in self.nodes.items():
             node.meter.take(self._sample(node))
-            report, told = node.meter.report(), self.reports.get(name, LoadReport())
-            if node.reports and report.outdates(told, (self.now - node.told_at) // ROUND_S):
+            report, published = node.meter.report(), self.reports.get(name, LoadReport())
+            if node.reports and report.outdates(published, (self.now - node.told_at) // ROUND_S):
                 self.reports[name], node.told_at = report, self.now
                 self.writes += 1
 

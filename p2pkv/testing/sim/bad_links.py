@@ -39,8 +39,8 @@ class BadLinks(Simulation):
             node.boot()
         self._await(self.complaint, measures.HEALING_NS, "not-well")
         self._wait(self.world.rng.random() * measures.BEACON_NS)
-        stories = [self._cut_off] * 4 + [self._pair, self._mesh]
-        (self._join if self.plan.late_joiners else self.world.rng.choice(stories))()
+        scenarios = [self._cut_off] * 4 + [self._pair, self._mesh]
+        (self._join if self.plan.late_joiners else self.world.rng.choice(scenarios))()
         for bucket, record in self._records():
             if record.generation > 1 or self.auditor.lives.keys().isdisjoint(copies(record)):
                 raise InvariantViolation(
@@ -94,8 +94,8 @@ class BadLinks(Simulation):
         """An unreachable node joins."""
         *others, joiner = self.nodes
         for other in others:
-            ways = self.world.rng.choice([WAYS, (CONTROL_MESSAGES,), (REQUESTS,)])
-            self.network.part({(other.number, joiner.number, way) for way in ways})
+            channels = self.world.rng.choice([WAYS, (CONTROL_MESSAGES,), (REQUESTS,)])
+            self.network.part({(other.number, joiner.number, way) for way in channels})
         joiner.boot()
         for _ in range(3 * measures.SLOW_NS // 2 // measures.CHECK_NS):
             self._wait(measures.CHECK_NS)

@@ -91,7 +91,7 @@ class SimClient:
         self.stopped = False
         self.calls = GETS if number < around.plan.readers else CALLS
         self._guess: dict[int, int] = {}
-        self._pace_ns = (
+        self._interval_ns = (
             around.world.rng.choice([60] if around.plan.short else [4, 10, 25]) * 1_000_000
         )
         self.world.after(self.world.rng.random() * 100e6, self._call)
@@ -122,7 +122,7 @@ class SimClient:
                 self._guess.pop(bucket, None)
             else:
                 self._returned(state["rows"], result)
-            world.after(rng.expovariate(1.0) * self._pace_ns, self._call)
+            world.after(rng.expovariate(1.0) * self._interval_ns, self._call)
 
         def reply(result: Any) -> None:
             if rng.random() >= self.around.network.loss:
@@ -248,7 +248,7 @@ class Served:
         life, before = self.life, self.life.prospect(self.bucket)
         keys = [key_of(self.bucket, number) for number in range(measures.KEYS)]
         limit = keys.index(self.key) + 1 if life.plan.range_chunks else len(keys)
-        response = self._answer(lambda _: [key in before for key in keys])
+        response = self._response_handler(lambda _: [key in before for key in keys])
         count, more, _ = life.replicas.logs.submit_range(
             self.bucket, b"b", limit, response, life.now
         )
@@ -267,16 +267,18 @@ class Served:
     def _submit(self, kind: OpKind, row: Row | None = None) -> None:
         op = Op(kind, b"", ttl_ms=TTL_MS if kind == OpKind.EXPIRE else 0)
         rows = [row or (self.bucket, self.key, 0, 0)]
-        response = self._answer(lambda done: [done] * len(self.rows))
+        response = self._response_handler(lambda done: [done] * len(self.rows))
         self.life.replicas.logs.submit(op, rows, response, self.life.now)
 
-    def _answer(self, told: Callable[[bool], list[bool]]) -> Callable[[Results], None]:
-        def answer(results: Results) -> None:
+    def _response_handler(
+        self, outcomes: Callable[[bool], list[bool]]
+    ) -> Callable[[Results], None]:
+        def on_response(results: Results) -> None:
             [(status, _)] = results
             done = status in (Status.OK, Status.NOT_ENOUGH_REPLICAS)
-            self.reply(None if status == Status.INDETERMINATE else told(done))
+            self.reply(None if status == Status.INDETERMINATE else outcomes(done))
 
-        return answer
+        return on_response
 
 
 def check_histories(records: Records, evictions: bool = False) -> None:

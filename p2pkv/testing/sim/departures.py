@@ -36,8 +36,8 @@ class UsualFaults(Simulation):
         # Wait until the nodes have written back any records that etcd lost. The next scenario may
         # kill all nodes, and with them the only copies of those records.
         self._await(self._unwritten, measures.HEALING_NS, "not-well")
-        stories = self._death, self._power_cut, self._restarts, self._lost_data, self._long_cut
-        rng.choice(stories)()
+        scenarios = self._death, self._power_cut, self._restarts, self._lost_data, self._long_cut
+        rng.choice(scenarios)()
         self.faults.heal()
         self.await_service()
 

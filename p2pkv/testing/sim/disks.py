@@ -84,7 +84,7 @@ class DiskLife(Life):
             options = TierOptions(disk, lineage, admission, threaded=False)
         super().__init__(node, me, node.new_objects(options, lineage))
         self.tier = self.objects.store.tier
-        self._learning = SnapshotReceiver(self.objects.store, self.replicas)
+        self._snapshot_receiver = SnapshotReceiver(self.objects.store, self.replicas)
         self._copies: dict[Copy, Steps] = {}
         if self.may_have_slow_store and world.seed % 8 == 4:
             backlog = self.objects.store.backlog
@@ -113,7 +113,7 @@ class DiskLife(Life):
     def end(self) -> None:
         for steps in self._copies.values():
             steps.close()
-        for incoming in self._learning.in_flight.values():
+        for incoming in self._snapshot_receiver.in_flight.values():
             incoming.give_up_large()
         if self.tier:
             self.world.rng.choice([self.node.device.kill] * 2 + [self.node.device.power_cut])()
@@ -128,14 +128,14 @@ class DiskLife(Life):
     def tick(self) -> None:
         rng, now = self.world.rng, self.now
         bucket = rng.randrange(measures.BUCKETS)
-        self._learning.reap(now)
+        self._snapshot_receiver.reap(now)
         if tier := self.tier:
-            wish = {(bucket, key_of(bucket, rng.randrange(measures.KEYS))): VALUE_BYTES}
+            wanted = {(bucket, key_of(bucket, rng.randrange(measures.KEYS))): VALUE_BYTES}
             match rng.randrange(8):
                 case 0 if self.world.now < measures.FAULTS_NS:
                     self.objects.evict(now)
                 case 1 if bucket in self.replicas.served:
-                    tier.loads.ask(wish, lambda _: None, now)
+                    tier.loads.ask(wanted, lambda _: None, now)
                 case 2:
                     tier.loads.finish(now)
                 case 3 | 4:
@@ -218,27 +218,31 @@ class DiskLife(Life):
             return
         waiting = [copy]
 
-        def answer(reply: Reply | None) -> None:
+        def on_response(reply: Reply | None) -> None:
             if waiting:
                 self._later(0, waiting.pop(), [reply])
 
-        self.send(copy.to, "take_request", self.me, request, answer)
-        self.world.after(2 * measures.PIECE_TIMEOUT_NS, answer, None)
+        self.send(copy.to, "take_request", self.me, request, on_response)
+        self.world.after(2 * measures.PIECE_TIMEOUT_NS, on_response, None)
 
     def take_request(self, sender: Member, request: Request, response: Answer) -> None:
         if request.to == self.me:
-            self.send(sender, "take_reply", response, Reply(*self._answer(sender, request), (), 0))
+            self.send(sender, "take_reply", response, Reply(*self._respond(sender, request), (), 0))
 
-    def _answer(self, sender: Member, request: Request) -> tuple[Kind, Any]:
+    def _respond(self, sender: Member, request: Request) -> tuple[Kind, Any]:
         body: Any = request.body
         match request.kind:
             case Kind.OFFER:
-                return Kind.STATUSES, self._learning.take_offer(body, sender, self.now)
+                return Kind.STATUSES, self._snapshot_receiver.take_offer(body, sender, self.now)
             case Kind.OFFER_VALUES:
-                return Kind.STATUSES, self._learning.take_values_offer(body, sender, self.now)
+                return Kind.STATUSES, self._snapshot_receiver.take_values_offer(
+                    body, sender, self.now
+                )
             case Kind.TOMBSTONES:
-                return Kind.STATUSES, self._learning.take_tombstones(body, sender)
-        return Kind.SNAPSHOT_ACK, self._learning.take(body, sender, request.payload, self.now)
+                return Kind.STATUSES, self._snapshot_receiver.take_tombstones(body, sender)
+        return Kind.SNAPSHOT_ACK, self._snapshot_receiver.take(
+            body, sender, request.payload, self.now
+        )
 
     def take_reply(self, response: Answer, reply: Reply) -> None:
         response(reply)
@@ -298,7 +302,7 @@ class Disks(Simulation):
         if self.world.rng.random() < 0.75:
             self.faults.weights |= {"restore": 0, "empty": 0}
             if self.plan.ambushes:
-                self.etcd.on_record.append(self._ambush)
+                self.etcd.on_record.append(self._inject_on_change)
             for _ in range(self.strikes):
                 self.world.after(self.world.rng.random() * measures.FAULTS_NS, self.strike)
             for node in self._disks:
@@ -307,7 +311,7 @@ class Disks(Simulation):
                 self.world.after(measures.FAULTS_NS, node.device.fail, 0, "short")
         super().run()
 
-    def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
+    def _inject_on_change(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
         """Crashes all nodes soon after a bucket moves, so it may be reset on its former node."""
         moved = old and old.record.primary.node != new.record.primary.node
         if moved and self.world.now < measures.FAULTS_NS - measures.SLOW_NS:

@@ -43,7 +43,7 @@ class Faults:
         self._stops: list[OrderlyStop] = []
         self.weights = dict(WEIGHTS)
         if around.plan.ambushes:
-            around.etcd.on_record.append(self._ambush)
+            around.etcd.on_record.append(self._inject_on_change)
 
     def begin(self) -> None:
         gap = self.world.rng.expovariate(1.0) * self.around.plan.fault_gap_ns
@@ -54,7 +54,7 @@ class Faults:
             self.strike(*self.world.rng.choices(list(self.weights), list(self.weights.values())))
             self.begin()
 
-    def _ambush(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
+    def _inject_on_change(self, bucket: int, old: Versioned | None, new: Versioned) -> None:
         """Injects a fault while some nodes have seen a new record, and others have not."""
         rng = self.world.rng
         kind = rng.choice(["restore", "empty", "etcd_cut", "pause", "rumour"])
@@ -109,8 +109,8 @@ class Faults:
         """
         rng = self.world.rng
         ends = rng.sample([(one, other), (other, one)], rng.choice([1, 2]))
-        ways = rng.choice([WAYS, WAYS, (CONTROL_MESSAGES,), (REQUESTS,), (REPLIES,)])
-        wires = {(a.number, b.number, way) for a, b in ends for way in ways}
+        channels = rng.choice([WAYS, WAYS, (CONTROL_MESSAGES,), (REQUESTS,), (REPLIES,)])
+        wires = {(a.number, b.number, way) for a, b in ends for way in channels}
         self.world.note("cut", sorted(wires))
         self.around.network.part(wires)
         if rng.random() < 0.3:

@@ -240,8 +240,8 @@ class KeepingNode(DiskNode):
         world, life.in_order = self.around.world, True
         self.drop_kept()
         self.crash()
-        away_ns = world.rng.choice(AWAY_MS) * world.rng.uniform(0.7, 1.3) * MILLISECOND_NS
-        world.after(away_ns, self.boot)
+        downtime_ns = world.rng.choice(AWAY_MS) * world.rng.uniform(0.7, 1.3) * MILLISECOND_NS
+        world.after(downtime_ns, self.boot)
 
     def drop_kept(self) -> None:
         if self.kept:

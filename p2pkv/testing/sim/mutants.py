@@ -213,11 +213,11 @@ def staleafter() -> list[Patch]:
 def commitonce() -> list[Patch]:
     notify = Replicas._notify_commits
 
-    def telling(self: Any, member: Any, *rest: Any) -> None:
+    def notifying(self: Any, member: Any, *rest: Any) -> None:
         self._commit_unacked.pop(member, None)
         notify(self, member, *rest)
 
-    return [(Replicas, "_notify_commits", telling)]
+    return [(Replicas, "_notify_commits", notifying)]
 
 
 # -- promotion and reads
@@ -278,9 +278,9 @@ def takenback() -> list[Patch]:
         self.copying.cut = True
         self.followers[member] = Follower(now)
         self._changed(now)
-        self._offer_epoch(now)
+        self._announce_epoch(now)
 
-    return [(Replica, "_take_back", take_back)]
+    return [(Replica, "_readmit", take_back)]
 
 
 @mutant("an eligible member is not asked for grants (I15)")
@@ -439,8 +439,8 @@ def dropunnamed() -> list[Patch]:
 
     def following(self: Any, before: Any, record: Any, now: int) -> None:
         follow(self, before, record, now)
-        if self._spared is not None:
-            self._spared = None
+        if self._retained_copy is not None:
+            self._retained_copy = None
             self._invalidate(now, lost=False)
 
     return [(Replica, "_follow", following)]
@@ -527,8 +527,8 @@ def awaitrebuild() -> list[Patch]:
 def novoters() -> list[Patch]:
     note_voters = Fencing.note_voters
 
-    def noting_none(self: Any, owner: Any, voters: Any, asked_ns: int, now: int) -> None:
-        note_voters(self, owner, frozenset(), asked_ns, now)
+    def noting_none(self: Any, owner: Any, voters: Any, requested_ns: int, now: int) -> None:
+        note_voters(self, owner, frozenset(), requested_ns, now)
 
     return [(Fencing, "note_voters", noting_none)]
 
@@ -573,8 +573,8 @@ def anyrecord() -> list[Patch]:
     quorum_leased = QuorumLeases._quorum_leased
 
     def of_ours(self: Any, member: Any, bucket: int, promise: Any) -> Any:
-        heard = self._lease_message_of(member, promise.circle)
-        return quorum_leased(self, self._me if heard else member, bucket, promise)
+        received = self._lease_message_of(member, promise.circle)
+        return quorum_leased(self, self._me if received else member, bucket, promise)
 
     return [(QuorumLeases, "_quorum_leased", of_ours)]
 
@@ -667,7 +667,7 @@ def anysince() -> list[Patch]:
     learned = recovery.Recovery.learned
 
     def learning(self: Any, bucket: int, since: Any) -> Any:
-        note = self._before_learning.get(bucket, recovery.NO_NOTE)
+        note = self._before_snapshot.get(bucket, recovery.NO_NOTE)
         return learned(self, bucket, lambda: since() and recovery.served_in(note) + 1)
 
     return [(recovery.Recovery, "learned", learning)]

@@ -201,7 +201,7 @@ class SimProber:
             return monitor.verdicts
         for member in monitor.tick(now, late):
             if other := life.node.others[NUMBERS[member.node]].life:
-                self._send(life, other, REQUESTS, self._answer, other, member)
+                self._send(life, other, REQUESTS, self._respond_to_ping, other, member)
         if monitor.is_report_due():
             report = monitor.report
             life.ask_etcd(lambda: self._write_report(report, now), lambda _: None)
@@ -212,7 +212,7 @@ class SimProber:
         wire = sender.node.number, to.node.number, way
         sender.network.send(wire, to.node.do_aside, to, what, arguments)
 
-    def _answer(self, other: Life, member: Member) -> None:
+    def _respond_to_ping(self, other: Life, member: Member) -> None:
         if other.me == member:
             self._send(other, self._life, REPLIES, self._life.link_monitor.take_pong, member)
 
@@ -254,10 +254,10 @@ class Life:
             timing=timing,
             provisional=self.provisional,
         )
-        pace = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
+        options = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
             settings,
-            pace,
+            options,
             measures.LEASE_NS,
             self.objects,
             self._member_of,
@@ -307,7 +307,7 @@ class Life:
         """etcd's rollback counter at boot (``born``), and when the current watch started."""
         self.newcomer = bool(self.etcd.backed_up)
         self._looking = False
-        self._returning: set[BucketId] = set()
+        self._restoring: set[BucketId] = set()
         """The buckets whose records this node is currently restoring to etcd."""
 
     def start(self) -> None:
@@ -392,8 +392,8 @@ class Life:
         self._ticker.tick(now, now - self.contact_ns < measures.AWAY_NS)
         for copier in list(self.copiers.values()):
             copier.tick(now)
-        for student in list(self.students.values()):
-            student.tick(now)
+        for receiver in list(self.students.values()):
+            receiver.tick(now)
         self.flush()
         if not self.over and (not plan.short or random() < 0.1):
             self.auditor.check(self)
@@ -509,15 +509,15 @@ class Life:
     def take_control_message(self, control_message: ControlMessage) -> None:
         for lease_message in control_message.stepped_down:
             self._beliefs.released.add((lease_message.bucket, lease_message.epoch + 1))
-        said: Any
-        for said in (
+        message: Any
+        for message in (
             *control_message.new_epochs,
             *control_message.new_epoch_acks,
             *control_message.stepped_down,
         ):
             self._keep_echo(
-                said.bucket,
-                (type(said), said.epoch, control_message.sender),
+                message.bucket,
+                (type(message), message.epoch, control_message.sender),
                 self.take_control_message,
                 control_message,
             )
@@ -584,9 +584,9 @@ class Life:
         self, request: Callable[[], Any], response: Answer, lost: Answer | None = None
     ) -> None:
         """Executes ``request`` in etcd. The request and its response may be delayed or lost."""
-        self._ask(self._data, request, response, lost)
+        self._send_request(self._data, request, response, lost)
 
-    def _ask(
+    def _send_request(
         self, data: int, request: Callable[[], Any], response: Answer, lost: Answer | None
     ) -> None:
         rng, number = self.world.rng, self.node.number
@@ -723,14 +723,14 @@ class Life:
                 self._looking = True
                 declared = following(known, f"{self.me} {self.world.now}")
                 self.world.note(self.me, "declares", declared)
-                self._ask(
+                self._send_request(
                     data, lambda: self.etcd.declare(known, fresh.history, declared), again, again
                 )
                 return
             self._data, self._seen, self.newcomer = data, seen, False
             self._take_delta(difference(known, fresh))
 
-        self._ask(data, look, found, again)
+        self._send_request(data, look, found, again)
 
     def _write_back(self) -> None:
         """Writes back the records that etcd has lost."""
@@ -738,13 +738,13 @@ class Life:
         if not history.mark or self._data != self.etcd.data:
             return
         for change in self.cluster_view.memories():
-            if change.bucket not in self._returning:
-                self._returning.add(change.bucket)
+            if change.bucket not in self._restoring:
+                self._restoring.add(change.bucket)
                 self._return(change, history)
 
     def _return(self, change: BucketChange, history: EtcdHistory) -> None:
         def done(outcome: tuple[bool, Versioned | None] | None) -> None:
-            self._returning.discard(change.bucket)
+            self._restoring.discard(change.bucket)
             if outcome is not None and outcome[0]:
                 self.cluster_view.take_records([(change.bucket, outcome[1])])
 
@@ -772,17 +772,17 @@ class Life:
     def take_piece(self, piece: SnapshotPiece) -> None:
         if piece.to != self.me:
             return
-        student = self.students.get(piece.bucket)
-        if piece.index == 0 and (student is None or student.session != piece.session):
+        receiver = self.students.get(piece.bucket)
+        if piece.index == 0 and (receiver is None or receiver.session != piece.session):
             if not self.replicas.may_learn(piece.bucket, piece.session, piece.sender):
                 return
             self.replicas.begin_learning(piece.bucket, piece.session, self.now)
             self.auditor.dropped(self, piece.bucket)
-            student = self.students[piece.bucket] = Student(self, piece, student)
+            receiver = self.students[piece.bucket] = Student(self, piece, receiver)
             self._echo(piece.bucket)
             self._keep_echo(piece.bucket, piece.session, self.take_piece, piece)
-        if student is not None and student.session == piece.session:
-            student.take(piece)
+        if receiver is not None and receiver.session == piece.session:
+            receiver.take(piece)
 
     def take_piece_ack(self, bucket: int, to: Member, session: Any, index: int) -> None:
         copier = self.copiers.get(bucket)

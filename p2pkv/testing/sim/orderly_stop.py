@@ -23,7 +23,7 @@ class OrderlyStop:
     ) -> None:
         self.life = life
         self.done = False
-        self._away_ns = away_ns
+        self._downtime_ns = away_ns
         self._timeout_ns = timeout_ns
         self._may_stop = may_stop
 
@@ -58,4 +58,4 @@ class OrderlyStop:
             self._announce()
             etcd.deregister(life.me)
         node.stop()
-        life.world.after(self._away_ns, node.boot)
+        life.world.after(self._downtime_ns, node.boot)

@@ -40,10 +40,10 @@ class Outages(Simulation):
     def go_wrong(self) -> None:
         for node in self.nodes:
             node.boot()
-        stories = self._plain_death, self._lone_return, self._rough_outage
-        for story in self.world.rng.choices(stories, [1, 3, 3], k=2):
+        scenarios = self._plain_death, self._lone_return, self._rough_outage
+        for scenario in self.world.rng.choices(scenarios, [1, 3, 3], k=2):
             self._settle()
-            story()
+            scenario()
         if self.plan.evictions:  # Wait until the injected evictions stop.
             self._wait(max(0, measures.FAULTS_NS - self.world.now))
 

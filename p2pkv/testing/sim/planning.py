@@ -43,7 +43,7 @@ class Planning:
         self._limits = replace(self._limits, rebuild_delay_s=0)
         self._elected = None
 
-    def _has_lost_office(self, life: Life) -> bool:
+    def _has_lost_leadership(self, life: Life) -> bool:
         """Returns True if the planner must be replaced because its etcd session has expired.
 
         This applies only to schedules with ``departures``, which check a deadline for bucket
@@ -57,7 +57,7 @@ class Planning:
             life is None
             or life.over
             or life.etcd is not self.etcd
-            or self._has_lost_office(life)
+            or self._has_lost_leadership(life)
             or self.world.rng.random() < self._deposed
         ):
             lives = [node.life for node in self.nodes if node.life is not None]

@@ -40,14 +40,14 @@ class Races(Simulation):
         rng = self.world.rng
         for node in self.nodes:
             node.boot()
-        stories = [self._hand_over, self._copy_again, self._flap, self._shrink_late]
-        stories += [self._lose_response, self._reboot]
-        for story in rng.choices(stories, k=2):
+        scenarios = [self._hand_over, self._copy_again, self._flap, self._shrink_late]
+        scenarios += [self._lose_response, self._reboot]
+        for scenario in rng.choices(scenarios, k=2):
             self.network.calm()
             self._await(self.complaint, measures.HEALING_NS, "not-well")
             self.network.twice = 0.01
             primary = self._primary(AIM)
-            story(primary, rng.choice([life for life in self.lives() if life is not primary]))
+            scenario(primary, rng.choice([life for life in self.lives() if life is not primary]))
         self.network.loss = LOSS  # Tests that the final commit notifications are retried if lost.
         self._stop_clients()
         self._wait(2 * measures.BEACON_NS)

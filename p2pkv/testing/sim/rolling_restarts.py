@@ -60,8 +60,8 @@ class RollingRestarts(Simulation):
         """Restarts a node, and returns as soon as it runs again, before it has caught up."""
         life = node.life
         assert life is not None
-        away_ns = self.world.rng.choice([measures.TICK_NS, measures.SLOW_NS, LONG_NS])
-        OrderlyStop(life, away_ns, 2 * LONG_NS, lambda: True).prepare()
+        downtime_ns = self.world.rng.choice([measures.TICK_NS, measures.SLOW_NS, LONG_NS])
+        OrderlyStop(life, downtime_ns, 2 * LONG_NS, lambda: True).prepare()
         self._await(lambda: "" if life.over else "it does not stop", LONG_NS, "not-well")
         for found in self.etcd.view.buckets.values():
             if life.me in copies(found.record) and self.plan.replication_factor > 1:
@@ -75,7 +75,7 @@ class RollingRestarts(Simulation):
         """
         assert old is not None
         before, after = old.record, new.record
-        heir = after.primary.node == before.primary.node and after.epoch == before.epoch + 1
-        kept = after.generation == before.generation or (heir and len(after.assigned) == 1)
+        is_successor = after.primary.node == before.primary.node and after.epoch == before.epoch + 1
+        kept = after.generation == before.generation or (is_successor and len(after.assigned) == 1)
         if set(after.assigned) != set(before.assigned) or not kept:
             raise InvariantViolation(f"restart: bucket {bucket} was {before}, and is {after}")

@@ -227,7 +227,7 @@ class TakeOvers(Disks):
             self.network.calm()
         for node in self.nodes:
             node.boot()
-        self._ask_peers()
+        self._query_peers()
         self._wait(measures.FENCE_NS)
         if not self.auditor.expects_all:
             self.faults.weights |= dict.fromkeys(("restore", "empty", "etcd_down", "crash"), 0)
@@ -238,9 +238,9 @@ class TakeOvers(Disks):
         for host in self._hosts:
             host.stays_away = False
         self.faults.heal()
-        self._await(self._astray, measures.HEALING_NS, "second-cluster")
+        self._await(self._hosts_in_other_terms, measures.HEALING_NS, "second-cluster")
 
-    def _astray(self) -> str:
+    def _hosts_in_other_terms(self) -> str:
         return " ".join(host.name for host in self._hosts if host.term != self._term)
 
     # -- the take-over command
@@ -266,7 +266,7 @@ class TakeOvers(Disks):
         self._first, self._term = successor, self._term.taken_over(mark, successor.name, names)
         self.world.after(rng.choice([0.1, 1, 3]) * rng.random() * measures.FENCE_NS, bring_back)
         for host in rng.sample(founders, len(founders)):
-            self._hear(host, self._term)
+            self._observe_term(host, self._term)
             self._wait(rng.random() * measures.BEACON_NS)
         self._start_etcd()
         for host in late:
@@ -298,9 +298,11 @@ class TakeOvers(Disks):
 
     def _lose(self, absent: list[Host], dead: bool) -> Callable[[], None]:
         """Separates these hosts and etcd from the others. Returns an action that undoes this."""
-        away = {host.number for host in absent}
-        rest = {host.number for host in self._hosts} - away
-        wires = {(*ends, w) for a in away for b in rest for ends in ((a, b), (b, a)) for w in WAYS}
+        unavailable = {host.number for host in absent}
+        rest = {host.number for host in self._hosts} - unavailable
+        wires = {
+            (*ends, w) for a in unavailable for b in rest for ends in ((a, b), (b, a)) for w in WAYS
+        }
         self.network.part(wires)
         if absent:
             self.etcd.left |= rest
@@ -338,19 +340,21 @@ class TakeOvers(Disks):
 
     # -- terms
 
-    def _ask_peers(self) -> None:
+    def _query_peers(self) -> None:
         for host in self._hosts:
             peer = self.world.rng.choice(self._hosts)
             if peer.life and not peer.paused and peer.term != host.term:
-                self.network.send((peer.number, host.number, REQUESTS), self._told, host, peer.term)
-        self.world.after(measures.HEARTBEAT_NS, self._ask_peers)
+                self.network.send(
+                    (peer.number, host.number, REQUESTS), self._on_notified, host, peer.term
+                )
+        self.world.after(measures.HEARTBEAT_NS, self._query_peers)
 
-    def _told(self, host: Host, term: Term) -> None:
+    def _on_notified(self, host: Host, term: Term) -> None:
         # Ignore all but the latest term: joining an already replaced etcd is not modelled.
         if not (host.stays_away or host.paused) and term == self._term:
-            self._hear(host, term)
+            self._observe_term(host, term)
 
-    def _hear(self, host: Host, term: Term) -> None:
+    def _observe_term(self, host: Host, term: Term) -> None:
         step = step_for(host.name, host.term, term)
         if step is TermStep.STAY:
             return

@@ -116,10 +116,10 @@ class VotingLife(Life):
         return self.etcd.voters.get((owner, mark), self.provisional.former_voters(owner))
 
     def _read_voters(self, owner: Member) -> None:
-        asked_ns, mark = self.now, self.view.history.mark
+        requested_ns, mark = self.now, self.view.history.mark
         self.ask_etcd(
             lambda: self._recorded_voters(owner, mark),
-            lambda voters: self.fencing.note_voters(owner, voters, asked_ns, self.now),
+            lambda voters: self.fencing.note_voters(owner, voters, requested_ns, self.now),
         )
 
 

@@ -306,8 +306,8 @@ class Rdma:
             with self.lock:
                 routes = list(self._routes.values())
             for route in routes:
-                self._tend(route)
-                self._tend_spares(route)
+                self._maintain(route)
+                self._maintain_spares(route)
             now = monotonic()
             hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
             if not hurry:
@@ -343,7 +343,7 @@ class Rdma:
                 self._thread = None
             return not self._routes
 
-    def _tend(self, route: Route) -> None:
+    def _maintain(self, route: Route) -> None:
         """Moves a route one step towards being up, and logs what has changed."""
         health = route.health
         if self._mover is not None:
@@ -362,7 +362,7 @@ class Rdma:
         if route.references and health.is_due(monotonic()):
             self._probe(route)
 
-    def _tend_spares(self, route: Route) -> None:
+    def _maintain_spares(self, route: Route) -> None:
         """Fails a route that is down over to a working single-NIC spare route. If there is none,
         opens a spare on the next NIC."""
         if route.up or not (route.references and route.health.why and self._context):

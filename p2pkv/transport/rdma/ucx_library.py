@@ -70,7 +70,11 @@ _DIRECTORIES: Final = (
 )
 # These variables keep UCX from installing signal handlers, logging to standard output and patching
 # libc. They are read once, when libucs is loaded.
-_MANNERS: Final = {"UCX_HANDLE_ERRORS": "none", "UCX_LOG_FILE": "stderr", "UCX_MEM_EVENTS": "no"}
+_ENV_DEFAULTS: Final = {
+    "UCX_HANDLE_ERRORS": "none",
+    "UCX_LOG_FILE": "stderr",
+    "UCX_MEM_EVENTS": "no",
+}
 _NO_CACHE: Final = {"RCACHE_ENABLE": "no"}
 """Disables the registration cache in each context, since the application may already have loaded
 UCX with memory hooks enabled."""
@@ -158,7 +162,7 @@ def _load() -> Library:
     why = ffi.new("char[]", _TEXT)
     tried = []
     for source, path in _candidates(os.environ):
-        with _Manners():
+        with _EnvDefaults():
             native = lib.p2pkv_ucx_library_open(
                 ffi.NULL if path is None else os.fsencode(path), why, _TEXT
             )
@@ -174,12 +178,12 @@ def _load() -> Library:
     )
 
 
-class _Manners:
-    """Temporarily sets the ``_MANNERS`` environment variables that the user has not set."""
+class _EnvDefaults:
+    """Temporarily sets the ``_ENV_DEFAULTS`` environment variables that the user has not set."""
 
     def __enter__(self) -> None:
-        self._ours = [name for name in _MANNERS if name not in os.environ]
-        os.environ.update({name: _MANNERS[name] for name in self._ours})
+        self._ours = [name for name in _ENV_DEFAULTS if name not in os.environ]
+        os.environ.update({name: _ENV_DEFAULTS[name] for name in self._ours})
 
     def __exit__(self, *exc: object) -> None:
         for name in self._ours:

@@ -53,7 +53,7 @@ class OutputFetches:
     ) -> None:
         self._cache, self._options, self._loads = cache, options, loads
         self._width, self._row_bytes = width, width * itemsize if loads else 0
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._by_request: dict[str, dict[str, OutputFetch]] = {}
         self._bytes = 0
 
@@ -91,7 +91,9 @@ class OutputFetches:
                 if fetch.key:
                     keys[identifier] = fetch.key
                 else:
-                    self._notices.report_dropped("put", "its input was not hashed within wait_s")
+                    self._failure_log.report_dropped(
+                        "put", "its input was not hashed within wait_s"
+                    )
         return keys
 
     def _begin(self, medium: NamedMedium, now: int) -> OutputFetch:
@@ -100,7 +102,9 @@ class OutputFetches:
         if fits := self._bytes + size <= self._options.fetched_bytes_max:
             fetch.size, self._bytes = size, self._bytes + size
         else:
-            self._notices.report_dropped("read", "pending outputs would exceed fetched_bytes_max")
+            self._failure_log.report_dropped(
+                "read", "pending outputs would exceed fetched_bytes_max"
+            )
 
         def drop(why: str) -> None:
             fetch.is_over = True
@@ -114,7 +118,7 @@ class OutputFetches:
                 fetch.key = fetch.medium.make_key()
                 fetch.output = self._get(fetch.key, fetch.medium.rows) if fits else None
         except P2PKVError as error:
-            self._notices.report_outcomes("an encoder's output", [error])
+            self._failure_log.report_outcomes("an encoder's output", [error])
         finally:
             fetch.is_over = True
 

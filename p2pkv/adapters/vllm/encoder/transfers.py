@@ -15,7 +15,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.tensors import arrays, cuda
 from p2pkv.tensors.header import decode
 
-_notices = FailureLog(logs.logger(LOG))
+_failure_log = FailureLog(logs.logger(LOG))
 
 
 def to_device(stored: bytes, device: str) -> Any:
@@ -31,7 +31,7 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally)
 
     def drop(why: str) -> None:
         cache.usage.count([key], dropped=1)
-        _notices.report_dropped("put", why)
+        _failure_log.report_dropped("put", why)
 
     try:
         on_host = output.detach().to("cpu", non_blocking=output.is_cuda, copy=True)
@@ -50,7 +50,7 @@ def save(cache: Cache, key: str, output: Any, ttl_s: float | None, tally: Tally)
             return
         header, parts = arrays.host_parts(arrays.memory_of(on_host))
         value = [memoryview(header.encode()), *parts]
-        _notices.report_outcomes("put", cache.store([key], [value], ttl=ttl_s, write_once=True))
+        _failure_log.report_outcomes("put", cache.store([key], [value], ttl=ttl_s, write_once=True))
 
     if not cache.store_pool.submit(Job(put, drop), on_host.nbytes):
         drop("the queue was full")

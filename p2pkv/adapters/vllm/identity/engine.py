@@ -105,7 +105,7 @@ class EngineIdentity:
         self._is_refused = False
         self._doubt = Doubt.NONE
         self._was_updated = False
-        self._next_question_ns = 0
+        self._next_query_ns = 0
         lora_settings = flatten({"lora": config.lora_config}, HARMLESS)
         self._loras = Loras(naming.counted_settings(lora_settings), sampled=naming.samples)
         not_reusable = max(report.not_reusable for report in reports)
@@ -159,8 +159,8 @@ class EngineIdentity:
         naming, by_name = self._naming, self._identifiers[0]
         if naming.accepts(by_name) or self._accepts(naming, self._weights, self._settings):
             return True
-        ask = partial(self._core.ask_workers, inspection.report, started_ns(self._core.config))
-        weights, settings = _joined(ask(True, True))
+        query = partial(self._core.ask_workers, inspection.report, started_ns(self._core.config))
+        weights, settings = _joined(query(True, True))
         return self._accepts(BlockNaming.of_version_0_3(naming), weights, settings)
 
     def _start(self) -> None:
@@ -172,7 +172,7 @@ class EngineIdentity:
         deadline = clock.monotonic() + DIGEST_TIMEOUT_S * clock.SECOND_NS
         while self._must_compare and self._weights.digest is None and clock.monotonic() < deadline:
             time.sleep(DIGEST_POLL_S)
-            self._weights = self._ask(thorough=False)
+            self._weights = self._query_workers(thorough=False)
         self.names.weights_are_known = False
         if self._weights.digest is None:
             log.info("the weights are being read: nothing is loaded or saved until that is done")
@@ -202,10 +202,10 @@ class EngineIdentity:
         is still unknown. A paused engine may have released the weights' memory, so call this only
         if the engine is not paused or is running the model anyway.
         """
-        if self._is_refused or not (self._doubt or self._is_question_due()):
+        if self._is_refused or not (self._doubt or self._is_query_due()):
             return False
         thorough, self._doubt = self._doubt > Doubt.WAS_IDLE, Doubt.NONE
-        before, self._weights = self._weights, self._ask(thorough=thorough)
+        before, self._weights = self._weights, self._query_workers(thorough=thorough)
         if self._first_weights is None:
             return self._follow_reading(was_changed=self._weights.changes != before.changes)
         if self._weights.digest == before.digest is not None:
@@ -220,8 +220,8 @@ class EngineIdentity:
         self._cache.announce_update(self.fingerprint)
         return True
 
-    def _is_question_due(self) -> bool:
-        return self._first_weights is None and clock.monotonic() >= self._next_question_ns
+    def _is_query_due(self) -> bool:
+        return self._first_weights is None and clock.monotonic() >= self._next_query_ns
 
     @property
     def wants_step(self) -> bool:
@@ -229,11 +229,11 @@ class EngineIdentity:
 
         A single step clears this flag, so it delays neither a pause nor a shutdown.
         """
-        return self._is_question_due() and not (
+        return self._is_query_due() and not (
             self._is_refused or self.may_be_updated or self._core.paused
         )
 
-    def _ask(self, *, thorough: bool) -> WeightsReport:
+    def _query_workers(self, *, thorough: bool) -> WeightsReport:
         try:
             return _combined(self._core.ask_workers(inspection.weights_now, thorough))
         except Exception:  # if a worker has died, the engine learns of it in its own way
@@ -243,7 +243,7 @@ class EngineIdentity:
     def _follow_reading(self, *, was_changed: bool) -> bool:
         """Handles a poll during the initial hashing of the weights. Returns True if sharing has
         begun."""
-        self._next_question_ns = clock.monotonic() + ASK_EVERY_NS
+        self._next_query_ns = clock.monotonic() + ASK_EVERY_NS
         if was_changed:
             self.names.weights_changed()
             self._must_compare = False  # Only the first weights need the required fingerprint.

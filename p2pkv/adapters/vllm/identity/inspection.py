@@ -330,10 +330,10 @@ def _not_reusable(config: Any) -> str:
     classes = [str(config.scheduler_config.scheduler_cls)]
     for layer in model_layers(config).values():
         classes += [base.__name__ for base in type(layer).__mro__]
-    reads_both_ways = config.attention_config.use_non_causal or any(
+    is_bidirectional = config.attention_config.use_non_causal or any(
         "PrefixLM" in c for c in classes
     )
-    if reads_both_ways and not config.cache_config.enable_prefix_caching:
+    if is_bidirectional and not config.cache_config.enable_prefix_caching:
         return (
             "the model uses bidirectional attention, so a prompt's first blocks depend on later "
             "tokens"

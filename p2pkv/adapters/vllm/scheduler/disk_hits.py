@@ -15,18 +15,18 @@ from p2pkv.clock import SECOND_NS
 
 def prefetch_hit(disks: DiskPrefetcher, found: Found, there: Presence) -> Presence | None:
     """Returns the blocks of ``there`` that count as found, or None if a disk is too slow."""
-    question, blocks, layers = found.question, found.blocks, found.question.layers
-    start = max(question.own_tokens, question.cached_tokens)
+    query, blocks, layers = found.question, found.blocks, found.question.layers
+    start = max(query.own_tokens, query.cached_tokens)
     start -= start % layers.block_tokens
     found.own_tokens_min, in_memory = start, blocks.in_memory(there)
     without_disk = layers.with_own(in_memory, start)
-    end = question.longest_hit(layers.with_own(there, start))
-    if (gain := end - max(start, question.longest_hit(without_disk))) <= 0:
+    end = query.longest_hit(layers.with_own(there, start))
+    if (gain := end - max(start, query.longest_hit(without_disk))) <= 0:
         return in_memory
-    keys = blocks.keys_on_disk(question.hashes, start, end)
-    share = gain / max(gain, question.tokens_max - question.own_tokens)
-    within_s = budget_of_part(question.within_s, share)
-    spare_s = max(0, question.due_at - found.asked_at) / SECOND_NS
+    keys = blocks.keys_on_disk(query.hashes, start, end)
+    share = gain / max(gain, query.tokens_max - query.own_tokens)
+    within_s = budget_of_part(query.within_s, share)
+    spare_s = max(0, query.due_at - found.asked_at) / SECOND_NS
     is_link_slow = within_s and not disks.cache.pace.pays(layers.blocks(gain), found.asked_at)
     is_too_far = is_link_slow and not all(blocks.are_local(keys))
     if is_too_far or not disks.prefetch(keys, within_s, spare_s):

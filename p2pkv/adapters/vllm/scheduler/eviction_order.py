@@ -74,15 +74,24 @@ class _Ended:
 class EvictionOrder:
     def __init__(self, parts: Parts, caching: Caching) -> None:
         self._layers, self._names, self._planner = parts.layers, parts.names, parts.planner
-        self._saving, self._blocks_of, self._shards = parts.saving, parts.blocks_of, parts.shards
+        self._in_flight_saves, self._blocks_of, self._shards = (
+            parts.saving,
+            parts.blocks_of,
+            parts.shards,
+        )
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
         self._toucher, self.policy, self._reporter = caching
         self.policy.capacity = lambda: self._toucher.capacity
         self._pool = self._held_blocks.pool
-        self._late = WriteBackSelector(self._pool)
+        self._write_back_selector = WriteBackSelector(self._pool)
         late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
         self.write_backs = WriteBacks(
-            self._late, self.policy, self._saving, self._layers, parts.pace, late
+            self._write_back_selector,
+            self.policy,
+            self._in_flight_saves,
+            self._layers,
+            parts.pace,
+            late,
         )
         self._ended: dict[str, _Ended] = {}
         self._was_reset = False
@@ -92,13 +101,13 @@ class EvictionOrder:
         """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
         for name in list(self._ended):
             self._abandon(name)
-        self._late.forget()
+        self._write_back_selector.forget()
         self.write_backs.forget()
         self.policy.reset()
         self._was_reset = True
 
     def take_dropped(self) -> int:
-        return self._late.take_dropped()
+        return self._write_back_selector.take_dropped()
 
     # -- a request
 
@@ -113,7 +122,7 @@ class EvictionOrder:
         prefix cache."""
         tracked.checkpoint = {}
         for table in tables:
-            self._late.note_taken(table)
+            self._write_back_selector.note_taken(table)
         foreign = found.blocks.foreign_tokens(own) if found else 0
         if is_new and found:
             tracked.foreign_prefix = found.blocks.end_of_run(foreign)
@@ -173,7 +182,7 @@ class EvictionOrder:
         if not (tables := tables_of(tracked.request.request_id)):
             return
         tracked.is_redundant, stop = True, self._planner.savable_blocks(tracked)
-        self._planner.leave_unsaved(tracked, tables, stop, self._late.home_of)
+        self._planner.leave_unsaved(tracked, tables, stop, self._write_back_selector.home_of)
         if shared := min(stop, tracked.inclusive_blocks):
             self._touch(tracked, 0, shared, Touching.USED)()
         start = max(shared, self._used_by_others(tables, stop))
@@ -246,7 +255,11 @@ class EvictionOrder:
     def _prepare_write_back(
         self, tracked: RequestState, tables: Tables, stop: int, ended: _Ended
     ) -> None:
-        late, places, tokens = self._late, self._blocks_of(tracked), stop * self._block
+        late, places, tokens = (
+            self._write_back_selector,
+            self._blocks_of(tracked),
+            stop * self._block,
+        )
         names, runs = self._names.of(tracked.request), self._candidate_runs(tracked, tables, tokens)
         ends = [*self._planner.window_ends(tracked), tracked.last_state, tokens]
         companions = places.checkpoint_spans(names, ends)
@@ -272,7 +285,9 @@ class EvictionOrder:
             if group.kind is LayerKind.FULL:
                 # A dirty prefix that is still in use is registered again by its last request.
                 table = tables[group.number]
-                start = self._held_blocks.used_by_others(table[: self._late.dirty_prefix(table)])
+                start = self._held_blocks.used_by_others(
+                    table[: self._write_back_selector.dirty_prefix(table)]
+                )
                 needed = layers.needed(group, start * group.block_tokens, tokens)
                 blocks = held(needed, table, self._held_blocks.null_block)
             elif group.kind is not LayerKind.LOCAL:
@@ -321,7 +336,7 @@ class EvictionOrder:
     def saves_ended(self) -> None:
         """Runs the deferred actions of finished requests whose saves have completed."""
         self.write_backs.collect_ended()
-        saving = self._saving.requests if self._ended else ()
+        saving = self._in_flight_saves.requests if self._ended else ()
         for name in [name for name in self._ended if name not in saving]:
             ended = self._ended.pop(name)
             for action in ended.actions:
@@ -338,8 +353,10 @@ class EvictionOrder:
         ``transfers``.
         """
         self._was_reset = False
-        if self._late.has_dirty:
-            self._late.note_reused(chain.from_iterable(each.blocks for each in transfers))
+        if self._write_back_selector.has_dirty:
+            self._write_back_selector.note_reused(
+                chain.from_iterable(each.blocks for each in transfers)
+            )
         self.write_backs.step(now, is_prefill=max(tokens.values(), default=0) > self._block)
         self._reporter.log_change(self.policy)
 

@@ -117,13 +117,13 @@ class Found:
 
     def measure(self, there: Presence) -> None:
         """Works out the lengths of the hit from the blocks that are there."""
-        question = self.question
-        layers, own = question.layers, question.own_tokens
-        self.tokens = self.stored_tokens = question.longest_hit(there)
+        query = self.question
+        layers, own = query.layers, query.own_tokens
+        self.tokens = self.stored_tokens = query.longest_hit(there)
         self.full_prefix = self.stored_prefix = layers.full_prefix(there)
         if self.stored_tokens < own:
             there = layers.with_own(there, own - own % layers.block_tokens)
-            if (tokens := question.longest_hit(there)) > own:
+            if (tokens := query.longest_hit(there)) > own:
                 self.tokens = tokens
             if (full_prefix := layers.full_prefix(there)) > own:
                 self.full_prefix = full_prefix
@@ -159,13 +159,13 @@ class Found:
         It may be invalidated by a change of the request's tokens, the fingerprint, or the length of
         the hit in vLLM's prefix cache.
         """
-        asked, own = self.question, question.own_tokens
-        is_same = asked.keys is question.keys and asked.hashes[-1] == question.hashes[-1]
-        if not is_same or asked.tokens_max != question.tokens_max or own < self.own_tokens_min:
+        earlier, own = self.question, question.own_tokens
+        is_same = earlier.keys is question.keys and earlier.hashes[-1] == question.hashes[-1]
+        if not is_same or earlier.tokens_max != question.tokens_max or own < self.own_tokens_min:
             return False
-        if own < asked.own_tokens:
-            return asked.asks_all and self.tokens == self.stored_tokens
-        return own == asked.own_tokens or max(self.tokens, self.full_prefix) >= own
+        if own < earlier.own_tokens:
+            return earlier.asks_all and self.tokens == self.stored_tokens
+        return own == earlier.own_tokens or max(self.tokens, self.full_prefix) >= own
 
 
 @dataclass(slots=True)

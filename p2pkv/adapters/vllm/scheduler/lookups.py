@@ -108,10 +108,10 @@ class Lookups:
                     return None
                 # If vLLM has evicted part of its cached prefix since the last lookup, it may evict
                 # more. So the cached blocks are looked up too.
-                asked = last.question if last else question
-                has_evicted = question.own_tokens < asked.own_tokens
-                asks_all = question.asks_all or asked.asks_all or has_evicted
-                self.begin(record, question._replace(asks_all=asks_all), now)
+                last_query = last.question if last else question
+                has_evicted = question.own_tokens < last_query.own_tokens
+                queries_all = question.asks_all or last_query.asks_all or has_evicted
+                self.begin(record, question._replace(asks_all=queries_all), now)
             record.last, record.has_waited = None, True
             if not self._wait_for(record):
                 break
@@ -161,12 +161,12 @@ class Lookups:
 
         self._cache.submit_lookup(Job(run, lambda why: self._end(found, began)), ahead=not is_due)
 
-    def _fits_inline(self, question: LookupQuery) -> bool:
+    def _fits_inline(self, query: LookupQuery) -> bool:
         """Returns True if the step's budget allows this lookup on the caller's thread, and charges
         it."""
-        layers = question.layers
+        layers = query.layers
         keys = sum(
-            question.tokens_max // group.block_tokens * question.keys.shards(group)
+            query.tokens_max // group.block_tokens * query.keys.shards(group)
             for group in layers.full or layers.groups
         )
         total = self._inline_keys + max(keys, INLINE_KEYS_MAX // LOOKUPS_MAX)
@@ -226,70 +226,70 @@ class Lookups:
 
     def _look_up_locally(self, found: Found) -> bool:
         """Reads the shared indexes. Returns True if that has completed the lookup."""
-        question, layers = found.question, found.question.layers
+        query, layers = found.question, found.question.layers
         there, plans = found.blocks.find_local(
-            question.hashes,
-            question.own_tokens,
-            question.tokens_max,
-            question.request_tokens,
-            recalls=not question.asks_all,
+            query.hashes,
+            query.own_tokens,
+            query.tokens_max,
+            query.request_tokens,
+            recalls=not query.asks_all,
             marks=layers.plain,
         )
         if not plans:
             return False
-        tokens = found.local_tokens = question.longest_hit(there)
-        loads = tokens > question.own_tokens
-        last = question.hashes[tokens // layers.hash_tokens - 1] if loads else b""
-        found.is_local = self._placer.skips_search(plans, question.tokens_max - tokens, last)
+        tokens = found.local_tokens = query.longest_hit(there)
+        loads = tokens > query.own_tokens
+        last = query.hashes[tokens // layers.hash_tokens - 1] if loads else b""
+        found.is_local = self._placer.skips_search(plans, query.tokens_max - tokens, last)
         if found.is_local:
             self._conclude(found, there, set())
         return found.is_local
 
     def _search(self, found: Found) -> None:
-        question, blocks, layers = found.question, found.blocks, found.question.layers
+        query, blocks, layers = found.question, found.blocks, found.question.layers
         on_disk: set[bytes] = set()
         # A hybrid model's hit needs few of the queried blocks, so its lookup does not mark blocks
         # as used. ``_to_prefetch`` selects the needed ones afterwards.
         find = partial(
             blocks.find,
-            question.hashes,
-            question.own_tokens,
-            question.tokens_max,
-            question.request_tokens,
-            recalls=not question.asks_all,
-            compute_s=question.compute_s,
+            query.hashes,
+            query.own_tokens,
+            query.tokens_max,
+            query.request_tokens,
+            recalls=not query.asks_all,
+            compute_s=query.compute_s,
             prefetch=layers.plain,
         )
         there: Presence | None = None
         if not found.disk.declined_tokens:
             there = find(left_on_disk=on_disk)
             # A fetch hint asks for the blocks on disk, however long they take.
-            if on_disk and not question.hinted_tokens:
+            if on_disk and not query.hinted_tokens:
                 there = prefetch_hit(self._disks, found, there)
         if there is None:
             blocks.forget_disks()
             there = find(skips_disks=True)
         self._conclude(found, there, on_disk)
         if (local := found.local_tokens) is not None:
-            has_found = found.tokens > max(local, question.own_tokens) or found.is_announced
-            tail, is_foreign = question.tokens_max - local, blocks.foreign_tokens(0) > 0
+            has_found = found.tokens > max(local, query.own_tokens) or found.is_announced
+            tail, is_foreign = query.tokens_max - local, blocks.foreign_tokens(0) > 0
             self._placer.note_search(tail, has_found=has_found, is_foreign=is_foreign)
 
     def _conclude(self, found: Found, there: Presence, on_disk: set[bytes]) -> None:
-        question, blocks, layers = found.question, found.blocks, found.question.layers
+        query, blocks, layers = found.question, found.blocks, found.question.layers
         found.measure(there)
         found.there, found.saved_tokens = blocks.needing_no_save(there), found.stored_tokens
         if found.there is not there:
             found.saved_tokens = min(found.stored_tokens, layers.full_prefix(found.there))
-        unknown, own = blocks.errors(), question.own_tokens // layers.block_tokens
+        unknown, own = blocks.errors(), query.own_tokens // layers.block_tokens
         found.saves_own = self._placer.can_replace(e for at, e in unknown.items() if at < own)
         errors = {at: error for at, error in unknown.items() if type(error) is not NotAwaited}
         found.complete = not errors
         found.timed_out = DeadlineExceeded in map(type, errors.values())
-        found.waits_for_own_node = bool(errors) and blocks.wait_for_own_node(question.hashes)
-        behind = max(found.full_prefix, question.own_tokens)
-        found.is_announced = behind < question.tokens_max and blocks.is_announced(behind)
-        length = len(question.hashes) * layers.hash_tokens // layers.block_tokens
+        found.waits_for_own_node = bool(errors) and blocks.wait_for_own_node(query.hashes)
+        behind = max(found.full_prefix, query.own_tokens)
+        found.is_announced = behind < query.tokens_max and blocks.is_announced(behind)
+        length = len(query.hashes) * layers.hash_tokens // layers.block_tokens
         hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
         found.outcomes = [True] * hits + [errors.get(at, False) for at in range(hits, length)]
         if keys := _to_prefetch(found, on_disk):
@@ -318,9 +318,9 @@ def _are_few(lookups: set[Found]) -> bool:
 
 def _to_prefetch(found: Found, on_disk: set[bytes]) -> list[bytes]:
     """Returns the hit's keys that must still be marked as used, or that a hint prefetches."""
-    question, layers = found.question, found.question.layers
-    if not question.hinted_tokens:
-        return [] if layers.plain else found.blocks.mark_hit(question.hashes, found.tokens)
-    ends = found.tokens, question.hinted_tokens
-    keys = hinted.keys_of_hits(found.blocks, layers, question.hashes, ends)
+    query, layers = found.question, found.question.layers
+    if not query.hinted_tokens:
+        return [] if layers.plain else found.blocks.mark_hit(query.hashes, found.tokens)
+    ends = found.tokens, query.hinted_tokens
+    keys = hinted.keys_of_hits(found.blocks, layers, query.hashes, ends)
     return [key for key in keys if key in on_disk] if layers.plain else keys

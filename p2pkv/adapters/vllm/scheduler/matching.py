@@ -71,12 +71,12 @@ class Matcher:
                 # vLLM may have evicted the window or state that its cached blocks need. That is
                 # unlikely at the end of a shared prefix, whose node should be spared the query.
                 own = self._lookups.shared_tokens(self.keys, chain, own)
-            question = self._question(tracked, chain, own)._replace(
+            query = self._make_query(tracked, chain, own)._replace(
                 cached_tokens=tracked.lookups.cached_tokens, due_at=due_at
             )
-            self._lookups.begin(tracked.lookups, question, now, is_due=is_due)
+            self._lookups.begin(tracked.lookups, query, now, is_due=is_due)
 
-    def _question(self, tracked: RequestState, chain: Sequence[bytes], own: int) -> LookupQuery:
+    def _make_query(self, tracked: RequestState, chain: Sequence[bytes], own: int) -> LookupQuery:
         request, blocks = tracked.request, self._layers.blocks
         usable, promised = self._usable(request, chain), self._promised(request)
         # For a prefill/decode handover or a retention hint, the store must also have the blocks in
@@ -113,15 +113,17 @@ class Matcher:
             return None  # Most requests of a long queue return here.
         if (
             record.last
-            and (at := self._asks_again_at(tracked, record.last)) is not None
+            and (at := self._next_query_at(tracked, record.last)) is not None
             and now >= at
         ):
             record.last = None
-        found = self._lookups.at_turn(record, self._question(tracked, chain, own), now, free_tokens)
-        if found is None or self._asks_again_at(tracked, found) is not None:
+        found = self._lookups.at_turn(
+            record, self._make_query(tracked, chain, own), now, free_tokens
+        )
+        if found is None or self._next_query_at(tracked, found) is not None:
             return None
         tracked.found = found
-        self._ask_for_shared_state(request, found, own, usable)
+        self._request_shared_state(request, found, own, usable)
         more = max(0, min(found.tokens, usable) - own)
         if not more or blocks(more) < self._options.load_blocks_min:
             tracked.declined = NotLoaded.TOO_SHORT, blocks(more)
@@ -153,7 +155,7 @@ class Matcher:
         tokens = min(request.num_tokens - 1, len(chain) * self._layers.hash_tokens)
         return tokens - tokens % self._layers.hit_tokens
 
-    def _ask_for_shared_state(
+    def _request_shared_state(
         self, request: VllmRequest, found: Found, own: int, usable: int
     ) -> None:
         """Makes vLLM keep the recurrent state at the position where this prompt diverges from a
@@ -188,7 +190,7 @@ class Matcher:
         blocks = (request.kv_transfer_params or {}).get(BLOCKS_PARAM, 0)
         return blocks if isinstance(blocks, int) else 0
 
-    def _asks_again_at(self, tracked: RequestState, found: Found) -> int | None:
+    def _next_query_at(self, tracked: RequestState, found: Found) -> int | None:
         """Returns when a request that waits for another engine's saves is looked up again, or None
         if it does not wait."""
         if found.is_early:
@@ -200,6 +202,10 @@ class Matcher:
         if tracked.awaits_saves_since is None:
             tracked.awaits_saves_since = found.asked_at
         # A single step may outlast the wait, so there is always a lookup after the deadline.
-        since, asked_at = tracked.awaits_saves_since, found.asked_at
+        since, queried_at = tracked.awaits_saves_since, found.asked_at
         end = since + round(timeout_s * SECOND_NS)
-        return min(end, asked_at + int(PAUSE_PART * (asked_at - since))) if asked_at < end else None
+        return (
+            min(end, queried_at + int(PAUSE_PART * (queried_at - since)))
+            if queried_at < end
+            else None
+        )

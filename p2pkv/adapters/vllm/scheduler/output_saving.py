@@ -22,7 +22,7 @@ RECENT = 8
 
 class OutputHistory:
     def __init__(self) -> None:
-        self._answers: OrderedDict[bytes, bytes] = OrderedDict()
+        self._outputs: OrderedDict[bytes, bytes] = OrderedDict()
         """Maps the hash of the last prompt-only block to the hash of the first output-only
         block."""
         self._came_back: deque[bool] = deque(maxlen=RECENT)
@@ -35,17 +35,17 @@ class OutputHistory:
         conversations may share it, so that hash would not identify this one.
         """
         if reused < prompt < len(hashes) - 1:
-            self._answers[hashes[prompt - 1]] = hashes[prompt + 1]
-            if len(self._answers) > REMEMBERED_MAX:
-                self._answers.popitem(last=False)
+            self._outputs[hashes[prompt - 1]] = hashes[prompt + 1]
+            if len(self._outputs) > REMEMBERED_MAX:
+                self._outputs.popitem(last=False)
 
     def will_return(self, hashes: Sequence[bytes]) -> bool:
         """Predicts whether the output for the new prompt with these ``hashes`` will be reused."""
-        if self._answers:
+        if self._outputs:
             # Skip the last hash. A match there is a repeat of an earlier prompt, not its next turn.
             for at in range(len(hashes) - 2, -1, -1):
-                if hashes[at] in self._answers:
-                    came_back = self._answers.pop(hashes[at]) in hashes[at + 2 : at + 3]
+                if hashes[at] in self._outputs:
+                    came_back = self._outputs.pop(hashes[at]) in hashes[at + 2 : at + 3]
                     self._came_back.append(came_back)
                     return came_back
         return any(self._came_back) or not self._came_back

@@ -46,10 +46,10 @@ class PrefillTimes:
     def token_s(self, hit_tokens: int) -> float | None:
         """Returns the estimated prefill seconds per token for a hit of ``hit_tokens``, or None if
         no measured prefill was long enough to be representative."""
-        pace, telling_tokens = self._cost_model, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
-        if not pace.block_s or pace.longest_prefill * self._block < telling_tokens:
+        cost_model, min_tokens = self._cost_model, min(LONG_TOKENS, hit_tokens / MUCH_LONGER)
+        if not cost_model.block_s or cost_model.longest_prefill * self._block < min_tokens:
             return None
-        return pace.block_s / self._block
+        return cost_model.block_s / self._block
 
     def step(
         self, scheduled: Mapping[str, int], alive: Mapping[str, RequestState], now: int

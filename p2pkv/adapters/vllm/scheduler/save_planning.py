@@ -60,13 +60,13 @@ class SavePlanner:
         pace: CostModel,
         ageing_of: Callable[[RequestState, int], Ageing | None],
     ) -> None:
-        self._ageing_of = ageing_of
+        self._eviction_position_of = ageing_of
         self._blocks_of = blocks_of
         self._layers = layers
         self._block = layers.block_tokens
         self._windows = layers.windows
         self._names = names
-        self._saving = saving
+        self._in_flight_saves = saving
         self._held_blocks = saving.held_blocks
         self._cost_model = pace
         self._homes: dict[int, int] = {}
@@ -76,7 +76,7 @@ class SavePlanner:
         self._has_room: bool | None = None
 
     def begin_step(self, *, lacks_blocks: bool) -> None:
-        self._saving.begin_step(lacks_blocks=lacks_blocks)
+        self._in_flight_saves.begin_step(lacks_blocks=lacks_blocks)
         self._has_room = None
 
     def _may_save(self) -> bool:
@@ -86,7 +86,7 @@ class SavePlanner:
         """
         if self._has_room is None:
             self._has_room = self._held_blocks.have_room
-        return self._has_room and self._saving.room > 0
+        return self._has_room and self._in_flight_saves.room > 0
 
     def finished(self, tracked: RequestState) -> None:
         """Counts the blocks of a request that remain unsaved."""
@@ -234,7 +234,9 @@ class SavePlanner:
         pinned blocks. The rest is recorded as postponed."""
         stop = tracked.saved
         if not tracked.has_gap and self._may_save():
-            stop = min(full, stop + max(1, self._saving.room // self._layers.blocks_per_block))
+            stop = min(
+                full, stop + max(1, self._in_flight_saves.room // self._layers.blocks_per_block)
+            )
         if stop < full:
             tracked.postponed = full
         return stop
@@ -328,9 +330,9 @@ class SavePlanner:
                 # stored last.
                 first = self._layers.groups[0].number
                 save.runs.sort(key=lambda run: run.group == first)
-            ageing = self._ageing_of(tracked, next(iter(wanted[0][1])))
-            save = save._replace(is_computed=is_computed, length=stop, ageing=ageing)
-            self._saving.add(save, note)
+            eviction_position = self._eviction_position_of(tracked, next(iter(wanted[0][1])))
+            save = save._replace(is_computed=is_computed, length=stop, ageing=eviction_position)
+            self._in_flight_saves.add(save, note)
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
 
@@ -361,7 +363,7 @@ class SavePlanner:
         runs: list[Run] = []
         for group, blocks in wanted:
             runs += place(group, chain, blocks)
-        return Transfer(self._saving.job(), name, runs, cost_s=self._cost_model.cost_s(0))
+        return Transfer(self._in_flight_saves.job(), name, runs, cost_s=self._cost_model.cost_s(0))
 
     def save_states(
         self, tracked: RequestState, states: Sequence[State], step_tokens: int, tables_of: TablesOf
@@ -383,8 +385,8 @@ class SavePlanner:
             wanted: list[tuple[LayerGroup, Held]] = []
             for group in layers.groups:
                 if group.kind is not LayerKind.RECURRENT:
-                    begun = layers.needed(group, end - end % self._block, end)
-                    blocks = held(begun, tables[group.number], self._held_blocks.null_block)
+                    partial_block = layers.needed(group, end - end % self._block, end)
+                    blocks = held(partial_block, tables[group.number], self._held_blocks.null_block)
                 elif group.number in offered:
                     blocks = {layers.needed(group, 0, end).names[-1]: offered[group.number]}
                 else:
@@ -395,7 +397,7 @@ class SavePlanner:
                 self.unsaved[NotSaved.TOO_SLOW] += 1
                 continue
             if wanted:
-                self._saving.add_after_step(self._transfer(tracked, chain, wanted))
+                self._in_flight_saves.add_after_step(self._transfer(tracked, chain, wanted))
             tracked.last_state = max(tracked.last_state, end)
 
 

@@ -123,12 +123,12 @@ class ConnectorScheduler:
         self._hands_over = hands_over
         self._loaders_of = loaders_of
         self._proofs = proofs or Proofs(names, "", lambda: 0.0)
-        self._answers = OutputHistory()
+        self._output_history = OutputHistory()
         self._keys_of = keys
         self._keys = keys(fingerprint)
         self._names = names
         self._held_blocks = held_blocks
-        self._saving: InFlightSaves[InStore] = InFlightSaves(held_blocks)
+        self._in_flight_saves: InFlightSaves[InStore] = InFlightSaves(held_blocks)
         self._tracked: dict[str, RequestState] = {}
         """The record of each request, from the first call that names it until ``finished``."""
         self._tried: set[str] = set()
@@ -144,20 +144,22 @@ class ConnectorScheduler:
         self._loaded_tokens: list[int] = []
         self._in_store: list[InStore] = []
         self._planner = SavePlanner(
-            layers, self._blocks_of, names, self._saving, pace, self._ageing_of
+            layers, self._blocks_of, names, self._in_flight_saves, pace, self._eviction_position_of
         )
         shards = {group.number: self._keys.shard_numbers(group) for group in layers.groups}
         parts = Parts(
             layers,
             names,
             self._planner,
-            self._saving,
+            self._in_flight_saves,
             pace,
             self._blocks_of,
             shards,
         )
         self.ageing = EvictionOrder(parts, caching) if caching else None
-        self._offers = RequestDiskAdmission(layers, names, held_blocks, self._planner.window_ends)
+        self._disk_admission = RequestDiskAdmission(
+            layers, names, held_blocks, self._planner.window_ends
+        )
         self._matcher = Matcher(
             lookups,
             self._loads,
@@ -191,13 +193,13 @@ class ConnectorScheduler:
     def _blocks_of(self, tracked: RequestState) -> RequestBlocks:
         return self._lookups.blocks(tracked.lookups, self._keys)
 
-    def _ageing_of(self, tracked: RequestState, start: int) -> Ageing | None:
+    def _eviction_position_of(self, tracked: RequestState, start: int) -> Ageing | None:
         return self.ageing.of_save(tracked, start) if self.ageing else None
 
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
         self._lookups.forget_all(tracked.lookups for tracked in self._tracked.values())
-        self._saving.forget()
+        self._in_flight_saves.forget()
         self.forget_cached()
         self._in_store.clear()
 
@@ -213,7 +215,7 @@ class ConnectorScheduler:
 
     def release_blocks(self) -> None:
         """Releases all held blocks, since the workers have finished all saves outside of a step."""
-        self._saving.forget()
+        self._in_flight_saves.forget()
         self.forget_cached()
         self._held_blocks.release_all()
 
@@ -327,7 +329,7 @@ class ConnectorScheduler:
         self._waiting.remove(tracked, self._now)
         is_new = not tracked.is_allocated
         if is_new:
-            returns = self._answers.will_return(request.block_hashes)
+            returns = self._output_history.will_return(request.block_hashes)
             tracked.saves_output = self._options.save_generated and returns
             tracked.is_allocated = True
         self._names.note_media(request)
@@ -401,7 +403,9 @@ class ConnectorScheduler:
         with_queue = length + layers.blocks(self._loads.tokens_in_flight)
         budget = self._matcher.budget_s(request, with_queue) if self._recomputes else None
         within_s = budget and max(budget, LOAD_MIN_S)
-        load = Transfer(self._saving.job(), request.request_id, runs, within_s, length=length)
+        load = Transfer(
+            self._in_flight_saves.job(), request.request_id, runs, within_s, length=length
+        )
         tracked.load_start, tracked.load_blocks = start // self._block, load.blocks
         self._unsent.append(load)
         self._loads.add(request, start, end)
@@ -444,12 +448,12 @@ class ConnectorScheduler:
                 self.ageing.scheduled(running, scheduled, states or {}, tables_of)
             self._planner.save_blocks(running, scheduled, tables_of)
         if self.ageing:
-            self.ageing.step([*loads, *self._saving.planned], scheduled, self._now)
+            self.ageing.step([*loads, *self._in_flight_saves.planned], scheduled, self._now)
         self._waiting.end_step(self._now, blocked)
-        saves, cancelled = self._saving.of_step()
+        saves, cancelled = self._in_flight_saves.of_step()
         for save in saves:
             if tracked := self._tracked.get(save.request):
-                self._offers.add(tracked)
+                self._disk_admission.add(tracked)
         return StepPlan(self._keys.fingerprint, loads, saves, cancelled=cancelled)
 
     def _check_admitted(self, scheduled: Collection[str]) -> None:
@@ -529,16 +533,16 @@ class ConnectorScheduler:
         ``failed`` has the block ids that could not be loaded. ``saves``, ``unsaved`` and
         ``is_behind`` are the fields ``counts``, ``failed`` and ``is_behind`` of ``SavesDone``.
         """
-        gaps = self._saving.failed(unsaved)
+        gaps = self._in_flight_saves.failed(unsaved)
         if self.ageing:
             self.ageing.saves_failed(unsaved, [note.request.request_id for note in gaps])
         for note in gaps:
             tracked = self._tracked.get(note.request.request_id)
             if tracked and tracked.lookups.blocks is note.blocks:
                 tracked.has_gap = True
-        for note in self._saving.ended(saves, is_behind=is_behind):
+        for note in self._in_flight_saves.ended(saves, is_behind=is_behind):
             self._note_stored(note)
-        self._offers.send_due()
+        self._disk_admission.send_due()
         if saves and self.ageing:
             self.ageing.saves_ended()
         failed = set(failed)
@@ -630,7 +634,7 @@ class ConnectorScheduler:
         if tracked is not None:
             self._waiting.remove(tracked, self._now)
             if self._writes:
-                self._offers.add(tracked, has_ended=True)
+                self._disk_admission.add(tracked, has_ended=True)
         self._loads.finished(name)
         self._lookups.finished(name)
         self._names.finished(name)
@@ -639,7 +643,7 @@ class ConnectorScheduler:
         if self._writes:
             self._planner.finished(tracked)
         prompt, reused = map(self._hashes, (request.num_prompt_tokens, tracked.reused_tokens))
-        self._answers.ended(request.block_hashes, prompt, reused)
+        self._output_history.ended(request.block_hashes, prompt, reused)
         if not self._hands_over:
             return None
         blocks = tracked.saved

@@ -70,9 +70,9 @@ class WriteBacks:
         pace: CostModel,
         ageing: Ageing,
     ) -> None:
-        self._late, self._policy, self._saving = late, policy, saving
+        self._write_back_selector, self._policy, self._in_flight_saves = late, policy, saving
         self._held_blocks, self._layers, self._cost_model = saving.held_blocks, layers, pace
-        self._ageing = ageing
+        self._eviction_position = ageing
         self._running: set[RequestState] = set()
         """The requests that hold blocks, including those that wait for their loads."""
         self._in_flight: dict[int, _InFlight] = {}
@@ -121,7 +121,7 @@ class WriteBacks:
         """Returns how many more blocks write-backs may hold without reaching ``saving_share_max``,
         which would stop ordinary saves too."""
         held = self._held_blocks
-        return held.alone_max - held.alone_max // 8 - 1 - self._saving.write_back_blocks
+        return held.alone_max - held.alone_max // 8 - 1 - self._in_flight_saves.write_back_blocks
 
     def _room(self, freed: int = 0) -> int:
         """Returns how many more blocks write-backs may hold, counting ``freed`` ones as free."""
@@ -130,13 +130,15 @@ class WriteBacks:
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
         before, companions = newer[-1] if newer else None, companions_of(selection)
-        ageing = self._ageing._replace(before=before, companions=companions, newer=tuple(newer))
-        return Transfer(job, "", runs_of(selection), is_computed=True, ageing=ageing)
+        eviction_position = self._eviction_position._replace(
+            before=before, companions=companions, newer=tuple(newer)
+        )
+        return Transfer(job, "", runs_of(selection), is_computed=True, ageing=eviction_position)
 
     def _start(self, job: int, selection: Selection) -> None:
         blocks = self._held_blocks.count / self._layers.blocks_per_block
         self._in_flight[job] = _InFlight(selection, blocks * (self._cost_model.cost_s(0) or 0))
-        self._saving.start_write_back(self._transfer(job, selection))
+        self._in_flight_saves.start_write_back(self._transfer(job, selection))
 
     # -- at the end of a request
 
@@ -147,12 +149,14 @@ class WriteBacks:
         Returns the job number for ``start_kept``, or None if nothing was pinned. If the limit on
         pinned blocks does not allow all of them, only the leading blocks are pinned.
         """
-        if self._kept >= STEP_BLOCKS_MAX or not (is_urgent or self._spare < self._late.ahead):
+        if self._kept >= STEP_BLOCKS_MAX or not (
+            is_urgent or self._spare < self._write_back_selector.ahead
+        ):
             return None
         if not (kept := list(blocks[: max(0, self._room(len(blocks)))])):
             return None
         self._kept += len(kept)
-        return self._saving.hold_for_write_back(kept)
+        return self._in_flight_saves.hold_for_write_back(kept)
 
     def start_kept(self, job: int) -> None:
         """Starts the write-back of the blocks that ``keep`` has pinned.
@@ -160,7 +164,7 @@ class WriteBacks:
         The request's ordinary saves must have finished, since they would mark the blocks as
         redundant again.
         """
-        if selection := self._late.select(self._held_blocks.blocks_of(job)):
+        if selection := self._write_back_selector.select(self._held_blocks.blocks_of(job)):
             self._start(job, selection)
         else:
             self._held_blocks.release(job)
@@ -178,7 +182,7 @@ class WriteBacks:
         the number of unfinished requests.
         """
         return self._gains_by_waiting(tracked, hit, requests) and (
-            self._saving.write_back_blocks > 0
+            self._in_flight_saves.write_back_blocks > 0
             or any(internals.is_running(each.request) for each in self._running)
             or self._sweep(is_idle=True)
         )
@@ -186,14 +190,18 @@ class WriteBacks:
     def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
         preempt another, or if it would evict dirty blocks and write-backs are not too slow."""
-        late, free, tokens = self._late, self._held_blocks.free, tracked.request.num_tokens
+        late, free, tokens = (
+            self._write_back_selector,
+            self._held_blocks.free,
+            tracked.request.num_tokens,
+        )
         blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
         if not (self._in_flight or late.has_dirty) or blocks > free:
             return False
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
         reused = {block.block_id for block in hit if block.prev_free_block is not None}
         taken, output = blocks + len(reused), OUTPUT_BLOCKS * self._layers.blocks_per_block
-        if self._saving.write_back_blocks and self._spare < taken + output:
+        if self._in_flight_saves.write_back_blocks and self._spare < taken + output:
             return True
         if not self._policy.trusts_write_backs:
             return False
@@ -208,7 +216,7 @@ class WriteBacks:
 
     def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
-        late, is_exclusive = self._late, self._policy.is_exclusive
+        late, is_exclusive = self._write_back_selector, self._policy.is_exclusive
         since, self._timed_since = self._timed_since, None if is_prefill else now
         step_s = 0 if since is None else min(STEP_MAX_S, (now - since) / SECOND_NS)
         if is_exclusive and not self._was_exclusive:
@@ -225,7 +233,7 @@ class WriteBacks:
 
     def _sweep(self, *, is_idle: bool = False) -> bool:
         """Advances the cursor, and returns True if that has started a write-back."""
-        late, policy = self._late, self._policy
+        late, policy = self._write_back_selector, self._policy
         if (room := self._room()) <= 0:
             return False
         # While write-backs may be slow, half of the free blocks are left to new requests.
@@ -233,7 +241,9 @@ class WriteBacks:
         wanted = self._wanted + self._need.prefills
         if not late.sweep(wanted, room, only_redundant=not policy.is_exclusive, is_idle=is_idle):
             return False
-        self._start(self._saving.hold_for_write_back(list(late.swept), late.give_back), late.swept)
+        self._start(
+            self._in_flight_saves.hold_for_write_back(list(late.swept), late.give_back), late.swept
+        )
         return True
 
     def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
@@ -243,7 +253,7 @@ class WriteBacks:
         # Cancel only below half of the reserve, since requests are expected to use some of it.
         if self._held_blocks.free < sum(self._need) // 2 and not write_back.is_cancelled:
             write_back.is_cancelled = True
-            self._saving.cancel(job)
+            self._in_flight_saves.cancel(job)
 
     def failed(self, jobs: Collection[int]) -> None:
         """Reports failed write-backs among ``jobs`` to the policy, except cancelled ones."""
@@ -252,7 +262,7 @@ class WriteBacks:
 
     def collect_ended(self) -> None:
         for job in self._in_flight.keys() - self._held_blocks.jobs:
-            self._late.mark_written(self._in_flight.pop(job).selection)
+            self._write_back_selector.mark_written(self._in_flight.pop(job).selection)
 
     def forget(self) -> None:
         self._in_flight.clear()
@@ -266,11 +276,11 @@ class WriteBacks:
         The store evicts each batch before the previous, newer one. The caller must complete each
         write-back before the scheduler continues, since the blocks are not pinned.
         """
-        late, newer = self._late, list[Run]()
+        late, newer = self._write_back_selector, list[Run]()
         blocks = islice(late.newest_first(), capacity if late.has_dirty else 0)
         size = max(1, min(STEP_BLOCKS_MAX, capacity // FLUSH_BATCHES_MIN))
         while selection := dict(islice(blocks, size)):
-            yield (save := self._transfer(self._saving.job(), selection, newer))
+            yield (save := self._transfer(self._in_flight_saves.job(), selection, newer))
             newer.append(save.runs[-1]._replace(hashes=save.runs[-1].hashes[-1:], blocks=[]))
 
 

@@ -55,7 +55,7 @@ class TierLookups:
         self._postponed: dict[tuple[str, bytes], bytes | None] = {}
         """By request and layer group, the first chunk postponed in this step. It becomes None once
         ``postpone`` has returned a miss."""
-        self._answers: SimpleQueue[tuple[RequestLookup, list[bytes], list[Any]]] = SimpleQueue()
+        self._responses: SimpleQueue[tuple[RequestLookup, list[bytes], list[Any]]] = SimpleQueue()
 
     def must_postpone(self, request: str) -> bool:
         """Returns True if the request's lookup cannot begin in this step."""
@@ -107,7 +107,7 @@ class TierLookups:
         self._repeat_at.pop(lookup.request, None)
 
         def done(outcomes: list[Any]) -> None:
-            self._answers.put((lookup, chunks, outcomes))
+            self._responses.put((lookup, chunks, outcomes))
 
         def run() -> None:
             done(attempt(keys, lambda: self._look_up(lookup.request, chunks, keys)))
@@ -122,12 +122,12 @@ class TierLookups:
         chunks the hit also needs, so those are read from disk when they are loaded.
         """
 
-        def ask(within: float | None) -> tuple[list[bytes], list[Any]]:
+        def query(within: float | None) -> tuple[list[bytes], list[Any]]:
             options = {"prefetch": True, "within": within, "left_on_disk": on_disk}
             return keys, self._cache.present(keys, **options)
 
         on_disk: set[bytes] = set()
-        outcomes = self._cache.exists_by(ask, len(keys), request)
+        outcomes = self._cache.exists_by(query, len(keys), request)
         if on_disk:
             group = chunks[0][-GROUP_BYTES:]
             leading = zip(chunks, keys[: hits_from_start(outcomes)], strict=False)
@@ -136,8 +136,8 @@ class TierLookups:
         return outcomes
 
     def _take_responses(self) -> None:
-        while not self._answers.empty():
-            lookup, chunks, outcomes = self._answers.get()
+        while not self._responses.empty():
+            lookup, chunks, outcomes = self._responses.get()
             if self._lookups.get(lookup.request) is not lookup:
                 continue
             lookup.is_in_flight = False

@@ -53,7 +53,7 @@ class Tiering:
         if memory.ndim != 2 or not memory.c_contiguous or memory.readonly:
             raise InvalidArgument("memory: must be writable, contiguous, and have two dimensions")
         self._cache = cache
-        self._notices = FailureLog(logs.logger(LOG))
+        self._failure_log = FailureLog(logs.logger(LOG))
         self._memory = memory.cast("B")
         self._row_bytes = memory.nbytes // memory.shape[0] if memory.shape else 0
         self._keys = keys
@@ -95,7 +95,7 @@ class Tiering:
                     done(outcomes)
 
             def drop(why: str) -> None:
-                self._notices.report_dropped("save", why)
+                self._failure_log.report_dropped("save", why)
                 self._cache.usage.count(keys, dropped=len(keys))
                 done([None] * len(keys))
 
@@ -113,7 +113,7 @@ class Tiering:
         """
         good = [self._is_finite(value) for value in values]
         if bad := good.count(False):
-            self._notices.report_nonfinite(bad)
+            self._failure_log.report_nonfinite(bad)
             self._tally.add(tier_nonfinite_blocks=bad)
         keys, values = list(compress(keys, good)), list(compress(values, good))
         outcomes = iter(self._cache.store(keys, values, write_once=True, ttl=self._ttl_s))
@@ -132,7 +132,7 @@ class Tiering:
         return int(self._tally.take().get("tier_nonfinite_blocks", 0))
 
     def _stored(self, outcomes: list[Any]) -> list[bool]:
-        self._notices.report_outcomes("save", outcomes)
+        self._failure_log.report_outcomes("save", outcomes)
         return [isinstance(outcome, int) for outcome in outcomes]
 
     def load(self, job: int, chunks: Sequence[bytes], rows: Sequence[int]) -> None:
@@ -145,7 +145,7 @@ class Tiering:
         self._start(job, list(chunks), submit, self._loaded)
 
     def _loaded(self, outcomes: list[Any]) -> list[bool]:
-        self._notices.report_loads(outcomes, [self._row_bytes] * len(outcomes))
+        self._failure_log.report_loads(outcomes, [self._row_bytes] * len(outcomes))
         return [outcome == self._row_bytes for outcome in outcomes]
 
     def _row(self, index: int) -> memoryview:

@@ -124,7 +124,7 @@ class Loader:
     ) -> None:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._lock = threading.Lock()
         self._registered, self._rank = batcher.registered, rank
         self._relay_buffers = RelayBuffers(cache.client)
@@ -199,7 +199,7 @@ class Loader:
     def _drop(self, load: QueuedLoad, why: str) -> None:
         if self._dequeue(load):
             self._tally.add(load_seconds=max(0.0, time.perf_counter() - load.after.ready_at))
-            self._notices.report_dropped("load", why)
+            self._failure_log.report_dropped("load", why)
             self._report(load.transfer, 0, NotLoaded.LATE if why == LATE else NotLoaded.QUEUE_FULL)
 
     def _run(self, load: QueuedLoad) -> None:
@@ -271,15 +271,17 @@ class Loader:
         end, length = time.perf_counter(), load.transfer.length
         seconds, with_queue_s = end - begin, end - load.after.ready_at
         self._tally.add(loaded_blocks=blocks, loaded_bytes=size, load_seconds=with_queue_s)
-        asked = sum(len(p.blocks) * self._groups[p.group].pages.block_bytes for p in load.parts)
-        if size < asked:
+        requested_bytes = sum(
+            len(p.blocks) * self._groups[p.group].pages.block_bytes for p in load.parts
+        )
+        if size < requested_bytes:
             if not load.is_late and seconds < self._cache.config.transfer_timeout_s:
                 return  # A value was missing, so the time says nothing of the whole load.
             # A load that timed out after a long queue wait must not count as fast.
-            seconds = min(seconds * asked / max(1, size), with_queue_s)
+            seconds = min(seconds * requested_bytes / max(1, size), with_queue_s)
         local = None if load.reads_local_disk else int(length * load.local_share)
         with self._lock:
-            self._timings.append((length, asked, seconds, local))
+            self._timings.append((length, requested_bytes, seconds, local))
 
     def _relay(self, part: LoadPart, load: Transfer) -> RankRelay | None:
         """Returns a ``RankRelay`` if several ranks of this host need the same remote blocks, and
@@ -434,7 +436,7 @@ class Loader:
     ) -> int:
         """Returns the number of leading blocks that were loaded in full."""
         if load.is_slow and load.is_late:  # Do not make a node send data that nobody waits for.
-            self._notices.report_dropped("load", LATE)
+            self._failure_log.report_dropped("load", LATE)
             return 0
         size = batch.pages.block_bytes // batch.pages.shards
         sizes = [size] * len(targets)
@@ -451,7 +453,7 @@ class Loader:
             return len(batch.blocks)
         if batch.origins and batch.origins != batch.keys:  # A copy was evicted, or has expired.
             return self._fetch(batch._replace(keys=list(batch.origins)), targets, load, stream)
-        self._notices.report_loads(outcomes, sizes)
+        self._failure_log.report_loads(outcomes, sizes)
         whole = next(i for i, outcome in enumerate(outcomes) if outcome != size)
         load.failure = load.failure or NotLoaded.of(outcomes[whole])
         return whole // batch.pages.shards

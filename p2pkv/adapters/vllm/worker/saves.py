@@ -84,7 +84,7 @@ class Saver:
         cache.client.offers_prompts = True
         self._toucher = SaveToucher(cache, batcher)
         self._slices = SliceSaver(cache, buffers, options.ttl_s)
-        self._notices = FailureLog(log)
+        self._failure_log = FailureLog(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
         self._in_flight: dict[int, QueuedSave] = {}
@@ -208,7 +208,7 @@ class Saver:
     def _drop(self, save: QueuedSave, why: str) -> None:
         if not self._take(save):
             return
-        self._notices.report_dropped("save", why)
+        self._failure_log.report_dropped("save", why)
         # This may run on the engine's thread, so it builds few keys.
         for run in save.transfer.runs:
             first = run._replace(hashes=run.hashes[:1])
@@ -247,7 +247,7 @@ class Saver:
                     self._save([save], stored)
                 return
             if bad := len(blocks) - good:
-                self._notices.report_nonfinite(bad)
+                self._failure_log.report_nonfinite(bad)
                 self._tally.add(nonfinite_blocks=bad)
                 saves[0].failures.update(dict.fromkeys(blocks[good:], NotSaved.NONFINITE))
             if good:
@@ -279,7 +279,7 @@ class Saver:
         """Logs a put's errors, and returns the reason for each block that was not stored."""
         if set(map(type, outcomes)) == {int} and all(outcomes):  # The usual put needs no loop.
             return {}
-        self._notices.report_outcomes("save", outcomes)
+        self._failure_log.report_outcomes("save", outcomes)
         return {
             blocks[i // shards]: NotSaved.of(outcome)
             for i, outcome in enumerate(outcomes)
@@ -305,7 +305,7 @@ class Saver:
             with closing(self._with_values(some[done:])) as ready:
                 for (pages, blocks, names, *_), values, stream in ready:
                     if (left_s := first.left_s) <= 0 or is_cancelled():
-                        self._notices.report_dropped("save", CANCELLED)
+                        self._failure_log.report_dropped("save", CANCELLED)
                         return
                     outcomes = self._cache.store(
                         names,

@@ -67,10 +67,14 @@ class SaveToucher:
 
     def has_newer(self, keys: WorkerKeys, save: Transfer, timeout: float) -> bool:
         """Returns True if the store still has the earlier batches of a flush."""
-        ageing = save.ageing
-        assert ageing is not None
-        spans = [span for run in ageing.newer for span in _anchor(keys, ageing, run)]
-        return all(self._toucher.send([spans], ageing.engine, timeout))
+        eviction_position = save.ageing
+        assert eviction_position is not None
+        spans = [
+            span
+            for run in eviction_position.newer
+            for span in _anchor(keys, eviction_position, run)
+        ]
+        return all(self._toucher.send([spans], eviction_position.engine, timeout))
 
     def after_puts(
         self,
@@ -83,10 +87,10 @@ class SaveToucher:
         chose."""
         engine, prompts = 0, []
         for save in saves if blocks else ():
-            if (ageing := save.ageing) is None or not save.runs:
+            if (eviction_position := save.ageing) is None or not save.runs:
                 continue
-            if ageing.how is not Touching.USED or save.length >= self.long_blocks(save):
-                engine = ageing.engine
+            if eviction_position.how is not Touching.USED or save.length >= self.long_blocks(save):
+                engine = eviction_position.engine
                 prompts.append(list(_spans(keys, save, blocks)))
         if any(prompts):
             self._toucher.send(prompts, engine, timeout)
@@ -105,22 +109,24 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
     adjacent in the eviction order.
     """
     assert save.ageing is not None
-    ageing, before, has_begun = save.ageing, save.ageing.before, False
-    for run in (run for run in save.runs if run.group in ageing.shards):
+    eviction_position, before, has_begun = save.ageing, save.ageing.before, False
+    for run in (run for run in save.runs if run.group in eviction_position.shards):
         picked = [block in blocks for block in run.blocks]
         if not has_begun:
             if skipped := picked.index(True) if any(picked) else len(picked):
                 before = run._replace(hashes=run.hashes[skipped - 1 : skipped])
             if has_begun := any(picked):
-                yield from _anchor(keys, ageing, before)
-                yield from ageing.companions
-        shards = keys.of_shards(ageing.shards[run.group])
-        yield from spans_of(shards, run.first, _some(run, picked).hashes, run.home, ageing.how)
+                yield from _anchor(keys, eviction_position, before)
+                yield from eviction_position.companions
+        shards = keys.of_shards(eviction_position.shards[run.group])
+        yield from spans_of(
+            shards, run.first, _some(run, picked).hashes, run.home, eviction_position.how
+        )
 
 
-def _anchor(keys: WorkerKeys, ageing: Ageing, before: Run | None) -> Iterator[TouchSpan]:
+def _anchor(keys: WorkerKeys, eviction_position: Ageing, before: Run | None) -> Iterator[TouchSpan]:
     if before:
-        shards = keys.of_shards(ageing.shards[before.group])
+        shards = keys.of_shards(eviction_position.shards[before.group])
         yield from spans_of(shards, before.first, before.hashes, before.home, Touching.BEFORE)
 
 
