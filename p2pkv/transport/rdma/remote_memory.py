@@ -71,7 +71,7 @@ class RemoteValues(LocatedValues):
                 self._values[i] = value
             targets = [view for _, view in made]
         self._arena.read(self._places, self._sizes, flat(targets))
-        self._arena.read_headers([self._answer.body.offsets[i] for i in self._located])
+        self._arena.read_headers([self._response.body.offsets[i] for i in self._located])
         if self._sum:
             self._sums = checksums_of(targets)
 
