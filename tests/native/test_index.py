@@ -2,17 +2,22 @@
 
 import mmap
 import signal
+import struct
 import subprocess
 import sys
+from array import array
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import storeside
+from nodeside import A, B, Host, owned
 from storeside import MIB, PAGE, Keyed, S, mapped, named, value_of
 
 from p2pkv._native.index import Map, Reader
 from p2pkv.clock import monotonic
 from p2pkv.ring import bucket_of
+from p2pkv.store.arena import Arena
 from p2pkv.store.objects import ReaderCounts
 
 ABSENT, THERE, ASK = range(3)
@@ -66,6 +71,17 @@ class TestReading:
         assert (kv.reader().get([b"a"], MIB), kv.stats.readers.torn) == (([None], [0]), 1)
         kv.delete(b"a")
 
+    def test_a_key_whose_hash_chain_is_being_changed_needs_a_request(self, kv):
+        reader, (offset, size) = kv.reader(), kv.arena.index_place
+        assert [*reader.exists([b"a", b"b"])] == [THERE, ABSENT]
+        with mmap.mmap(kv.arena.fd, size, offset=offset) as index:
+            chains_at, entries_at = struct.unpack_from("QQ", index, 48)
+            even = index[chains_at:entries_at:8]  # the low byte of each sequence number
+            index[chains_at:entries_at:8] = b"\1" * len(even)
+            states = reader.exists([b"a", b"b"]) + reader.blocks([([b"a"], [b""])], False)
+            index[chains_at:entries_at:8] = even
+        assert [*states] == [ASK] * 3
+
     def test_a_value_outside_the_arena_is_not_read(self, kv):
         kv.reader()
         reader = Reader([mapped(kv.arena.path, 66, *kv.arena.index_place)])
@@ -109,6 +125,16 @@ class TestBlocks:
         kv.open_gates(monotonic() + S // 20)
         assert [*reader.blocks([span], False)] == [ASK]
 
+    def test_an_expired_block_needs_a_request(self, kv):
+        kv.store.expire_batch(*kv.at([b"a"]), 1, kv.now)
+        assert [*kv.reader().blocks([([b"a"], [b""])], False)] == [ASK]
+
+    def test_a_block_in_a_withdrawn_index_needs_a_request(self, kv):
+        reader = kv.reader()
+        kv.open_gates(monotonic() + 600 * S)
+        kv.store.withdraw()
+        assert [*reader.blocks([([b"a"], [b""])], False)] == [ASK]
+
     def test_only_a_marked_hit_is_evicted_later(self, kv):
         reader, keys = kv.reader(), named(range(258))
         kv.fill(keys[:2])
@@ -123,6 +149,21 @@ class TestGates:
         reader = kv.reader()
         kv.store.clear_serving_deadline(bucket_of(b"a", 16))
         assert [*reader.exists([b"a", b"{a}", b"c"])] == [ASK, ASK, ABSENT]
+
+    @pytest.mark.parametrize(
+        "record",
+        [owned(A, B, revision=2), owned(B, A, epoch=2, revision=2)],
+        ids=["backup", "primary"],
+    )
+    def test_a_new_backup_or_primary_clears_the_serving_deadline(self, record):
+        with Arena.create(MIB) as arena:
+            host = Host(arena, bucket_count=Host.BUCKETS)
+            with closing(host.store) as store:
+                store.publish()
+                store.set_serving_deadlines(array("Q", [1 << 62] * Host.BUCKETS))
+                reader = Reader([mapped(arena.path, arena.size, *arena.index_place)])
+                host.replicas.adopt({0: record}, host.now)
+                assert [*reader.exists(host.keys_in(0, 1) + host.keys_in(1, 1))] == [ASK, ABSENT]
 
     def test_a_bucket_past_its_serving_deadline_needs_a_request(self, kv):
         reader = kv.reader()

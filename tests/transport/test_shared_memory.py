@@ -9,7 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 from dataside import PEER, get, put
+from storeside import Keyed, S
 
+from p2pkv._native.index import Reader
+from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.errors import ProtocolError
@@ -179,3 +182,26 @@ def test_a_dropped_mapping_closes_its_descriptors(arena: Arena) -> None:
     for _ in range(20):
         assert SharedArena.open(str(arena.path), arena.size, arena.proof) is not None
     wait_for(lambda: len(os.listdir("/proc/self/fd")) <= files, "the files are closed")
+
+
+def test_a_copy_is_discarded_if_the_key_was_put_again_at_the_same_offset(arena, shared) -> None:
+    with Keyed(arena) as kv:
+        kv.put(b"k")
+        [old] = kv.find(b"k")
+        assert shared.unchanged(b"k", old.offset, old.size, old.version)
+        kv.delete(b"k")
+        kv.put(b"k")
+        assert kv.find(b"k")[0].offset == old.offset
+        assert not shared.unchanged(b"k", old.offset, old.size, old.version)
+
+
+def test_the_index_is_read_by_the_nodes_clock_or_not_at_all(arena, shared) -> None:
+    with Keyed(arena) as kv:
+        kv.put(b"k", value=b"v")
+        kv.store.publish()
+        kv.open_gates(monotonic() + 600 * S)
+        shared.map_index(*arena.index_place, None)
+        assert shared.index is None
+        for ahead_ns, expected in (0, ([b"v"], [])), (600 * S, ([None], [0])):
+            shared.map_index(*arena.index_place, ahead_ns)
+            assert Reader([shared.index]).get([b"k"]) == expected
