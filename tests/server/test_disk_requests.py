@@ -2,7 +2,7 @@
 
 import asyncio
 from array import array
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from random import Random
 
@@ -12,21 +12,25 @@ from msgspec.structs import replace
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 from rawclient import Greeted
 from storeside import mapped
+from xxhash import xxh3_64_intdigest
 
 from p2pkv import ring
 from p2pkv._native.index import Reader
 from p2pkv.clock import monotonic
+from p2pkv.disk.blocks import Block
 from p2pkv.operations.routing import NOT_IN_MEMORY, THERE
 from p2pkv.protocol import wire
-from p2pkv.protocol.replica_messages import BATCH, SyncSession
+from p2pkv.protocol.replica_messages import BATCH, WRITE_ONCE, SyncSession
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store import prefetches, recovery
 from p2pkv.store.arena import Arena
+from p2pkv.store.objects import RemovalReason
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.memory_device import MemoryDevice
+from p2pkv.testing.waiting import until
 
 OK, MISS = Status.OK, Status.MISS
 MEMORY = 64 * KIB
@@ -67,6 +71,16 @@ class Tiered(Host):
 
     def read(self, key):
         return value_of(self.done(Kind.GET, wire.Get([key])))
+
+    def write_to_disk(self, key, value):
+        """Has the effect of another client's write-once put, and of that value's eviction."""
+        block = Block(key, ring.bucket_of(key, self.BUCKETS), 99, len(value), WRITE_ONCE)
+        self.disk.write(block, value, self.now)
+
+    def survives_power_cut(self, key):
+        self.device.power_cut(kept=0)
+        with closing(self.device.open(self.BUCKETS, self.now, 10**18)) as disk:
+            return bool(disk.find(ring.bucket_of(key, self.BUCKETS), key, self.now))
 
     def has(self, key):
         return not self.statuses(Kind.EXISTS, wire.Exists([key]))
@@ -330,6 +344,49 @@ async def test_an_acknowledged_delete_outlasts_a_power_cut(host):
     assert host.device.steps == steps, "there is nothing left to sync"
 
 
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_an_acknowledged_range_delete_survives_a_power_cut(host, has_backup):
+    [key] = host.keys_in(0, 1)
+    host.stow({key: b"1"})
+    if has_backup:
+        host.share(0, now=host.now)
+    host.work()
+    with ThreadPoolExecutor(1) as host.store.tier.settler:
+        delete = host.begin(Kind.DELETE_RANGE, wire.DeleteRange([0], key, 8))
+        await until(lambda: host.acknowledge(host.now) or delete.response, "the response")
+    assert not host.survives_power_cut(key)
+
+
+async def test_a_write_once_put_waits_for_the_sync_of_a_range_delete_of_its_key(host):
+    [key], once = host.keys_in(0, 1), PutOptions(write_once=True)
+    host.stow({key: b"old"}, once)
+    host.work()
+    host.store.delete_range(0, key, host.now)
+    host.put({key: b"new"}, once)
+    assert not host.survives_power_cut(key)
+
+
+async def test_a_new_ttl_invalidates_the_block_of_a_value_that_has_left_memory(host):
+    [key] = host.keys_in(0, 1)
+    host.put({key: b"1"})
+    host.share(0, now=host.now)
+    host.begin(Kind.EXPIRE, wire.Expire([key], 1000))
+    host.store.tier.write(host.now)
+    host.store.remove_batch([host.find(key)], RemovalReason.CORRUPT)
+    assert host.disk.find(0, key, host.now)
+    host.acknowledge(host.now)
+    assert not host.disk.find(0, key, host.now + 2 * S)
+
+
+async def test_a_disk_read_is_discarded_if_a_newer_value_has_reached_the_disk(host):
+    host.stow({b"k": b"old"})
+    host.begin(Kind.GET, wire.Get([b"k"]))
+    host.disk.work(host.now)
+    host.write_to_disk(b"k", b"new")
+    host.work()
+    assert host.read(b"k") == b"new"
+
+
 @pytest.mark.parametrize(("write", "waits"), [("save", False), ("put", True), ("delete", True)])
 async def test_only_a_change_waits_for_the_removal_of_an_unneeded_block(host, write, waits):
     once = PutOptions(write_once=True, ttl_ms=1000)
@@ -348,7 +405,8 @@ async def test_only_a_change_waits_for_the_removal_of_an_unneeded_block(host, wr
     assert host.disk.metrics().syncs == syncs + waits
 
 
-async def test_native_code_too_syncs_before_it_acknowledges():
+@pytest.mark.parametrize("has_backup", [False, True])
+async def test_native_code_too_syncs_before_it_acknowledges(has_backup):
     disk = MemoryDevice(Random(1)).open(Host.BUCKETS, monotonic(), 10**18)
     with closing(disk), Arena.create(MEMORY, prefault=True) as arena:
         node = DataNode(
@@ -357,11 +415,19 @@ async def test_native_code_too_syncs_before_it_acknowledges():
             tier=TierOptions(disk, lambda: FIRST, threaded=False),
         )
         node.host.put({b"k": b"1"})
+        if has_backup:
+            node.host.share(*range(Host.BUCKETS), now=monotonic())
+            node.set_serving_deadlines()
         node.store.tier.write(monotonic())
         disk.work(monotonic() + 60 * S)
         syncs = disk.metrics().syncs
         async with node, Greeted(node) as client:
-            await client.ask(Kind.PUT, 1, wire.Put([b"k"], [0], wire.PLAIN))
+            put = asyncio.create_task(client.ask(Kind.PUT, 1, wire.Put([b"k"], [0], wire.PLAIN)))
+            if has_backup:
+                await until(lambda: node.host.in_flight, "the put is in the log")
+                node.host.acknowledge(monotonic())
+                node.server.flush()
+            await put
             assert (node.natively(Kind.PUT), disk.metrics().syncs) == (1, syncs + 1)
         node.store.close()
 
@@ -453,6 +519,60 @@ async def test_any_other_put_leaves_a_block_on_disk(host, value, changes):
     assert (host.find(b"k"), host.read(b"k")) == (None, b"disk")
 
 
+@pytest.mark.parametrize(("value", "recomputed"), [(b"anew", False), (b"longer", True)])
+async def test_any_other_put_leaves_a_block_that_reached_the_disk_after_its_alloc(
+    host, value, recomputed
+):
+    alloc = wire.Alloc([b"k"], [len(value)], replace(RECOMPUTED, recomputed=recomputed))
+    made = answered(host.ask(Kind.ALLOC, alloc), Kind.ALLOCATED)
+    host.ask(Kind.WRITE, wire.Write(made.ids[0], 0), [value])
+    host.write_to_disk(b"k", b"disk")
+    host.statuses(Kind.COMMIT, wire.Commit(made.ids))
+    assert host.read(b"k") == b"disk"
+
+
+async def test_native_threads_return_a_recomputed_block_to_memory():
+    disk = MemoryDevice(Random(1)).open(Host.BUCKETS, monotonic(), 10**18)
+    with closing(disk), Arena.create(MEMORY, prefault=True) as arena:
+        tier = TierOptions(disk, lambda: FIRST, threaded=False)
+        node = DataNode(arena, bucket_count=Host.BUCKETS, tier=tier)
+        [key] = node.host.keys_in(0, 1)
+        disk.write(Block(key, 0, 1, 4, WRITE_ONCE), b"disk", monotonic())
+        async with node, Greeted(node) as client:
+            await client.ask(Kind.PUT, 1, wire.Put([key], [4], RECOMPUTED), b"anew")
+            assert (node.natively(Kind.PUT), node.host.get(key)) == (1, [b"anew"])
+        node.store.close()
+
+
+async def test_a_mutable_value_marked_as_recomputed_replaces_the_value_on_disk(host):
+    for value in b"old", b"new":
+        host.stow({b"k": value}, PutOptions(recomputed=True))
+    assert host.read(b"k") == b"new"
+
+
+async def test_a_recomputed_block_is_ordered_after_a_prepared_delete(host):
+    [key] = host.keys_in(0, 1)
+    host.stow({key: b"disk"}, RECOMPUTED)
+    host.share(0, now=host.now)
+    host.begin(Kind.DELETE, wire.Delete([key]))
+    host.ask(Kind.PUT, wire.Put([key], [4], RECOMPUTED), [b"anew"])
+    host.acknowledge(host.now)
+    assert host.get(key) == [b"anew"]
+
+
+async def test_both_computations_have_the_same_stamp_and_their_own_checksums(host):
+    stamps = set()
+    for value in b"disk", b"anew":
+        put = wire.Put([b"k"], [4], RECOMPUTED, checksums=[xxh3_64_intdigest(value)])
+        host.ask(Kind.PUT, put, [value])
+        assert [host.find(b"k").checksum] == put.checksums
+        stamps.add(host.find(b"k").stamp)
+        host.evict()
+    assert host.read(b"k") == b"disk"
+    loaded = host.find(b"k")
+    assert ({loaded.stamp}, loaded.checksum) == (stamps, xxh3_64_intdigest(b"disk"))
+
+
 async def test_a_recomputed_block_expires_with_its_copy_on_disk(host):
     host.stow({b"k": b"disk"}, options := replace(RECOMPUTED, ttl_ms=10_000))
     host.now += 6 * S
@@ -485,9 +605,7 @@ async def test_a_delete_removes_both_computations_for_good(host, is_deleted):
     if is_deleted:
         assert host.statuses(Kind.DELETE, wire.Delete([b"k"])) == []
     assert host.has(b"k") != is_deleted
-    host.device.power_cut(kept=0)
-    with closing(host.device.open(host.BUCKETS, host.now, 10**18)) as disk:
-        assert bool(disk.find(ring.bucket_of(b"k", host.BUCKETS), b"k", host.now)) != is_deleted
+    assert host.survives_power_cut(b"k") != is_deleted
 
 
 # -- whether a hit is worth loading
