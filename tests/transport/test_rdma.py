@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import json
 import random
@@ -11,6 +12,7 @@ import sys
 from array import array
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from p2pkv.clock import MILLISECOND_NS, monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for
-from p2pkv.transport.rdma import routes
+from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.routes import NEVER, MoveFailed, Rdma
 from p2pkv.transport.rdma.ucx_library import doctor
 
@@ -57,8 +59,8 @@ class Lab:
         wait_for(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T", "it is paused")
 
 
-@pytest.fixture
-def lab() -> Iterator[Lab]:
+@contextmanager
+def opened_lab() -> Iterator[Lab]:
     command = [sys.executable, Path(__file__).with_name("ucx_peer.py"), str(SIZE), "1"]
     command.append(json.dumps({"options": OPTIONS}))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as peer:
@@ -71,6 +73,12 @@ def lab() -> Iterator[Lab]:
             lab.registration.close()
         finally:
             peer.kill()
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    with opened_lab() as lab:
+        yield lab
     wait_for(lambda: lab.rdma._thread is None, "the worker is closed")
     lab.rdma.context().close()
 
@@ -114,14 +122,17 @@ def test_wrong_pieces_are_refused_before_anything_is_posted(lab: Lab) -> None:
     assert lab.memory == bytes(2 * SIZE)
 
 
-@pytest.mark.parametrize("end", ["silence", "deadline", "cancel"])
-def test_an_abandoned_transfer_releases_its_memory(lab: Lab, end: str) -> None:
+@pytest.mark.parametrize(
+    ("end", "kinds"),
+    [("silence", "registered loose"), ("deadline", "registered"), ("cancel", "loose")],
+)
+def test_an_abandoned_transfer_releases_its_memory(lab: Lab, end: str, kinds: str) -> None:
     lab.pause()
     limits = routes.limits(NEVER, silence_ns=100 * MILLISECOND_NS if end == "silence" else NEVER)
-    pieces = [(lab.registered, 0, SIZE), (lab.loose, 0, SIZE)]
+    pieces, counts = [(getattr(lab, kind), 0, SIZE) for kind in kinds.split()], lab.route.native
     with ThreadPoolExecutor(1) as thread:
         move = thread.submit(lab.move, False, pieces, limits)
-        wait_for(lambda: lab.route.native.direct_bytes, "the move has begun")
+        wait_for(lambda: counts.direct_bytes or counts.copied_bytes, "the move has begun")
         if end == "deadline":
             limits.deadline_ns = monotonic()
         elif end == "cancel":
@@ -131,6 +142,7 @@ def test_an_abandoned_transfer_releases_its_memory(lab: Lab, end: str) -> None:
     ) as failure:
         move.result()
     assert failure.value.posted
+    assert counts.direct_bytes < SIZE, "only a part was in flight"
     assert not lab.route.up
     lab.registration.close()
     assert not lab.rdma.context().regions._all, "no batch keeps the region"
@@ -142,3 +154,47 @@ def test_a_transfer_started_after_its_deadline_fails_and_leaves_the_route_up(lab
         lab.move(False, [(lab.registered, 0, SIZE)], routes.limits(monotonic() - 1))
     assert lab.route.up
     assert lab.memory == bytes(2 * SIZE)
+
+
+@contextmanager
+def stubbed(name: str, result: int = 0) -> Iterator[list[None]]:
+    """Replaces a function in the extension's table of UCX functions, and yields its calls."""
+    (ffi, _), library, calls = ucx_library.extension(), ucx_library.load(), []
+    table = ffi.cast("uintptr_t *", library.native)
+    real = ctypes.cast(ctypes.CDLL(library.file)[name], ctypes.c_void_p).value
+    slot = next(i for i in itertools.count() if table[i] == real)
+    stub = ctypes.CFUNCTYPE(ctypes.c_size_t)(lambda: calls.append(None) or result)
+    table[slot] = ctypes.cast(stub, ctypes.c_void_p).value
+    try:
+        yield calls
+    finally:
+        table[slot] = real
+
+
+def time_out_a_read_that_ucx_cannot_abort() -> None:
+    routes.DRAIN_NS = 0
+    with opened_lab() as lab:
+        routes.DRAIN_NS = 600_000 * MILLISECOND_NS  # `stop` waits this long at most.
+        lab.rdma.stop()  # Its thread would open another worker.
+        lab.pause()
+        (_, ucx), mover = ucx_library.extension(), lab.route.native.mover
+        with (
+            stubbed("ucp_ep_close_nbx", result=1),  # a request that never completes
+            stubbed("ucp_mem_unmap") as unmapped,
+            pytest.raises(MoveFailed),
+        ):
+            lab.move(False, [(lab.registered, 0, SIZE)], routes.limits(NEVER, silence_ns=1))
+        assert unmapped
+        with stubbed("ucp_worker_progress") as polls:
+            ucx.p2pkv_ucx_mover_poll(mover, 0)
+            assert ucx.p2pkv_ucx_mover_close(mover) == 1
+        assert not polls
+
+
+def test_a_read_that_ucx_cannot_abort_unregisters_its_memory_and_stops_the_worker() -> None:
+    """It runs in another process, because such a worker is never freed."""
+    subprocess.run([sys.executable, __file__], check=True)
+
+
+if __name__ == "__main__":
+    time_out_a_read_that_ucx_cannot_abort()
