@@ -316,6 +316,19 @@ def test_an_interrupted_write_is_cancelled_before_the_next_write(
     assert cancel.body.requests == [interrupted.request]
 
 
+@pytest.mark.parametrize("write", [lambda kv: kv.put(A[0], b"v"), lambda kv: kv.delete(A[0])])
+def test_a_write_follows_the_cancel_on_the_control_connection(
+    kv: Any, a: Owner, write: Any
+) -> None:
+    driver = getattr(kv, "_client", kv)._driver
+    driver._shared.abandoned[a.table.members[0], bytes(16), 7] = None
+    a.trouble.append(lambda peer, data: peer.sock.sendall(data))
+    write(kv)
+    cancel, _ = a.asked
+    assert cancel.body.requests == [7]
+    assert a.trouble, "the data connection is unused"
+
+
 def interrupted_at(step: int, call: Callable[[], object]) -> bool:
     """Whether it came so far. Steps are where signals are handled, on the way to a channel and
     back: as a function begins, and after a native one."""

@@ -103,6 +103,12 @@ def test_a_timed_out_cancel_leaves_both_the_old_and_the_new_write_abandoned(
     assert list(abandoned) == [(A, SESSION, 7), (A, SESSION, 9)]
 
 
+def test_a_rejected_cancel_leaves_the_write_abandoned(abandoned: Abandoned) -> None:
+    operation, _ = begun(abandoned, write())
+    end(operation, refused(Fault.NOT_READY), refused(Fault.NOT_READY))
+    assert list(abandoned) == [(A, SESSION, 7)]
+
+
 def test_above_cancels_max_a_write_waits_until_the_cancels_are_acknowledged() -> None:
     abandoned = Abandoned(Router())
     abandoned.add(Exchange([write(number=n) for n in range(1, CANCELS_MAX + 2)], 0), SESSION)

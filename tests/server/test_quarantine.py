@@ -48,6 +48,13 @@ def test_an_extent_is_freed_only_after_the_quarantine_period(store: Store) -> No
     store.validate()
 
 
+def test_the_quarantine_period_begins_when_the_extent_is_added(store: Store) -> None:
+    quarantine = Quarantine(store, WAIT_NS)
+    run(quarantine, SECOND, WAIT_NS)
+    quarantine.add([given_up(store)], proven=True)
+    assert run(quarantine, SECOND + WAIT_NS, WAIT_NS - 1) == 0
+
+
 def test_time_in_which_the_node_was_stopped_does_not_count(store: Store) -> None:
     quarantine = Quarantine(store, WAIT_NS)
     quarantine.reap(SECOND)

@@ -98,6 +98,12 @@ def test_writes_may_be_cancelled_before_their_session_begins(sessions: Sessions)
     assert told(session, 1, 2, 3, 4) == [FORGOTTEN, CANCELLED, CANCELLED, None]
 
 
+def test_cancellations_before_a_session_begins_accumulate(sessions: Sessions) -> None:
+    for number in 1, 2:
+        sessions.cancel(b"one", [number], 1)
+    assert told(begun(sessions, b"one", 2), 1, 2) == [CANCELLED] * 2
+
+
 def test_cancellations_for_sessions_that_never_begin_are_bounded(sessions: Sessions) -> None:
     for i in range(5):  # sessions_max is 2
         sessions.cancel(b"%d" % i, range(1, CANCELS_MAX + 3), now=i)

@@ -3,6 +3,7 @@
 import os
 import socket
 from itertools import count, pairwise
+from types import SimpleNamespace
 
 import pytest
 from dataside import DataNode
@@ -14,6 +15,7 @@ from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
+from p2pkv.server.frontend import Frontend
 from p2pkv.server.sessions import ALLOCS_MAX
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import extent_bytes
@@ -243,8 +245,41 @@ async def test_only_extents_that_rdma_may_still_reach_are_quarantined(node, writ
         await writer.send(bytes(64))
     quarantine = quarantine_of(node)
     await until(lambda: quarantine.held_bytes, "the extent is in quarantine")
+    assert quarantine.reap(S) == 0
     assert used(node) == quarantine.held_bytes == extent_bytes(1000)
     assert quarantine.unproven_bytes == (used(node) if how == "dropped" else 0)
+
+
+async def test_a_socket_error_other_than_a_reset_quarantines_extents_permanently(node, writer):
+    """A timeout is such an error. Here the node reads from an unconnected socket instead."""
+    await writer.fill({b"r": bytes(1000)}, remote=True)
+    [peer], quarantine = node.server._peers.values(), quarantine_of(node)
+    with peer.sock.dup(), socket.socket() as unconnected:  # The duplicate still wakes the node.
+        os.dup2(unconnected.fileno(), peer.sock.fileno(), inheritable=False)
+        await writer.send(b"x")
+        await until(lambda: quarantine.held_bytes, "the extent is in quarantine")
+    assert quarantine.unproven_bytes == extent_bytes(1000)
+
+
+async def test_an_alloc_pipelined_behind_the_abort_that_fills_the_quarantine_is_refused(
+    node, writer
+):
+    made = await writer.fill({b"k": bytes(2 * MIB)}, remote=True)
+    abort = message(Kind.ABORT, next(numbers), 0, wire.Abort(made.ids, True), 0)
+    alloc = message(Kind.ALLOC, next(numbers), 0, wire.Alloc([b"k"], [1], PLAIN, True, True), 0)
+    await writer.send(abort + alloc)
+    await writer.response()
+    assert (await writer.response()).fault == Fault.NOT_READY
+
+
+async def test_a_cancel_keeps_native_threads_from_running_a_delete(node, writer):
+    node.host.put({b"k": b"kept"})
+    number = next(numbers)
+    host, control_socket = node.host, SimpleNamespace()
+    frontend = Frontend(None, host.handlers, host.sessions, None, control_socket, None)
+    frontend.handlers[Kind.CANCEL](node.session, wire.Cancel(node.session.id, [number]), (), 1)
+    await writer.call(Kind.DELETE, wire.Delete([b"k"]), number)
+    assert node.host.get(b"k") == [b"kept"]
 
 
 async def test_rdma_writers_are_refused_only_while_the_quarantine_is_full(node, writer):
