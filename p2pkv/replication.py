@@ -974,7 +974,7 @@ class Replica:
         stays |= waits and not self._restarts(self.me)
         target = None if stays else self._successor(record, ready, now)
         new = [m for m in ready if m not in record.in_sync and self._grants(m, now)]
-        if (target or new) and self.hot_leases.recall_range(self.bucket, b"", now):
+        if (target or new) and self.hot_leases.recall_range(self.bucket, None, now):
             return  # The new members could write while hot copies are still served.
         self._hand_to(target, now)
         if target is not None:

@@ -71,8 +71,9 @@ class HotLeases:
         self._recalled[key] = now + RECALL_NS
         return True
 
-    def recall_range(self, bucket: int, prefix: bytes, now: int) -> bool:
-        keys = (key for key in self.ends.get(bucket, ()) if in_range(key, prefix))
+    def recall_range(self, bucket: int, prefix: bytes | None, now: int) -> bool:
+        """Like ``recall`` for a prefix. None means all keys; the empty prefix omits tenants'."""
+        keys = (k for k in self.ends.get(bucket, ()) if prefix is None or in_range(k, prefix))
         return sum(self.recall(bucket, key, now) for key in keys) > 0
 
     def prune(self, now: int) -> set[bytes]:

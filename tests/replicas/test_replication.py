@@ -19,6 +19,7 @@ from p2pkv.protocol.replica_messages import (
     SteppedDown,
     SyncSession,
 )
+from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Status
 from p2pkv.replication import Role
 
@@ -386,6 +387,27 @@ def test_a_handover_that_loses_the_compare_and_swap_is_cancelled(pair: Cluster) 
     pair.decide(a)
     assert a.replica.active
     assert a.replica.handing is None
+
+
+@pytest.mark.parametrize("key", [b"k", MAGIC + b"k"], ids=["plain", "tenant"])
+@pytest.mark.parametrize("assigned", ["ba", "abc"], ids=["handover", "new backup"])
+def test_a_handover_or_a_new_backup_waits_for_hot_copy_leases(assigned: str, key: bytes) -> None:
+    cluster = Cluster("abc")
+    a, c = cluster.start("a", "b"), cluster["c"]
+    end = cluster.now + 4 * BEACON_NS
+    assert a.replicas.hot_leases.grant(BUCKET, key, end, cluster.now)
+    cluster.set_record(assigned=tuple(assigned))
+    for node in cluster:
+        node.learns_record()
+    cluster.tick()
+    if "c" in assigned:
+        copy = a.copy()
+        c.replicas.learned(BUCKET, copy.session, cluster.begin_copy(copy, a, c), cluster.now)
+        a.replicas.copy_done(BUCKET, copy.session, cluster.now)
+    while a.replicas.hot_leases.prune(cluster.now):
+        assert not a.replicas.proposals
+        cluster.tick()
+    assert a.replicas.proposals
 
 
 def test_without_etcd_nothing_is_handed_over(pair: Cluster) -> None:
