@@ -178,14 +178,12 @@ class Copying:
     without one (``taken_back``).
     """
 
-    __slots__ = ("cut", "member", "session", "taken_back")
+    __slots__ = ("member", "session", "taken_back")
 
     def __init__(self, member: Member, session: SyncSession, taken_back: bool = False) -> None:
         self.member = member
         self.session = session
         self.taken_back = taken_back
-        self.cut = taken_back
-        """True once the member is in the ack set, which it joins before the snapshot's end."""
 
 
 class Replica:
@@ -837,7 +835,6 @@ class Replica:
         copying = self.copying
         if copying is None or copying.session != session or not self.active:
             return None
-        copying.cut = True
         follower = self.followers[copying.member] = Follower(now)
         self._changed(now)  # From here on nothing is committed without the learner.
         follower.base = self.log.applied

@@ -275,7 +275,6 @@ def releasedbyany() -> list[Patch]:
 def takenback() -> list[Patch]:
     def take_back(self: Any, member: Any, now: int) -> None:
         self.copying = Copying(member, SyncSession(self.primary_epoch))
-        self.copying.cut = True
         self.followers[member] = Follower(now)
         self._changed(now)
         self._announce_epoch(now)
