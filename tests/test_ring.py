@@ -43,6 +43,7 @@ def test_a_key_is_routed_by_its_first_tag(key: bytes, part: bytes) -> None:
 def test_the_bucket_of_a_key_never_changes() -> None:
     """The scheme is written into clusters: other values here would lose their data."""
     assert ring.HASH_SCHEME == "xxh3_64/tag"
+    assert ring.PLACED == b"@host"
     assert [bucket_of(key, 1024) for key in (b"user:1", b"{user:1}:name", b"")] == [257, 257, 194]
 
 
@@ -52,7 +53,7 @@ keys = st.binary(max_size=12) | st.text("{}ab", max_size=9).map(str.encode)
 @given(st.lists(keys), st.sampled_from([1, 2, 1024, 65536]))
 def test_a_batch_gives_the_bucket_of_each_key(batch: list[bytes], bucket_count: int) -> None:
     expected = [bucket_of(key, bucket_count) for key in batch]
-    assert buckets_of(batch, bucket_count) == expected
+    assert buckets_of(batch, bucket_count) == buckets_of(tuple(batch), bucket_count) == expected
 
 
 @given(st.binary(max_size=1024), st.binary(max_size=1024))
@@ -399,3 +400,84 @@ def test_a_chain_of_moves_stops_when_one_move_makes_the_next_illegal() -> None:
 
     list(ring._Rebalancer(units, shares, lambda source, _: [*units[source]], legal, move).run())
     assert moves == [(1, 2)]
+
+
+def test_targets_follow_the_weights_up_to_one_copy_of_each_bucket() -> None:
+    specs = nodes(0, a=0.25, b=0.75, idle=0, large=100)
+    assert ring.target_copies(specs, 64, 2) == pytest.approx({"a": 16, "b": 48, "large": 64})
+    assert ring.target_copies(specs, 64, 5) == pytest.approx({"a": 64, "b": 64, "large": 64})
+
+
+@pytest.mark.parametrize("label", ["host", "zone"])
+def test_targets_respect_failure_domains(label: str) -> None:
+    specs = {name: NodeSpec(**{label: name[0]}) for name in ("a1", "a2", "b1")}
+    assert ring.target_copies(specs, 64, 2) == pytest.approx({"a1": 32, "a2": 32, "b1": 64})
+
+
+def replan(placement, specs, copies, factors=None):
+    steps = placement.replan(specs, copies, factors or {})
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        return stop.value
+
+
+def test_a_legal_placement_has_all_copies_on_different_hosts_of_a_zone() -> None:
+    placement = ring.Placement(8)
+    replan(placement, {name: NodeSpec(1, name[0], "zone") for name in ("a1", "a2", "b1")}, 2)
+    assert placement.allows(("a1", "b1"))
+    for illegal in ("a1",), ("a1", "a1"), ("a1", "a2"), ("a1", "unknown"), ("a1", "b1", "a2"):
+        assert not placement.allows(illegal)
+
+
+def test_incremental_replanning_equals_a_full_plan_and_reports_its_changes() -> None:
+    placement = ring.Placement(32)
+    paired = {name: NodeSpec(host=str(i // 2)) for i, name in enumerate(nodes(4))}
+    for specs, copies in (nodes(5), 2), (nodes(4), 2), (paired, 2), (paired, 3), (paired, 1):
+        before = tuple(placement.table)
+        reported = replan(placement, specs, copies)
+        assert tuple(placement.table) == plan(specs, before, copies)
+        assert reported >= {b for b in range(32) if placement.table[b] != before[b]}
+        assert {n: len(held) for n, held in placement.held.items()} == copies_of(placement.table)
+        assert {n: len(led) for n, led in placement.led.items()} == primaries_of(placement.table)
+        assert replan(placement, specs, copies) == set()
+
+
+def test_factors_scale_copies_and_primaries_separately() -> None:
+    placement = ring.Placement(140)
+    replan(placement, nodes(4), 2, {"n0": (2, 0.5)})
+    assert len(placement.held["n0"]) == pytest.approx(280 * 2 / 5, rel=0.15)
+    assert len(placement.led["n0"]) == pytest.approx(140 * 0.5 / 3.5, rel=0.15)
+
+
+def test_adding_a_copy_keeps_the_primaries() -> None:
+    before = first_plan(nodes(2), 32, 1)
+    assert tuple(held[:1] for held in plan(nodes(2), before, 2)) == before
+
+
+def test_home_buckets_differ_by_node_and_stay_when_a_node_joins() -> None:
+    buckets = range(4 * ring.HOME_BUCKETS)
+    homes = ring.home_buckets("n0", buckets)
+    assert len(homes) == ring.HOME_BUCKETS
+    assert homes == ring.home_buckets("n0", reversed(buckets)) != ring.home_buckets("n1", buckets)
+    after = plan(nodes(2), [("n0",)] * len(buckets), 1)
+    assert {after[bucket] for bucket in homes} == {("n0",)}
+
+
+@pytest.mark.parametrize(("target", "copies"), [(0.5, 1), (2.5, 2)])
+def test_a_target_is_rounded_down_on_request_but_not_to_zero(target: float, copies: int) -> None:
+    for rounds_down, expected in ({}, math.ceil(target)), ({"rounds_down": True}, copies):
+        specs = {"small": NodeSpec(target, **rounds_down), "large": NodeSpec(16 - target)}
+        assert copies_of(plan(specs, [("small",)] * 3 + [("large",)] * 13, 1))["small"] == expected
+
+
+def test_a_tiny_node_gets_one_bucket() -> None:
+    assert copies_of(plan(nodes(1, tiny=0.001), [("n0",)] * 8, 1))["tiny"] == 1
+
+
+@pytest.mark.parametrize("count", [0, 3, 4, 10])
+def test_consecutive_samples_are_bounded_and_cover_all_items(count: int) -> None:
+    samples = [ring.sample(range(count), 4, offset) for offset in range(7, 10)]
+    assert max(map(len, samples)) == min(count, 4)
+    assert set().union(*samples) == set(range(count))

@@ -8,7 +8,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv import ring
-from p2pkv.adapters.keys import HASH_BYTES_MAX, BlockKeys, Fingerprint
+from p2pkv.adapters.keys import (
+    HASH_BYTES_MAX,
+    HASHED,
+    HOME_MAX,
+    INTERIM_HOME_MIN,
+    OVERFLOW_HOME_MIN,
+    BlockKeys,
+    Fingerprint,
+    home_of,
+    of_run,
+    side_by_side,
+)
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument
 
@@ -146,3 +157,53 @@ def test_an_invalid_argument_error_names_the_argument_and_its_limit(
 def test_an_empty_block_range_has_no_keys() -> None:
     assert BlockKeys(PRINT).of([]) == []
     assert BlockKeys(PRINT).of(chain_of(5), 3, 3) == []
+
+
+def test_placed_keys_and_directory_entries_keep_their_format() -> None:
+    """Engines of different releases find each other's blocks by these keys."""
+    ranks, first = [BlockKeys(PRINT), BlockKeys(PRINT, 3)], b"\x01" * 12
+    tag = b"kv:{c1ba97c2b32fef9b.0101010101010101.7@host}"
+    ends = b"0.02", b"3.02", b"0.03", b"3.03"
+    assert of_run(ranks, first, [b"\x02", b"\x03"], 7) == [tag + end for end in ends]
+    assert ranks[1].entry_head(first) == b"kv-directory:{c1ba97c2b32fef9b.3.0101010101010101}"
+    assert (HASHED, OVERFLOW_HOME_MIN, INTERIM_HOME_MIN, HOME_MAX) == (0, 10_000, 40_000, 0xFFFE)
+
+
+@pytest.mark.parametrize("home", [HASHED, 1, HOME_MAX])
+def test_the_home_is_parsed_from_a_key(home: int) -> None:
+    [key] = of_run([BlockKeys(PRINT, 3)], b"x", [b"y"], home)
+    assert home_of(key) == home
+
+
+def test_the_keys_of_several_ranks_are_ordered_by_block() -> None:
+    ranks, chain = [BlockKeys(PRINT, rank, 2) for rank in (0, 1)], chain_of(5)
+    keys = side_by_side(ranks, chain)
+    assert [keys[0::2], keys[1::2]] == [rank.of(chain) for rank in ranks]
+
+
+@pytest.mark.parametrize("invalid", [b"", bytes(HASH_BYTES_MAX + 1), "x", bytearray(b"x")])
+def test_an_invalid_hash_is_rejected_in_the_middle_of_a_run(invalid) -> None:
+    with pytest.raises(InvalidArgument):
+        BlockKeys(PRINT).of([b"first", invalid, b"last"])
+
+
+def test_a_subclass_of_bytes_is_a_valid_hash() -> None:
+    class Hash(bytes):
+        pass
+
+    assert BlockKeys(PRINT).of([Hash(b"x")]) == BlockKeys(PRINT).of([b"x"])
+
+
+def test_fingerprint_fields_are_bounded() -> None:
+    smallest = Fingerprint(model="m", dtype="d", block_tokens=1, layout="l")
+    assert BlockKeys(smallest).fingerprint == smallest
+    for change in {"model": "m" * 100_000}, {"block_tokens": 1 << 40}:
+        with pytest.raises(InvalidArgument):
+            BlockKeys(msgspec.structs.replace(PRINT, **change))
+
+
+def test_a_difference_lists_only_the_extra_fields_that_differ() -> None:
+    one = msgspec.structs.replace(PRINT, extra=(("shared", "1"), ("lora", "mine")))
+    two = msgspec.structs.replace(PRINT, extra=(("shared", "1"), ("lora", "theirs")))
+    [line] = one.differences(two)
+    assert [word in line for word in ("shared", "mine", "theirs")] == [False, True, True]

@@ -158,6 +158,8 @@ def test_a_heartbeat_of_more_reports_than_members_is_refused_by_the_decoder() ->
         b"\xff",
         msgspec.msgpack.encode([["a", 1], -1, 1, []]),
         msgspec.msgpack.encode([["a", 1], 1, 1, [], True, "more"]),
+        msgspec.msgpack.encode([["a", 1], 1 << 63, 1, []]),
+        msgspec.msgpack.encode([["a", 1], 1, 1, [[["a", 1], 0, 0, 0, "more"]]]),
     ],
 )
 def test_a_malformed_heartbeat_is_rejected(frame: bytes) -> None:
@@ -373,6 +375,30 @@ def test_many_peers_are_polled_more_slowly_only_while_they_vouch() -> None:
     assert [len(a.beat(s(now), s(100))) for now in (107, 112)] == [200, 400]
 
 
+def test_the_known_revision_advances_without_a_membership_change() -> None:
+    a = contacts(A, B)
+    for revision in 7, 6:
+        a.unchanged(Revision(revision))
+    with pytest.raises(InvalidArgument):
+        a.register([A], Revision(6))
+    a.register([A], Revision(7))
+
+
+def test_contacts_are_still_relayed_after_a_departed_member_is_pruned(monkeypatch) -> None:
+    monkeypatch.setattr(fencing, "DEPARTED_MAX", 0)
+    a = contacts(A, B, C, D)
+    a.heard(Heartbeat(C, 1, 1, (MemberReport(C, 1), MemberReport(D, 1))), s(99))
+    a.register([A, B, C], Revision(2))
+    for now, reported in (100, {A, B, C, D}), (120, {A, B, C}):
+        assert {report.member for report in say(a, s(now), s(now)).reports} == reported
+
+
+def test_a_heartbeat_keeps_its_wire_format() -> None:
+    frame = fencing.encode(Heartbeat(A, 2, 3, (MemberReport(B),)))
+    assert msgspec.msgpack.decode(frame) == [["a", 1], 2, 3, [[["b", 1], 0, 0, 0]], False]
+    assert fencing.HEARTBEAT == b"h"
+
+
 # -- the Self-fence rule
 
 
@@ -469,6 +495,30 @@ def test_pruned_departed_members_do_not_vouch(monkeypatch: pytest.MonkeyPatch) -
     assert a.peers() == set()
     a.beat(s(106), s(100))
     assert not a.may_serve(s(111), s(100))
+
+
+def test_vouching_begins_when_the_own_contact_is_no_longer_recent() -> None:
+    a = contacts(A)
+    a.beat(s(105) - 1, s(100))
+    assert a.serves_until(s(100)) == s(110)
+    a.beat(s(105), s(100))
+    assert a.serves_until(s(100)) == s(115)
+
+
+@pytest.mark.parametrize(("age_ms", "vouches"), [(4999, False), (5000, True)])
+def test_a_peer_vouches_once_its_contact_is_no_longer_recent(age_ms: int, vouches: bool) -> None:
+    a = contacts(A, B)
+    a.beat(s(106), s(100))
+    reports = MemberReport(B, 1, age_ms), MemberReport(A, heard_sent_ns=s(106))
+    a.heard(Heartbeat(B, 1, 1, reports), s(106))
+    assert a.may_serve(s(111), s(100)) == vouches
+
+
+def test_a_node_may_be_lost_only_if_it_is_fenced_and_a_reset_could_be_due() -> None:
+    isolated, (vouched_for, _) = contacts(A, B, C), outage(130)
+    assert not isolated.may_be_lost(s(111), s(100))
+    assert isolated.may_be_lost(s(119.5), s(100)), "another node's clock may be faster"
+    assert not vouched_for.may_be_lost(s(130), s(100))
 
 
 # -- the Reset rule
@@ -600,6 +650,28 @@ def test_the_maximum_contact_age_is_relayed_without_overflow() -> None:
     assert {r.contact_age_ms for r in answer.reports if r.member == C} == {(1 << 63) - 1}
 
 
+@pytest.mark.parametrize(("reported", "lost"), [(1, set()), (2, {B})])
+def test_departed_members_count_until_the_owner_reports_their_departure(reported, lost) -> None:
+    a = contacts(A, B, C)
+    a.register([A, B], Revision(2))
+    a.note_revision(B, Revision(reported))
+    a.register([A], Revision(3))
+    for now in range(100, 125):
+        a.beat(s(now), s(now))
+    assert a.lost(s(125), {B}) == lost
+
+
+@pytest.mark.parametrize(("ahead_s", "lost"), [(0, {C}), (1, set()), (-4.99, set())])
+def test_a_report_of_a_future_or_almost_outdated_contact_is_no_proof(ahead_s, lost) -> None:
+    a = contacts(A, B)
+    a.lost(s(100), {C})
+    a.note_voters(C, voters("abc"), s(100), s(100))
+    for now in range(100, 126):
+        a.beat(s(now), s(now))
+        a.heard(Heartbeat(B, now, 1, (MemberReport(A, s(now + ahead_s)),)), s(now))
+    assert a.lost(s(125), {C}) == lost
+
+
 # -- voters
 
 
@@ -646,6 +718,13 @@ def test_old_and_proposed_voters_both_count_while_the_etcd_write_is_unconfirmed(
     record(a, recorded, 90)
     a.propose_voters(voters(proposed))
     assert not serves_through_an_outage(a)
+
+
+@pytest.mark.parametrize(("founders", "serves"), [("abc", True), ("abcd", False)])
+def test_a_node_needs_a_majority_of_a_take_overs_founders(founders: str, serves: bool):
+    a = contacts(A, B)
+    a.count_founders(list(founders))
+    assert serves_through_an_outage(a) == serves
 
 
 def when_lost(

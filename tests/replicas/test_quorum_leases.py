@@ -13,10 +13,11 @@ from nodeside import A, B, C, answered
 from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
 
 from p2pkv.errors import ProtocolError
-from p2pkv.placement.records import Meta, NodeRecord, View
+from p2pkv.placement.records import BucketChange, Meta, NodeRecord, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import ControlMessage, decode_lease_message, encode
 from p2pkv.protocol.wire import Kind, Status
+from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.types import BootId, Member
 
 K, L, ABSENT = keys_in(0, 3)
@@ -183,6 +184,7 @@ def test_a_sole_survivor_takes_over_only_after_a_missing_node_is_forgotten(
     outage.wait(5 * TERM_NS)
     assert not cluster[B].replicas.proposals
     assert caplog.text.count("p2pkv forget") == 1
+    assert f"{A.node}, {C.node}" in caplog.text
     outage.view.boots[C.node] = BootId(C.boot + 1)
     outage.wait(2 * TERM_NS)
     assert cluster[B].replicas.proposals
@@ -230,3 +232,142 @@ def test_a_longer_lease_period_is_honored_after_the_cluster_shrinks(
     assert not cluster[B].replicas.proposals
     outage.wait(TERM_NS // 4)
     assert cluster[B].replicas.proposals
+
+
+# -- one node, message by message
+
+
+class Exchange:
+    """A has lost etcd and has sent its first lease messages. The test responds for the others."""
+
+    def __init__(self, outage: Outage, more_witnesses: int = 0) -> None:
+        self.view, node = outage.view, outage.cluster[A]
+        self.view.nodes |= {f"w{i}": self.view.nodes[A.node] for i in range(more_witnesses)}
+        self.replica = node.replicas.by_bucket[0]
+        self.now, self.fenced_ns = node.contact_ns + AWAY_NS + 1, 1 << 62
+        self.leases = QuorumLeases(
+            node.replicas, lambda: node.contact_ns, lambda t: t < self.fenced_ns, AWAY_NS, TERM_NS
+        )
+        self.sent = {message.to: message for message in self.leases.tick(self.view, self.now)}
+
+    def respond(self, *senders: Member, **changes):
+        """Returns A's messages after the last response, by receiver."""
+        fields = {"to": A, "echo_ns": self.now, "records": {0: self.replica.revision}} | changes
+        for sender in senders or self.sent:
+            message = replace(self.sent[sender], sender=sender, **fields)
+            due = self.leases.take(message, self.view, self.now)
+        return {message.to: message for message in due}
+
+    def covers(self, after_ns: int = 0) -> bool:
+        return self.leases.covers(0, self.now + after_ns)
+
+
+def test_misaddressed_and_overtaken_lease_messages_are_ignored(outage: Outage) -> None:
+    a = Exchange(outage)
+    a.respond(to=Member(A.node, BootId(A.boot + 1)))
+    assert not a.leases.bound
+    a.respond()
+    a.respond(B, sent_ns=a.now - 1, records={})
+    assert a.covers()
+    assert not a.leases.covers(1, a.now)
+
+
+@pytest.mark.parametrize(
+    "change", [{"records": {}}, {"records": {0: 1}}, {"circle": 0}, {"round": 1}], ids=str
+)
+def test_a_lease_needs_the_same_promise_from_each_replica(outage: Outage, change) -> None:
+    a = Exchange(outage)
+    a.respond()
+    a.respond(B, **change)
+    assert not a.covers()
+
+
+def test_no_promise_is_made_among_nodes_with_different_witnesses(outage: Outage) -> None:
+    a = Exchange(outage)
+    outage.view.nodes[C.node] = NodeRecord(boot=C.boot + 1, control=())
+    other = Exchange(outage)
+    other.respond(circle=a.sent[B].circle)
+    assert not other.leases.bound
+
+
+def test_no_promise_is_made_on_an_expired_message(outage: Outage) -> None:
+    a = Exchange(outage)
+    a.respond(B)
+    a.now += TERM_NS
+    a.respond(C)
+    assert not a.leases.bound
+
+
+@pytest.mark.parametrize("reason", ["one copy", "two nodes", "replaced"])
+def test_a_node_that_does_not_qualify_sends_no_lease_messages(outage: Outage, reason: str) -> None:
+    if reason == "one copy":
+        outage.view.meta = replace(outage.view.meta, replication_factor=1)
+    elif reason == "two nodes":
+        del outage.view.nodes[C.node]
+    else:
+        outage.view.nodes[A.node] = NodeRecord(boot=A.boot + 1, control=())
+    assert not Exchange(outage).sent
+
+
+def test_a_lease_ends_with_fencing_or_an_etcd_contact_before_the_next_tick(outage: Outage) -> None:
+    a = Exchange(outage)
+    a.respond()
+    a.fenced_ns = a.now + 1
+    assert (a.covers(), a.covers(1)) == (True, False)
+    outage.cluster[A].contact_ns = a.now
+    assert not a.covers()
+
+
+def test_a_node_with_etcd_responds_on_request_and_promises_nothing(outage: Outage) -> None:
+    a = Exchange(outage)
+    assert (a.sent[B].echo_ns, a.sent[B].asks) == (0, True)
+    outage.cluster[A].contact_ns = a.now
+    assert a.respond(B, sent_ns=5, round=3) == {
+        B: replace(a.sent[B], echo_ns=5, round=3, asks=False, circle=0, records={})
+    }
+    assert not a.respond(B, asks=False)
+
+
+@pytest.mark.parametrize(("witnesses", "needed"), [(3, 1), (4, 2), (5, 2), (6, 3)])
+def test_a_lease_lasts_one_term_from_a_majoritys_echo(outage: Outage, witnesses, needed) -> None:
+    a = Exchange(outage, witnesses - 3)
+    a.respond(echo_ns=0)
+    for count, member in enumerate(a.sent, 1):
+        a.respond(member, echo_ns=a.now - count)
+        assert a.covers() == a.covers(TERM_NS - needed - 1) == (count >= needed)
+        assert not a.covers(TERM_NS - needed)
+
+
+@pytest.mark.parametrize(("witnesses", "released"), [(4, True), (5, False)])
+def test_a_release_needs_half_of_the_witnesses(outage: Outage, witnesses, released) -> None:
+    a = Exchange(outage, witnesses - 3)
+    a.view.boots |= {member.node: member.boot for member in a.sent}
+    a.respond()
+    withdrawn = a.respond(C, round=1)[B]
+    assert (withdrawn.round, withdrawn.circle, withdrawn.records) == (1, 0, {})
+    a.leases.tick(a.view, a.now + TERM_NS + 1)
+    assert a.leases.bound, "a holder's clock may be slower"
+    a.leases.tick(a.view, a.now + 2 * TERM_NS)
+    assert a.leases.bound == a.replica.quorum_leased == (not released)
+
+
+@pytest.mark.parametrize(
+    ("proposed", "promised"),
+    [
+        ({"in_sync": (A,)}, False),
+        ({"in_sync": (A, B, C)}, False),
+        ({"in_sync": (A,), "epoch": 2}, True),
+    ],
+    ids=["removes the backup", "adds an unassigned member", "starts an epoch"],
+)
+def test_no_lease_is_granted_that_a_pending_proposal_could_break(outage, proposed, promised):
+    a = Exchange(outage)
+    a.replica.proposing = BucketChange(0, a.replica.revision, replace(a.replica.record, **proposed))
+    assert bool(a.respond()[B].records) == promised
+
+
+def test_a_primary_that_does_not_serve_yet_grants_no_lease(outage: Outage) -> None:
+    outage.cluster.write(0, epoch=2)
+    a = Exchange(outage)
+    assert not a.respond()[B].records
+    assert not a.covers()

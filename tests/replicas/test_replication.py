@@ -8,7 +8,12 @@ import msgspec
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member
 
+from p2pkv.placement.histories import following
+from p2pkv.placement.links import LinkVerdict
+from p2pkv.placement.provisional import RESET_AFTER_NS
+from p2pkv.placement.records import NodeRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
+    LOG_ENTRIES_MAX,
     Beacon,
     CommitNotice,
     ControlMessage,
@@ -21,7 +26,7 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Status
-from p2pkv.replication import Role
+from p2pkv.replication import HEAD_START_STEPS, Role
 
 
 @pytest.fixture
@@ -38,6 +43,12 @@ def alone() -> Cluster:
     cluster = Cluster("ab")
     cluster.start("a")
     return cluster
+
+
+def publish(cluster: Cluster, **fields: Any) -> None:
+    cluster.set_record(**fields)
+    for node in cluster:
+        node.learns_record()
 
 
 # -- alone
@@ -396,9 +407,7 @@ def test_a_handover_or_a_new_backup_waits_for_hot_copy_leases(assigned: str, key
     a, c = cluster.start("a", "b"), cluster["c"]
     end = cluster.now + 4 * BEACON_NS
     assert a.replicas.hot_leases.grant(BUCKET, key, end, cluster.now)
-    cluster.set_record(assigned=tuple(assigned))
-    for node in cluster:
-        node.learns_record()
+    publish(cluster, assigned=tuple(assigned))
     cluster.tick()
     if "c" in assigned:
         copy = a.copy()
@@ -416,6 +425,93 @@ def test_without_etcd_nothing_is_handed_over(pair: Cluster) -> None:
     a.learns_record()
     a.replicas.tick(pair.now + BEACON_NS, etcd_responds=False)
     assert a.serves
+
+
+def test_a_silent_backup_is_removed_after_its_timeout(pair: Cluster) -> None:
+    a = pair["a"].replica
+    a.tick(pair.now + SLOW_NS, ())
+    assert not a.proposing
+    a.tick(pair.now + SLOW_NS + 1, ())
+    assert a.proposing.record.in_sync == (a.me,)
+
+
+@pytest.mark.parametrize("progress", ["arrival", "staged", "repeated"])
+def test_a_slow_backup_stays_in_sync_while_new_bytes_reach_it(pair: Cluster, progress: str) -> None:
+    a, b = pair["a"], pair["b"]
+    a.write("k")
+    for filled in range(2 * SLOW_NS // BEACON_NS + 2):
+        a.batches()
+        if progress == "arrival":
+            a.replica.note_arrival(b.me, pair.now)
+        else:
+            assert a.replica.note_staged(b.me, 1, filled if progress == "staged" else 1, pair.now)
+        pair.tick()
+    assert bool(a.replicas.proposals) == (progress == "repeated")
+
+
+def test_a_value_is_staged_only_for_a_pending_write_of_the_current_primary(pair: Cluster) -> None:
+    a, b = pair["a"], pair["b"]
+    a.write("k")
+    pair.replicate(a)
+    assert not a.replica.note_staged(b.me, 1, 1, pair.now)
+    assert not a.replica.note_staged(member("x"), 2, 1, pair.now)
+    numbers = 1, 2, 1 + LOG_ENTRIES_MAX, 2 + LOG_ENTRIES_MAX
+    assert [b.replica.may_stage(a.me, 1, n) for n in numbers] == [False, True, True, False]
+    assert not b.replica.may_stage(a.me, 2, 2)
+    assert not b.replica.may_stage(member("x"), 1, 2)
+
+
+def test_only_the_reported_followers_are_marked_as_lacking_values(pair: Cluster) -> None:
+    a, b = pair["a"].replica, pair["b"]
+    for lacking in [b.me], []:
+        a.note_lacking(lacking, pair.now)
+        assert a.followers[b.me].lacking == bool(lacking)
+
+
+@pytest.mark.parametrize("cause", ["dead successor", "quorum lease"])
+def test_a_primary_serves_again_if_its_handover_cannot_finish(pair: Cluster, cause: str) -> None:
+    a = pair["a"].replica
+    pair["a"].write("k")
+    publish(pair, assigned=("b", "a"))
+    a.tick(pair.now, ())
+    assert a.serve_until() == 0
+    a.quorum_leased = cause == "quorum lease"
+    a.tick(pair.now, [pair["b"].me])
+    assert a.serve_until() > pair.now
+    assert bool(a.proposing) == (cause == "dead successor")
+
+
+def test_a_learner_is_neither_a_copy_nor_needed_for_reads() -> None:
+    cluster = Cluster("abc")
+    a, b, c = cluster.start("a", "b"), cluster["b"], cluster["c"]
+    assert (a.replica.restless, a.replica.awaits_learner()) == (False, False)
+    publish(cluster, assigned=("a", "b", "c"))
+    assert (a.replica.restless, a.replica.awaits_learner()) == (True, True)
+    assert (b.replica.restless, b.replica.awaits_learner()) == (False, False)
+    assert not a.replica.awaits_learner({c.me: LinkVerdict.SILENT})
+    assert not a.replica.start_copy(cluster.now, {c.me: LinkVerdict.SILENT})
+    cluster.tick()
+    copy = a.copy()
+    c.replicas.learned(BUCKET, copy.session, cluster.begin_copy(copy, a, c), cluster.now)
+    assert a.replica.awaits_learner()
+    assert (a.replica.copies, a.replica.candidates()) == (2, [b.me])
+    assert [node.replica.role for node in cluster] == [Role.ACTIVE, Role.BACKUP, Role.LEARNER]
+    a.replicas.copy_done(BUCKET, copy.session, cluster.now)
+    cluster.tick()
+    cluster.tick()
+    a.replicas.copy_failed(BUCKET, copy.session, cluster.now)
+    assert a.replica.candidates() == [b.me, c.me], "etcd may have accepted the proposal"
+    cluster.decide(a)
+    assert a.replica.copies == 3
+
+
+def test_a_member_is_needed_until_it_has_left_or_serves_alone(pair: Cluster) -> None:
+    a, b = pair["a"].replica, pair["b"].replica
+    assert (a.is_needed, b.is_needed) == (True, True)
+    publish(pair, epoch=2, primary=b.me, in_sync=(b.me,), assigned=("b",))
+    assert (a.is_needed, b.is_needed) == (False, True)
+    pair.tick(by_ns=2 * LEASE_NS)
+    assert not b.is_needed
 
 
 # -- taking over
@@ -451,6 +547,86 @@ def test_a_removed_backup_drops_its_bucket_and_prepared_entries(pair: Cluster) -
     b.learns_record()
     assert (b.objects.discarded, b.has_dropped) == (["k"], True)
     assert not b.replica.out
+
+
+@pytest.mark.parametrize("dead", [True, False])
+@pytest.mark.parametrize(("assigned", "order"), [("abc", "bc"), ("acb", "cb"), ("ac", "cb")])
+def test_backups_take_over_in_the_assigned_order_after_their_timeout(assigned, order, dead) -> None:
+    cluster = Cluster("abc")
+    a = cluster.start("a", "b", "c")
+    publish(cluster, assigned=tuple(assigned))
+    for rank, name in enumerate(order):
+        backup = cluster[name].replica
+        step_ns = backup.timing.promote_step_ns
+        wait_ns = backup.leases.grace_ns if dead else SLOW_NS + HEAD_START_STEPS * step_ns
+        due = cluster.now + wait_ns + rank * step_ns
+        verdicts = [backup.may_promote(now, [a.me] * dead) for now in (cluster.now, due, due + 1)]
+        assert verdicts == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "removes", "promotes"),
+    [
+        (LinkVerdict.WEAKER, True, True),
+        (LinkVerdict.EQUAL, True, False),
+        (LinkVerdict.STRONGER, False, False),
+    ],
+)
+def test_a_link_verdict_decides_which_replica_continues(pair, verdict, removes, promotes) -> None:
+    a, b = pair["a"].replica, pair["b"].replica
+    assert b.may_promote(pair.now, (), {a.me: verdict}) == promotes
+    a.tick(pair.now, (), True, {b.me: verdict})
+    assert bool(a.proposing) == removes
+
+
+# -- records that were restored after etcd lost data
+
+
+@pytest.mark.parametrize("epoch", [2, 3])
+def test_no_member_is_replaced_soon_after_a_jump_in_the_epoch(pair: Cluster, epoch: int) -> None:
+    a, b = pair["a"].replica, pair["b"].replica
+    publish(pair, epoch=epoch)
+    for now, may in (pair.now + SLOW_NS - 1, epoch == 2), (pair.now + SLOW_NS, True):
+        a.tick(now, [b.me])
+        assert bool(a.proposing) == b.may_promote(now, [a.me]) == may
+
+
+@pytest.mark.parametrize("listed_again", [False, True])
+def test_a_copy_that_a_restored_record_omits_is_kept_for_a_while(pair, listed_again) -> None:
+    a, b = pair["a"], pair["b"]
+    replica, end = b.replica, pair.now + b.replica.timing.copy_ns
+    publish(pair, epoch=3, in_sync=(a.me,))
+    pair.now += 1
+    publish(pair, epoch=4, in_sync=(a.me, b.me) if listed_again else (a.me,))
+    replica.drop_spared(end)
+    assert not b.has_dropped
+    replica.drop_spared(end + 1)
+    b.replicas.tick(end + 1)
+    assert b.has_dropped != listed_again
+
+
+def test_an_eligible_member_counts_until_etcd_confirms_its_removal() -> None:
+    cluster = Cluster("ab", min_in_sync=2)
+    a, b = cluster.start("a", "b"), cluster["b"]
+    publish(cluster, in_sync=(a.me,), eligible=(b.me,))
+    unconfirmed = msgspec.structs.replace(cluster.etcd.record, eligible=())
+    a.learns_record(Versioned(unconfirmed, cluster.etcd.mod_revision))
+    assert a.replica.candidates() == [b.me]
+    publish(cluster, eligible=())
+    assert a.replica.candidates() == []
+
+
+@pytest.mark.parametrize("written_back", [False, True])
+def test_a_provisional_record_changes_only_after_it_is_written_back(pair, written_back) -> None:
+    a, b = pair["a"].replica, pair["b"].replica
+    view = View(nodes={node.me.node: NodeRecord(boot=1, control=()) for node in pair})
+    view.history = msgspec.structs.replace(following(view, "lost"), base=pair.revision)
+    for node in pair:
+        node.replicas.follow_history(view, pair.now, False)
+    if written_back:
+        publish(pair)
+    a.tick(pair.now, ())
+    assert bool(a.proposing) == b.may_promote(pair.now + RESET_AFTER_NS, ()) == written_back
 
 
 # -- checking
