@@ -481,3 +481,9 @@ def test_consecutive_samples_are_bounded_and_cover_all_items(count: int) -> None
     samples = [ring.sample(range(count), 4, offset) for offset in range(7, 10)]
     assert max(map(len, samples)) == min(count, 4)
     assert set().union(*samples) == set(range(count))
+
+
+def test_rendezvous_hashing_prefers_nodes_in_proportion_to_their_weights() -> None:
+    """No node has reached its target after half of the buckets, so only the scores decide."""
+    first_half = first_plan(nodes(1, heavy=3), 1024, 1)[:512]
+    assert copies_of(first_half)["n0"] == pytest.approx(128, rel=0.25)

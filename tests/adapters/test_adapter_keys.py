@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv import ring
+from p2pkv.adapters import keys as module
 from p2pkv.adapters.keys import (
     HASH_BYTES_MAX,
     HASHED,
@@ -207,3 +208,14 @@ def test_a_difference_lists_only_the_extra_fields_that_differ() -> None:
     two = msgspec.structs.replace(PRINT, extra=(("shared", "1"), ("lora", "theirs")))
     [line] = one.differences(two)
     assert [word in line for word in ("shared", "mine", "theirs")] == [False, True, True]
+
+
+def test_a_fingerprint_is_immutable_and_rejects_unknown_fields() -> None:
+    with pytest.raises(AttributeError):
+        msgspec.structs.replace(PRINT).model = "other"
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(msgspec.to_builtins(PRINT) | {"unknown": 1}, Fingerprint)
+
+
+def test_the_public_names_are_exported() -> None:
+    assert {getattr(module, name) for name in module.__all__} >= {BlockKeys, Fingerprint}

@@ -289,6 +289,13 @@ def test_a_node_reports_the_old_membership_revision_while_that_majority_vouches_
     assert a.reported_revision(s(141)) == 5
 
 
+def test_the_reported_revision_advances_only_with_a_newer_vouching() -> None:
+    a, _ = outage(130)
+    a.unchanged(Revision(5))
+    a.beat(s(131), s(100))
+    assert a.reported_revision(s(131)) == 1
+
+
 def test_of_two_ages_of_one_contact_the_greater_counts() -> None:
     a = contacts(A, B, C)
     a.heard(Heartbeat(B, 1, 1, (MemberReport(B), MemberReport(C, s(50), 4000))), s(1))

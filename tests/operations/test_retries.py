@@ -22,7 +22,7 @@ from clientside import (
 )
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import Conflict, Indeterminate, ProtocolError, Unreachable
+from p2pkv.errors import Conflict, Indeterminate, ProtocolError, Stalled, Unreachable
 from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.operations.retries import BatchOperation, keyed
 from p2pkv.protocol import wire
@@ -146,6 +146,64 @@ def test_bypassing_a_slow_primary_pays_for_each_extra_request(desk):
     assert (script.request.to, int(hedging.credit)) == (B, 4)
     script.answer(values(Status.NOT_PRIMARY))
     assert (script.request.to, int(hedging.credit), script.effect.hedge) == (A, 3, None)
+
+
+@pytest.mark.parametrize(
+    ("connected", "revision", "credit", "hedges"),
+    [(B, 1, 1, True), (B, 1, 0, False), (B, 2, 1, False), (B, 2, 2, True), (C, 1, 9, False)],
+)
+def test_a_hedge_needs_a_connected_backup_and_credit_for_a_stale_rings_refresh(
+    desk, connected, revision, credit, hedges
+):
+    desk.router.welcomed(wire.Welcome(connected, 1, wire.Abilities()))
+    desk.router.hear(revision)
+    script = get(desk, K0)
+    desk.router.hedging.credit = credit
+    assert script.effect.hedge(script.requests) == hedges
+    assert desk.router.hedging.credit == credit - hedges
+
+
+def test_a_hedged_call_avoids_the_slow_node_even_after_its_bypass_has_ended(desk):
+    desk.router.welcomed(wire.Welcome(B, 1, wire.Abilities()))
+    desk.router.hedging.credit = 1
+    script = get(desk, K0)
+    desk.router.hedging.overdue(A, 0, desk.now)
+    assert script.effect.hedge(script.requests)
+    script.send([OVERDUE])
+    assert script.request.to == B
+
+
+def test_a_write_does_not_affect_the_hedging_credit(desk):
+    Write(desk)
+    assert desk.router.hedging.credit == 0
+
+
+@pytest.mark.parametrize("avoided", ["bypassed", "slow"])
+def test_a_stale_ring_is_not_refreshed_from_the_node_that_a_read_avoids(desk, avoided):
+    desk.router.hear(2)
+    if avoided == "slow":
+        desk.router.hedging.credit = 1
+        desk.router.hedging.overdue(A, SECOND_NS, desk.now)
+        script = get(desk, K0)
+    else:
+        desk.ops.reads = CacheReads(True, [A])
+        script = get(desk, K0, K1).answer(values(b"0", Status.DEFERRED))
+    assert script.request.kind == Kind.ROUTES
+    assert script.request.to != A
+
+
+def test_a_key_of_an_unreachable_primary_fails_early_once_its_backup_declines(desk):
+    desk.router.note(A, REFUSED, desk.now - 1000 * SECOND_NS, desk.now)
+    script = get(desk, K0).answer(values(Status.NOT_PRIMARY)).pause().routes()
+    while not script.done:
+        assert script.request.kind in (Kind.UNREACHED, Kind.PING)
+        script.answer(REFUSED)
+    assert isinstance(script.error.results[0], Unreachable)
+
+
+def test_a_read_of_a_replicated_bucket_that_stays_stalled_raises_stalled(desk):
+    script = get(desk, K0, timeout=1).answer(values(Status.STALLED)).pause().routes().pass_time(1)
+    assert type(script.answer(values(Status.STALLED)).error.results[0]) is Stalled
 
 
 def test_a_lookup_is_sent_as_a_get_only_to_backups():

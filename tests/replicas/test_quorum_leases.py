@@ -7,17 +7,19 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from unittest.mock import patch
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from nodeside import A, B, C, answered
 from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
+from xxhash import xxh3_64_intdigest
 
 from p2pkv.errors import ProtocolError
 from p2pkv.placement.records import BucketChange, Meta, NodeRecord, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import ControlMessage, decode_lease_message, encode
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.quorum_leases import QuorumLeases
+from p2pkv.replicas.quorum_leases import WITNESSES_PER_TERM, QuorumLeases
 from p2pkv.types import BootId, Member
 
 K, L, ABSENT = keys_in(0, 3)
@@ -288,6 +290,14 @@ def test_no_promise_is_made_among_nodes_with_different_witnesses(outage: Outage)
     other = Exchange(outage)
     other.respond(circle=a.sent[B].circle)
     assert not other.leases.bound
+
+
+@pytest.mark.parametrize(("witnesses", "terms"), [(3, 1), (2 * WITNESSES_PER_TERM, 2)])
+def test_the_hash_of_the_witnesses_keeps_its_format(outage: Outage, witnesses, terms) -> None:
+    """Nodes of different releases must compute the same hash."""
+    sent = Exchange(outage, witnesses - 3).sent
+    hashed = msgspec.msgpack.encode([terms * TERM_NS, sorted([A, *sent])])
+    assert sent[B].circle == xxh3_64_intdigest(hashed)
 
 
 def test_no_promise_is_made_on_an_expired_message(outage: Outage) -> None:

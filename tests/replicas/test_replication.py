@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -11,7 +12,7 @@ from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, memb
 from p2pkv.placement.histories import following
 from p2pkv.placement.links import LinkVerdict
 from p2pkv.placement.provisional import RESET_AFTER_NS
-from p2pkv.placement.records import NodeRecord, Versioned, View
+from p2pkv.placement.records import BucketChange, NodeRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
     LOG_ENTRIES_MAX,
     Beacon,
@@ -27,6 +28,8 @@ from p2pkv.protocol.replica_messages import (
 from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Status
 from p2pkv.replication import HEAD_START_STEPS, Role
+from p2pkv.store.recovery import Succession
+from p2pkv.store.replication_log import Log
 
 
 @pytest.fixture
@@ -512,6 +515,97 @@ def test_a_member_is_needed_until_it_has_left_or_serves_alone(pair: Cluster) -> 
     assert (a.is_needed, b.is_needed) == (False, True)
     pair.tick(by_ns=2 * LEASE_NS)
     assert not b.is_needed
+
+
+def test_both_sides_of_a_snapshot_ignore_other_sessions(alone: Cluster) -> None:
+    publish(alone, assigned=("a", "b"))
+    alone.tick()
+    a, b, now = alone["a"].replica, alone["b"].replica, alone.now
+    session = alone["a"].copy().session
+    other = SyncSession(session.epoch, session.nonce + 1)
+    assert (a.learning, b.learning) == (None, None)
+    assert not b.may_learn(1, SyncSession(2, session.nonce), a.me)
+    b.begin_learning(session, now)
+    assert (b.may_learn(1, session, a.me), b.may_learn(1, other, a.me)) == (False, True)
+    assert a.copy_cut(other, now) is None
+    assert not b.learned(other, 0, now)
+    a.copy_failed(other, now)
+    b.stop_learning(other, now)
+    assert (a.copying.session, b.learning) == (session, session)
+    b.stop_learning(session, now)
+    assert not b.learned(session, 0, now)
+
+
+def test_a_proposed_member_stays_in_the_ack_set_after_an_older_proposals_outcome() -> None:
+    cluster = Cluster("ab", min_in_sync=2)
+    a, b = cluster.start("a", "b"), cluster["b"]
+    publish(cluster, in_sync=(a.me,), eligible=(b.me,))
+    for _ in range(3):
+        cluster.tick()
+    assert b.me in a.proposal().record.in_sync
+    current = cluster.set_record(eligible=())
+    a.replica.decided(BucketChange(BUCKET, 1, current.record), current, cluster.now)
+    assert b.me in a.replica.followers
+
+
+@pytest.mark.parametrize("min_in_sync", [2, 3])
+@pytest.mark.parametrize("assigned", ["ab", "ba"])
+def test_eligibility_ends_with_a_handover_or_enough_in_sync_members(assigned, min_in_sync) -> None:
+    cluster = Cluster("abc", min_in_sync)
+    a, b, c = cluster.start("a", "b", "c"), cluster["b"], cluster["c"]
+    publish(cluster, in_sync=(a.me,), eligible=(b.me, c.me), assigned=tuple(assigned))
+    for _ in range(3):
+        cluster.tick()
+    record = a.proposal().record
+    assert record.in_sync == tuple(map(member, assigned))
+    assert record.eligible == ((c.me,) if (assigned, min_in_sync) == ("ab", 3) else ())
+
+
+# -- planned restarts
+
+
+@pytest.mark.parametrize(("name", "restless"), [("a", True), ("b", True), ("x", False)])
+def test_a_primary_needs_ticks_only_for_restarts_of_its_members(pair, name, restless) -> None:
+    pair["a"].replicas.follow_restarts({name: member(name)})
+    assert pair["a"].replica.restless == restless
+
+
+@pytest.mark.parametrize("assigned", ["acb", "ac"])
+def test_a_restarting_primary_keeps_to_the_first_assigned_successor(assigned: str) -> None:
+    cluster = Cluster("abc")
+    a = cluster.start("a", "b", "c")
+    a.write("k")
+    a.replicas.follow_restarts({"a": a.me})
+    for order in assigned, "abc":
+        publish(cluster, assigned=tuple(order))
+        cluster.tick()
+        assert a.replica.handing == member("c")
+
+
+def spy_on(method: str):
+    """These stores have no disk or kept memory, in which the calls would show."""
+    return patch.object(Log, method, autospec=True, side_effect=getattr(Log, method))
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_a_successor_keeps_tombstones_only_for_a_restarting_primary(pair, restarts) -> None:
+    a, b = pair["a"], pair["b"]
+    b.replicas.follow_restarts({"a": a.me} if restarts else {})
+    with spy_on("begin_tombstones") as begin:
+        publish(pair, epoch=2, primary=b.me)
+    assert [call.args for call in begin.call_args_list] == [(b.replica.log, 2)] * restarts
+
+
+def test_a_stopping_replica_records_the_epoch_for_which_its_values_are_valid(pair: Cluster) -> None:
+    b = pair["b"].replica
+    with spy_on("expect_succession") as expect:
+        for node in pair:
+            node.replica.bequeath(pair.now)
+    expect.assert_called_once_with(b.log, Succession(b.me.boot, 2, 1))
+    publish(pair, epoch=2, primary=b.me)
+    with spy_on("note_epoch") as note:
+        b.bequeath(pair.now)
+    note.assert_called_once_with(b.log, 2)
 
 
 # -- taking over
