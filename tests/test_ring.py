@@ -472,6 +472,19 @@ def test_a_target_is_rounded_down_on_request_but_not_to_zero(target: float, copi
         assert copies_of(plan(specs, [("small",)] * 3 + [("large",)] * 13, 1))["small"] == expected
 
 
+def test_rounding_down_leaves_a_whole_target_unchanged() -> None:
+    specs = {"small": NodeSpec(3, rounds_down=True), "large": NodeSpec(13)}
+    table = (("small",),) * 3 + (("large",),) * 13
+    assert plan(specs, table, 1) == table
+
+
+@pytest.mark.parametrize("home", [0, 1])
+def test_a_node_gives_up_a_backup_copy_before_its_home_bucket(home: int) -> None:
+    before = [("n0", "large") if bucket == home else ("large", "n0") for bucket in range(2)]
+    after = plan(nodes(2, large=2), before, 2)
+    assert [bucket for bucket, held in enumerate(after) if "n0" in held] == [home]
+
+
 def test_a_tiny_node_gets_one_bucket() -> None:
     assert copies_of(plan(nodes(1, tiny=0.001), [("n0",)] * 8, 1))["tiny"] == 1
 

@@ -24,6 +24,7 @@ from clientside import (
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Conflict, Indeterminate, ProtocolError, Stalled, Unreachable
 from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
+from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.retries import BatchOperation, keyed
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE, Lost, PartialResult, Request
@@ -213,6 +214,11 @@ def test_a_lookup_is_sent_as_a_get_only_to_backups():
     assert {r.to: r.kind for r in script.requests} == {B: Kind.GET, C: Kind.EXISTS}
 
 
+def test_values_are_a_malformed_response_to_a_first_lookup(desk):
+    script = desk.start(desk.ops.batch_exists([K0])).answer(values(b""))
+    assert isinstance(script.error.results[0], ProtocolError)
+
+
 @pytest.mark.parametrize("is_due", [True, False])
 def test_a_due_ring_check_clears_any_copy_for_the_first_attempt(desk, is_due):
     desk.router.ring_checks.due_ns = desk.now + (not is_due)
@@ -278,6 +284,13 @@ def test_a_native_read_skips_the_backoff_only_if_stalled_and_hits_only(desk, hit
     if (hits_only, status) != (True, Status.STALLED):
         script.pause().routes()
     assert script.request.body.any_copy
+
+
+def test_a_stalled_key_does_not_cancel_the_backoff_of_another_key(desk):
+    desk.ops.reads = CacheReads(hits_only=True)
+    script = get(desk, K0, K1, begun=PartialResult([None, None], [], [(A, [0, 1])], 77))
+    script.answer(values(Status.MOVING, Status.STALLED))
+    assert asked(script.pause().routes()) == [(A, [K0, K1])]
 
 
 def test_a_stalled_hits_only_key_is_unconfirmed_at_the_deadline(desk):
@@ -382,3 +395,10 @@ def test_an_error_in_the_ring_refresh_fails_all_open_keys(desk, sent):
     with pytest.raises(StopIteration):
         write.script.operation.throw(error)
     assert write.failed_with(Indeterminate, error) if sent else write.results == [error] * 3
+
+
+def test_a_write_invalidates_only_its_own_keys_in_the_near_cache(desk):
+    desk.router.near = NearCache(1 << 20, SECOND_NS)
+    get(desk, K0, K1).answer(reply(wire.Values(b"", [1, 1], [], bytes([1, 1])), b"01"))
+    desk.start(desk.ops.delete(K0)).answer(statuses())
+    assert asked(get(desk, K0, K1)) == [(A, [K0])]

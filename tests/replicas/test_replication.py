@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member
 
+from p2pkv.config import local
 from p2pkv.placement.histories import following
 from p2pkv.placement.links import LinkVerdict
 from p2pkv.placement.provisional import RESET_AFTER_NS
@@ -27,7 +28,7 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.tenants import MAGIC
 from p2pkv.protocol.wire import Status
-from p2pkv.replication import HEAD_START_STEPS, Role
+from p2pkv.replication import HEAD_START_STEPS, Role, Settings
 from p2pkv.store.recovery import Succession
 from p2pkv.store.replication_log import Log
 
@@ -154,6 +155,10 @@ def test_a_lost_batch_is_resent_while_writes_continue(pair: Cluster) -> None:
         a.write(f"k{n}")
         pair.replicate(a)
     assert len(a.told) == 5
+
+
+def test_min_in_sync_defaults_to_that_of_a_node() -> None:
+    assert Settings(me=member("a")).min_in_sync == local().min_in_sync
 
 
 def test_writes_are_refused_below_min_in_sync() -> None:
@@ -561,6 +566,34 @@ def test_eligibility_ends_with_a_handover_or_enough_in_sync_members(assigned, mi
     assert record.eligible == ((c.me,) if (assigned, min_in_sync) == ("ab", 3) else ())
 
 
+@pytest.mark.parametrize("state", ["reconciling", "closed", "proposing"])
+def test_no_snapshot_starts_unless_the_primary_serves_and_has_no_proposal(state: str) -> None:
+    cluster = Cluster("abc")
+    a = cluster.start("a", "b").replica
+    publish(cluster, assigned=("a", "b", "c"), epoch=2 if state == "reconciling" else 1)
+    if state == "closed":
+        a.close(cluster.now)
+    elif state == "proposing":
+        a.tick(cluster.now, [cluster["b"].me])
+    assert not a.start_copy(cluster.now)
+
+
+def test_no_handover_starts_while_a_failed_backup_awaits_its_link_verdict(pair: Cluster) -> None:
+    a, b = pair["a"].replica, pair["b"]
+    publish(pair, assigned=("b", "a"))
+    a.tick(pair.now, [b.me], True, {b.me: LinkVerdict.OPEN})
+    assert (a.role, a.proposing) == (Role.ACTIVE, None)
+
+
+def test_a_new_primary_does_not_hand_over_during_its_grace_period(pair: Cluster) -> None:
+    """Its step-down notice would let the successor serve while an older primary has a lease."""
+    b = pair["b"].replica
+    publish(pair, epoch=2, primary=b.me)
+    for _ in range(3):
+        pair.tick()
+    assert (b.role, b.proposing) == (Role.GRACE, None)
+
+
 # -- planned restarts
 
 
@@ -721,6 +754,16 @@ def test_a_provisional_record_changes_only_after_it_is_written_back(pair, writte
         publish(pair)
     a.tick(pair.now, ())
     assert bool(a.proposing) == b.may_promote(pair.now + RESET_AFTER_NS, ()) == written_back
+
+
+def test_a_replica_whose_first_record_is_provisional_does_not_serve() -> None:
+    cluster = Cluster("a")
+    a, view = cluster["a"], View()
+    view.history = msgspec.structs.replace(following(view, "lost"), base=cluster.revision)
+    a.replicas.follow_history(view, cluster.now, False)
+    publish(cluster, primary=a.me, in_sync=(a.me,), assigned=("a",))
+    assert a.replica.provisional
+    assert not a.serves
 
 
 # -- checking
