@@ -109,6 +109,8 @@ def test_too_many_members_are_refused() -> None:
     with pytest.raises(InvalidArgument, match=str(fencing.MEMBERS_MAX)):
         a.register([A, *crowd], Revision(2))
     assert a.peers() == set()
+    a.register([A, *crowd[1:]], Revision(2))
+    assert a.peers() == set(crowd[1:])
 
 
 def test_the_number_of_remembered_departed_members_is_bounded(
@@ -456,6 +458,18 @@ def test_a_majority_that_responds_after_the_fencing_deadline_does_not_vouch() ->
     exchange(111, a=(a, 100), b=(b, 100))
     exchange(112, a=(a, 100), b=(b, 100))
     assert not a.may_serve(s(112), s(100))
+
+
+@pytest.mark.parametrize(
+    ("etcd_loss", "now", "serves"),
+    [("serve", s(110), True), ("serve", s(110) + 1, False), ("fence", s(109), False)],
+)
+def test_responses_to_a_poll_for_a_reset_do_not_unfence_a_node(etcd_loss, now, serves) -> None:
+    a = contacts(A, B, etcd_loss=etcd_loss)
+    a.lost(now, {C})
+    sent_ns = a.beat(now, s(100))[B].sent_ns
+    a.heard(Heartbeat(B, 1, 1, (MemberReport(A, heard_sent_ns=sent_ns),)), now)
+    assert a.may_serve(s(111), s(100)) == serves
 
 
 def test_a_peer_that_relays_a_recent_etcd_contact_does_not_vouch() -> None:
