@@ -302,3 +302,14 @@ def test_an_operator_or_old_age_removes_a_boot_record(neighbour, tmp_path, is_ol
         os.utime(neighbour.path, (0, 0))
     remove_stale_locks(tmp_path, keeps_records=is_old)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_lock_file_that_is_removed_during_the_check_is_no_proof_of_death(
+    own, tmp_path, monkeypatch
+):
+    (path := tmp_path / ".p2pkv.c.n.lock").touch()
+    os.link(path, f"{path}.1")
+    assert own.has_ended("n", 1)
+    flock = fcntl.flock
+    monkeypatch.setattr(fcntl, "flock", lambda *arguments: path.unlink() or flock(*arguments))
+    assert not own.has_ended("n", 1)

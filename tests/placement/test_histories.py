@@ -310,3 +310,24 @@ def test_voters_without_a_bucket_are_not_carried_beyond_a_finished_recovery() ->
     known = view(history.since + 1, history=history, buckets={K: final, L: final})
     assert history.idle_voters == (C,)
     assert following(known, "n").idle_voters == ()
+
+
+def test_a_record_from_before_the_declaration_never_replaces_a_cached_one() -> None:
+    history = declared(KNOWN, raw=5)
+    assert not replaces(at(history.since - 1, record(B, epoch=99)), KNOWN.buckets[K], history)
+
+
+def test_a_node_writes_back_a_record_of_a_stale_history_branch_with_its_old_epoch() -> None:
+    branch, lost = (declared(view(50), raw=20, mark=mark) for mark in ("branch", "lost"))
+    ours = at(branch.since + 60, record(A, epoch=41))
+    a = Node(A, view(ours.mod_revision, history=branch, buckets={K: ours}))
+    history = declared(view(lost.since + 100, history=lost), raw=30, mark="now")
+    a.reads(view(history.since, history=history))
+    assert a.changes()[K].record.epoch == 41
+
+
+def test_a_primary_does_not_write_back_over_another_primary_of_the_same_epoch() -> None:
+    a, history = Node(A, KNOWN), declared(KNOWN, raw=5)
+    theirs = at(history.since + 1, record(B, epoch=KNOWN.buckets[K].mod_revision))
+    a.reads(view(theirs.mod_revision, history=history, buckets={K: theirs}))
+    assert not a.changes()

@@ -914,3 +914,77 @@ def test_sent_keys_come_back_once_each_in_pages() -> None:
     assert all(map(sent.add, keys))
     assert not any(map(sent.add, keys))
     assert list(sent.pages) == [keys[:PAGE_ITEMS], keys[PAGE_ITEMS:-1], keys[-1:]]
+
+
+# -- changes and late messages at the edges of an attempt
+
+
+def before_the_cutover(peers: Peers, action: Callable[[], object]) -> None:
+    """Runs ``action`` after the last pre-copy pass, as a native thread may."""
+    copy_cut = peers.source.replicas.copy_cut
+
+    def cut(*arguments):
+        action()
+        return copy_cut(*arguments)
+
+    peers.source.replicas.copy_cut = cut
+
+
+def test_a_write_just_before_the_cutover_is_copied(peers: Peers) -> None:
+    before_the_cutover(peers, lambda: peers.put(KEYS[0], b"late"))
+    peers.drive()
+    assert peers.target.keys() == {KEYS[0]}
+
+
+def test_a_delete_while_the_first_piece_is_in_flight_is_copied(peers: Peers) -> None:
+    def exchange(body, frames):
+        if body.seq == 0:
+            peers.source.delete(body.entries[0].key)
+        return peers.deliver(body, frames)
+
+    peers.source.put(*KEYS[:9])
+    peers.drive(exchange)
+    peers.copied()
+
+
+def test_a_snapshot_fails_if_the_store_lost_track_of_changed_keys(peers, monkeypatch) -> None:
+    monkeypatch.setattr(Store, "take_changes", lambda *_, watch: None)
+    with pytest.raises(Failed):
+        peers.drive()
+
+
+def begin_attempt(peers: Peers) -> tuple[SyncSession, Callable[[int, Entry], Status]]:
+    """Sends a first piece with KEYS[0]. Returns the session, and a function to send more."""
+    session = peers.wanted().session
+
+    def send(seq, entry):
+        body = Snapshot(BUCKET, session.epoch, session.nonce, seq, [entry], False, 0)
+        return peers.deliver(body, [b"v"]).status
+
+    assert send(0, Entry(KEYS[0], 1, stamp=5)) == Status.OK
+    return session, send
+
+
+def test_a_large_value_that_does_not_fit_still_removes_the_one_it_replaces(peers: Peers) -> None:
+    _, send = begin_attempt(peers)
+    assert send(1, Entry(KEYS[0], 2 * MIB, start=0, piece=1)) == Status.OK
+    assert not peers.target.keys()
+
+
+def test_a_late_piece_is_rejected_after_the_bucket_was_reset_on_the_learner(peers: Peers) -> None:
+    _, send = begin_attempt(peers)
+    peers.cluster.write(BUCKET, epoch=2, generation=2, primary=B, in_sync=(B,))
+    assert send(1, Entry(KEYS[1], 1)) == Status.CONFLICT
+    assert not peers.target.keys()
+
+
+@pytest.mark.parametrize(
+    ("seq", "stamp", "statuses"),
+    [(1, 5, [Status.OK]), (1, 6, [Status.MISS]), (0, 5, [])],
+    ids=["same write", "another write", "late offer"],
+)
+def test_a_learner_confirms_only_a_timely_offer_of_the_same_write(peers, seq, stamp, statuses):
+    session, _ = begin_attempt(peers)
+    offer = wire.OfferValues(BUCKET, session, seq, [Entry(KEYS[0], 1, stamp=stamp)])
+    response = peers.target.learning.take_values_offer(offer, A, peers.cluster.now)
+    assert list(response.statuses) == statuses
