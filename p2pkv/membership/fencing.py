@@ -54,9 +54,11 @@ Heartbeat contents
 
 Definition of a contact
     A contact is the *send* time of a request whose response showed that this member's session was
-    alive. A node that lost its session registers again, and then rewrites each bucket record that
-    lists it as a replica, unchanged and by compare-and-swap. Only after that does it have a
-    contact. So a reset that was decided earlier but executed late fails its compare-and-swap.
+    alive. A node that lost its session registers again, and waits until its watch has reported
+    that. It then rewrites each bucket record that lists it as a replica, unchanged and by
+    compare-and-swap. Only after that does it have a contact. Each such record has then been written
+    since the registration, by this node or by another. So a reset that was decided earlier but
+    executed late fails its compare-and-swap.
 
 When a node polls
     With ``etcd_loss = serve``, a node polls from when its own contact is older than half of

@@ -138,6 +138,9 @@ class Authority(Protocol):
     async def make_contact(self) -> None:
         """Checks now whether the session is alive, which advances ``contact_ns`` if it is."""
 
+    async def sync_watch(self) -> None:
+        """Waits until ``follow`` has yielded this node's registration, or a new history."""
+
     async def load(self) -> View:
         """Returns all records of the cluster, at one revision."""
         ...
@@ -486,6 +489,13 @@ class EtcdAuthority:
 
     async def make_contact(self) -> None:
         await self._registration.make_contact()
+
+    async def sync_watch(self) -> None:
+        if registration := await self._client.get(self._keys.node(self._node)):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._total_timeout_s):
+                    return await self._follower.reach(registration.mod_revision)
+        raise AuthorityUnavailable("etcd's watch has not reported this node's registration")
 
     def _observe_boots(self, boots: Mapping[NodeId, BootId | None]) -> None:
         if self._node in boots:

@@ -83,6 +83,7 @@ class EtcdFollower:
         self._rng = rng
         self._remembers = remembers
         self._state = View()
+        self._advanced = asyncio.Event()
         self._raft_index = 0
         self._response_revision = 0
 
@@ -103,6 +104,7 @@ class EtcdFollower:
 
     async def _follow(self, on_boots: OnBoots) -> AsyncGenerator[Delta, None]:
         while True:
+            self._advanced.set()
             replaced = False
             try:
                 async with aclosing(self._watch()) as deltas:
@@ -132,6 +134,14 @@ class EtcdFollower:
                     raise Replaced
                 apply(state, delta)
                 yield delta
+                self._advanced.set()
+
+    async def reach(self, revision: int) -> None:
+        """Waits until the changes up to etcd's ``revision``, or a new history, were yielded."""
+        history = self._state.history
+        while self._state.history == history and self._state.revision < history.base + revision:
+            self._advanced.clear()
+            await self._advanced.wait()
 
     # -- rollback detection
 

@@ -49,6 +49,8 @@ class MetadataRestore:
             try:
                 await self._authority.update_node()
                 await self._write_back_tenants()
+                # A pending reset may expect a record that this node has not seen yet.
+                await self._authority.sync_watch()
                 # Rewrite the current records, so that a pending reset fails. Records that etcd has
                 # lost are skipped: they are not served before their ratification, which is also a
                 # compare-and-swap, and an extra rewrite would only make that fail.

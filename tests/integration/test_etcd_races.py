@@ -25,6 +25,7 @@ from p2pkv.membership.fencing import Fencing
 from p2pkv.placement.authority import ChangeOutcome, ChangeResult, EtcdAuthority
 from p2pkv.placement.cluster_view import ClusterView
 from p2pkv.placement.etcd_follower import Replaced
+from p2pkv.placement.etcd_view import Declared
 from p2pkv.placement.metadata_restore import MetadataRestore
 from p2pkv.placement.records import BucketChange, Meta, NodeRecord
 from p2pkv.placement.voting import Voting
@@ -126,6 +127,30 @@ async def test_a_delayed_reset_fails_once_the_node_has_a_contact_again(a, is_los
     await until(a.makes_contact)
     assert not await reset_succeeds(a, decided_at)
     assert (await a.metadata.read()).buckets[0].mod_revision > decided_at
+
+
+@pytest.mark.parametrize("seen", [record(A), record(B)], ids=["changed", "newly listed"])
+async def test_a_delayed_reset_fails_even_if_the_nodes_watch_lags(a, metadata, seen):
+    await a.sees(seen)
+    a.client.watching.clear()
+    decided_at = await metadata.write(record(A, epoch=2))
+    await a.register_again()
+    await a.start_restore()
+    await metadata.let_others_run()
+    a.client.watching.set()
+    await until(a.makes_contact)
+    assert not await reset_succeeds(a, decided_at)
+
+
+async def test_waiting_for_the_watch_ends_if_it_reloads_an_unchanged_state(a, metadata):
+    a.client.watching.clear()
+    await a.register_again()
+    waiting = await metadata.spawn(a.authority.sync_watch())
+    await metadata.let_others_run()
+    assert not waiting.done()
+    a.client.error = Declared()
+    a.client.watching.set()
+    await waiting
 
 
 @pytest.mark.parametrize("loss", ["session", "data"])
