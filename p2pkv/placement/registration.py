@@ -299,6 +299,7 @@ class Registration:
             return False
         self._lease = lease
         self.losses += 1
+        self._affirmed = False  # A rewrite for the lost session may have called ``affirm`` since.
         self._on_renewed()
         return True
 

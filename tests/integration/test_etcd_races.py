@@ -189,6 +189,18 @@ async def test_a_rewrite_does_not_count_for_a_later_session(a):
     assert not await a.makes_contact()
 
 
+async def test_a_rewrite_does_not_count_for_a_session_that_is_being_created(a, metadata):
+    first = await delay_response_to_rewrite(a)
+    grant = DelayedCall(a.client, "grant")
+    await metadata.spawn(a.register_again())
+    await grant.reached()
+    second = DelayedCall(a.authority, "update_buckets")
+    first.release()
+    grant.release()
+    await second.reached()
+    assert not await a.makes_contact()
+
+
 async def test_a_response_without_a_live_session_is_no_contact(a, metadata):
     assert await a.makes_contact()
     await metadata.expire("a")
