@@ -200,8 +200,8 @@ class EtcdSwitchover:
         to_notify: list[Term] = []
         while True:
             with suppress(TimeoutError):
-                waiting = asyncio.wait_for(self._foundings.get(), FORMER_ETCD_S)
-                former, term, known = await waiting
+                async with asyncio.timeout(FORMER_ETCD_S):
+                    former, term, known = await self._foundings.get()
                 if self._config.node_id == min(term.founders):
                     to_notify = [*to_notify[-ASKED_AT_ONCE:], former]
                     await self._forget_the_dead(authority, term, known.history.mark)

@@ -191,7 +191,8 @@ async def _query_etcd(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: 
     each_once_s = etcd.attempt_timeout_s * (len(etcd.endpoints) + 1)
     total_s = min(etcd.total_timeout_s, each_once_s, left_s * ETCD_FRACTION)
     etcd = msgspec.structs.replace(etcd, total_timeout_s=total_s)
-    view = await asyncio.wait_for(authority.discover_nodes(etcd, cluster), left_s)
+    async with asyncio.timeout(left_s):
+        view = await authority.discover_nodes(etcd, cluster)
     found = [record.control[0] for record in view.nodes.values() if record.control]
     if found:
         know(etcd, cluster, found)
@@ -200,7 +201,8 @@ async def _query_etcd(etcd: EtcdConfig, origin: str, cluster: str, deadline_ns: 
         return Nowhere(f"cluster {cluster!r} has no node in {_name(etcd, origin)}: {_START}", True)
     names: list[str] = []
     with suppress(P2PKVError, TimeoutError):
-        names = await asyncio.wait_for(authority.clusters(etcd), seconds_until(deadline_ns))
+        async with asyncio.timeout(seconds_until(deadline_ns)):
+            names = await authority.clusters(etcd)
     return no_such_cluster(cluster, etcd, origin, names)
 
 

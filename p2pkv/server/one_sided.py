@@ -155,7 +155,8 @@ class Fabric:
                     )
                 warned = True
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._closing.wait(), RETRY_S)
+                    async with asyncio.timeout(RETRY_S):
+                        await self._closing.wait()
 
     async def _replace_worker(self) -> str:
         """Gives new clients a new UCX worker. Returns why that has failed, or ""."""

@@ -420,3 +420,17 @@ async def take_over(a, metadata, tmp_path, monkeypatch):
 
 async def test_after_a_take_over_a_node_needs_a_majority_of_the_founders(a, take_over):
     assert not a.is_a_majority()
+
+
+@pytest.mark.parametrize("loop_iterations", [1, 2, 3])
+async def test_a_nodes_tasks_end_if_it_stops_just_as_it_follows_a_take_over(
+    metadata, take_over, loop_iterations
+):
+    notice, tasks = take_over
+    notice.release()
+    for _ in range(loop_iterations):
+        await asyncio.sleep(0)
+    for task in tasks:
+        task.cancel()
+    await metadata.let_others_run()
+    assert all(task.cancelled() for task in tasks)
