@@ -50,7 +50,8 @@ class MetadataRestore:
                 await self._authority.update_node()
                 await self._write_back_tenants()
                 # A pending reset may expect a record that this node has not seen yet.
-                await self._authority.sync_watch()
+                if hasattr(self._authority, "sync_watch"):  # A program's own may predate it.
+                    await self._authority.sync_watch()
                 # Rewrite the current records, so that a pending reset fails. Records that etcd has
                 # lost are skipped: they are not served before their ratification, which is also a
                 # compare-and-swap, and an extra rewrite would only make that fail.
