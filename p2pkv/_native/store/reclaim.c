@@ -25,6 +25,9 @@ enum {
     SLACK = 32,
     /* The same limit while compaction has used up its allowance (`compaction_is_frequent`). */
     WIDE_SLACK = 16,
+    /* Meanwhile, one tenant may lose 1/TENANT_WIDE_SLACK of its own memory. Other tenants' values
+     * separate its holes, so it has to evict more before they merge. */
+    TENANT_WIDE_SLACK = 8,
     /* Values are evicted out of order once 1/SLACK_MAX of the memory is free but unusable. */
     SLACK_MAX = 4,
     /* A put evicts up to this many times its size before it moves values. */
@@ -209,7 +212,7 @@ bool has_space_soon(const Store *store, const struct claim *claim, bool was_inte
 
 /* Evicts the next value in order, unless the put has evicted `times` its size already, or the free
  * memory exceeds its size by 1/`slack` of the node. That could be all that a small tenant has, so
- * the tenant also loses at most 1/`slack` of its own memory. */
+ * the tenant's loss is also limited to a fraction of its own memory. */
 static bool evict_in_order(Store *store, const struct claim *claim, Reclaim *state, uint64_t times,
                            uint64_t slack, uint64_t now) {
     uint64_t length = claim->bytes[MEMORY], free_bytes = store->metrics.free_bytes;
@@ -218,7 +221,8 @@ static bool evict_in_order(Store *store, const struct claim *claim, Reclaim *sta
     if (free_bytes < length)
         return evict(store, next_victim(store, claim, MEMORY, evicts_any(state), now), state);
     const struct account *donor = share_donor(store, claim, MEMORY, 0);
-    uint64_t loss_max = length + memory_in(donor) / slack;
+    uint64_t tenant_slack = slack == WIDE_SLACK && store->has_tenants ? TENANT_WIDE_SLACK : slack;
+    uint64_t loss_max = length + memory_in(donor) / tenant_slack;
     return free_bytes < length + store->usable / slack && state->evicted_bytes < loss_max &&
            beyond(donor->least[MEMORY], donor->used[MEMORY]) < loss_max &&
            evict(store, next_victim(store, claim, MEMORY, false, now), state);
