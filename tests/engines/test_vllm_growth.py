@@ -14,6 +14,8 @@ from vllm_traffic import random_tokens, serve
 from p2pkv.testing.waiting import wait_for
 
 ROUNDS = 8
+DESCRIPTORS = 4
+"""A pooled connection to one node polls this many, once it is fully open."""
 BOUNDED = {
     "SavePlanner._homes",  # By the number of a block in vLLM's cache.
     "RemoteSearchPolicy._saved",  # An LRU cache.
@@ -57,7 +59,10 @@ def test_no_table_keeps_growing(etcd, tmp_path):
         before = engine.do(counts_of)
         for number in range(2, 2 + ROUNDS):
             play(number)
-        growing = grown(before, engine.do(counts_of), ROUNDS - 1)
+        after = engine.do(counts_of)
+    # Whenever more threads than before call a client concurrently, its pool opens a connection.
+    before["Reactor._readers"] = DESCRIPTORS * after["Pool._made"]
+    growing = grown(before, after, ROUNDS - 1)
     assert len(before) > 50
     assert events["aborts"] >= ROUNDS // 2
     assert not (others := {n: growing[n] for n in growing.keys() - BOUNDED}), str(others)
