@@ -10,6 +10,7 @@ calls wait for those threads, so they begin with ``defer_if_on_own_thread``.
 from __future__ import annotations
 
 import _thread
+import atexit
 import logging
 import os
 import sys
@@ -35,6 +36,10 @@ _OWN_THREADS: Final = "p2pkv-"
 _BACKGROUND_THREAD: Final = "p2pkv-closing"
 _deferred = threading.local()
 """Its lock ``running`` is held until the last call that this thread has deferred is over."""
+_START_WAIT_S: Final = 10.0
+_starting: dict[_thread.LockType, int] = {}
+"""A held lock for each background thread that has yet to start, with the id of its process."""
+_exiting_pid = 0
 
 
 def run_in_background(end: Callable[[], object]) -> None:
@@ -43,14 +48,43 @@ def run_in_background(end: Callable[[], object]) -> None:
     ``Thread.start`` blocks until the thread runs, and takes locks that a finalizer's caller may
     hold, so it could deadlock. It is therefore called from a helper started with ``_thread``.
     """
-    if not sys.is_finalizing():
-        with suppress(RuntimeError):  # No thread can be started while the process exits.
-            _thread.start_new_thread(_start, (end,))
+    if sys.is_finalizing():
+        return
+    (started := _thread.allocate_lock()).acquire()
+    _starting[started] = os.getpid()
+    is_starting = False
+    try:
+        if _exiting_pid != os.getpid():
+            with suppress(RuntimeError):  # The process may have no more threads.
+                _thread.start_new_thread(_start, (end, started))
+                is_starting = True
+    finally:
+        if not is_starting:
+            _note_started(started)
 
 
-def _start(end: Callable[[], object]) -> None:
+def _start(end: Callable[[], object], started: _thread.LockType) -> None:
     with suppress(RuntimeError):
         threading.Thread(target=_run, args=(end,), name=_BACKGROUND_THREAD, daemon=True).start()
+    _note_started(started)
+
+
+def _note_started(started: _thread.LockType) -> None:
+    if _starting.pop(started, None):
+        started.release()
+
+
+@atexit.register
+def _finish_starts() -> None:
+    """Waits for the background threads that are starting, and prevents further ones.
+
+    Python 3.11.2, for one, crashes if a thread begins to run after the interpreter was finalized.
+    """
+    global _exiting_pid
+    _exiting_pid = os.getpid()
+    for started, pid in _starting.copy().items():
+        if pid == _exiting_pid and not started.acquire(timeout=_START_WAIT_S):
+            return
 
 
 def _run(end: Callable[[], object]) -> None:
