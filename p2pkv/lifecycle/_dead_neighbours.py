@@ -31,12 +31,13 @@ INTERVAL_S = 1.0
 async def forget_dead_neighbours(
     authority: Authority, view: View, lock: HostLock, pause: Pause
 ) -> None:
-    """Checks the host's unregistered nodes after each change of the members, until cancelled."""
-    checked: set[Member] | None = None
+    """Checks the host's unregistered nodes after each change in etcd, until cancelled."""
+    checked_revision = None
     while True:
-        if checked != (members := registered(view)):
+        # Comparing the members would miss a node that has come and gone during one pause.
+        if checked_revision != (revision := view.revision):
             try:
-                checked = members if await _check(authority, view, lock) else None
+                checked_revision = revision if await _check(authority, view, lock) else None
             except (OSError, P2PKVError) as e:
                 log.debug("checking for dead nodes on this host failed; retrying: %s", e)
         await pause(INTERVAL_S)

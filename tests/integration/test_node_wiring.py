@@ -370,6 +370,25 @@ async def test_a_dead_local_node_is_forgotten_only_after_its_hot_copy_leases(
     assert slept_ns(sleeps, "b", boot=1) >= grace_ns(HOT_LEASE_NS)
 
 
+async def test_a_local_node_that_starts_and_dies_between_two_checks_is_forgotten(
+    a, metadata, monkeypatch, tmp_path
+):
+    async def pause(_):
+        if (boot := (await metadata.read()).boots.get("b")) is not None:
+            raise StopAsyncIteration(boot)
+        (unlocked := tmp_path / ".p2pkv.c.b.lock").touch()
+        os.link(unlocked, f"{unlocked}.1")
+        await metadata.etcd.put(metadata.keys.boot("b"), b"1")
+        await until(lambda: "b" in a.view.boots)
+
+    lock = HostLock.acquire("c", "a", tmp_path)
+    metadata.callback(lock.release)
+    monkeypatch.setattr(_dead_neighbours, "remove_stale", lambda: None)
+    skip_sleeps(monkeypatch, _dead_neighbours, metadata.read)
+    with pytest.raises(StopAsyncIteration, match="2"):
+        await _dead_neighbours.forget_dead_neighbours(a.authority, a.view, lock, pause)
+
+
 async def test_a_crashed_primary_registers_again_only_after_its_hot_copy_leases(
     start, metadata, monkeypatch
 ):
