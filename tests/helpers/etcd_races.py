@@ -77,7 +77,7 @@ class Metadata(AsyncExitStack):
     def __init__(self, server):
         super().__init__()
         self.config = server.config(session_ttl_s=LONG_S, **PATIENT_ETCD)
-        self.cluster = secrets.token_hex(4)
+        self.cluster = f"test-{secrets.token_hex(4)}"
         self.keys = Keys(self.cluster)
         self.clients = []
         """The client of each ``EtcdAuthority``, in the order of their creation."""

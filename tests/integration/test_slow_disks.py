@@ -43,11 +43,19 @@ def engine(cluster):
         yield engine
 
 
+def leave_on_drive(cluster):
+    """Also waits for the disk's write buffers, from which a read would be fast."""
+    leave_on_disk(cluster)
+    with cluster.client() as kv:
+        size = figure(kv, "disk_value_bytes")
+        cluster.wait(lambda: figure(kv, "disk_written_bytes_total") >= size, "the drive has all")
+
+
 def cold_prompts(cluster, engine, count):
     prompts = [[os.urandom(32) for _ in range(BLOCKS)] for _ in range(count)]
     for names in prompts:
         engine.serve(names)
-    leave_on_disk(cluster)
+    leave_on_drive(cluster)
     return prompts
 
 
@@ -95,7 +103,7 @@ def test_timeouts_open_the_circuit_breaker_only_if_the_node_fails_a_probe(cluste
     config = CacheConfig(unsized_timeout_s=0.02, probe_timeout_s=3)
     with Cache(cluster.client(path="tcp"), config, owned=True) as cache:
         cache.client.batch_put(dict.fromkeys(keys := [f"kv:{n}" for n in range(4)], bytes(MIB)))
-        leave_on_disk(cluster)
+        leave_on_drive(cluster)
         assert [type(*cache.get([key])) for key in keys] == [DeadlineExceeded] * 4
         cluster.wait(lambda: not cache.calls.health.suspects, "the node is probed")
         assert cache.figures()["breakers_opened_total"] == 0
