@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import sglang_families as build
@@ -121,7 +122,9 @@ def engine_of(family, ranks):
         hicache_ratio=1.0,
         hicache_mem_layout="page_first",
     )
-    with arguments as server_args:
+    # On an unknown device, the rotary embedding would import a kernel from vLLM.
+    on_cpu = mock.patch("sglang.srt.layers.rotary_embedding.base._is_cpu", True)
+    with arguments as server_args, on_cpu:
         # SGLang would otherwise look for the model's config on the Hugging Face Hub.
         server_args._mamba_cache_chunk_size = family.page
         first = srt("runtime_context:SpawnRanks")(0)
