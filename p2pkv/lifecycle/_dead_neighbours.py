@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 
 from p2pkv import clock
 from p2pkv.errors import P2PKVError
@@ -26,21 +27,29 @@ from p2pkv.types import BootId, Member, NodeId
 log = logging.getLogger("p2pkv.node")
 
 INTERVAL_S = 1.0
+_RETRY_MAX_S = 5.0
 
 
 async def forget_dead_neighbours(
     authority: Authority, view: View, lock: HostLock, pause: Pause
 ) -> None:
     """Checks the host's unregistered nodes after each change in etcd, until cancelled."""
-    checked_revision = None
+    checked_revision, is_failing = None, False
     while True:
         # Comparing the members would miss a node that has come and gone during one pause.
         if checked_revision != (revision := view.revision):
             try:
                 checked_revision = revision if await _check(authority, view, lock) else None
+                is_failing = False
             except (OSError, P2PKVError) as e:
-                log.debug("checking for dead nodes on this host failed; retrying: %s", e)
-        await pause(INTERVAL_S)
+                log.log(
+                    logging.DEBUG if is_failing else logging.WARNING,
+                    "cannot forget this host's dead nodes, so their keys may stay blocked; "
+                    "retrying: %s",
+                    e,
+                )
+                is_failing = True
+        await pause(random.uniform(INTERVAL_S, _RETRY_MAX_S) if is_failing else INTERVAL_S)
 
 
 async def _check(authority: Authority, view: View, lock: HostLock) -> bool:

@@ -25,6 +25,7 @@ from p2pkv.clock import monotonic, seconds
 from p2pkv.commands import forget
 from p2pkv.config import MiB, local
 from p2pkv.disk.folders import RECEIPT
+from p2pkv.errors import AuthorityUnavailable
 from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import _dead_neighbours, life, rollback_detection, starting
 from p2pkv.membership.hot_leases import HOT_LEASE_NS
@@ -368,6 +369,34 @@ async def test_a_dead_local_node_is_forgotten_only_after_its_hot_copy_leases(
     await metadata.spawn(job)
     await until(lambda: a.view.boots.get("b") == 2)
     assert slept_ns(sleeps, "b", boot=1) >= grace_ns(HOT_LEASE_NS)
+
+
+async def test_a_dead_local_node_is_forgotten_after_an_etcd_outage_with_one_warning(
+    a, metadata, monkeypatch, tmp_path, caplog
+):
+    async def forget_boot(member):
+        if len(pauses) < 3:
+            raise AuthorityUnavailable("etcd is down")
+        return await a.authority.forget_boot(member)
+
+    async def pause(duration_s):
+        pauses.append(duration_s)
+        if len(pauses) > 3:
+            raise StopAsyncIteration
+
+    await metadata.etcd.put(metadata.keys.boot("b"), b"1")
+    lock, pauses = HostLock.acquire("c", "a", tmp_path), []
+    metadata.callback(lock.release)
+    (unlocked := tmp_path / ".p2pkv.c.b.lock").touch()
+    os.link(unlocked, f"{unlocked}.1")
+    monkeypatch.setattr(_dead_neighbours, "remove_stale", lambda: None)
+    skip_sleeps(monkeypatch, _dead_neighbours, metadata.read)
+    authority = SimpleNamespace(forget_boot=forget_boot)
+    with pytest.raises(StopAsyncIteration):
+        await _dead_neighbours.forget_dead_neighbours(authority, a.view, lock, pause)
+    assert (await metadata.read()).boots["b"] == 2
+    assert len(set(pauses[:3])) == 3, "the retries have jitter"
+    assert [r.levelname for r in caplog.records if "etcd is down" in r.message] == ["WARNING"]
 
 
 async def test_a_local_node_that_starts_and_dies_between_two_checks_is_forgotten(
