@@ -169,6 +169,20 @@ def test_a_timeout_of_a_call_with_a_short_deadline_does_not_open_the_circuit_bre
     assert cache.figures()["breakers_opened_total"] == blamed
 
 
+def test_a_connection_that_outlasts_a_short_deadline_opens_no_circuit_breaker(cache, monkeypatch):
+    def batch_exists(*arguments, **options):
+        return (
+            [Unreachable()] if threading.current_thread() is caller else real(*arguments, **options)
+        )
+
+    cache.exists(["k"])
+    caller, real = threading.current_thread(), cache.client.batch_exists
+    monkeypatch.setattr(cache.client, "batch_exists", batch_exists)
+    for _ in range(cache.config.failures_max):
+        cache.present(["k"], timeout=0.1 * cache.config.lookup_timeout_s)
+    assert cache.figures()["breakers_opened_total"] == 0
+
+
 def test_the_shared_index_of_a_paused_node_does_not_satisfy_a_probe(etcd: EtcdCluster) -> None:
     config = CacheConfig(open_first_s=0.01, open_last_s=0.01)
     with Cluster(1, etcd=etcd) as cluster, Cache(cluster.client(), config, owned=True) as cache:

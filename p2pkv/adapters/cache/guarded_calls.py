@@ -18,7 +18,7 @@ from p2pkv.adapters.nodes.circuit_breaker import NodeState, Peer
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
-from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError, Stalled
+from p2pkv.errors import DeadlineExceeded, Indeterminate, P2PKVError, Stalled, Unreachable
 from p2pkv.operations.arguments import Key
 from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
 from p2pkv.types import Member
@@ -97,7 +97,7 @@ class GuardedCalls:
             if outcomes[i] is None or isinstance(outcomes[i], TROUBLE):
                 outcomes[i] = refused[i]
         if not (is_hasty and DeadlineExceeded in map(type, outcomes)):
-            self._learn(keys, outcomes, NodeState.UNAVAILABLE)
+            self._learn(keys, outcomes, NodeState.UNAVAILABLE, is_hasty=is_hasty)
         if Unconfirmed in map(type, outcomes):
             # ``Unconfirmed`` is a miss on a stalled node. If that node has also failed a probe,
             # report the key as ``NotAsked``, as for an unavailable node, so that the block may be
@@ -141,7 +141,9 @@ class GuardedCalls:
         buckets = self._access.buckets(keys)
         return {i for i in items if not gone.issuperset(table.backups[buckets[i]])}
 
-    def _learn(self, keys: Sequence[Key], outcomes: Sequence[Any], state: NodeState) -> None:
+    def _learn(
+        self, keys: Sequence[Key], outcomes: Sequence[Any], state: NodeState, is_hasty: bool = False
+    ) -> None:
         """Updates the circuit breakers from a call's outcomes. Failures count towards ``state``.
 
         A node's failures are ignored if any of its keys hit in the same lookup. A dead node's
@@ -164,7 +166,9 @@ class GuardedCalls:
         for (peer, leads_to), i in failed.items():
             if type(outcomes[i]) is not NotAsked:
                 place = places[i]
-                is_sure = not self._may_wait_for_disk(peer, outcomes[i])
+                # A short timeout can also end while a connection to a healthy node is set up.
+                may_connect = is_hasty and type(outcomes[i]) is Unreachable
+                is_sure = not (may_connect or self._may_wait_for_disk(peer, outcomes[i]))
                 bucket = place.bucket if place else 0
                 self.prober.failed(peer, leads_to, bucket, outcomes[i], is_sure=is_sure)
 

@@ -5,8 +5,9 @@ it instead of waiting for a timeout. Saves skip a node in either state, and read
 unavailable node. docs/design.md has the table of states. Only a background probe can close a
 breaker, so an engine's call is never used to test whether a node has recovered.
 
-A call may also time out because it waits for a healthy node's disk. Such failures only make the
-node a *suspect*, which stays in use unless it fails a probe too.
+A call may also time out because it waits for a healthy node's disk, or has too little time to
+connect. Such failures only make the node a *suspect*, which stays in use unless it fails a probe
+too.
 """
 
 from __future__ import annotations
