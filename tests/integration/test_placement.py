@@ -196,6 +196,32 @@ def test_the_last_window_before_the_end_of_a_hit_is_found(cluster, engine, host,
     assert [sorted(search.into.found) for search in searches] == [[*range(50)], [*window]]
 
 
+@pytest.mark.parametrize("host", ["a", "b"])
+def test_a_window_of_tiny_blocks_is_searched_only_near_the_end_of_the_hit(cluster, engine, host):
+    """DeepSeek V4 has such windows, with 64 blocks for each block of full attention."""
+    full = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(64), RUN)
+    sliding = Chain([BlockKeys(FINGERPRINT, 1024, 64 * RUN)], prompt(64 * 64), 64 * RUN)
+    window, cache = range(60 * 64 - 2, 60 * 64), engine(cluster, "a").cache
+    writer = placer.Placer(cache, by_host=True)
+    for chain, blocks in ((full, range(60)), (sliding, window)):
+        writer.place(chain, known := BlockLocations(), blocks)
+        cache.client.batch_put(dict.fromkeys(writer.keys(chain, known, blocks), b""))
+    assert cache.flush(FOREVER_S)
+    searches = [
+        search_plan.Search(c, range(len(c.names)), BlockLocations(), has_gaps=c is sliding)
+        for c in (full, sliding)
+    ]
+    cache, found = engine(cluster, host, path="tcp").cache, searches[1].into.found
+    with mock.patch.object(cache, "present", wraps=cache.present) as present:
+        placer.Placer(cache, by_host=True).find(searches, has_hit=lambda: window[0] in found)
+    assert sorted(found) == [*window]
+    queried = {key[-32:] for call in present.call_args_list for key in call.args[0]}
+    early, late = ({n.hex().encode() for n in sliding.names[at : at + 2048]} for at in (0, 2048))
+    full_names = {name.hex().encode() for name in full.names}
+    assert queried & late
+    assert not queried & (early - full_names)
+
+
 def test_a_local_window_leaves_time_to_find_a_later_one_on_another_host(cluster, engine):
     full, sliding = (Chain([BlockKeys(FINGERPRINT, n, RUN)], prompt(50), RUN) for n in (0, 1024))
     caches = {host: engine(cluster, host).cache for host in "ab"}
