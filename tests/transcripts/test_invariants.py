@@ -45,6 +45,14 @@ def test_a_prepare_from_an_earlier_epoch_of_the_same_primary_is_ignored():
     assert b.takes(delayed, a) == []
 
 
+def test_a_later_record_with_a_lower_epoch_gives_its_primary_no_authority():
+    cluster, a, b = started("ab")
+    b.learns_record(cluster.set_record(epoch=3))
+    assert b.replica.is_led_by(a.me, 3)
+    b.learns_record(cluster.set_record(epoch=2))
+    assert not b.replica.is_led_by(a.me, 2)
+
+
 def test_a_learner_that_is_proposed_as_in_sync_stays_in_the_ack_set_if_its_copy_fails():
     cluster, a, b, session = with_learner()
     cluster.tick(), cluster.tick()
