@@ -10,11 +10,13 @@ from msgspec.structs import replace
 from storeside import KIB, MIB, PAGE, Keyed, named, value_of
 
 from p2pkv.config import NodeConfig, build
+from p2pkv.host import mapping_locks
 from p2pkv.lifecycle.final_shutdown import FinalShutdown
 from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol import wire
 from p2pkv.store.objects import Object
 from p2pkv.store.recovery import Lineage
+from p2pkv.store.stale_mappings import StaleMappings
 from p2pkv.transport.shared_memory import mapped
 
 MEMORY = 256 * KIB
@@ -115,6 +117,18 @@ def test_a_value_dropped_for_a_lower_limit_has_no_header_for_a_late_reader(start
     full.stop()
     assert start(value_bytes_max=PAGE - 1).warm_restart.adopted
     assert not any(client.unchanged(v.key, v.offset, v.size, v.version) for v in values)
+
+
+@pytest.mark.parametrize("remaining", [1, 2])
+def test_a_region_lent_by_two_boots_returns_only_when_neither_has_clients(tmp_path, remaining):
+    lent, region = StaleMappings(), (0, PAGE)
+    for boot in 1, 2:
+        lent.add([region], boot)
+    with (tmp_path / "arena").open("w+") as node:
+        with (tmp_path / "arena").open() as client:
+            mapping_locks.hold(client.fileno(), remaining)
+            assert lent.take_returned(node.fileno()) == []
+        assert lent.take_returned(node.fileno()) == [region]
 
 
 def test_no_memory_is_handed_out_after_the_lent_regions_are_recorded(full):
