@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
+from random import SystemRandom
 
 from p2pkv import clock
 from p2pkv.errors import P2PKVError
@@ -49,7 +49,7 @@ async def forget_dead_neighbours(
                     e,
                 )
                 is_failing = True
-        await pause(random.uniform(INTERVAL_S, _RETRY_MAX_S) if is_failing else INTERVAL_S)
+        await pause(SystemRandom().uniform(INTERVAL_S, _RETRY_MAX_S) if is_failing else INTERVAL_S)
 
 
 async def _check(authority: Authority, view: View, lock: HostLock) -> bool:
