@@ -16,9 +16,13 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.host.finalizers import defer_if_on_own_thread
 from p2pkv.host.thread_pool import ThreadPool
+from p2pkv.lifecycle.exit_hooks import _loop_threads
 from p2pkv.node import Node
 
 T = TypeVar("T")
+
+_EXIT_WAIT_S = 2.0
+"""The program's exit waits this long for a blocked event loop to stop."""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -63,6 +67,7 @@ class NodeThread:
     def start(self) -> None:
         """Join the cluster, and return once the node serves requests."""
         self._thread.start()
+        _loop_threads.add(self._end_at_exit)
         try:
             self._call(self._start)
         except BaseException:
@@ -138,9 +143,15 @@ class NodeThread:
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             self._loop.close()
 
-    def _end(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
+    def _end(self, timeout_s: float | None = None) -> None:
+        with suppress(KeyError):  # A second ``stop`` would interrupt the loop's cleanup.
+            _loop_threads.remove(self._end_at_exit)
+            self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(timeout_s)
+
+    def _end_at_exit(self) -> None:
+        self._node = None
+        self._end(_EXIT_WAIT_S)
 
     def __enter__(self) -> Self:
         self.start()

@@ -17,6 +17,7 @@ import multiprocessing
 import multiprocessing.util
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from p2pkv._native.library import lib
@@ -174,7 +175,19 @@ def _skips_atexit() -> bool:
     return is_worker and multiprocessing.get_start_method(allow_none=True) != "spawn"
 
 
+def _stop_loop_threads() -> None:
+    for stop in _loop_threads.copy():
+        stop()
+
+
 _program = _Program()
+_loop_threads: set[Callable[[], None]] = set()
+"""A function for each ``NodeThread`` that stops its thread, once the nodes have left.
+
+uvloop's callbacks crash the process if they run after the interpreter was finalized.
+"""
+atexit.register(_stop_loop_threads)
+after_fork(_loop_threads.clear)
 # ``atexit`` handlers run in reverse order, so those that the program registers later can still use
 # its nodes.
 atexit.register(_program.leave)

@@ -222,3 +222,15 @@ ctypes.PyDLL(None).system(b"kill $PPID; exec tail -f --pid $PPID /dev/null >/dev
         with pytest.raises(P2PKVError, match="p2pkv forget NODE"):
             node.client(timeout=2).batch_put(VALUES)
         node.stop()
+
+
+def test_the_nodes_thread_ends_before_the_interpreter_is_finalized(cluster: Cluster) -> None:
+    """Afterwards, any callback of uvloop would crash the process."""
+    last_handler = """
+import atexit, threading
+atexit.register(lambda: (print(*[t.name for t in threading.enumerate()]), node.leave(), print(1)))
+"""
+    script = last_handler + BEGIN + "node = NodeThread(config); node.start()"
+    config = msgspec.json.encode(config_of(cluster)).decode()
+    words = subprocess.check_output([sys.executable, "-c", script, config], text=True).split()
+    assert (words[0], words[-1], "p2pkv-node" in words) == ("MainThread", "1", False)
