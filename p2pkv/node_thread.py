@@ -55,6 +55,8 @@ class NodeThread:
         self._thread = threading.Thread(target=self._run, name="p2pkv-node", daemon=True)
         self._pid = os.getpid()
         self._node: Node | None = None
+        self._ended_at_exit = False
+        """Later ``atexit`` handlers may still call this object, but its event loop is closed."""
 
     @property
     def node(self) -> Node:
@@ -86,7 +88,7 @@ class NodeThread:
     def drain(self, timeout_s: float | None = None) -> bool:
         """Hand all buckets over to the other nodes. See ``Node.drain``."""
         node = self._own_node()
-        if defer_if_on_own_thread(lambda: self.drain(timeout_s)):
+        if self._ended_at_exit or defer_if_on_own_thread(lambda: self.drain(timeout_s)):
             return False
         return self._call(lambda: node.drain(timeout_s))
 
@@ -108,7 +110,7 @@ class NodeThread:
         self._leave_by(Node.leave)
 
     def _leave_by(self, leave: Callable[[Node], Coroutine[Any, Any, None]]) -> None:
-        if defer_if_on_own_thread(lambda: self._leave_by(leave)):
+        if self._ended_at_exit or defer_if_on_own_thread(lambda: self._leave_by(leave)):
             return
         try:
             if (node := self._node) is not None and os.getpid() == self._pid:
@@ -122,13 +124,15 @@ class NodeThread:
         if os.getpid() != self._pid or defer_if_on_own_thread(self.stop):
             return
         node, self._node = self._node, None
-        if node is not None:
+        if node is not None and not self._ended_at_exit:
             try:
                 self._call(node.stop)
             finally:
                 self._end()
 
     def _call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        if self._ended_at_exit:
+            raise ClosedClient("the node is not running")
         return asyncio.run_coroutine_threadsafe(make(), self._loop).result()
 
     def _run(self) -> None:
@@ -150,7 +154,7 @@ class NodeThread:
         self._thread.join(timeout_s)
 
     def _end_at_exit(self) -> None:
-        self._node = None
+        self._ended_at_exit = True
         self._end(_EXIT_WAIT_S)
 
     def __enter__(self) -> Self:

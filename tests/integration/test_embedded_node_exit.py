@@ -228,9 +228,15 @@ def test_the_nodes_thread_ends_before_the_interpreter_is_finalized(cluster: Clus
     """Afterwards, any callback of uvloop would crash the process."""
     last_handler = """
 import atexit, threading
-atexit.register(lambda: (print(*[t.name for t in threading.enumerate()]), node.leave(), print(1)))
+
+@atexit.register
+def last():
+    print(*[thread.name for thread in threading.enumerate()])
+    assert node.node.member and not node.drain()
+    node.leave(), node.stop()
+    print("done")
 """
     script = last_handler + BEGIN + "node = NodeThread(config); node.start()"
     config = msgspec.json.encode(config_of(cluster)).decode()
     words = subprocess.check_output([sys.executable, "-c", script, config], text=True).split()
-    assert (words[0], words[-1], "p2pkv-node" in words) == ("MainThread", "1", False)
+    assert (words[0], words[-1], "p2pkv-node" in words) == ("MainThread", "done", False)
