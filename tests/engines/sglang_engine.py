@@ -27,7 +27,7 @@ from unittest import mock
 from clusters import Cluster
 from containers import item_counts
 from sglang_failed_loads import HeldLoads
-from sglang_pages import PAGE, backend, with_stand_ins
+from sglang_pages import PAGE, backend, hashes, with_stand_ins
 from vllm_models import tiny
 
 from p2pkv.adapters.exclusive.policy import Policy
@@ -440,6 +440,9 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     with log.open("a") as lines:
         os.dup2(lines.fileno(), 1)
         os.dup2(lines.fileno(), 2)
+    # SGLang would compile its hash function in the first lookup, and it exits if a flush has to
+    # wait for that thread for more than 10 s.
+    hashes(1)
     if renamed := arguments.pop("renamed", ""):
         rename(renamed, f"{renamed}_anew")
     if arguments.pop("retracts", False):
