@@ -5,13 +5,15 @@ import select
 import signal
 import threading
 
+from process_tree import pidfd_open
+
 from p2pkv.config import CacheConfig
 
 
 def kill_during(store, method, pid):
     """The next call of the store's method loads its first key, and the others from a dead node."""
     load, lock = getattr(store, method), threading.Lock()
-    alive = [os.pidfd_open(pid)]
+    alive = [pidfd_open(pid)]
 
     def interrupted(*columns):
         with lock:

@@ -28,7 +28,7 @@ import traceback
 from pathlib import Path
 from typing import NamedTuple
 
-from process_tree import adopting_orphans, die_with_parent
+from process_tree import adopting_orphans, die_with_parent, pidfd_open
 
 NODE = "p2pkv.commands.bare_node"
 COMMANDS = "p2pkv", "p2pkv.cli"
@@ -189,7 +189,7 @@ def _serve() -> None:
             _preload_commands()
         gc.freeze()
         if os.fork() == 0:
-            intermediate = os.pidfd_open(os.getpid())
+            intermediate = pidfd_open(os.getpid())
             if os.fork():
                 os._exit(0)
             select.select([intermediate], [], [])  # At its exit, the caller adopts this process.

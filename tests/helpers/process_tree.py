@@ -10,7 +10,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
-_prctl = ctypes.CDLL(None).prctl
+_SYS_PIDFD_OPEN = 434
+_libc = ctypes.CDLL(None, use_errno=True)
+_prctl = _libc.prctl
+
+
+def pidfd_open(pid: int) -> int:
+    """Replaces ``os.pidfd_open``, which is missing from Pythons built for old kernels (conda's)."""
+    if (fd := _libc.syscall(_SYS_PIDFD_OPEN, pid, 0)) < 0:
+        raise OSError(ctypes.get_errno(), f"pidfd_open({pid}) failed")
+    return fd
 
 
 def children(pid: int) -> list[int]:

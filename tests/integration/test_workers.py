@@ -236,13 +236,16 @@ def test_gevent_may_patch_a_worker_after_the_fork(run):
 
 def test_a_second_fork_leaves_a_daemons_files_alone(run):
     run("""
+        import tempfile
+
         kv = connect()
         for key in "abcdefgh":
             kv.put(key, b"v")
 
         def daemon():
             os.closerange(3, 1024)
-            files = [os.memfd_create("log") for _ in range(100)]
+            logs = [tempfile.TemporaryFile() for _ in range(100)]
+            files = [log.fileno() for log in logs]
             in_child(lambda: os._exit(not all(os.write(file, b"line") for file in files)))
             os._exit(any(os.pread(file, 4, 0) != b"line" for file in files))
 
