@@ -150,11 +150,15 @@ def passed(pool: Pool, kind: str, seeds: Iterable[int]) -> list[ScheduleVerdict]
 
 
 def with_seeds(few: int, many: int, tests: int = 1) -> pytest.MarkDecorator:
-    """Gives a test a few schedules in every tier. The long run adds ``tests`` times ``many``."""
+    """Gives a test a few schedules in every tier. The long run adds ``tests`` times ``many``.
+
+    Only the many get fresh seeds. The tests also check that their schedules exercise a feature,
+    which a few random ones may fail to do by chance.
+    """
     more = [schedules(many, few + n * many) for n in range(tests)]
     return pytest.mark.parametrize(
         "seeds",
-        [pytest.param(schedules(few), marks=pytest.mark.quick, id="few")]
+        [pytest.param(range(few), marks=pytest.mark.quick, id="few")]
         + [pytest.param(s, marks=pytest.mark.long, id=f"many{n}") for n, s in enumerate(more)],
     )
 
