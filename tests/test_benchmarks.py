@@ -416,6 +416,7 @@ def test_calls_are_compared_with_the_best_rival_of_each_round() -> None:
 
 @pytest.mark.processes
 @pytest.mark.long
+@pytest.mark.timed  # Four nodes must start and share the buckets within START_TIMEOUT_S.
 def test_the_benchmark_of_calls_runs_with_threads_and_tasks(tmp_path: Path) -> None:
     calls.main(["--parts=cluster", "--rounds=1", "--seconds=0.02", f"--json={tmp_path / 'out'}"])
     rows = json.loads((tmp_path / "out").read_text())["cluster"].values()
