@@ -58,11 +58,10 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("tests")
     if RUN_SEED:
         core.global_force_seed = RUN_SEED
-    else:
-        # Hypothesis also draws the constants of all modules that have been imported. Its examples
-        # would then depend on the tests that ran before, and on changes to unrelated code.
-        none = providers._local_constants
-        providers._get_local_constants = lambda: none
+    # Hypothesis also draws the constants of all modules that have been imported. Its examples would
+    # then depend on the tests that ran before, and its search would trigger cupy's lazy imports.
+    none = providers._local_constants
+    providers._get_local_constants = lambda: none
 
 
 def pytest_report_header() -> str:
