@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import faulthandler
 import gc
 import logging
 import os
@@ -18,13 +17,11 @@ from p2pkv.config import NodeConfig
 from p2pkv.host.systemd import Systemd
 from p2pkv.lifecycle.life import End, unless
 from p2pkv.lifecycle.signals import StopSignals
-from p2pkv.monitoring import logs
+from p2pkv.monitoring import logs, stderr
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
 
 log = logging.getLogger("p2pkv.node")
-
-STDERR = 2
 
 
 def run(
@@ -32,7 +29,7 @@ def run(
 ) -> None:
     """Runs the node in this process, and exits the process when the node has exited."""
     logs.start(log_format, log_level, cluster=config.cluster, source=config.node_id)
-    faulthandler.enable(file=STDERR)  # If native code crashes, this prints where.
+    stderr.report_crashes()
     gc.freeze()  # Garbage collections then skip the imported modules.
     gc.enable()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:

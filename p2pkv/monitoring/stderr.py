@@ -8,6 +8,7 @@ the newest ones explain an exit.
 from __future__ import annotations
 
 import atexit
+import faulthandler
 import io
 import os
 import select
@@ -20,9 +21,12 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any
 
+from p2pkv._native.library import lib
+
 QUEUED_MAX = 4096
 """The maximum number of queued writes. A log record is one write, even with a traceback."""
 EXIT_WAIT_S = 2.0
+_STDERR = 2
 
 
 class NonBlockingWriter(io.RawIOBase):
@@ -140,6 +144,15 @@ def _reopen_non_blocking(descriptor: int) -> None:
         own = os.open(f"/proc/self/fd/{descriptor}", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
         os.dup2(own, descriptor)
         os.close(own)
+
+
+def report_crashes() -> None:
+    """Prints a traceback if native code crashes, and exits even if that blocks.
+
+    It can block on a socket, which cannot be reopened in non-blocking mode.
+    """
+    faulthandler.enable(file=_STDERR)
+    lib.p2pkv_crash_set_timeout(int(EXIT_WAIT_S))
 
 
 def dropped_lines() -> int:

@@ -17,10 +17,10 @@ pytestmark = pytest.mark.processes
 
 LINES = 10_000
 START = """
-import faulthandler, logging, os, resource
-from p2pkv.monitoring import logs
+import ctypes, logging, os, resource
+from p2pkv.monitoring import logs, stderr
 logs.start("text")
-faulthandler.enable(2)
+stderr.report_crashes()
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 """
 FLOOD = f"for n in range({LINES}): logging.warning('x' * (9000 if n < 50 else 9) + ' %d', n)\n"
@@ -74,10 +74,15 @@ def test_the_line_before_a_native_crash_is_written():
         assert "last line\nFatal Python error" in log.read()
 
 
-@pytest.mark.parametrize(("end", "code"), [("1 / 0", 1), ("os.abort()", -signal.SIGABRT)])
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [("1 / 0", 1), ("os.abort()", -signal.SIGABRT), ("ctypes.string_at(0)", -signal.SIGSEGV)],
+)
 @pytest.mark.parametrize("channel", ["pipe", "socket"])
 def test_a_crash_does_not_hang(channel, end, code):
-    with running(FLOOD + end, channel) as (process, _):
+    """The stack is deep, so that its traceback does not fit into the rest of a socket's buffer."""
+    crash = f"descend = lambda n: descend(n - 1) if n else {end}\ndescend(90)"
+    with running(FLOOD + crash, channel) as (process, _):
         assert process.wait(TIMEOUT_S) == code
 
 
