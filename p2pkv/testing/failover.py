@@ -71,7 +71,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     too complex for the linearizability checker.
     """
     operations_per_s: float = 1000.0
-    """The maximum total rate of all threads."""
+    """The approximate limit on the calls of all threads. A batch is one call."""
     operations_per_s_min: float = 100.0
     """The run fails below this total rate, because too little load would not expose bugs."""
     timeout_s: float = 3.0
@@ -143,6 +143,7 @@ class Report(msgspec.Struct, kw_only=True):
     skipped: dict[str, str]
     """The requested kinds of faults that could not be injected, with the reasons."""
     operations: int
+    """One for each key of each call, so the rate can exceed the plan's, which counts calls."""
     operations_per_s: float
     errors: dict[str, int]
     """The number of failed operations by error type, including those with an unknown outcome."""

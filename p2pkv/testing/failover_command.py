@@ -51,9 +51,11 @@ def failover(
     seed: Annotated[
         int | None, _option("N", "Repeat an earlier run's faults. Default: a random seed.")
     ] = None,
-    rate: Annotated[float, _option("N", "The maximum operations per second.")] = 1000.0,
+    rate: Annotated[
+        float, _option("N", "Limit the load to about N calls per second. A batch is one call.")
+    ] = 1000.0,
     rate_min: Annotated[
-        float, _option("N", "Fail the run if it has fewer operations per second.")
+        float, _option("N", "Fail the run below N operations per second, counting every key.")
     ] = 100.0,
     processes: Annotated[int, _option("N", "The number of client processes.")] = 2,
     threads: Annotated[int, _option("N", "The number of threads in each client process.")] = 4,
