@@ -107,7 +107,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         for name, low, high in _LIMITS:
             value = getattr(self, name)
             if not (math.isfinite(value) and low <= value <= high):
-                raise ConfigError(f"{name} = {value!r}: must be from {low} to {high}")
+                raise ConfigError(f"{name} = {value!r}: must be from {low} to {high}", name)
 
 
 _LIMITS = [

@@ -29,6 +29,15 @@ app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_mar
 _OWN = "For the cluster that it starts"
 _YOURS = "For a running cluster"
 _KINDS = ", ".join(kind.value for kind in FaultKind)
+_OPTION_OF_FIELD = {
+    "operations_per_s": "rate",
+    "operations_per_s_min": "rate-min",
+    "timeout_s": "timeout",
+    "repair_timeout_s": "repair-timeout",
+    "fault_s_max": "longest",
+    "fault_s": "lasting",
+    "within_s": "within",
+}
 
 
 def _option(metavar: str, text: str, heading: str | None = None) -> Any:
@@ -126,22 +135,23 @@ def failover(
     verdict. With one copy, a killed node may lose its values. p2pkv/testing/README.md explains the
     report.
     """
-    wanted = Plan(
-        seconds=seconds,
-        faults=in_turn(rounds) or parse(faults),
-        seed=secrets.randbelow(1 << 32) if seed is None else seed,
-        processes=processes,
-        threads=threads,
-        operations_per_s=rate,
-        operations_per_s_min=rate_min,
-        timeout_s=timeout,
-        repair_timeout_s=repair_timeout,
-        fault_s_max=longest,
-        fault_s=lasting,
-        within_s=within,
-        full=full and not etcd,
-        strict=strict,
-    )
+    with _errors_naming_options():
+        wanted = Plan(
+            seconds=seconds,
+            faults=in_turn(rounds) or parse(faults),
+            seed=secrets.randbelow(1 << 32) if seed is None else seed,
+            processes=processes,
+            threads=threads,
+            operations_per_s=rate,
+            operations_per_s_min=rate_min,
+            timeout_s=timeout,
+            repair_timeout_s=repair_timeout,
+            fault_s_max=longest,
+            fault_s=lasting,
+            within_s=within,
+            full=full and not etcd,
+            strict=strict,
+        )
     if hosts or rounds:
         _check_hosts(hosts, nodes, etcd)
     links = any(wanted.faults.get(kind) for kind in OF_LINKS)
@@ -183,6 +193,18 @@ def failover(
         _print(report)
     if not report.passed:
         raise typer.Exit(1)
+
+
+@contextmanager
+def _errors_naming_options() -> Iterator[None]:
+    """Makes an error of ``Plan`` name the option that the user typed, instead of its field."""
+    try:
+        yield
+    except ConfigError as error:
+        option = _OPTION_OF_FIELD.get(error.field)
+        if option is None:
+            raise
+        raise ConfigError(str(error).replace(error.field, option, 1), option) from None
 
 
 def _check_hosts(hosts: int, nodes: str, etcd: str) -> None:

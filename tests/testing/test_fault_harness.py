@@ -263,6 +263,13 @@ def test_faults_without_commands_are_refused() -> None:
         (["--rounds", "3"], "hosts = 0: must be from 2 to 32"),
         (["--hosts", "3", "--nodes", "3"], "leave out nodes and etcd"),
         (["--seconds", "0"], "seconds = 0.0: must be from 0.1"),
+        (["--rate", "-5"], "rate = -5.0: must be from 1"),
+        (["--rate-min", "-5"], "rate-min = -5.0: must be from 0"),
+        (["--timeout", "0"], "timeout = 0.0: must be from 0.05"),
+        (["--repair-timeout", "0"], "repair-timeout = 0.0: must be from 1"),
+        (["--longest", "0"], "longest = 0.0: must be from 0.1"),
+        (["--lasting", "-1"], "lasting = -1.0: must be from 0"),
+        (["--within", "-1"], "within = -1.0: must be from 0"),
     ],
 )
 def test_wrong_arguments_are_refused_before_anything_is_started(
