@@ -1,4 +1,4 @@
-"""What releases 0.8 and 0.9 have offered to programs still exists, and takes the same calls."""
+"""What releases 0.8 to 0.10 have offered to programs still exists, and takes the same calls."""
 
 import pytest
 import released_api
