@@ -127,6 +127,21 @@ _REQUEST_FIELDS: list[FitRule] = [
     ),
 ]
 
+_COUNT_BLOCKS = """block_size req_to_blocks max_admission_blocks_per_request
+    get_num_skipped_tokens(num_computed_tokens)
+    get_num_blocks_to_allocate(request_id, num_tokens, new_computed_blocks, total_computed_tokens,
+        num_local_computed_tokens, num_tokens_main_model, apply_admission_cap=)"""
+
+# ``patches.reserve_window_blocks`` uses these.
+_WINDOWS: list[FitRule] = [
+    Uses(f"{_CORE}.sched.scheduler:Scheduler", "kv_cache_manager"),
+    Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "coordinator"),
+    Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
+    Uses(f"{_CORE}.single_type_kv_cache_manager:SlidingWindowManager", _COUNT_BLOCKS),
+    Uses(f"{_CORE}.single_type_kv_cache_manager:ChunkedLocalAttentionManager", _COUNT_BLOCKS),
+    Uses(f"{_CORE}.kv_cache_utils:KVCacheBlock", "is_null"),
+]
+
 _SCHEDULER: list[FitRule] = [
     Uses("vllm.renderers:BaseRenderer", "config"),
     Uses("vllm.renderers.online_renderer", "_OFFLOAD_ONLY_CONNECTORS", since=(0, 36)),
@@ -385,7 +400,7 @@ _ENCODER: list[FitRule] = [
 ]
 
 RELIED_ON = {
-    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WORKER, *_IDENTITY, *_REQUEST_FIELDS],
+    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WINDOWS, *_WORKER, *_IDENTITY, *_REQUEST_FIELDS],
     "P2PKVEncoderConnector": [*_ENCODER, *_IDENTITY],
-    "P2PKVTier": [*_TIER, *_IDENTITY, *_REQUEST_FIELDS],
+    "P2PKVTier": [*_TIER, *_WINDOWS, *_IDENTITY, *_REQUEST_FIELDS],
 }

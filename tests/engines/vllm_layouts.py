@@ -38,6 +38,19 @@ def _replayed(layer):
     return specs.SlidingWindowMLASpec(**_fields(layer) | latent | window)
 
 
+def _sliding(layer):
+    if hasattr(layer, "spec"):
+        return managers.SlidingWindowManager.layer_config(layer.spec, sliding_window=WINDOW)
+    return specs.SlidingWindowSpec(**_fields(layer), sliding_window=WINDOW)
+
+
+def _chunked(layer):
+    chunks = {"attention_chunk_size": WINDOW}
+    if hasattr(layer, "spec"):
+        return managers.ChunkedLocalAttentionManager.layer_config(layer.spec, **chunks)
+    return specs.ChunkedLocalAttentionSpec(**_fields(layer), **chunks)
+
+
 def _draft_window(layer):
     return managers.DFlashSlidingWindowManager.layer_config(layer.spec, sliding_window=WINDOW)
 
@@ -47,6 +60,14 @@ def _change_layer(worker, place, change):
     name = "get_kv_cache_config" if hasattr(layer, "get_kv_cache_config") else "get_kv_cache_spec"
     usual = getattr(layer, name)
     setattr(layer, name, lambda config: change(usual(config)))
+
+
+class WorkerWithWindow(WorkerWithoutKernels):
+    """Gives the first layer a sliding window or chunked attention, as the variable WINDOW says."""
+
+    def load_model(self, **options):
+        super().load_model(**options)
+        _change_layer(self, 0, {"sliding": _sliding, "chunked": _chunked}[os.environ["WINDOW"]])
 
 
 class WorkerWithDraftWindow(WorkerWithoutKernels):

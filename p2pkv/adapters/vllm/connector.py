@@ -154,6 +154,7 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
+        patches.reserve_window_blocks(kv_cache_manager)
         core, options, config = self._core, self._options, self._vllm_config
         if core is None:
             log.warning("nothing is loaded or saved: the connector cannot find vLLM's EngineCore")

@@ -203,6 +203,14 @@ def group_managers(manager: Any) -> Sequence[Any]:
     return managers
 
 
+def window_managers(manager: Any) -> list[Any]:
+    """Returns the managers of the groups with sliding windows or chunked attention."""
+    from vllm.v1.core import single_type_kv_cache_manager as managers
+
+    kinds = managers.SlidingWindowManager, managers.ChunkedLocalAttentionManager
+    return [group for group in group_managers(manager) if isinstance(group, kinds)]
+
+
 def is_running(request: Any) -> bool:
     """Returns True if a request is in vLLM's running batch, and waits for no load or input."""
     return bool(request.status.name == "RUNNING")

@@ -10,13 +10,14 @@ Once p2pkv is installed, every vLLM engine imports this module, so its own impor
 from __future__ import annotations
 
 import inspect
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from itertools import chain
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.vllm.internals import EngineCoreAccess, is_running
+from p2pkv.adapters.vllm.internals import EngineCoreAccess, is_running, window_managers
 
 Call = Callable[[], Any]
 """Runs a wrapped method with the arguments of its caller, and returns its result."""
@@ -169,6 +170,49 @@ def queue_event(pool: Any, event: Any) -> None:
     pool.kv_event_queue.append(event)
 
 
+# -- the admission of loads
+
+
+def reserve_window_blocks(manager: Any) -> None:
+    """Makes a KVCacheManager count the window blocks that a request needs after its load.
+
+    vLLM admits a load only if the request can then run, and leaves free the blocks that earlier
+    requests need to finish their prefills. A sliding window or an attention chunk needs a limited
+    number of blocks at a time, but vLLM applies that limit to the length of the block table. After
+    a long hit, the table is longer although most entries are null, so vLLM counts no blocks for the
+    new tokens. Loads can then fill the cache while no request runs, and the engine hangs.
+
+    This covers the loads of every connector. Only the first call has an effect.
+    """
+    for window in window_managers(manager):
+        if "get_num_blocks_to_allocate" not in vars(window):
+            window.get_num_blocks_to_allocate = _counting_from_first_block(window)
+
+
+def _counting_from_first_block(window: Any) -> Callable[..., int]:
+    """Wraps a group's ``get_num_blocks_to_allocate``, so that its limit starts at the first block
+    that a request holds or loads. The result is never below vLLM's own, which may be corrected."""
+    count: Callable[..., int] = window.get_num_blocks_to_allocate
+
+    @wraps(count)
+    def hooked(*arguments: Any, apply_admission_cap: bool = False, **keywords: Any) -> int:
+        blocks = count(*arguments, apply_admission_cap=apply_admission_cap, **keywords)
+        if not apply_admission_cap:
+            return blocks
+        request, tokens, hit, computed_tokens, local_tokens, *others = arguments
+        if table := window.req_to_blocks.get(request):
+            first = bisect_left(table, True, key=lambda block: not block.is_null)
+        elif computed_tokens > local_tokens:
+            first = window.get_num_skipped_tokens(computed_tokens) // window.block_size
+        else:
+            return blocks  # A request without a load starts at once, and can be preempted.
+        end = min(tokens, (first + window.max_admission_blocks_per_request) * window.block_size)
+        needed = count(request, end, hit, computed_tokens, local_tokens, *others, **keywords)
+        return max(blocks, needed)
+
+    return hooked
+
+
 # -- the queue of free blocks
 
 
@@ -254,6 +298,10 @@ class PatchableCore(EngineCoreAccess):
             if request in scheduler.kv_holding_waiting:
                 scheduler.kv_holding_waiting.remove_request(request)
                 scheduler.waiting.prepend_request(request)
+
+    def reserve_window_blocks(self) -> None:
+        """Calls the function of this name. The scheduler must have been created."""
+        reserve_window_blocks(self._core.scheduler.kv_cache_manager)
 
     @contextmanager
     def freeing_at_once(self) -> Iterator[None]:

@@ -111,6 +111,8 @@ class P2PKVTier(SecondaryTierManager):
     # -- requests
 
     def _add_request(self, call: Call, request: Any) -> Any:
+        assert self._core is not None
+        self._core.reserve_window_blocks()  # vLLM creates the tier before its KV cache manager.
         self._arriving = request
         try:
             return call()
