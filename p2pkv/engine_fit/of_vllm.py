@@ -187,7 +187,8 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
     Uses(
         f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager",
-        "block_size cache_hit_alignment_tokens get_num_skipped_tokens(num_computed_tokens)",
+        """block_size cache_hit_alignment_tokens max_admission_blocks_per_request
+        get_num_skipped_tokens(num_computed_tokens)""",
     ),
     Uses(
         f"{_CORE}.single_type_kv_cache_manager:DFlashSlidingWindowManager",

@@ -3,10 +3,11 @@
 import random
 
 import pytest
-from vllmside import BLOCK, PLAIN, Request, request
+from vllmside import BLOCK, FULL, PLAIN, Request, request
 
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, StoreState
+from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, Run
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
@@ -65,10 +66,10 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
     assert cache.queue() == order
 
 
-def write_backs_of(cache):
+def write_backs_of(cache, layers=PLAIN):
     saving, policy = InFlightSaves(cache.held), Policy(cache.held.pool_size * BLOCK, BLOCK)
     policy.store, ageing = StoreState.FULL, Ageing(Touching.SAVED_LATE, 1, {})
-    return WriteBacks(cache.late, policy, saving, PLAIN, CostModel(), ageing), saving
+    return WriteBacks(cache.late, policy, saving, layers, CostModel(), ageing), saving
 
 
 def with_status(status, blocks, computed=0):
@@ -102,6 +103,37 @@ def test_an_idle_engine_delays_a_long_prompt_only_if_a_write_back_starts(blocks,
     assert write_backs.must_wait(with_status("WAITING", blocks), (), 1) == waits
     write_backs.step(0, is_prefill=False)
     assert len(saving.planned) == waits
+
+
+def with_windows(groups=6, window=20, step=10):
+    def skipped(end):
+        return max(0, end - window * BLOCK + 1)
+
+    local = LayerGroup(0, LayerKind.LOCAL, BLOCK, skipped, blocks_max=window + step)
+    return LayerGroups([FULL, *(local._replace(number=1 + n) for n in range(groups))], BLOCK)
+
+
+@pytest.mark.parametrize(
+    ("own", "hit", "waits"), [(0, 0, True), (0, 95, True), (95, 95, False), (20, 20, True)]
+)
+def test_a_request_waits_if_its_windows_would_evict_dirty_blocks(own, hit, waits):
+    """Its 100 blocks with full attention fit into the 250 clean ones."""
+    cache = Cache(1000)
+    write_backs, _ = write_backs_of(cache, with_windows())
+    clean, dirty = cache.compute(250), cache.compute(750)
+    cache.finish(clean, may_be_saved=False)
+    cache.finish(dirty)
+    tracked = with_status("WAITING", 100)
+    tracked.own_blocks, tracked.hit_tokens = own, hit * BLOCK
+    assert write_backs.must_wait(tracked, (), 1) == waits
+
+
+def test_write_backs_leave_a_loading_request_the_window_blocks_of_its_new_tokens():
+    write_backs, _ = write_backs_of(Cache(1000), with_windows())
+    tracked = with_status("WAITING_FOR_REMOTE_KVS", 100)
+    tracked.hit_tokens = tracked.request.num_computed_tokens = 60 * BLOCK
+    write_backs.admitted(tracked)
+    assert write_backs._need.prefills == 40 + 6 * 30
 
 
 def test_new_requests_wait_until_a_write_back_can_start_while_many_short_ones_run():

@@ -6,6 +6,7 @@ recurrent layers. An unsupported engine or model raises ``ConfigError``.
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from p2pkv.adapters.vllm import internals
@@ -110,7 +111,8 @@ def layer_groups(caches: Any, manager: Any, hash_tokens: int, retention: int | N
         if not internals.is_scratch(group):
             (kind,) = {KINDS[name] for name in internals.kind_names(group)}
             skipped, tracks = own.get_num_skipped_tokens, internals.tracks_mid_block_states(own)
-            groups.append(LayerGroup(number, kind, own.block_size, skipped, tracks))
+            blocks_max = own.max_admission_blocks_per_request or sys.maxsize
+            groups.append(LayerGroup(number, kind, own.block_size, skipped, tracks, blocks_max))
     hit_tokens = managers[groups[0].number].cache_hit_alignment_tokens
     has_scratch = len(groups) < len(managers)
     return LayerGroups(

@@ -44,6 +44,8 @@ class LayerGroup(NamedTuple):
     to, for example because they are outside its sliding window."""
     tracks_mid_block_states: bool = False
     """True if vLLM never offers a recurrent state from inside a block as the state at its end."""
+    blocks_max: int = sys.maxsize
+    """A request holds at most this many blocks at a time: its window, and its steps in flight."""
 
 
 class Needed(NamedTuple):
@@ -160,6 +162,14 @@ class LayerGroups:
     def blocks(self, tokens: int) -> int:
         """Returns how many blocks of the sequence these tokens take."""
         return -(-tokens // self.block_tokens)
+
+    def window_blocks(self, tokens: int) -> int:
+        """Returns how many blocks the windows of a prefill of this many tokens take at most.
+
+        In models such as Gemma 3 and DeepSeek V4, these can be several times as many as the blocks
+        with full attention.
+        """
+        return sum(min(g.blocks_max, -(-max(0, tokens) // g.block_tokens)) for g in self.windows)
 
     def name_tokens(self, group: LayerGroup) -> int:
         """Returns the spacing, in tokens, of the hashes that can name a block of this group."""

@@ -301,6 +301,7 @@ class ConnectorScheduler:
         self._tried.add(request.request_id)
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
+        tracked.hit_tokens = computed_tokens + (tokens or 0)
         self._blocked = None if tokens is None else tracked
         return tokens
 

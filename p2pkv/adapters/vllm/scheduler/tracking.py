@@ -95,6 +95,8 @@ class RequestState:
     own_blocks: int | None = None
     """Its hit in vLLM's prefix cache, in blocks. It is set only between ``matched`` and
     ``allocated``."""
+    hit_tokens: int = 0
+    """The tokens of that hit and of the load that ``matched`` has offered."""
     found: Found | None = None
     """The lookup result that the latest ``matched`` call used."""
     declined: tuple[NotLoaded, int] | None = None

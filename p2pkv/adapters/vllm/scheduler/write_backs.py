@@ -101,15 +101,17 @@ class WriteBacks:
     @property
     def _need(self) -> _Need:
         """Returns the blocks that running requests will soon allocate."""
-        size, unfilled = self._layers.block_tokens, 0
+        layers, size, unfilled = self._layers, self._layers.block_tokens, 0
         for tracked in list(self._prefilling):
             whole = tracked.request.num_tokens // size
             allocated = max(tracked.computed, tracked.request.num_computed_tokens // size)
-            unfilled += max(0, whole - allocated) * size
+            if allocated < whole:
+                unfilled += (whole - allocated) * layers.blocks_per_block
+                unfilled += layers.window_blocks(whole * size - tracked.hit_tokens)
+                unfilled -= layers.window_blocks(allocated * size - tracked.hit_tokens)
             if tracked.computed >= whole:
                 self._prefilling.remove(tracked)
-        outputs = OUTPUT_BLOCKS * self._layers.blocks_per_block * len(self._running)
-        return _Need(self._blocks(unfilled), outputs)
+        return _Need(unfilled, OUTPUT_BLOCKS * layers.blocks_per_block * len(self._running))
 
     @property
     def _spare(self) -> int:
@@ -190,14 +192,15 @@ class WriteBacks:
     def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
         """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
         preempt another, or if it would evict dirty blocks and write-backs are not too slow."""
-        late, free, tokens = (
-            self._write_back_selector,
-            self._held_blocks.free,
-            tracked.request.num_tokens,
-        )
-        blocks = self._blocks(tokens - (tracked.own_blocks or 0) * self._layers.block_tokens)
-        if not (self._in_flight or late.has_dirty) or blocks > free:
+        late, tokens = self._write_back_selector, tracked.request.num_tokens
+        layers, hit_tokens = self._layers, tracked.hit_tokens
+        own = (tracked.own_blocks or 0) * layers.block_tokens
+        blocks = self._blocks(tokens - own)
+        if not (self._in_flight or late.has_dirty) or blocks > self._held_blocks.free:
             return False
+        # The hit's windows stay cached when the request moves past them, so it cannot reuse them.
+        blocks += layers.window_blocks(tokens - hit_tokens)
+        blocks += sum(len(layers.needed(g, own, hit_tokens).positions) for g in layers.windows)
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
         reused = {block.block_id for block in hit if block.prev_free_block is not None}
         taken, output = blocks + len(reused), OUTPUT_BLOCKS * self._layers.blocks_per_block
