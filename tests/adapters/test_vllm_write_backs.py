@@ -104,6 +104,25 @@ def test_a_request_is_written_back_unless_its_save_fails(finishes_first, fails):
     assert engine.flushed() == ([] if fails else [0, 1, 2, 3])
 
 
+@pytest.mark.parametrize("event", ["its save fails", "the cache is reset", "its id is reused"])
+def test_blocks_that_are_pinned_for_a_write_back_are_released_if(event):
+    engine = Engine()
+    engine.pool.touch(others := engine.pool.blocks[10:])  # A full cache makes it pin them.
+    engine.finish()
+    assert engine.pool.held[:4] == [2] * 4, "the save and the write-back hold them"
+    engine.pool.free_blocks(others)
+    if event == "the cache is reset":
+        engine.scheduler.forget_cached()
+    elif event == "its id is reused":
+        engine.admit()
+        engine.step(engine.request.num_tokens)
+        engine.finish()
+    engine.report(fails=event == "its save fails")
+    assert not engine.step().saves
+    assert not any(engine.pool.held)
+    assert not engine.scheduler.busy
+
+
 @pytest.mark.parametrize(("layers", "expected"), [(PLAIN, [0, 1, 2]), (HYBRID, [0, 1, 2, 7])])
 def test_blocks_that_vllm_no_longer_counts_as_computed_are_not_written_back(layers, expected):
     engine = Engine(layers)

@@ -416,6 +416,7 @@ def test_a_lora_is_identified_by_its_content(old, cluster, adapter, tmp_path):
         renamed = engine.ask(prompt(), lora_request=lora_request("other", 2, copy))
         assert renamed.cached == WHOLE
         assert renamed.tokens[0] == first.tokens[0]
+        assert engine.ask(prompt() | {"cache_salt": "other"}, lora_request=support).cached == 0
 
 
 def test_a_lora_whose_files_change_under_an_engine_shares_nothing_until_it_is_loaded_anew(
@@ -469,6 +470,7 @@ def test_images_that_vllm_does_not_hash_are_identified_by_their_content(llava, c
     with Engine(llava, adapter(cluster), **numbering) as engine:
         blue = engine.ask(question("blue"))
         assert engine.ask(question("red")) == (red.tokens, 4 * BLOCK)
+        assert engine.ask(question("red", cache_salt="other")).cached == 0
     assert blue.cached == BLOCK
     assert blue.tokens != red.tokens
 
