@@ -38,6 +38,7 @@ from p2pkv.protocol.requests import (
     Peer,
     Request,
     RequestResult,
+    Wait,
 )
 from p2pkv.protocol.wire import Welcome
 from p2pkv.transport.rdma.routes import Route
@@ -294,6 +295,8 @@ class AsyncDriver:
             return self.carry_out(effect)
         if isinstance(effect, Pause):
             return asyncio.sleep(effect.duration_ns / SECOND_NS)
+        if isinstance(effect, Wait):
+            return _wait(effect)
         return self._search(effect.deadline_ns)
 
     async def _search(self, deadline_ns: int) -> Found:
@@ -462,6 +465,19 @@ class AsyncDriver:
             self._shared.context.term()
         elif self._own_context:
             run_in_background(self._shared.context.term)
+
+
+async def _wait(wait: Wait) -> None:
+    loop, woken = asyncio.get_running_loop(), asyncio.Event()
+
+    def wake() -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(woken.set)
+
+    wait.signal.on_set(wake)
+    with suppress(TimeoutError):
+        async with asyncio.timeout((wait.deadline_ns - monotonic()) / SECOND_NS):
+            await woken.wait()
 
 
 async def _copies_ended(calls: Sequence[Call]) -> None:

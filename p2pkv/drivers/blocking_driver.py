@@ -6,10 +6,11 @@ During a call, the thread has exclusive use of one set of connections (``drivers
 from __future__ import annotations
 
 import os
+import queue
 import threading
 import time
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -42,6 +43,7 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
     RequestResult,
+    Wait,
 )
 from p2pkv.transport.rdma.routes import Route
 
@@ -138,6 +140,14 @@ class BlockingChannel(Channel):
             began = now
             if now >= deadline_ns:
                 return
+
+
+def _wait(wait: Wait) -> None:
+    """Waits on a queue, since an interrupt can leave a ``threading.Event`` locked."""
+    wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
+    wait.signal.on_set(partial(wakes.put, None))
+    with suppress(queue.Empty):
+        wakes.get(timeout=max(wait.deadline_ns - monotonic(), 0) / SECOND_NS)
 
 
 def _removal_permits(connections_max: int) -> Pool[None]:
@@ -365,6 +375,8 @@ class SocketDriver:
             return channel.exchange(effect)
         if isinstance(effect, Pause):
             return time.sleep(effect.duration_ns / SECOND_NS)
+        if isinstance(effect, Wait):
+            return _wait(effect)
         return self._search(effect.deadline_ns)
 
     def _search(self, deadline_ns: int) -> Found:

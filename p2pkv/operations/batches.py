@@ -346,8 +346,13 @@ class ViewBatch(GetBatch):
     """A get whose results are views, either of a node's memory or of a private copy."""
 
     kind = Kind.OPEN
-    _views_held = 0
-    """The number of views held on the connection that delivered the current response."""
+
+    def __init__(self, keys: Sequence[bytes], buckets: Sequence[int], copy: Copy) -> None:
+        super().__init__(keys, buckets, copy)
+        self.to_copy: list[int] = []
+        """The items that need an ordinary get, because their connection has VIEWS_MAX views."""
+        self._views_held = 0
+        """The number of views held on the connection that delivered the current response."""
 
     def request(self, to: Member, items: Sequence[int]) -> Request:
         if self.of_copies:
@@ -368,13 +373,11 @@ class ViewBatch(GetBatch):
         return body.statuses
 
     def settle(self, item: int, status: int) -> None:
-        if status == Status.QUOTA:
-            limit = (
-                f"this client's connection has {VIEWS_MAX} views, the limit per connection"
-                if self._views_held >= VIEWS_MAX
-                else "this client's views are over its node's view_quota_bytes"
-            )
-            if slot_of(self.keys[item]) and self._views_held < VIEWS_MAX:
+        if status == Status.QUOTA and self._views_held >= VIEWS_MAX:
+            self.to_copy.append(item)
+        elif status == Status.QUOTA:
+            limit = "this client's views are over its node's view_quota_bytes"
+            if slot_of(self.keys[item]):
                 limit += ", or over what this tenant may hold with its --memory-min"
             self.results[item] = QuotaExceeded(f"{name_of(self.keys[item])}: {limit}: release some")
         else:

@@ -72,6 +72,7 @@ from p2pkv.operations.routing import (
     unknown,
 )
 from p2pkv.operations.scans import ScanCursor
+from p2pkv.operations.transfer_queues import TransferQueues
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import READING, WRITING
 from p2pkv.protocol.requests import (
@@ -113,6 +114,7 @@ class Operations:
         """The node that has taken the last usage report."""
         self._report_failed_at: Member | None = None
         self._locator = Locator()
+        self._large_gets, self._large_puts = TransferQueues(), TransferQueues()
         self.router = router or Router()
         self.memory = self.router.memory
         self.any_copy = config.read == "any"
@@ -321,7 +323,15 @@ class Operations:
         else:
             ctx = self.context(timeout)
             buckets = yield from self._buckets(ctx, keys)
-            values = yield from self._run_get(ctx, ViewBatch(keys, buckets, self.copy))
+            op = ViewBatch(keys, buckets, self.copy)
+            values = yield from self._run_get(ctx, op)
+            if op.to_copy:
+                rest = [keys[i] for i in op.to_copy]
+                buckets = yield from self._buckets(ctx, rest)
+                copying = GetBatch(rest, buckets, self.copy, checksums=self._reading)
+                copies = yield from self._run_get(ctx, copying)
+                for i, value in zip(op.to_copy, copies, strict=True):
+                    values[i] = value
         return [memoryview(value) if isinstance(value, bytes) else value for value in values]
 
     def _get(
@@ -412,11 +422,10 @@ class Operations:
         for i in op.large:
             key, target = op.keys[i], op.targets[i] if op.targets else None
             part = op.span(i)
-            op.results[i] = yield from _caught(
-                large_values.get_large(
-                    ctx, self.copy, key, op.buckets[i], target, *part, make, bool(self._reading)
-                )
+            in_pieces = large_values.get_large(
+                ctx, self.copy, key, op.buckets[i], target, *part, make, bool(self._reading)
             )
+            op.results[i] = yield from _caught(self._large_gets.run(ctx, op.buckets[i], in_pieces))
         if timed:
             late = DeadlineExceeded, Stalled, Unreachable
             op.results = [None if isinstance(result, late) else result for result in op.results]
@@ -486,7 +495,7 @@ class Operations:
         buckets = yield from self._buckets(ctx, keys)
         op = PutFromSource(keys, buckets, sizes, source, options, self._writing)
         for i in (yield from _put_small(ctx, op, range(len(keys)))):
-            yield from _put_in_place(ctx, op, [i])
+            yield from self._large_puts.run(ctx, buckets[i], _put_in_place(ctx, op, [i]), sizes[i])
         yield from name_obstacles(ctx, op)
         return all_of(op.results)
 
@@ -520,12 +529,7 @@ class Operations:
             left = [i for i in left if i not in superseded]
         # Large values go one at a time, since a node cannot evict what is not yet committed.
         for i in (yield from _put_small(ctx, op, left, partial_result)):
-            yield from _put_in_place(ctx, op, [i])
-            if op.results[i] is None:
-                in_pieces = large_values.put_large(
-                    ctx, keys[i], buckets[i], values[i], options, self._writing
-                )
-                op.results[i] = yield from _caught(in_pieces)
+            yield from self._large_puts.run(ctx, buckets[i], _put_large(ctx, op, i), op.sizes[i])
         yield from name_obstacles(ctx, op)
         op.settle_superseded(superseded)
         return op.results
@@ -763,6 +767,16 @@ def _put_small(
     large = [i for i in items if sizes[i] > bound] if sum(sizes) > bound else ()
     yield from _run_put(ctx, op, sorted({*items} - {*large}) if large else items, partial_result)
     return large
+
+
+def _put_large(ctx: CallContext, op: PutBatch, item: int) -> Operation[None]:
+    """Puts a value that exceeds a message: into the node's memory, or else in pieces."""
+    yield from _put_in_place(ctx, op, [item])
+    if op.results[item] is None:
+        in_pieces = large_values.put_large(
+            ctx, op.keys[item], op.buckets[item], op.values[item], op.options, op.checksums
+        )
+        op.results[item] = yield from _caught(in_pieces)
 
 
 def _put_in_place(ctx: CallContext, op: PutBatch, items: Sequence[int]) -> Operation[None]:

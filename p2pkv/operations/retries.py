@@ -12,6 +12,8 @@ node's process. The retry rules are:
 * A write that was sent but got no response is retried *as the same request* on the same member. The
   member caches its recent responses, and does not run the write twice. If it no longer has the
   response, or has restarted the client's session, the outcome is Indeterminate.
+* A write's first attempt gets the same rejection if many later writes have overtaken it, for
+  example while it waited for the disk. It has not run, so it is retried as a new request.
 * If that member has left the ring, or is unreachable while the bucket has another owner, the write
   may go to the new owner in only two cases: running it twice is harmless (``repeatable``), or the
   bucket was reset since the last attempt (its generation increased, so the effect of any earlier
@@ -63,6 +65,7 @@ from p2pkv.operations.outcomes import (
 from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import limit_of
+from p2pkv.protocol.releases import fault_of
 from p2pkv.protocol.requests import (
     OVERDUE,
     Lost,
@@ -524,11 +527,13 @@ class _Run:
         self.why.update(dict.fromkeys(items, reason))
 
     def _refused(self, one: SentRequest, error: wire.Error) -> None:
-        fault = error.fault
+        fault = fault_of(error)
         forgotten = one.unsure and fault == Fault.NO_SESSION
         # A bound write would be retried elsewhere after a plain rejection, and could run twice.
         forgotten |= one.unsure and self.op.bound and fault not in PASSING_FAULTS
-        if forgotten or fault in (Fault.FORGOTTEN, Fault.INTERNAL):
+        if fault == Fault.FORGOTTEN and not one.unsure:
+            self._again(one.items, error.message)
+        elif forgotten or fault in (Fault.FORGOTTEN, Fault.INTERNAL):
             self._fail(one.items, error.message)
         elif fault == Fault.BAD_REQUEST and len(one.items) > self.ctx.limits.batch_keys_max:
             self._again(one.items, error.message)  # It was sent before the limit was known.

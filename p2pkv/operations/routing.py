@@ -40,6 +40,7 @@ from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.ring_checks import RingChecks
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import Welcomes
+from p2pkv.protocol.releases import fault_of
 from p2pkv.protocol.requests import (
     DECLINED,
     OVERDUE,
@@ -82,7 +83,7 @@ def reason_of(response: RequestResult) -> str:
     """
     if isinstance(response, Lost):
         return DEADLINE if response.deadline else response.reason
-    if response.body.fault not in PASSING_FAULTS:
+    if fault_of(response.body) not in PASSING_FAULTS:
         raise refusal(response.body, "the request")
     return str(response.body.message)
 

@@ -12,7 +12,7 @@ from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Operation, Reply, Request, RequestResult
 from p2pkv.protocol.tenants import without_prefix
-from p2pkv.protocol.wire import Kind, Status
+from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.types import Member
 
 BUCKETS_MAX = 4096
@@ -154,6 +154,8 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
                 if _made_progress(ctx, deleted):
                     ctx.count_from(ctx.clock())
                     continue
+            elif not maybe_run and _was_overtaken(response) and not ctx.expired():
+                continue
             yield from _again(ctx, response, member, cursor)
     except P2PKVError as e:
         if count or unsure:
@@ -162,6 +164,11 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
             ) from None
         raise
     return count
+
+
+def _was_overtaken(response: RequestResult) -> bool:
+    """Returns True if a write's first attempt came too late for the reply cache (``retries``)."""
+    return isinstance(response, Reply) and response.body.fault == Fault.FORGOTTEN
 
 
 def _insist(ctx: CallContext, request: Request) -> Operation[tuple[RequestResult, bool]]:

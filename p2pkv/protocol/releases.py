@@ -1,17 +1,20 @@
-"""Recognizes peers of releases before 0.3, which are rejected when a session begins. Does no I/O.
+"""Recognizes peers of earlier releases. Does no I/O.
 
-Their messages still decode, but serving them is not safe. Their clients do not lock the shared
-memory that they map (``host/mapping_locks.py``), so they could write into memory that a restarted
-node has given to another value. No release states its version in the handshake (HELLO and WELCOME),
-so old releases are recognized by their behaviour.
+Those before 0.3 are rejected when a session begins. Their messages still decode, but serving them
+is not safe. Their clients do not lock the shared memory that they map (``host/mapping_locks.py``),
+so they could write into memory that a restarted node has given to another value. No release states
+its version in the handshake (HELLO and WELCOME), so old releases are recognized by their behaviour.
 """
 
 from __future__ import annotations
+
+import re
 
 from p2pkv.protocol import wire
 
 _OLD_CLIENTS = (b"a", b"c")
 """Before version 0.3, the session ids of clients began with one of these letters."""
+_AT_LIMIT = re.compile(r"\d+ (allocations|open objects) (on one connection|in one session)$")
 
 
 def is_old_caller(session_id: bytes, sends_heartbeats: bool) -> bool:
@@ -26,6 +29,15 @@ def is_old_caller(session_id: bytes, sends_heartbeats: bool) -> bool:
 def is_old_node(welcome: wire.Welcome) -> bool:
     """Returns True if this WELCOME comes from a node before 0.3, which must not be used."""
     return not welcome.abilities.tombstones
+
+
+def fault_of(error: wire.Error) -> int:
+    """Returns the fault that a node of this release would have sent.
+
+    Up to 0.10, a node reports its limits on allocations and read tokens as BAD_REQUEST.
+    """
+    at_limit = error.fault == wire.Fault.BAD_REQUEST and _AT_LIMIT.search(error.message)
+    return wire.Fault.NOT_READY if at_limit else error.fault
 
 
 def refusal(peer: str) -> wire.Error:

@@ -1,10 +1,10 @@
 """Requests, responses and effects: the sans-I/O interface between operations and drivers.
 
 An *operation* (``operations/``) is a generator that implements one client call. It yields
-*effects*, which describe I/O: send requests (``Exchange``), sleep (``Pause``) or search for nodes
-(``Rediscover``). It receives their results, and returns its own result. A *driver* (``drivers/``)
-executes the effects. Drivers know nothing of an operation's logic, and operations know nothing of
-sockets (https://sans-io.readthedocs.io).
+*effects*, which describe I/O: send requests (``Exchange``), sleep (``Pause``), wait for another
+operation (``Wait``) or search for nodes (``Rediscover``). It receives their results, and returns
+its own result. A *driver* (``drivers/``) executes the effects. Drivers know nothing of an
+operation's logic, and operations know nothing of sockets (https://sans-io.readthedocs.io).
 
 Does no I/O.
 """
@@ -130,7 +130,7 @@ class Request:
 
 
 VIEWS_MAX = 4096
-"""The maximum number of ``zero_copy`` views per connection."""
+"""A connection that has this many ``zero_copy`` views gets no more. The client then copies."""
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
@@ -233,6 +233,35 @@ class Pause(msgspec.Struct, frozen=True):
     duration_ns: int
 
 
+class Signal:
+    """A flag by which one operation ends the ``Wait`` of another. Thread-safe."""
+
+    __slots__ = ("_wake", "is_set")
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._wake: Callable[[], object] | None = None
+
+    def set(self) -> None:
+        self.is_set = True
+        wake, self._wake = self._wake, None
+        if wake is not None:
+            wake()
+
+    def on_set(self, wake: Callable[[], object]) -> None:
+        """Has ``wake`` called when the flag is set: on any thread, and maybe more than once."""
+        self._wake = wake
+        if self.is_set:
+            wake()
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """Makes the driver wait until the signal is set, but not beyond the deadline."""
+
+    signal: Signal
+    deadline_ns: int
+
+
 class Rediscover(msgspec.Struct, frozen=True):
     """Makes the driver repeat node discovery, through seeds or etcd. The result is a ``Found``."""
 
@@ -248,7 +277,7 @@ class Nowhere(msgspec.Struct, frozen=True):
 
 
 Found = list[str] | Nowhere
-Effect = Exchange | Pause | Rediscover
+Effect = Exchange | Pause | Wait | Rediscover
 Operation = Generator[Effect, Any, T]
 
 

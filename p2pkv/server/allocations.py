@@ -98,8 +98,6 @@ class AllocationHandlers:
         """Returns why the node is not ready for an ALLOC, or "". Raises if it rejects it."""
         if len(body.sizes) != len(body.keys):
             raise ProtocolError(f"{len(body.sizes)} sizes for {len(body.keys)} keys")
-        if len(session.allocations) + len(body.keys) > ALLOCS_MAX:
-            raise ProtocolError(f"more than {ALLOCS_MAX} allocations in one session")
         self._admission.check_sizes(body.sizes)
         if body.shared and session.shared is None:
             raise ProtocolError("memory is shared over data connections only")
@@ -107,6 +105,8 @@ class AllocationHandlers:
             raise ProtocolError("an allocation for a remote writer: this node has no UCX")
         if body.remote and not body.shared:
             raise ProtocolError("an allocation for a remote writer must be shared")
+        if len(session.allocations) + len(body.keys) > ALLOCS_MAX:
+            return f"more than {ALLOCS_MAX} allocations in one session"
         if body.remote and self._quarantine.full:
             return "too much memory is in quarantine"
         if self._store.awaits(sum(body.sizes)):

@@ -550,8 +550,9 @@ class _Peer:
             if _admit_alloc(self._server, self._id, response[1].statuses):
                 self._handlers.requests[head.kind] -= 1  # Native code counts it with its response.
                 return
+            # After NOT_READY, clients send the values in a PUT instead.
             why = f"ALLOC is malformed, or exceeds {ALLOCS_MAX} allocations on one connection"
-            response = self._handlers.refuse(wire.Fault.BAD_REQUEST, why)
+            response = self._handlers.refuse(wire.Fault.NOT_READY, why)
         self._native_respond(head.request, response)
         attached = self._handlers.is_attached(self.session)
         self._handlers.traffic.count(head.kind, head.body, self._over, now, response, attached)

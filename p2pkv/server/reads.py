@@ -12,7 +12,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.responses import Response
-from p2pkv.protocol.wire import Kind, Status
+from p2pkv.protocol.wire import Fault, Kind, Status
 from p2pkv.server import responses
 from p2pkv.server.admission import Admission
 from p2pkv.server.core import Found, ServerCore
@@ -138,7 +138,8 @@ class ReadHandlers:
                 return self._get(session, wire.Get(body.keys), (), now)
             return self._shared_extents.view(session, body, now)
         if len(session.tokens) + len(body.keys) > TOKENS_MAX:
-            raise ProtocolError(f"more than {TOKENS_MAX} open objects in one session")
+            why = f"more than {TOKENS_MAX} open objects in one session"
+            return self._admission.refuse(Fault.NOT_READY, why)
         ids, sizes, sums = [0] * len(body.keys), [0] * len(body.keys), [0] * len(body.keys)
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:

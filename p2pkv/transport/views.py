@@ -97,8 +97,8 @@ class ViewConnection:
         """Requests views of the values, and returns a reply that has them in ``values``.
 
         For a key that gets no view, ``values`` instead holds the connection's current view count,
-        for use in quota error messages. Raises OSError if the node is gone or does not know the
-        session.
+        which shows what limit it has reached. Raises OSError if the node is gone or does not know
+        the session.
         """
         if self.broken:  # The lock may be held for long.
             return self._lost

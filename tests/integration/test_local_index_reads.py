@@ -256,12 +256,12 @@ class TestViews:
         views.clear()
         assert kv.get("k3", zero_copy=True) == bytes(4 * MIB)
 
-    def test_exceeding_the_view_count_limit_raises_an_error_that_names_it(self, kv: Client) -> None:
+    def test_values_beyond_the_view_count_limit_are_copied(self, kv: Client) -> None:
         publish(kv, {"k": b"tiny"})
         views = [view for _ in range(4) for view in kv.batch_get(["k"] * 1024, zero_copy=True)]
         try:
-            with pytest.raises(QuotaExceeded, match="has 4096 views, the limit"):
-                kv.get("k", zero_copy=True)
+            assert not any(isinstance(view.obj, bytes) for view in views)
+            assert kv.get("k", zero_copy=True).obj == b"tiny"
         finally:
             views.clear()
 

@@ -38,12 +38,14 @@ def host() -> Iterator[Host]:
     arena.close()
 
 
-def refused(host: Host, kind: Kind, body: Any, frames: Any = ()) -> str:
+def refused(
+    host: Host, kind: Kind, body: Any, frames: Any = (), fault: Fault = Fault.BAD_REQUEST
+) -> str:
     """The message with which the whole request is refused; nothing may have changed."""
     host.store.take_pages(host.store.arena.size)
     before = host.store.stats()
     error = answered(host.ask(kind, body, frames), Kind.ERROR)
-    assert error.fault == Fault.BAD_REQUEST
+    assert error.fault == fault
     assert host.store.stats() == before
     return str(error.message)
 
@@ -510,7 +512,8 @@ def test_open_reports_misses_and_its_limit(host: Host) -> None:
         opened(host, *[b"k"] * 64)
     opened(host, *[b"k"] * 63)
     assert len(host.session.tokens) == TOKENS_MAX
-    assert f"{TOKENS_MAX} open objects" in refused(host, Kind.OPEN, wire.Open([b"k"]))
+    why = refused(host, Kind.OPEN, wire.Open([b"k"]), fault=Fault.NOT_READY)
+    assert f"{TOKENS_MAX} open objects" in why
 
 
 def test_an_idle_read_token_expires_and_reads_renew_it(host: Host) -> None:
@@ -664,7 +667,7 @@ def test_too_many_allocations_of_one_session_are_refused(
     monkeypatch.setattr("p2pkv.server.allocations.ALLOCS_MAX", 3)
     answered(host.ask(Kind.ALLOC, wire.Alloc([b"a", b"b"], [1, 1], PLAIN)), Kind.ALLOCATED)
     body = wire.Alloc([b"c", b"d"], [1, 1], PLAIN)
-    assert "more than 3 allocations" in refused(host, Kind.ALLOC, body)
+    assert "more than 3 allocations" in refused(host, Kind.ALLOC, body, fault=Fault.NOT_READY)
 
 
 @pytest.mark.parametrize("fate", ["moving", "gone", "fenced", "gone and back"])

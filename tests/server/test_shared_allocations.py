@@ -206,7 +206,9 @@ async def test_a_connection_has_a_limit_of_allocations(arena):
     async with DataNode(arena, limits) as node, Writer(node) as writer:
         await writer.fill({b"k": b"v"})
         alloc = wire.Alloc([b"k"] * ALLOCS_MAX, [0] * ALLOCS_MAX, PLAIN, True)
-        assert f"{ALLOCS_MAX} allocations" in (await writer.call(Kind.ALLOC, alloc)).message
+        error = await writer.call(Kind.ALLOC, alloc)
+        assert error.fault == Fault.NOT_READY
+        assert f"{ALLOCS_MAX} allocations" in error.message
         assert node.store.stats().allocated == 1
 
 

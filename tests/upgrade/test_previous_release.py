@@ -136,6 +136,28 @@ def test_the_previous_releases_status_reads_usage_reports_that_include_vllm_coun
         assert set(engine["counts"].values()) == {1}
 
 
+@pytest.mark.parametrize("old", ["node", "client"])
+def test_calls_beyond_the_limits_of_a_session_succeed_if_one_side_is_new(old):
+    """Runs checks of ``tests/integration/beyond_limits.py``."""
+    checks = {
+        "Client-shm-native": ["one_batch", *["views"] * (old == "node")],
+        "AsyncClient-shm-native": ["concurrent_batches"],
+        "AsyncClient-tcp-native": ["large_gets"],
+    }
+    program = [sys.executable, Path(CURRENT, "tests/integration/beyond_limits.py")]
+    path = f"{PREVIOUS if old == 'client' else CURRENT}:{CURRENT}/tests/helpers"
+    with Cluster(0, memory_limit_bytes=256 * MIB, limits={"message_bytes_max": MIB}) as cluster:
+        node = cluster.add_node("a", prefix=IN_PREVIOUS if old == "node" else (), prefault=True)
+        cluster.wait_settled()
+        for way, names in checks.items():
+            command = [*program, cluster.etcd.endpoints[0], cluster.name, way, *names]
+            said = subprocess.check_output(
+                command, env=os.environ | {"PYTHONPATH": path}, text=True
+            )
+            assert (said.strip() == __version__) == (old == "node")
+        assert not node.said("Traceback")
+
+
 def test_a_node_of_the_previous_release_is_touched_only_if_it_supports_that():
     supported = Path(PREVIOUS, "p2pkv/server/touches.py").exists()  # since 0.7
     with Cluster(0, memory_limit_bytes=4 * MIB) as cluster:

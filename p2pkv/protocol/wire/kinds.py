@@ -173,7 +173,8 @@ class Fault(IntEnum):
     NOT_READY = 6
     INTERNAL = 7
     FORGOTTEN = 8
-    """The write is a retry whose first response is no longer kept. It may or may not have run."""
+    """The write is older than the responses that are kept, and is not run. If it is a retry, an
+    earlier attempt may have run."""
     DENIED = 9
     """A tenant may not send the request (``permissions``). Nobody else gets this fault."""
 
