@@ -29,7 +29,7 @@ from p2pkv.operations.batches import Make, matched
 from p2pkv.operations.calls import Key, Operations
 from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
-from p2pkv.operations.scans import fetch_batches
+from p2pkv.operations.scans import PAGES_LISTED, Listing, fetch_batches
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Operation, PartialResult
 from p2pkv.tensors.calls import AsyncTensorCalls
@@ -488,8 +488,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, prefix: Key = b"", *, page: int = 256, timeout: float | None = None
     ) -> AsyncIterator[tuple[bytes, bytes]]:
         """See ``Client.scan``."""
-        async for entries in self._pages(prefix, page, timeout):
-            for keys in fetch_batches(entries):
+        async for listing in self._listings(prefix, page, PAGES_LISTED, timeout):
+            for keys in fetch_batches(listing, page):
                 for key, value in zip(
                     keys, await self.batch_get(keys, timeout=timeout), strict=True
                 ):
@@ -500,14 +500,14 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, prefix: Key = b"", *, page: int = 4096, timeout: float | None = None
     ) -> AsyncIterator[tuple[bytes, int]]:
         """See ``Client.scan_keys``."""
-        async for keys in self._pages(prefix, page, timeout):
-            for item in keys:
+        async for keys, sizes in self._listings(prefix, page, 1, timeout):
+            for item in zip(keys, sizes, strict=True):
                 yield item
 
-    async def _pages(
-        self, prefix: Key, page: int, timeout: float | None
-    ) -> AsyncIterator[list[tuple[bytes, int]]]:
-        cursor = self._ops.scan_cursor(prefix, page)
+    async def _listings(
+        self, prefix: Key, page: int, pages: int, timeout: float | None
+    ) -> AsyncIterator[Listing]:
+        cursor = self._ops.scan_cursor(prefix, page, pages)
         while not cursor.done:
             yield await self._driver.run(self._ops.scan_page(cursor, timeout))
 

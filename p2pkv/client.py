@@ -50,7 +50,7 @@ from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.operations.routing import Location, Router, RoutingTable
-from p2pkv.operations.scans import fetch_batches
+from p2pkv.operations.scans import PAGES_LISTED, Listing, fetch_batches
 from p2pkv.operations.touches import Prompts, TouchResult, touch
 from p2pkv.placement.discovery import known_nodes, require_address
 from p2pkv.protocol import wire
@@ -829,11 +829,11 @@ class Client(BaseClient, TensorCalls):
         """Yield every key that has the prefix, with its value, in no particular order.
 
         A key that exists throughout the scan is seen exactly once, even while buckets move. A key
-        that is put or deleted meanwhile may or may not be seen. The keys are fetched ``page`` at a
-        time, and their values 16 MiB at a time. ``timeout`` applies to each of these steps.
+        that is put or deleted meanwhile may or may not be seen. One step fetches up to ``page``
+        values and 16 MiB, or lists the keys of up to 16 pages. ``timeout`` applies to each step.
         """
-        for entries in self._pages(prefix, page, timeout):
-            for keys in fetch_batches(entries):
+        for listing in self._listings(prefix, page, PAGES_LISTED, timeout):
+            for keys in fetch_batches(listing, page):
                 for key, value in zip(keys, self.batch_get(keys, timeout=timeout), strict=True):
                     if value is not None:
                         yield key, value
@@ -842,13 +842,13 @@ class Client(BaseClient, TensorCalls):
         self, prefix: Key = b"", *, page: int = 4096, timeout: float | None = None
     ) -> Iterator[tuple[bytes, int]]:
         """Yield the same keys as ``scan``, each with the size of its value."""
-        for keys in self._pages(prefix, page, timeout):
-            yield from keys
+        for keys, sizes in self._listings(prefix, page, 1, timeout):
+            yield from zip(keys, sizes, strict=True)
 
-    def _pages(
-        self, prefix: Key, page: int, timeout: float | None
-    ) -> Iterator[list[tuple[bytes, int]]]:
-        cursor = self._ops.scan_cursor(prefix, page)
+    def _listings(
+        self, prefix: Key, page: int, pages: int, timeout: float | None
+    ) -> Iterator[Listing]:
+        cursor = self._ops.scan_cursor(prefix, page, pages)
         while not cursor.done:
             yield self._driver.run(self._ops.scan_page(cursor, timeout))
 

@@ -651,18 +651,19 @@ class Operations:
         op.any_copy = self.any_copy
         return (yield from self._locator.locate(ctx, op))
 
-    def scan_cursor(self, prefix: Key, page: int) -> ScanCursor:
-        """Returns the cursor with which a scan begins. Raises InvalidArgument."""
-        page = whole_number("page", page, 1, self.limits.scan_keys_max)
-        return ScanCursor(encode_prefix(prefix, self.limits, self.router.tenant), page)
+    def scan_cursor(self, prefix: Key, page: int, pages: int = 1) -> ScanCursor:
+        """Returns the cursor of a scan that may list ``pages`` at once. Raises InvalidArgument."""
+        most = self.limits.scan_keys_max
+        page = whole_number("page", page, 1, most)
+        stored = encode_prefix(prefix, self.limits, self.router.tenant)
+        return ScanCursor(stored, page, min(pages * page, most))
 
     def scan_page(
         self, cursor: ScanCursor, timeout: float | None = None
-    ) -> Operation[list[tuple[bytes, int]]]:
+    ) -> Operation[scans.Listing]:
         """Returns the next keys with their sizes, and sets ``cursor.done`` at the end."""
-        page = yield from scans.scan_page(self.context(timeout), cursor)
-        start = len(self.router.tenant)
-        return [(key[start:], size) for key, size in page] if start else page
+        keys, sizes = yield from scans.scan_page(self.context(timeout), cursor)
+        return self.given_keys(keys), sizes
 
     def delete_range(self, prefix: Key, timeout: float | None = None) -> Operation[int]:
         """Deletes every key with the prefix, and returns how many there were."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 
 from p2pkv import ring
 from p2pkv.errors import ClusterMismatch, Indeterminate, P2PKVError, ProtocolError
@@ -19,20 +21,23 @@ BUCKETS_MAX = 4096
 """One request names at most this many buckets."""
 FETCH_BYTES_MAX = 16 << 20
 """A scan fetches at most this many bytes of values at a time, or one larger value."""
+PAGES_LISTED = 16
+"""On a node without a disk, a scan lists the keys of this many pages of values at once. Listing
+them page by page would cost more than fetching small values."""
+
+Listing = tuple[list[bytes], list[int]]
+"""Some keys, and the sizes of their values."""
 
 
-def fetch_batches(page: Sequence[tuple[bytes, int]]) -> Iterator[list[bytes]]:
-    """Splits a page of keys and sizes into the lists of keys whose values are fetched together."""
-    keys: list[bytes] = []
-    total = 0
-    for key, size in page:
-        if keys and total + size > FETCH_BYTES_MAX:
-            yield keys
-            keys, total = [], 0
-        keys.append(key)
-        total += size
-    if keys:
-        yield keys
+def fetch_batches(listing: Listing, page: int) -> Iterator[list[bytes]]:
+    """Splits a listing into the lists of up to ``page`` keys whose values are fetched together."""
+    keys, sizes = listing
+    start, ends = 0, list(accumulate(sizes, initial=0))
+    while start < len(keys):
+        fitting = bisect_right(ends, ends[start] + FETCH_BYTES_MAX) - 1
+        end = min(max(fitting, start + 1), start + int(page))
+        yield keys[start:end]
+        start = end
 
 
 class ScanCursor:
@@ -42,9 +47,10 @@ class ScanCursor:
     put, deleted or moved meanwhile: a key that was there throughout is seen exactly once.
     """
 
-    def __init__(self, prefix: bytes, limit: int) -> None:
+    def __init__(self, prefix: bytes, limit: int, limit_in_memory: int = 0) -> None:
         self.prefix = prefix
         self.limit = limit
+        self._limit_in_memory = limit_in_memory or limit
         self.after = b""
         self.begun: int | None = None
         """The bucket that contains ``after``. The next request fetches its remaining keys."""
@@ -70,6 +76,10 @@ class ScanCursor:
     @property
     def next_bucket(self) -> int:
         return next(iter(self.left or ())) if self.begun is None else self.begun
+
+    def limit_for(self, welcome: wire.Welcome | None) -> int:
+        """Returns how many keys to list on a node. On a disk, each key may cost a read."""
+        return self._limit_in_memory if welcome and not welcome.abilities.disk else self.limit
 
     def run_of(self, table: RoutingTable) -> list[int]:
         """Returns the next bucket, and the other unfinished ones that have the same primary."""
@@ -110,24 +120,25 @@ class ScanCursor:
         return f"prefix {without_prefix(self.prefix)[:80]!r}"
 
 
-def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[list[tuple[bytes, int]]]:
+def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[Listing]:
     """Returns the next keys with their sizes. ``cursor.done`` says when nothing is left."""
     table = yield from ctx.table()
     cursor.begin(table.bucket_count)
     while not cursor.done:
         member, buckets = yield from _next_owner(ctx, cursor)
-        body = wire.Scan(buckets, cursor.after, cursor.prefix, cursor.limit)
+        limit = cursor.limit_for(ctx.router.welcomes.of.get(member))
+        body = wire.Scan(buckets, cursor.after, cursor.prefix, limit)
         response = yield from ctx.ask(Request(member, Kind.SCAN, body))
         if isinstance(response, Reply) and response.kind != Kind.ERROR:
             page: wire.Page = expect(response, Kind.PAGE)
             cursor.advance(buckets, page)
             if page.keys:
-                return list(zip(page.keys, page.sizes, strict=True))
+                return page.keys, page.sizes
             if _made_progress(ctx, page):
                 ctx.count_from(ctx.clock())  # on a large disk, minutes may pass between two keys
                 continue
         yield from _again(ctx, response, member, cursor)
-    return []
+    return [], []
 
 
 def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:

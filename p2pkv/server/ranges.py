@@ -17,7 +17,6 @@ from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server.admission import Admission
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
-from p2pkv.store.objects import Object
 
 BUCKETS_PER_CHUNK = 256
 KEYS_PER_CHUNK = 8192
@@ -81,20 +80,22 @@ class Ranges:
         return deferred
 
     def _page(self, body: wire.Scan, now: int) -> Response:
-        found: list[Object] = []
+        keys: list[bytes] = []
+        sizes: list[int] = []
         finished, after, limit = 0, body.after, min(body.limit, self._keys_max)
         status = Status.OK
         for bucket in self.next_chunk(body.buckets):
             status = self._admission.bucket_status(bucket, now)
-            if status or len(found) >= limit:
+            if status or len(keys) >= limit:
                 break
-            most = limit - len(found) + 1
-            found += self._store.objects(bucket, now, prefix=body.prefix, after=after, limit=most)
-            if len(found) > limit:
-                found.pop()
+            most = limit - len(keys) + 1
+            more_keys, more_sizes = self._store.listing(bucket, now, body.prefix, after, most)
+            keys += more_keys
+            sizes += more_sizes
+            if len(keys) > limit:
+                del keys[-1], sizes[-1]
                 break
             finished, after = finished + 1, b""
-        keys, sizes = [item.key for item in found], [item.size for item in found]
         return Kind.PAGE, wire.Page(keys, sizes, finished, status), ()
 
     def buckets_of(self, body: wire.Scan, page: wire.Page) -> list[int]:

@@ -71,6 +71,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "history": KeyAges | None,
     "hold": list[Object | None],
     "inventory": Inventory,
+    "listing": tuple[list[bytes], list[int]],
     "objects": list[Object],
     "presence": list[Presence | None],
     "removals": Removed,
@@ -535,6 +536,13 @@ class Store:
             "objects", bucket, prefix or b"", b"", after, limit, now, int(prefix is None)
         )
         return found
+
+    def listing(
+        self, bucket: int, now: int, prefix: bytes, after: bytes, limit: int
+    ) -> tuple[list[bytes], list[int]]:
+        """Returns the keys and the sizes of ``objects``, without reading the values' headers."""
+        keys, sizes = self._call("listing", bucket, prefix, b"", after, limit, now, 0)
+        return keys, sizes
 
     def delete_range(
         self, bucket: int, prefix: bytes, now: int, *, last: bytes = b"", limit: int = ALL

@@ -46,6 +46,7 @@ from p2pkv.errors import (
 )
 from p2pkv.operations.arguments import encode_key, encode_value, view_of
 from p2pkv.operations.calls import Operations, ScanCursor, milliseconds
+from p2pkv.operations.scans import PAGES_LISTED, fetch_batches
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Pause, Reply
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
@@ -883,10 +884,10 @@ def test_a_scan_queries_each_primary_for_all_its_buckets(halves: Desk) -> None:
     script = start_scan(halves, cursor)
     assert (script.request.to, script.request.body) == (A, wire.Scan([0, 2, 4, 6], b"", b"", 100))
     script.answer(page(K0, K2, finished=4))
-    assert script.result == [(K0, 3), (K2, 3)]
+    assert script.result == ([K0, K2], [3, 3])
     script = start_scan(halves, cursor)
     assert script.request.body.buckets == [1, 3, 5, 7]
-    assert script.answer(page(finished=4)).result == []
+    assert script.answer(page(finished=4)).result == ([], [])
     assert cursor.done
 
 
@@ -917,6 +918,27 @@ def test_an_empty_page_that_makes_progress_renews_the_scans_timeout(halves: Desk
         assert script.given_up_ns > halves.now + 1
 
 
+@pytest.mark.parametrize(
+    ("disk", "size", "listed"), [(0, 10, 160), (0, 1000, 4096), (1, 10, 10), (None, 10, 10)]
+)
+def test_a_scan_lists_several_pages_only_if_the_node_has_no_disk(
+    desk: Desk, disk: int | None, size: int, listed: int
+) -> None:
+    if disk is not None:
+        desk.router.welcomed(wire.Welcome(A, 1000, wire.Abilities(disk=disk)))
+    cursor = desk.ops.scan_cursor(b"", size, PAGES_LISTED)
+    assert start_scan(desk, cursor).request.body.limit == listed
+
+
+@pytest.mark.parametrize("most", [3, 3.0])
+def test_a_scan_fetches_at_most_a_page_and_16_mib_or_one_larger_value(most: int) -> None:
+    sizes = [mib << 20 for mib in (0, 0, 0, 0, 17, 8, 8, 1, 16, 0, 20)]
+    keys = [bytes([n]) for n in range(len(sizes))]
+    batches = list(fetch_batches((keys, sizes), most))
+    assert [len(batch) for batch in batches] == [3, 1, 1, 2, 1, 2, 1]
+    assert [key for batch in batches for key in batch] == keys
+
+
 def test_a_scan_of_one_tag_queries_one_bucket(desk: Desk) -> None:
     script = start_scan(desk, ScanCursor(b"{tag}x", 9))
     assert script.request.body.buckets == [ring.bucket_of(b"{tag}", BUCKETS)]
@@ -925,7 +947,7 @@ def test_a_scan_of_one_tag_queries_one_bucket(desk: Desk) -> None:
 def test_an_unserved_bucket_ends_the_page_and_is_retried(halves: Desk) -> None:
     cursor = ScanCursor(b"", 9)
     script = start_scan(halves, cursor).answer(page(K0, finished=1, status=Status.MOVING))
-    assert script.result == [(K0, 3)]
+    assert script.result == ([K0], [3])
     script = start_scan(halves, cursor).answer(page(finished=1, status=Status.MOVING)).pause()
     script.routes(table([B] * BUCKETS, revision=2))
     assert (script.request.to, script.request.body.buckets) == (B, [2, 3, 4, 5, 6, 7])
@@ -934,7 +956,7 @@ def test_an_unserved_bucket_ends_the_page_and_is_retried(halves: Desk) -> None:
 @pytest.mark.parametrize("answer", [BROKEN, refused(Fault.NO_SESSION)])
 def test_a_lost_page_is_requested_again(desk: Desk, answer: Any) -> None:
     script = start_scan(desk, ScanCursor(b"", 9)).answer(answer).pause().routes()
-    assert script.answer(page(K0, finished=8)).result == [(K0, 3)]
+    assert script.answer(page(K0, finished=8)).result == ([K0], [3])
 
 
 @pytest.mark.parametrize(
@@ -977,7 +999,7 @@ def test_an_invalid_page_is_a_protocol_error(desk: Desk, nonsense: Reply) -> Non
 def test_a_finished_scan_sends_no_request(desk: Desk) -> None:
     cursor = ScanCursor(b"", 9)
     start_scan(desk, cursor).answer(page(finished=8))
-    assert start_scan(desk, cursor).result == []
+    assert start_scan(desk, cursor).result == ([], [])
 
 
 def test_a_cursor_that_has_not_begun_is_not_done_and_finishes_nothing() -> None:

@@ -242,7 +242,7 @@ class Caller:
             if cursor.done:
                 break
             try:
-                found += [k for k, _ in self.cluster.run(self.ops.scan_page(cursor))]
+                found += self.cluster.run(self.ops.scan_page(cursor))[0]
             except P2PKVError as e:
                 assert isinstance(e, ENDS)  # noqa: PT017
                 return

@@ -86,6 +86,9 @@ class Model:
         found = self.store.objects(0, self.kv.now, prefix=prefix, after=key, limit=9)
         wanted = sorted(k for k in self.values if k.startswith(prefix) and k > key)
         assert [item.key for item in found] == wanted[:9]
+        keys, sizes = self.store.listing(0, self.kv.now, prefix, key, 150)
+        assert keys == wanted[:150]
+        assert sizes == [len(self.values[k].data) for k in keys]
 
     def delete_range(self, key):
         prefix = self.rng.choice(PREFIXES)

@@ -28,6 +28,7 @@ static bool outranks(const Store *store, uint32_t one, uint32_t other) {
 static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
     uint8_t key[P2PKV_KEY_MAX];
     size_t length = p2pkv_copy_key(store, id, key);
+    __builtin_prefetch(&store->entries[*child(store, id, AFTER)]); /* The next unsorted key. */
     list_remove(store, &bucket->unsorted, ORDER, id);
     store->records[id].flags |= SORTED;
 
@@ -102,31 +103,47 @@ static bool is_within(const Store *store, const struct p2pkv_range *range, uint3
     return place_of(store, range, id) == WITHIN;
 }
 
-/* Returns the first sorted object after the key `after` and not before the range, or 0. */
-static uint32_t first_behind(const Store *store, const struct p2pkv_range *range,
-                             const uint8_t *after, size_t length) {
-    uint32_t first = 0;
+size_t p2pkv_list(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
+                  size_t length, p2pkv_ref *refs, size_t most) {
+    /* This stack has the keys at which the walk went left, and which are still to be listed. A deep
+     * tree overwrites its oldest entries, but those come after more keys than one call lists. */
+    uint32_t stack[P2PKV_LISTED_MAX];
+    size_t depth = 0, count = 0;
     for (uint32_t id = store->buckets[range->bucket].tree; id;) {
         bool early = (length && compare(store, after, length, id) >= 0) ||
                      compare(store, range->prefix, range->prefix_length, id) > 0;
-        first = early ? first : id;
+        if (!early)
+            stack[depth++ % P2PKV_LISTED_MAX] = id;
         id = *child(store, id, early);
     }
-    return first;
-}
-
-p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
-                     size_t length) {
-    uint32_t first = first_behind(store, range, after, length);
-    enum place place = first ? place_of(store, range, first) : OUTSIDE;
-    if (place != SPARED)
-        return place == WITHIN ? ref_of(store, first) : 0;
+    enum place place = OUTSIDE;
+    while (depth > 0) {
+        uint32_t id = stack[--depth % P2PKV_LISTED_MAX];
+        if ((place = place_of(store, range, id)) != WITHIN)
+            break;
+        refs[count++] = ref_of(store, id);
+        if (count == most)
+            break;
+        for (id = *child(store, id, AFTER); id; id = *child(store, id, BEFORE)) {
+            __builtin_prefetch(&store->entries[id]);
+            __builtin_prefetch(child(store, *child(store, id, AFTER), BEFORE));
+            stack[depth++ % P2PKV_LISTED_MAX] = id;
+        }
+    }
+    if (count > 0 || place != SPARED)
+        return count;
     /* The keys of all tenants sort together, so the scan skips them by resuming after the greatest
      * possible tenant key. */
     uint8_t greatest[P2PKV_KEY_MAX];
     memset(greatest, 0xff, sizeof greatest);
     memcpy(greatest, P2PKV_TENANT_MAGIC, P2PKV_TENANT_MAGIC_BYTES);
-    return p2pkv_next(store, range, greatest, sizeof greatest);
+    return p2pkv_list(store, range, greatest, sizeof greatest, refs, most);
+}
+
+p2pkv_ref p2pkv_next(const Store *store, const struct p2pkv_range *range, const uint8_t *after,
+                     size_t length) {
+    p2pkv_ref ref;
+    return p2pkv_list(store, range, after, length, &ref, 1) ? ref : 0;
 }
 
 /* Visits the range's objects that are still in the bucket's unsorted list. It also moves a few keys

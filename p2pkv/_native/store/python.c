@@ -263,29 +263,55 @@ METHOD(sort) {
     give(c, !is_open(store, bucket) || sort_in_chunks(store, bucket, number(c)));
 }
 
-METHOD(objects) {
+typedef void add_row(struct p2pkv_items *columns, const Store *store, p2pkv_ref ref);
+
+/* Calls `add` for the objects that the arguments of `objects` or `listing` select, in key order. */
+static void list_objects(struct call *c, add_row *add, struct p2pkv_items *columns) {
+    Store *store = c->store;
     struct p2pkv_range range = take_range(c);
-    size_t length, count = 0;
+    size_t length;
     const uint8_t *after = p2pkv_unpack_bytes(&c->in, &length);
-    uint64_t limit = number(c), now = number(c);
+    uint64_t left = number(c), now = number(c);
     range.with_tenants = number(c);
     uint8_t key[P2PKV_KEY_MAX];
-    for (uint64_t step = 1; count < limit && is_open(store, range.bucket); step++) {
-        if (step % STEPS_PER_YIELD == 0)
-            p2pkv_yield(store);
+    p2pkv_ref refs[P2PKV_LISTED_MAX];
+    while (left > 0 && is_open(store, range.bucket)) {
         /* Each step of a scan sorts again, since keys may have been overwritten while the lock was
          * released. */
         sort_in_chunks(store, range.bucket, UINT64_MAX);
-        p2pkv_ref ref = p2pkv_next(store, &range, after, length);
-        if (!ref)
+        size_t count = p2pkv_list(store, &range, after, length, refs, min(left, P2PKV_LISTED_MAX));
+        if (count == 0)
             break;
-        after = key, length = p2pkv_copy_key(store, ref, key);
-        if (!has_expired(store, (uint32_t)ref, now))
-            give_object(c, ref), count++;
+        for (size_t i = 0; i < count; i++)
+            if (!has_expired(store, (uint32_t)refs[i], now))
+                add(columns, store, refs[i]), left--;
+        after = key, length = p2pkv_copy_key(store, refs[count - 1], key);
+        p2pkv_yield(store);
     }
-    struct p2pkv_items found = {c->out, count};
-    c->out = (struct p2pkv_packer){.failed = found.packed.failed};
-    p2pkv_add_items(&c->out, &found);
+}
+
+static void add_object(struct p2pkv_items *objects, const Store *store, p2pkv_ref ref) {
+    p2pkv_add_object(&objects->packed, store, ref), objects->count++;
+}
+
+METHOD(objects) {
+    struct p2pkv_items objects = {0};
+    list_objects(c, add_object, &objects);
+    p2pkv_add_items(&c->out, &objects);
+}
+
+static void add_key_and_size(struct p2pkv_items *columns, const Store *store, p2pkv_ref ref) {
+    uint8_t key[P2PKV_KEY_MAX];
+    p2pkv_add_bytes(&columns[0].packed, key, p2pkv_copy_key(store, ref, key));
+    p2pkv_add_uint(&columns[1].packed, store->entries[(uint32_t)ref].size);
+    columns[0].count++, columns[1].count++;
+}
+
+METHOD(listing) {
+    struct p2pkv_items columns[2] = {0};
+    list_objects(c, add_key_and_size, columns);
+    p2pkv_add_array(&c->out, 2);
+    p2pkv_add_items(&c->out, &columns[0]), p2pkv_add_items(&c->out, &columns[1]);
 }
 
 METHOD(with_hashes) {

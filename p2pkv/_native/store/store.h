@@ -139,6 +139,9 @@ enum { P2PKV_PREFETCH_DEPTH = 3 };
 /* Prefetches the entry at `depth` in the key's hash chain. After `p2pkv_prefetch`, call it for all
  * keys of a batch with depth 0, then with depth 1, and so on. */
 void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
+/* Prefetches the record of the key's object, and its value if that is tiny. Call it after
+ * `p2pkv_prefetch_entry`. */
+void p2pkv_prefetch_value(const struct p2pkv_store *store, const struct p2pkv_key *key);
 /* One call of `p2pkv_prefetch_removals` takes at most this many keys. */
 enum { P2PKV_PREFETCHED = 32 };
 /* Prefetches all that finding these keys and removing their objects will touch. */
@@ -472,6 +475,12 @@ bool p2pkv_sort(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
  * if there is none. */
 p2pkv_ref p2pkv_next(const struct p2pkv_store *store, const struct p2pkv_range *range,
                      const uint8_t *after, size_t length);
+
+/* Lists the object that `p2pkv_next` would return and some that directly follow it, and returns
+ * their number. That is 0 only at the range's end. `most` must be 1 to P2PKV_LISTED_MAX. */
+enum { P2PKV_LISTED_MAX = 64 };
+size_t p2pkv_list(const struct p2pkv_store *store, const struct p2pkv_range *range,
+                  const uint8_t *after, size_t length, p2pkv_ref *refs, size_t most);
 
 /* Calls `visit` for the objects of the range, in no order, until it returns false. Returns true if
  * all objects were visited. `visit` may remove the object that it is given. */
