@@ -39,6 +39,9 @@ Over TCP, a process that dies during a transfer can crash its peer.
 Use all objects on the event loop's thread. Only ``register`` and ``UcxRegion.close`` are
 thread-safe. For regions of gigabytes, call these two through ``asyncio.to_thread``.
 
+So that it can register GPU memory at any time, an engine with its own context lets UCX initialize
+CUDA. To fork GPU workers afterwards, set ``UCX_MODULES=^cuda,gda`` in the parent alone.
+
 A restarted peer has a new address, so close the old ``Peer`` and connect again. Before closing a
 region, its owner must ensure that no peer has a transfer into it in flight.
 """
@@ -67,6 +70,7 @@ from p2pkv.errors import (
     Stalled,
     TooLarge,
 )
+from p2pkv.transport.rdma import cuda_modules
 from p2pkv.transport.rdma.routes import reason_of
 from p2pkv.transport.rdma.ucx_errors import VERBS, PeerLost, TransferTimeout
 from p2pkv.transport.rdma.ucx_handles import (
@@ -159,6 +163,9 @@ class UcxEngine:
         self._thread = None if loop else threading.get_ident()
         self._ffi, self._lib = extension()
         self._owns_context = context is None
+        if context is None:
+            # Peers hold this engine's address, so its context cannot be replaced for a GPU later.
+            cuda_modules.load()
         self._context = context or UcxContext(self.config.options, self.config.chunk_bytes)
         self._native: Any = None
         try:

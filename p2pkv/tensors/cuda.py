@@ -12,7 +12,6 @@ to other processes.
 from __future__ import annotations
 
 import ctypes
-import os
 from array import array
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -20,11 +19,11 @@ from itertools import chain, repeat
 from typing import Any, Protocol
 
 from p2pkv.errors import ConfigError, DeviceError
+from p2pkv.host.cuda_state import DRIVER_LIBRARY, is_cuda_initialized
 from p2pkv.protocol.buffers import address_of
 
 LEGACY_STREAM = 1
 PER_THREAD_STREAM = 2
-_LIBRARY = "libcuda.so.1"
 _NON_BLOCKING = 1
 _DEVICE_ORDINAL = 9
 _PORTABLE = 1
@@ -122,7 +121,7 @@ class CudaDriver:
     ``library`` is the name of the driver's library, or a library that is loaded already.
     """
 
-    def __init__(self, library: Any = _LIBRARY) -> None:
+    def __init__(self, library: Any = DRIVER_LIBRARY) -> None:
         try:
             self._cuda = ctypes.CDLL(library) if isinstance(library, str) else library
         except OSError as e:
@@ -390,14 +389,7 @@ def driver() -> GpuDriver:
 
 def is_initialized() -> bool:
     """Returns True if this process uses CUDA. Neither loads nor initializes the driver."""
-    if _driver is not None:
-        return True
-    try:
-        library = ctypes.CDLL(_LIBRARY, os.RTLD_NOLOAD)
-    except OSError:
-        return False
-    # Importing a framework may load the library. This call fails until someone has called cuInit.
-    return not library.cuDeviceGetCount(ctypes.byref(ctypes.c_int()))
+    return _driver is not None or is_cuda_initialized()
 
 
 @contextmanager

@@ -140,8 +140,10 @@ int p2pkv_ucx_route_probe(p2pkv_ucx_mover *mover, uintptr_t route, const uint8_t
 /* Returns the route's state as one of P2PKV_UCX_ROUTE_*. If `raise` is set and the probe has
  * succeeded, it also opens the route to transfers. */
 int p2pkv_ucx_route_state(p2pkv_ucx_mover *mover, uintptr_t route, int raise);
-/* Closes the route's link. Returns P2PKV_UCX_IN_USE instead while its probe is in flight, because
- * UCX 1.13 aborts the process if an endpoint is closed before it is connected. */
+/* Takes the route down, and closes its link, which aborts an event loop's jobs. Returns
+ * P2PKV_UCX_IN_USE instead of closing the link while a thread's move uses it, and while its probe
+ * is in flight, because UCX 1.13 aborts the process if an endpoint is closed before it is
+ * connected. */
 int p2pkv_ucx_route_close(p2pkv_ucx_mover *mover, uintptr_t route);
 
 /* -- Jobs: asynchronous transfers that an event loop drives. Only the loop's thread may call

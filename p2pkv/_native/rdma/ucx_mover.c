@@ -275,9 +275,14 @@ int p2pkv_ucx_route_state(p2pkv_ucx_mover *mover, uintptr_t route_address, int r
 int p2pkv_ucx_route_close(p2pkv_ucx_mover *mover, uintptr_t route_address) {
     p2pkv_route *route = (p2pkv_route *)route_address;
     pthread_mutex_lock(&mover->lock);
-    int state = state_of(mover, route);
-    if (state == P2PKV_UCX_ROUTE_PROVEN)
-        p2pkv_ucx_mover_drop(route->link, P2PKV_RDMA_DOWN);
+    int state = state_of(mover, route), is_in_use = state == P2PKV_UCX_ROUTE_PROBED;
+    if (state == P2PKV_UCX_ROUTE_PROVEN) {
+        p2pkv_ucx_link *link = route->link;
+        __atomic_store_n(&route->up, 0, __ATOMIC_RELEASE);
+        is_in_use = link->batches != 0 && !mover->on_loop;
+        if (!is_in_use)
+            p2pkv_ucx_mover_drop(link, P2PKV_RDMA_DOWN);
+    }
     pthread_mutex_unlock(&mover->lock);
-    return state == P2PKV_UCX_ROUTE_PROBED ? P2PKV_UCX_IN_USE : 0;
+    return is_in_use ? P2PKV_UCX_IN_USE : 0;
 }

@@ -13,6 +13,7 @@ This folder::
     registrations    the buffers, of the host or a GPU, that the NICs may reach
     worker_rotation  which of a node's UCX workers serves a client
     ucx_library      finding libucp, its options, and what it can do on this host
+    cuda_modules     keeps UCX from initializing CUDA before the process uses it
     ucx_memory       a UCX context and its registered regions
     ucx_handles      addresses and regions as they are sent to peers
     ucx_errors       how a transfer fails

@@ -71,6 +71,10 @@ class UcxRegistration:
     def ready(self) -> bool:
         return bool(self._regions)
 
+    @property
+    def is_on_gpu(self) -> bool:
+        return self.place[2] != "host"
+
     def wait(self) -> None:
         """Waits until the memory is registered, if RDMA works and the caller runs no event loop."""
         self._owner.wait(self)
@@ -80,8 +84,10 @@ class UcxRegistration:
         with self._lock:
             if context in self._regions or context in self._refused_by or not self.references:
                 return
+            if self.is_on_gpu and context.predates_cuda:  # The context is about to be replaced.
+                return
             try:
-                if self.place[2] != "host":
+                if self.is_on_gpu:
                     ucx_library.require_gpus(ucx_library.load().version, context.transports)
                     require_gpudirect()
                 self._regions[context] = context.regions.register_locally(self.place, self.writable)
@@ -92,11 +98,12 @@ class UcxRegistration:
                     "cannot register a buffer for RDMA, so its transfers need an extra copy: %s", e
                 )
 
-    def unregister(self) -> None:
-        """Keeps new transfers from taking the memory as registered, and frees its regions."""
+    def unregister(self, context: UcxContext | None = None) -> None:
+        """Keeps new transfers from taking the memory as registered, and frees its regions: all of
+        them, or the one in ``context``."""
         with self._lock:
-            regions, self._regions = self._regions, {}
-        for region in regions.values():
+            regions = [self._regions.pop(c) for c in list(self._regions) if context in (None, c)]
+        for region in regions:
             self._owner.free(region)
 
     def close(self) -> None:

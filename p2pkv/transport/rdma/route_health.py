@@ -55,6 +55,11 @@ class RouteHealth:
         self.is_up, self._since_ns = True, now
         return bool(why)
 
+    def closed(self) -> None:
+        """Notes that the connection was closed on purpose, so that the next probe is due now."""
+        self.has_link = self.is_up = False
+        self._due_ns = 0
+
     def failed(self, why: str, now: int, for_long: bool = False) -> bool:
         """Records a lost or failed RDMA connection, and schedules the next probe. Returns True if
         this starts a new fallback to TCP, which the caller should log."""

@@ -9,6 +9,10 @@ UCX fails a whole connection if one of its NICs is dead, and chooses NICs only f
 So on a host with several NICs, a route that stays down gets *spare* routes, each in a context with
 a single NIC. They are tried one at a time until one comes up. Transfers fail over to that spare
 while the main route is down.
+
+A context that was opened before the process used CUDA cannot reach GPUs (``cuda_modules``). When
+GPU memory is registered, the thread opens a new context, lets the transfers in flight end, and
+probes the routes again from there.
 """
 
 from __future__ import annotations
@@ -27,11 +31,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from p2pkv._native.library import array_of, ffi, lib
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
-from p2pkv.errors import TooLarge
+from p2pkv.errors import P2PKVError, TooLarge
 from p2pkv.host.forks import after_fork
 from p2pkv.protocol import wire
 from p2pkv.transport.paths import Ability
-from p2pkv.transport.rdma import ucx_library
+from p2pkv.transport.rdma import cuda_modules, ucx_library
 from p2pkv.transport.rdma.registrations import UcxRegistration, UcxRegistrations
 from p2pkv.transport.rdma.route_health import RouteHealth
 from p2pkv.transport.rdma.ucx_errors import PeerLost
@@ -114,6 +118,8 @@ class Route:
         self.address = int(ffi.cast("uintptr_t", self.native))
         self.health = RouteHealth(SystemRandom().random)
         self.references = 0
+        self.mover: Any = None
+        """The UCX worker that has, or last had, this route's link."""
         self.spares: list[Route] = []
         """Fallback routes, each over a single NIC. They stay referenced until this route closes,
         because transfers may be using them."""
@@ -204,6 +210,11 @@ class Rdma:
         self._opening = threading.Lock()
         self._context: UcxContext | None = None
         self._mover: Any = None
+        self._old_movers: list[Any] = []
+        """The UCX workers of a replaced context. They are destroyed with the last route, because
+        until then a thread may be about to lock one."""
+        self._reopened: list[Route] = []
+        """The routes that were up when their context was replaced, until their probes end."""
         self._routes: dict[tuple[bytes, bytes, bool], Route] = {}
         self._registrations: UcxRegistrations = (
             main._registrations if main else UcxRegistrations(self._await_registration)
@@ -267,8 +278,8 @@ class Rdma:
 
     @property
     def _works(self) -> bool:
-        routes = list(self._routes.values())
-        return not self._exiting and os.getpid() == self._pid and any(r.native.up for r in routes)
+        is_up = any(route.native.up for route in list(self._routes.values()))
+        return not self._exiting and os.getpid() == self._pid and (is_up or bool(self._reopened))
 
     def unregister(self, region: UcxRegion) -> None:
         """Unregisters a region of the context now, or as soon as no transfer uses it."""
@@ -305,16 +316,20 @@ class Rdma:
                 return
             with self.lock:
                 routes = list(self._routes.values())
+            self._reach_gpus(routes)
             for route in routes:
                 self._maintain(route)
                 self._maintain_spares(route)
             now = monotonic()
+            self._reopened = [route for route in self._reopened if self._is_reopening(route, now)]
             hurry = self._mover is not None and any(r.health.is_young(now) for r in routes)
             if not hurry:
                 with suppress(queue.Empty):
-                    self._woken.get(timeout=LOOK_S)
+                    self._woken.get(timeout=POLL_NS / SECOND_NS if self._reopened else LOOK_S)
             if self._mover is not None:
                 _ucx().p2pkv_ucx_mover_poll(self._mover, POLL_NS if hurry else 0)
+            for mover in self._old_movers:
+                _ucx().p2pkv_ucx_mover_poll(mover, 0)
 
     def _close_unused(self) -> bool:
         """Closes unreferenced routes. Returns True if no route is left, so the background thread
@@ -329,12 +344,14 @@ class Rdma:
                     continue
                 _close_spares(route, self._past)
                 if not route.native.link or not _ucx().p2pkv_ucx_route_close(
-                    self._mover, route.address
+                    route.mover, route.address
                 ):
                     _add_counts(self._past, self._routes.pop(key))
             if self._routes:
                 return False
-            mover, self._mover = self._mover, None
+            mover, self._mover, self._reopened = self._mover, None, []
+        while self._old_movers:
+            _ucx().p2pkv_ucx_mover_close(self._old_movers.pop())
         if mover is not None and _ucx().p2pkv_ucx_mover_close(mover):
             self._abandon_mover()
         self._registrations.free_withdrawn()
@@ -343,10 +360,55 @@ class Rdma:
                 self._thread = None
             return not self._routes
 
+    def _reach_gpus(self, routes: list[Route]) -> None:
+        """Replaces a context that predates CUDA, once GPU memory waits to be registered."""
+        old, registrations = self._context, self._registrations.all()
+        if not (old and old.predates_cuda and any(each.is_on_gpu for each in registrations)):
+            return
+        if (new := self._context_with_cuda(old)) is None:
+            old.predates_cuda = False  # The registration fails, and warns with the reason.
+            return
+        self._reopened = [route for route in routes if route.health.is_up]
+        with self._opening:
+            self._context = new
+        self._old_movers += [] if self._mover is None else [self._mover]
+        self._mover = None
+        for registration in self._registrations.all():
+            registration.unregister(old)
+        log.info("UCX was opened again, now that this process uses CUDA")
+
+    def _is_reopening(self, route: Route, now: int) -> bool:
+        is_draining = route.health.is_up and route.native.link and route.mover != self._mover
+        return bool(is_draining) or route.health.is_young(now)
+
+    def _context_with_cuda(self, old: UcxContext) -> UcxContext | None:
+        """Returns a new context that can register GPU memory, or None if there can be none."""
+        cuda_modules.load()
+        new = None
+        try:
+            new = UcxContext(self._options)
+            if ucx_library.reaches_gpus(new.transports):
+                old.regions.mirror_in(new.regions)  # The memory of a node in this process
+                return new
+        except P2PKVError as e:
+            log.warning(
+                "UCX cannot be opened again for CUDA, so GPU data passes through host memory; "
+                "initialize CUDA before the first call to p2pkv, or set UCX_MODULES=all: %s",
+                e,
+            )
+        if new is not None:
+            new.close()
+        return None
+
     def _maintain(self, route: Route) -> None:
         """Moves a route one step towards being up, and logs what has changed."""
         health = route.health
-        if self._mover is not None:
+        if route.native.link and route.mover in self._old_movers:
+            if _ucx().p2pkv_ucx_route_close(route.mover, route.address):
+                self._report(route, not health.is_up and health.unanswered(monotonic()))
+                return
+            health.closed()
+        elif self._mover is not None:
             ucx = _ucx()
             state = ucx.p2pkv_ucx_route_state(self._mover, route.address, False)
             if state == ucx.P2PKV_UCX_ROUTE_FROZEN:
@@ -411,6 +473,7 @@ class Rdma:
             list(ends),
             len(ends),
         )
+        route.mover = self._mover
         route.health.probed(monotonic())
 
     def _bring_up(self, route: Route) -> None:

@@ -45,6 +45,7 @@ import msgspec
 
 from p2pkv.errors import P2PKVError
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.rdma import cuda_modules
 
 ABI: Final = 5
 SONAME: Final = "libucp.so.0"
@@ -283,7 +284,8 @@ def devices_of(transports: tuple[str, ...]) -> list[str]:
     return sorted({transport.partition("/")[2] for transport in one_sided(transports)})
 
 
-def _reaches_gpus(transports: Sequence[str]) -> bool:
+def reaches_gpus(transports: Sequence[str]) -> bool:
+    """Returns True if one of ``transports`` handles the memory of a GPU."""
     return any(t.startswith(("cuda", "gdr", "rocm")) for t in transports)
 
 
@@ -292,10 +294,10 @@ def require_gpus(version: str, transports: Sequence[str]) -> None:
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < GPU_VERSION_MIN:
         wanted = ".".join(map(str, GPU_VERSION_MIN))
         raise UcxUnavailable(f"the memory of a GPU needs UCX {wanted} or later, not {version}")
-    if not _reaches_gpus(transports):
+    if not reaches_gpus(transports):
         raise UcxUnavailable(
             "UCX has no CUDA transport: install one that was built with both verbs and CUDA, and "
-            "let UCX_TLS include cuda_copy"
+            "let UCX_TLS include cuda_copy and UCX_MODULES include cuda"
         )
 
 
@@ -331,20 +333,22 @@ def ability(wanted: str) -> Ability:
     """
     if wanted not in ("auto", "ucx") or (wanted == "auto" and not rdma_devices()):
         return Ability.NONE
-    facts = doctor(options_for(wanted))
-    if not facts.usable:
+    try:
+        transports = transports_of(describe(options_for(wanted)))
+    except UcxUnavailable:
         return Ability.NONE
-    return Ability.RDMA if facts.rdma else Ability.TCP
+    return Ability.RDMA if one_sided(transports) else Ability.TCP
 
 
 def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
     """Loads libucp, briefly opens a context, and reports its capabilities. Never raises.
 
-    ``options`` are UCX options, as in UcxConfig.
+    ``options`` are UCX options, as in UcxConfig. To report on GPUs, it lets UCX initialize CUDA.
     """
     memlock = _memlock_bytes()
     try:
         library = load()
+        cuda_modules.load()
         transports = transports_of(describe(options or {}))
     except UcxUnavailable as e:
         return UcxFacts(usable=False, why_not=str(e), memlock_bytes=memlock)
@@ -361,7 +365,7 @@ def doctor(options: Mapping[str, str] | None = None) -> UcxFacts:
         transports=transports,
         rdma=rdma,
         rdma_reason=reason,
-        gpu=_reaches_gpus(transports),
+        gpu=reaches_gpus(transports),
         memlock_bytes=memlock,
         advice=advice,
     )
@@ -372,7 +376,8 @@ def describe(options: Mapping[str, str]) -> str:
 
     Raises UcxUnavailable, also if no UCX worker can be made in that context.
     """
-    lib, context = extension()[1], open_context(options)
+    lib = extension()[1]
+    context, _ = open_context(options)
     try:
         lib.p2pkv_ucx_engine_close(opened(lib.p2pkv_ucx_engine_open, context), 0)
         return described(context)
@@ -380,8 +385,11 @@ def describe(options: Mapping[str, str]) -> str:
         lib.p2pkv_ucx_context_close(context)
 
 
-def open_context(options: Mapping[str, str]) -> Any:
-    """Opens a native context, which the caller must close. Raises UcxUnavailable."""
+def open_context(options: Mapping[str, str]) -> tuple[Any, bool]:
+    """Opens a native context, which the caller must close. Raises UcxUnavailable.
+
+    Also returns whether UCX's CUDA modules were left out, as the process does not use CUDA yet.
+    """
     library = load()
     ffi, lib = extension()
     options = {**_NO_CACHE, **options}
@@ -391,9 +399,9 @@ def open_context(options: Mapping[str, str]) -> Any:
     if not has_verbs(library.file):  # Such a UCX rejects the options of transports that it lacks.
         options = {name: v for name, v in options.items() if not name.startswith(("IB_", "UD_"))}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
-    return opened(
-        lib.p2pkv_ucx_context_open, library.native, ffi.new("char *[]", texts), len(options)
-    )
+    pairs = ffi.new("char *[]", texts)
+    with cuda_modules.deferring(library.file) as is_deferred:
+        return opened(lib.p2pkv_ucx_context_open, library.native, pairs, len(options)), is_deferred
 
 
 def opened(function: Any, *arguments: object) -> Any:

@@ -15,6 +15,7 @@ from p2pkv.transport.rdma.ucx_library import (
     extension,
     one_sided,
     open_context,
+    reaches_gpus,
     say,
     transports_of,
 )
@@ -33,10 +34,12 @@ class UcxContext:
     """
 
     def __init__(self, options: Mapping[str, str], chunk_bytes: int = CHUNK_BYTES) -> None:
-        self.native = open_context(options)
+        self.native, is_deferred = open_context(options)
         self.transports = transports_of(described(self.native))
         """The ``transport/device`` names of all that UCX may use."""
         self.has_rdma = bool(one_sided(self.transports))
+        self.predates_cuda = is_deferred and not reaches_gpus(self.transports)
+        """True if only a new context could reach GPUs, since this one lacks UCX's CUDA modules."""
         self.regions = Regions(self.native, chunk_bytes)
 
     def close(self) -> None:
@@ -87,6 +90,8 @@ class Regions:
         self._ffi, self._lib = extension()
         self._lock = threading.Lock()
         self._all: set[UcxRegion] = set()
+        self._mirrors: dict[UcxRegion, UcxRegion] = {}
+        """The regions that ``mirror_in`` has registered in another context, by their originals."""
 
     def register(self, memory: Buffer | tuple[int, int, str]) -> UcxRegion:
         """See ``UcxEngine.register``."""
@@ -116,6 +121,15 @@ class Regions:
             region = UcxRegion(self, self._map(address, length, kind, use), *place, None)
             self._all.add(region)
         return region
+
+    def mirror_in(self, other: Regions) -> None:
+        """Registers the regions that peers may access for another context's batches too, for as
+        long as they are registered here. Raises OutOfMemory."""
+        with self._lock:
+            for region in self._all:
+                if region.handle:
+                    place = region.address, region.length, region.device
+                    self._mirrors[region] = other.register_locally(place, True)
 
     def _place(self, memory: Any) -> tuple[int, int, str, Any]:
         if isinstance(memory, tuple):
@@ -175,6 +189,9 @@ class Regions:
         with self._lock:
             if region not in self._all:
                 return
+            if region in self._mirrors:
+                self._mirrors[region].close()
+                del self._mirrors[region]
             if self._lib.p2pkv_ucx_region_unmap(region._native) != 0:
                 raise Conflict(f"region at {region.address:#x}: batches in flight use it")
             self._all.discard(region)
@@ -182,6 +199,8 @@ class Regions:
 
     def withdraw(self, region: UcxRegion) -> None:
         with self._lock:
+            if region in self._mirrors:
+                self._mirrors[region].withdraw()
             if region in self._all:
                 self._lib.p2pkv_ucx_region_withdraw(region._native)
 
