@@ -6,6 +6,7 @@ import asyncio
 import gc
 import itertools
 import json
+import math
 import os
 import random
 import signal
@@ -24,6 +25,8 @@ import pytest
 import xxhash
 from untimed import FOREVER_S
 
+from p2pkv._native.library import lib
+from p2pkv.config import NodeConfig
 from p2pkv.errors import (
     ClosedClient,
     ConfigError,
@@ -32,7 +35,9 @@ from p2pkv.errors import (
     ProtocolError,
     TooLarge,
 )
+from p2pkv.server.pulls import SILENCES_PER_SLOW
 from p2pkv.testing.waiting import TIMEOUT_S, until
+from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.ucx_library import doctor, options_for
 from p2pkv.ucx_transfer import (
     Busy,
@@ -845,6 +850,36 @@ def test_named_devices_are_all_used_and_win_over_the_environment(
     options = options_for("on", ("mlx5_0", "mlx5_1:2", "mlx5_2"))
     assert options["NET_DEVICES"] == "mlx5_0:1,mlx5_1:2,mlx5_2:1"
     assert options["MAX_RMA_RAILS"] == "3"
+
+
+@pytest.mark.parametrize("variable", ["UCX_UD_TIMEOUT", "UCX_RC_RNR_TIMEOUT"])
+def test_a_nic_retransmits_before_the_route_counts_as_silent(
+    variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ucx_library, "rdma_devices", lambda: ["mlx5_0"])
+    monkeypatch.setenv(variable, "1s")
+    options = options_for("ucx")
+    asked_ns = int(options["RC_TIMEOUT"].removesuffix("ns"))
+    timeout_ns = 4096 << round(math.log2(asked_ns / 4096))  # A NIC has only these steps.
+    assert 7 * timeout_ns < lib.P2PKV_RDMA_SILENCE_NS < 8 * timeout_ns
+    assert timeout_ns < NodeConfig().slow_s * 1e9 / SILENCES_PER_SLOW
+    assert doctor(options | {"TLS": "tcp"}).usable
+
+
+@pytest.mark.parametrize("prefix", ["", "RC_", "RC_VERBS_", "RC_MLX5_", "DC_MLX5_"])
+def test_the_users_retransmission_timeout_stands(
+    prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ucx_library, "rdma_devices", lambda: ["mlx5_0"])
+    monkeypatch.setenv(f"UCX_{prefix}TIMEOUT", "2s")
+    assert "RC_TIMEOUT" not in options_for("auto")
+
+
+def test_a_gpus_own_access_to_a_nic_is_not_another_nic() -> None:
+    by_gpu = ("rc_gda/cuda0-mlx5_0:1", "rc_gda/cuda1-mlx5_0:1")
+    by_host = ("rc_mlx5/mlx5_0:1", "dc_mlx5/mlx5_0:1")
+    assert ucx_library.devices_of((*by_gpu, *by_host)) == ["mlx5_0:1"]
+    assert not ucx_library.one_sided(by_gpu)
 
 
 def run_python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:

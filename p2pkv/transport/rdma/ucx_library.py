@@ -43,6 +43,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from p2pkv._native import library as _native
 from p2pkv.errors import P2PKVError
 from p2pkv.transport.paths import Ability
 from p2pkv.transport.rdma import cuda_modules
@@ -88,6 +89,13 @@ estimates them to be faster."""
 _SHORT_QUEUES: Final = {"IB_RX_QUEUE_LEN": "256", "IB_RX_BUFS_GROW": "256", "IB_TX_BUFS_GROW": "64"}
 """Shrinks UCX's message queues, which only connection setup uses. The defaults would lock 70
 MiB."""
+_ATTEMPTS: Final = 8
+"""With UCX's default ``RC_RETRY_COUNT``, a NIC sends a packet this many times."""
+_RETRANSMISSION: Final = {"RC_TIMEOUT": f"{_native.lib.P2PKV_RDMA_SILENCE_NS // _ATTEMPTS}ns"}
+"""Makes the NIC retransmit a lost packet before p2pkv takes the route for dead, and give up at
+about the same time. UCX's default is a little over a second for each attempt."""
+_is_retransmission_variable = re.compile(r"UCX_((RC|RC_VERBS|RC_MLX5|DC_MLX5)_)?TIMEOUT").fullmatch
+"""UCX reads ``RC_TIMEOUT`` from any of these variables."""
 
 
 class UcxUnavailable(P2PKVError):
@@ -275,8 +283,13 @@ def transports_of(description: str) -> tuple[str, ...]:
 
 
 def one_sided(transports: tuple[str, ...]) -> tuple[str, ...]:
-    """Returns those of ``transports`` that are RDMA."""
-    return tuple(t for t in transports if re.match(rf"({'|'.join(ONE_SIDED)})(_|/)", t))
+    """Returns those of ``transports`` that are RDMA.
+
+    That excludes ``rc_gda``, which only a GPU's kernels can use. Its devices, such as
+    ``cuda0-mlx5_0:1``, are pairs of a GPU and a NIC.
+    """
+    pattern = rf"(?!rc_gda/)({'|'.join(ONE_SIDED)})(_|/)"
+    return tuple(transport for transport in transports if re.match(pattern, transport))
 
 
 def devices_of(transports: tuple[str, ...]) -> list[str]:
@@ -319,6 +332,8 @@ def options_for(wanted: str, devices: Sequence[str] = ()) -> dict[str, str]:
     rails = min(len(devices), RAILS_MAX) or RAILS
     defaults = {"MAX_RMA_RAILS": str(rails)} | ({"TLS": "^tcp"} if wanted == "auto" else {})
     defaults |= _NO_COPIES | (_SHORT_QUEUES if rdma_devices() else {})
+    if rdma_devices() and not any(map(_is_retransmission_variable, os.environ)):
+        defaults |= _RETRANSMISSION
     options = {name: value for name, value in defaults.items() if f"UCX_{name}" not in os.environ}
     if devices:
         options["NET_DEVICES"] = ",".join(name if ":" in name else f"{name}:1" for name in devices)
@@ -397,7 +412,8 @@ def open_context(options: Mapping[str, str]) -> tuple[Any, bool]:
         options.pop("MAX_RMA_RAILS", None)  # These versions take one NIC for each connection.
         options |= _NO_TIMEOUT if rdma_devices() else {}
     if not has_verbs(library.file):  # Such a UCX rejects the options of transports that it lacks.
-        options = {name: v for name, v in options.items() if not name.startswith(("IB_", "UD_"))}
+        of_verbs = ("IB_", "RC_", "UD_")
+        options = {name: v for name, v in options.items() if not name.startswith(of_verbs)}
     texts = [ffi.new("char[]", text.encode()) for pair in options.items() for text in pair]
     pairs = ffi.new("char *[]", texts)
     with cuda_modules.deferring(library.file) as is_deferred:
