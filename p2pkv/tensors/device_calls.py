@@ -24,17 +24,13 @@ from p2pkv.tensors import gpu_arena
 from p2pkv.tensors.device_buffers import DeviceBuffers
 from p2pkv.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch, is_usable
 from p2pkv.tensors.staging import BufferDownloads, Uploads
+from p2pkv.transport.rdma.remote_memory import LOCATE_MIN
 
 T = TypeVar("T")
 Steps = Generator[Any, Any, T]
 
 STAGED: Final = object()
 """A placeholder result for a value that must still be fetched through pinned memory."""
-
-LOCATE_MIN: Final = 8 << 10
-"""Smaller remote values are staged instead of read by RDMA, because a node responds to a location
-request for them with the value itself.
-"""
 
 TIMEOUT_MIN_S: Final = 0.001
 """The minimum timeout of a step, even after the deadline, so that it can report a specific error.

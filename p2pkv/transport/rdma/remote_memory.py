@@ -19,6 +19,10 @@ from p2pkv.protocol.scatter_gather import flat
 from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import LocatedValues, SharedPut, is_value
 
+LOCATE_MIN = 8 << 10
+"""Smaller values are not read by RDMA, because a node responds to a location request for them with
+the value itself."""
+
 
 class RemoteArena:
     """One call's RDMA access to a node's arena. ``limits`` holds its deadline and cancellation
