@@ -79,6 +79,8 @@ def _totals(shown: Overview) -> Iterator[str]:
         f"memory   {size(totals['memory_used_bytes'])} of {size(totals['memory_limit_bytes'])}; "
         f"{totals['objects']:,} values and copies, {rates['evictions']:,.0f} evicted/s"
     )
+    if shown["transports"]["message"]:
+        yield printable(f"network  {shown['transports']['message']}")
     if totals["disk_limit_bytes"]:
         yield f"disk     {disk_in_words(totals)}"
     if shown["buckets"]:
@@ -106,7 +108,7 @@ def _hits(shown: Overview) -> str:
 def _node(node: dict[str, Any]) -> Sequence[str | Text]:
     if node["state"] == "serving":
         level = "ok"
-    elif node["state"] == "restarting":
+    elif node["state"] in ("starting", "restarting"):
         level = "note"
     else:
         level = "warning" if node["serving"] else "error"

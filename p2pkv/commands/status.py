@@ -22,7 +22,13 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.monitoring.formatting import ROWS_MAX, by_state, listed, local_fraction_in_words
+from p2pkv.monitoring.formatting import (
+    ROWS_MAX,
+    by_state,
+    listed,
+    local_fraction_in_words,
+    transport_in_words,
+)
 
 
 @with_connection
@@ -44,6 +50,11 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "events", "sizing": what advise prints}. "local_share" is the fraction of the engines' loaded
     bytes that came from their own host, from 0 to 1, or null if they have reported none. "etcd" has
     the "url" and "host" of the etcd that `p2pkv init` started, and is null for any other etcd.
+
+    "transports" has "message", "nodes", "bytes" and "bytes_per_s" of gets and puts, and
+    "replicated_bytes". The last four are keyed by "shm", "rdma", "ucx" (which emulates RDMA), "tcp"
+    or "zmq". A node has "transport": the best one that it offers other hosts, "tcp_fallback": true
+    if TCP stands in for it, and "bytes_by_transport", which is null before version 0.11.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
@@ -138,6 +149,7 @@ _COLUMNS = (
     "hits>",
     "misses>",
     "etcd contact>",
+    "transport",
 )
 _OPTIONAL = (
     "etcd contact",
@@ -145,6 +157,7 @@ _OPTIONAL = (
     "hits",
     "endpoint",
     "seen as",
+    "transport",
     "objects",
     "primary+backup",
     "memory",
@@ -176,6 +189,8 @@ def _print_status(report: dict[str, Any]) -> None:
             f"{buckets.lost_owner} whose owner is gone, {buckets.short_of_copies} under-replicated "
             f"(replication_factor = {report['replication_factor']})"
         )
+    if report["transports"]["message"]:
+        print_line(f"transport: {report['transports']['message']}")
     if report["totals"]["disk_limit_bytes"]:
         print(f"disk: {disk_in_words(report['totals'])}")
     if encrypting := sum(node["encrypt"] in ("accept", "true") for node in report["nodes"]):
@@ -265,4 +280,5 @@ def _row(node: dict[str, Any]) -> tuple[object, ...]:
         int(node["hits_total"]),
         int(node["misses_total"]),
         f"{node['etcd_contact_age_s']:.1f} s ago",
+        transport_in_words(node),
     )

@@ -380,6 +380,9 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "emulated NICs."),
         _M("ucx_workers_replaced_total",
            "UCX workers that were replaced, to free the queue pairs of disconnected clients."),
+        _M("rdma_unavailable",
+           "1 if the node serves without RDMA, although its host has an RDMA device and UCX, and "
+           "its settings allow RDMA. The node's log says why."),
         _M("rdma_routes_up", "Other nodes whose memory this node's process can read by RDMA."),
         _M("rdma_routes_down",
            "Other nodes that offer RDMA, but are reached by TCP until a probe succeeds."),

@@ -15,6 +15,7 @@ from statistics import median
 import msgspec
 
 from p2pkv.etcd.terms import if_host_is_lost
+from p2pkv.monitoring import transports
 from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeResponse
@@ -92,7 +93,10 @@ def _each(seen: Observation) -> Iterator[tuple[str, NodeResponse]]:
 
 def _silent(seen: Observation) -> Findings:
     if seen.view and not (seen.view.nodes or seen.restarting):
-        yield Finding(ERROR, "nodes", "no node is registered", "start nodes with `p2pkv node`")
+        remedy = "start nodes with `p2pkv node`"
+        if not seen.view.boots:  # Only a node creates a cluster.
+            remedy = f"if the first node is still starting, wait for it; otherwise {remedy}"
+        yield Finding(ERROR, "nodes", "no node is registered", remedy)
     dead = set(map(str, seen.dead))
     for who, response in seen.nodes.items():
         if response.stats or who in dead or who in seen.restarting:
@@ -127,6 +131,8 @@ def _unavailability_level(seen: Observation, who: str) -> str:
 def _dead(seen: Observation) -> Findings:
     lacks_etcd = seen.etcd_error or any(response.report.without_etcd for _, response in _each(seen))
     for member in seen.dead:
+        if seen.is_back(member):  # The nodes have yet to notice.
+            continue
         level = (
             _unavailability_level(seen, str(member)) if seen.buckets.short_of_copies else WARNING
         )
@@ -134,6 +140,16 @@ def _dead(seen: Observation) -> Findings:
         if lacks_etcd:
             remedy += f". Both need etcd: {_way_out(seen)}"
         yield Finding(level, "nodes", f"{member.node} died", remedy)
+
+
+def _starting(seen: Observation) -> Findings:
+    """It is a warning and not a note, because programs wait for the health "ok"."""
+    if nodes := list(map(node_of, seen.starting)):
+        message = (
+            f"{listed(nodes)} {'is' if len(nodes) == 1 else 'are'} starting, and "
+            f"{_have(seen.buckets_starting)} no primary yet"
+        )
+        yield Finding(WARNING, "nodes", message, "wait a few seconds")
 
 
 def _restarting(seen: Observation) -> Findings:
@@ -162,6 +178,35 @@ def _links(seen: Observation) -> Findings:
                 f"clients cannot connect to {node}, so it hands its buckets over to other nodes"
             )
             yield Finding(WARNING, "reach", message, "check its `advertise`, routes and firewalls")
+
+
+def _rdma(seen: Observation) -> Findings:
+    """Reports where TCP carries bytes although RDMA should. A cluster without RDMA is healthy."""
+    fabric = "check NICs, firewalls and `rdma_devices`, and run `p2pkv doctor` on those hosts"
+    for node, response in _each(seen):
+        if transports.has_fallen_back(response):
+            failed = response.report.rdma_fallbacks or {}
+            count = max(1, int(response.metric("rdma_routes_down")))
+            peers = counted(count, "other node", "other nodes")
+            if 0 < len(failed) <= LISTED_MAX:
+                peers = listed(map(node_of, failed))
+            why = f" ({min(failed.values())})" if failed else ""
+            message = f"RDMA from {node} to {peers} is down{why}, so values travel by TCP"
+            yield Finding(WARNING, "rdma", message, fabric)
+    if failed_on := [node for node, response in _each(seen) if response.metric("rdma_unavailable")]:
+        message = f"RDMA could not be started on {listed(failed_on)}, so other hosts use TCP"
+        remedy = "the node's log says why; fix that and restart the node, or set `ucx = off`"
+        yield Finding(WARNING, "rdma", message, remedy)
+    lacking = {node for node, response in _each(seen) if transports.offered(response) != "rdma"}
+    if len(lacking) < len(seen.answering) and (others := lacking.difference(failed_on)):
+        message = f"RDMA is off on {listed(others)}, but enabled on other nodes"
+        remedy = "unless TCP is intended there, run `p2pkv doctor` on those hosts"
+        yield Finding(NOTE, "rdma", message, remedy)
+    if nodes := [node for node, response in _each(seen) if transports.clients_use_tcp(response)]:
+        message = f"clients move large values by TCP, although RDMA is enabled on {listed(nodes)}"
+        remedy = "see the clients' logs, and run `p2pkv doctor` on their hosts"
+        # Hosts whose nodes lack RDMA have clients that lack it, too.
+        yield Finding(NOTE if lacking else WARNING, "rdma", message, remedy)
 
 
 def _limits(seen: Observation) -> Findings:
@@ -426,7 +471,8 @@ def _unserved(seen: Observation) -> Findings:
             # seconds to notice that etcd is down.
             remedy += f". Each of these needs etcd: {_way_out(seen)}"
         yield Finding(ERROR, "buckets", f"{_have(lost)} no copy on a running node", remedy)
-    if waiting := seen.buckets.lost_owner + seen.buckets.without_owner - lost:
+    buckets = seen.buckets
+    if (waiting := buckets.lost_owner + buckets.without_owner - lost - seen.buckets_starting) > 0:
         remedy = "a node takes over within seconds if it can reach etcd and its `weight` is above 0"
         yield Finding(ERROR, "buckets", f"{_have(waiting)} no primary", remedy)
 
@@ -464,7 +510,10 @@ def _copies(seen: Observation) -> Findings:
         remedy = f"start {counted(factor - takers, 'more node', 'more nodes')}"
     if refusing := sum(n for record, n in seen.records.items() if len(record.in_sync) < least):
         message = f"{_have(refusing)} fewer copies than `min_in_sync`, so writes are rejected"
-        yield Finding(ERROR, "copies", message, remedy)
+        if seen.is_new and seen.takers >= least:
+            yield Finding(WARNING, "copies", message, "the nodes are starting; wait a few seconds")
+        else:
+            yield Finding(ERROR, "copies", message, remedy)
     elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
     if reset := seen.buckets.reset:
@@ -710,6 +759,7 @@ _NEED_ETCD = (_dead, _restarting, _shut_out, _fenced, _unserved, _provisional, _
 _RULES = (
     _silent,
     _dead,
+    _starting,
     _restarting,
     _shut_out,
     _etcd_alarms,
@@ -717,6 +767,7 @@ _RULES = (
     _fenced,
     _take_over,
     _links,
+    _rdma,
     _limits,
     _unserved,
     _provisional,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 LISTED_MAX = 6
 ROWS_MAX = 32
@@ -40,6 +41,11 @@ def savings_in_words(counts: Mapping[str, int]) -> str:
 
 def local_fraction_in_words(fraction: float) -> str:
     return f"{fraction:.1%} of the bytes that engines loaded came from their own host"
+
+
+def transport_in_words(node: Mapping[str, Any]) -> str:
+    """Formats the transport of a node in the overview, such as ``rdma`` or ``tcp fallback``."""
+    return "tcp fallback" if node["tcp_fallback"] else str(node["transport"])
 
 
 def listed(things: Iterable[object]) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 
 from msgspec.structs import asdict
 
@@ -22,7 +23,7 @@ from p2pkv.background.load import LoadReporter
 from p2pkv.background.reach_reports import ReachReports
 from p2pkv.background.recency_sync import RecencySync
 from p2pkv.background.scrub import Scrubber
-from p2pkv.config import NodeConfig
+from p2pkv.config import NodeConfig, may_use_rdma
 from p2pkv.lifecycle.draining import LeftBehind
 from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.membership.failure_detector import FailureDetector
@@ -53,6 +54,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport.cluster_key import ids
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.paths import Ability
+from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.routes import metrics_of
 
 NodeMetrics = dict[str, float]
@@ -287,6 +289,7 @@ class Metrics:
             "ucx_workers_replaced_total": fabric.workers_replaced_total
             if fabric is not None
             else 0,
+            "rdma_unavailable": int(fabric is None and self._expects_rdma),
             **metrics_of(fabric.rdma if fabric is not None else None),
             "ucx_pushes_total": 0,
             "ucx_pushed_bytes_total": 0,
@@ -296,6 +299,12 @@ class Metrics:
             "ucx_quarantine_bytes": self.handlers.sharing.quarantine.held_bytes,
             "ucx_quarantine_unproven_bytes": self.handlers.sharing.quarantine.unproven_bytes,
         }
+
+    @cached_property
+    def _expects_rdma(self) -> bool:
+        """True if the settings allow RDMA, and the host has both an RDMA device and UCX."""
+        is_allowed = self.config.ucx != "off" and may_use_rdma(self.config)
+        return is_allowed and ucx_library.is_loaded() and bool(ucx_library.rdma_devices())
 
     def _memory(self, store: StoreStats) -> NodeMetrics:
         missing_bytes = (self.store.arena.size & -GRANULE) - store.size_bytes

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
+from itertools import islice
 from statistics import median
 
 import msgspec
@@ -29,6 +30,7 @@ from p2pkv.monitoring.observation import Observation, control_endpoints, moving
 from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
+from p2pkv.monitoring.transports import BYTES_BY
 from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
@@ -38,9 +40,11 @@ from p2pkv.protocol.tenants import Tenant
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
-from p2pkv.server.traffic import Flows
+from p2pkv.server.traffic import Flows, TrafficFlow
 from p2pkv.store.objects import RemovalReason
 from p2pkv.transport.guard import Refusal
+from p2pkv.transport.rdma.remote_memory import LOCATE_MIN
+from p2pkv.transport.shared_memory import SHARED_PUT_MIN
 
 TICK_S = 0.1
 POLL_TIMEOUT_S = 1.0
@@ -49,6 +53,7 @@ SAMPLES = 5
 ROUND_TRIPS_MAX = 16
 """A node reports its round-trip times to at most this many members: those that follow it in name
 order, wrapping around. Every member therefore appears in the same number of reports."""
+FALLBACKS_MAX = 16
 LINES_PER_CHUNK = 16
 _OPTIONS = {"write_once": WRITE_ONCE, "soft_pin": SOFT_PIN, "hard_pin": HARD_PIN}
 
@@ -173,7 +178,8 @@ class Monitor:
 
     def _activity(self) -> dict[str, int]:
         """Returns the counters from which the rates are computed."""
-        stats, flows = self._parts.store.stats(), self._flows().items()
+        stats, by_name = self._parts.store.stats(), self._flows()
+        flows = by_name.items()
         counters, guard, tier = stats.counters, self._parts.listeners.guard, self._parts.store.tier
         return {
             "hits": counters.hits + stats.readers.hits,
@@ -181,6 +187,8 @@ class Monitor:
             "puts": sum(flow.keys for (name, _), flow in flows if name == "put"),
             "get_bytes": sum(flow.bytes for (name, _), flow in flows if name in ("get", "read")),
             "put_bytes": sum(flow.bytes for (name, _), flow in flows if name == "put"),
+            **{BYTES_BY + label: n for label, n in _bytes_by_transport(by_name).items()},
+            "large_tcp_bytes": _large_tcp_bytes(by_name),
             "evictions": counters.lost[RemovalReason.EVICTED],
             "out_of_order_evictions": counters.out_of_order_evictions,
             "disk_skipped": tier.counts().skipped if tier else 0,
@@ -259,6 +267,7 @@ class Monitor:
         shm, without_etcd = os.fstatvfs(arena.fd), self._is_without_etcd(now)
         probed = [e for e in self._parts.detector.entries() if e.status in members.PRESENT]
         probed.sort(key=lambda entry: (entry.member <= self._me, entry.member))
+        fallbacks = fabric.rdma.fallbacks() if (fabric := self._parts.fabric) else {}
         report = NodeReport(
             without_etcd=without_etcd,
             etcd_alarms=self.etcd_alarms.raised,
@@ -266,6 +275,8 @@ class Monitor:
             take_over_trouble=self._etcd_switchover.trouble if self._etcd_switchover else "",
             stalled=self._stalled(now) if without_etcd else 0,
             rates=self._rates(),
+            bytes_by_transport=_bytes_by_transport(self._flows()),
+            rdma_fallbacks=dict(islice(fallbacks.items(), FALLBACKS_MAX)),
             round_trips_s={
                 str(entry.member): median(entry.round_trips_ns) / clock.SECOND_NS
                 for entry in probed[:ROUND_TRIPS_MAX]
@@ -307,6 +318,24 @@ class Monitor:
         self._engines.take(body, now, tenant)
         self._vllm.take(body, now, tenant)
         return Kind.PONG, wire.Empty(), ()
+
+
+def _bytes_by_transport(flows: Flows) -> dict[str, int]:
+    totals: Counter[str] = Counter()
+    for (operation, transport), flow in flows.items():
+        if operation in ("get", "read", "put"):
+            totals[transport] += flow.bytes
+    return dict(totals)
+
+
+def _large_tcp_bytes(flows: Flows) -> int:
+    """Returns a counter whose growth is a lower bound for the bytes that went by TCP, although RDMA
+    would have carried them.
+
+    Small gets and puts always use TCP, so their largest size is deducted for each.
+    """
+    gets, puts = (flows.get((operation, "tcp"), TrafficFlow()) for operation in ("get", "put"))
+    return gets.bytes - gets.keys * LOCATE_MIN + puts.bytes - puts.requests * SHARED_PUT_MIN
 
 
 def _document(content: NodeReport | KeyTrace) -> Response:

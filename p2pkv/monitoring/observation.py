@@ -20,6 +20,10 @@ from p2pkv.placement.planner import copies, registered
 from p2pkv.placement.records import BucketRecord, View
 from p2pkv.types import Member, NodeId
 
+STARTING_S = 30
+"""For this long after a node's start, buckets that wait for it are no error. When many nodes join
+at once, the planner waits up to half as long for further ones."""
+
 
 class Buckets(msgspec.Struct):
     """Counts the buckets of the whole cluster by their state."""
@@ -204,6 +208,51 @@ class Observation:
         """Returns the number of live nodes that have a positive weight and are not draining."""
         records = [self.view.nodes[member.node] for member in self.alive] if self.view else []
         return sum(record.weight > 0 and not record.draining for record in records)
+
+    @cached_property
+    def _young(self) -> dict[NodeId, Member]:
+        """Returns the live nodes that can take buckets, and have run for less than STARTING_S."""
+        view, young = self.view or View(), {}
+        for member in self.alive:
+            record, response = view.nodes[member.node], self.answering.get(str(member))
+            if not response or record.draining or not record.weight > 0:
+                continue
+            is_well = response.label("serving") == "true" and not response.report.without_etcd
+            if is_well and 0 < response.metric("uptime_s") < STARTING_S:
+                young[member.node] = member
+        return young
+
+    @cached_property
+    def is_new(self) -> bool:
+        """Returns True if all nodes that can take buckets have just started, and none has died."""
+        return 0 < self.takers == len(self._young) and not self.dead
+
+    def is_back(self, member: Member) -> bool:
+        """Returns True if a new process of this member's node has just started."""
+        return member.node in self._young and self._young[member.node].boot > member.boot
+
+    @cached_property
+    def _awaiting_start(self) -> dict[BucketRecord, int]:
+        """Returns the records whose primary has just been replaced by a new process of its node."""
+        return {
+            record: count
+            for record, count in self.records.items()
+            if self.is_back(record.primary) and not self.waits_for_restart(record)
+        }
+
+    @property
+    def buckets_starting(self) -> int:
+        """Counts the buckets that lack a primary only because nodes have just started."""
+        unplaced = self.buckets.without_owner if self.is_new else 0
+        return unplaced + sum(self._awaiting_start.values())
+
+    @cached_property
+    def starting(self) -> set[str]:
+        """Returns the members that have just started, and for which buckets are still waiting."""
+        nodes = {record.primary.node for record in self._awaiting_start}
+        if self.is_new and self.buckets.without_owner:
+            nodes.update(self._young)
+        return {str(self._young[node]) for node in nodes}
 
     def copies(self, record: BucketRecord) -> int:
         """Returns the number of the bucket's in-sync copies that are on living nodes."""

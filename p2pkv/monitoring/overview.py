@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from p2pkv.monitoring import transports
 from p2pkv.monitoring.engines import local_fraction, savings
 from p2pkv.monitoring.findings import NOTE, findings
 from p2pkv.monitoring.formatting import counted, duration, size
@@ -81,6 +82,7 @@ def overview(seen: Observation) -> Overview:
             name: sum(response.report.rates.get(name, 0) for response in responses)
             for name in RATES
         },
+        "transports": transports.summary(responses),
         "engines": seen.engines,
         "savings": savings(seen.engines),
         "local_share": local_fraction(seen.engines),
@@ -126,7 +128,7 @@ def _node(seen: Observation, who: str, response: NodeResponse) -> dict[str, Any]
         "member": None if who == seen.places[who] else who,
         "endpoint": seen.places[who],
         "http": response.label("http") or None,
-        "state": "restarting" if who in seen.restarting else _state(response, draining),
+        "state": _state(seen, who, draining),
         "reachable": response.stats is not None,
         "reason": response.reason,
         "serving": response.label("serving") == "true",
@@ -136,13 +138,19 @@ def _node(seen: Observation, who: str, response: NodeResponse) -> dict[str, Any]
         "version": labels.get("version"),
         "keys": labels.get("keys"),
         "encrypt": labels.get("encrypt", "false") if response.stats else None,
+        **transports.of_node(response),
         "seen_as": seen.opinions.get(who, {}),
         "rates": {name: response.report.rates.get(name, 0) for name in RATES},
         **{name: _plain(name, metrics.get(name)) for name in NODE_METRICS},
     }
 
 
-def _state(response: NodeResponse, draining: bool) -> str:
+def _state(seen: Observation, who: str, draining: bool) -> str:
+    response = seen.nodes[who]
+    if who in seen.restarting:
+        return "restarting"
+    if who in seen.starting:
+        return "starting"
     if response.stats is None:
         return "another key" if response.wants_key else "unreachable"
     if response.label("serving") != "true":

@@ -318,6 +318,72 @@ tests:
         eval_time: 65m
         exp_samples: []
 
+  - name: RDMA that stays down or never started, but not a route that recovers
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_rdma_routes_down{job="p2pkv",instance="a"}', values: 2x10 0x10}
+      - {series: 'p2pkv_rdma_routes_down{job="p2pkv",instance="b"}', values: 0x5 1 1 0x10}
+      - {series: 'p2pkv_rdma_unavailable{job="p2pkv",instance="b"}', values: 0x20}
+      - {series: 'p2pkv_rdma_unavailable{job="p2pkv",instance="c"}', values: 1x10 0x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="P2pkvRdmaDown",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvRdmaUnavailable",instance="c"}', value: 1}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+
+  - name: large values by TCP, only where all nodes have RDMA and it carries less
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_ucx_workers{job="p2pkv",instance="gets"}', values: 1x30}
+      - {series: 'p2pkv_ucx_workers{job="p2pkv",instance="puts"}', values: 1x30}
+      - {series: 'p2pkv_ucx_workers{job="p2pkv",instance="small"}', values: 1x30}
+      - {series: 'p2pkv_ucx_workers{job="p2pkv",instance="mostly-rdma"}', values: 1x30}
+      - {series: 'p2pkv_ucx_workers{job="mixed",instance="with"}', values: 1x30}
+      - {series: 'p2pkv_ucx_workers{job="mixed",instance="without"}', values: 0x30}
+      - {series: 'p2pkv_ucx_workers{job="plain",instance="tcp"}', values: 0x30}
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="gets",operation="get",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_request_keys_total{job="p2pkv",instance="gets",operation="get",transport="tcp"}'
+        values: 0+600x30
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="puts",operation="put",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_requests_total{job="p2pkv",instance="puts",operation="put",transport="tcp"}'
+        values: 0+600x30
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="small",operation="get",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_request_keys_total{job="p2pkv",instance="small",operation="get",transport="tcp"}'
+        values: 0+100000x30
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="small",operation="put",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_requests_total{job="p2pkv",instance="small",operation="put",transport="tcp"}'
+        values: 0+5000x30
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="mostly-rdma",operation="get",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_request_keys_total{job="p2pkv",instance="mostly-rdma",operation="get",transport="tcp"}'
+        values: 0+600x30
+      - series: 'p2pkv_request_bytes_total{job="p2pkv",instance="mostly-rdma",operation="get",transport="ucx"}'
+        values: 0+900000000x30
+      - series: 'p2pkv_request_bytes_total{job="mixed",instance="with",operation="get",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_request_keys_total{job="mixed",instance="with",operation="get",transport="tcp"}'
+        values: 0+600x30
+      - series: 'p2pkv_request_bytes_total{job="plain",instance="tcp",operation="get",transport="tcp"}'
+        values: 0+600000000x30
+      - series: 'p2pkv_request_keys_total{job="plain",instance="tcp",operation="get",transport="tcp"}'
+        values: 0+600x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="P2pkvClientsUseTcp",instance="gets"}', value: 1}
+          - {labels: '{alertname="P2pkvClientsUseTcp",instance="puts"}', value: 1}
+
   - name: an engine's first NaN is one alert for an hour, even if two nodes know of it
     interval: 1m
     input_series:

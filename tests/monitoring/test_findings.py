@@ -69,6 +69,19 @@ LACKING = {"copies_missing": 5, "copies_found_missing": 2}
 HUNGRY = {"shm_free_bytes": 100, "memory_limit_bytes": 90, "memory_reserved_bytes": 10}
 RESTORED = EtcdHistory(mark="m", base=1000, provisional=True)
 WITH_IDLE_VOTER = replace(RESTORED, idle_voters=(Member("d", 1),))
+RDMA = {"ucx": "rdma"}
+DOWN = RDMA | {"rdma_routes_down": 2, "rdma_fallbacks_total": 2}
+BY_TCP = RDMA | {"rates": {"large_tcp_bytes": 9e6, "bytes_by_ucx": 1e6}}
+YOUNG = {"uptime_s": 1}
+UNPLACED = replace(a_view(), buckets={})
+B_IS_BACK = replace(a_view(), nodes=a_view().nodes | {"b": NodeRecord(boot=2, control=("b",))})
+
+
+def b_again(uptime_s):
+    labels = {"serving": "true", "version": "1"}
+    return NodeResponse(NodeStats(Member("b", 2), labels, {"uptime_s": uptime_s}))
+
+
 EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2 copies"]
 
 
@@ -147,6 +160,36 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a={"load_unreported": 1}), ["note load balancing ignores a"]),
         (seen(a={"disk_too_large_total": 1}), ["warning a received values too large"]),
         (seen(a={"disk_corrupt_total": 2}), ["warning a has found 2 corrupt blocks"]),
+        (seen(a=RDMA, b=RDMA, c=RDMA), []),
+        (seen(a=RDMA, b=RDMA), ["note RDMA is off on c, but"]),
+        (seen(a=DOWN, b=RDMA, c=RDMA), ["warning RDMA from a to 2 other nodes is down, so"]),
+        (seen(a=DOWN | {"rdma_fallbacks_total": 0}, b=RDMA, c=RDMA), []),
+        (seen(a=DOWN | {"rdma_fallbacks": {}}, b=RDMA, c=RDMA), []),
+        (
+            seen(a=DOWN | {"rdma_fallbacks": {"b@1": "why", "c@1": "why"}}, b=RDMA, c=RDMA),
+            ["warning RDMA from a to b and c is down (why)"],
+        ),
+        (seen(a={"rdma_unavailable": 1}, b=RDMA, c=RDMA), ["warning RDMA could not be started"]),
+        (seen(a=BY_TCP, b=RDMA, c=RDMA), ["warning clients move large values by TCP"]),
+        (seen(a=BY_TCP, b=RDMA), ["note RDMA is off on c", "note clients move large values"]),
+        (seen(a=BY_TCP | {"ucx": "none"}), []),
+        (seen(a=RDMA | {"rates": {"large_tcp_bytes": 9e3}}, b=RDMA, c=RDMA), []),
+        (
+            seen(a=RDMA | {"rates": {"large_tcp_bytes": 9e6, "bytes_by_ucx": 1e7}}, b=RDMA, c=RDMA),
+            [],
+        ),
+        (seen(a=YOUNG, b=YOUNG, c=YOUNG), []),
+        (
+            seen(UNPLACED, a=YOUNG, b=YOUNG, c=YOUNG),
+            ["warning a, b and c are starting, and 3 buckets have no primary yet"],
+        ),
+        (seen(UNPLACED, a=YOUNG, b=YOUNG, c={"uptime_s": 31}), ["error 3 buckets have no primary"]),
+        (seen(a=YOUNG, b=SILENT, c=YOUNG), ["error b is not responding", *EFFECTS]),
+        (
+            seen(B_IS_BACK, a={"dead": [B]}, b=b_again(1)),
+            ["warning b is starting, and 1 bucket has no primary yet", EFFECTS[1]],
+        ),
+        (seen(B_IS_BACK, b=b_again(31)), EFFECTS),
         (seen(a={"hidden_from_clients": 1}), ["warning clients cannot connect to a"]),
         (
             seen(replace(a_view(), copies=4)),
@@ -419,3 +462,23 @@ def test_removed_stranded_and_unkept_memory_are_reported():
     assert "p2pkv memory --free" in stranded.remedy
     assert not_kept.message.endswith("because it was killed")
     assert findings(seen(c=empty | {"uptime_s": 4000})) == []
+
+
+def test_transports_are_summed_over_nodes_of_both_releases():
+    new = RDMA | {"bytes_by_transport": {"ucx": 300, "shm": 100, "tcp": 0}}
+    shown = overview(seen(a=new, b=RDMA | {"replicated_by_rdma_bytes_total": 5}))
+    assert [node["transport"] for node in shown["nodes"]] == ["rdma", "rdma", "tcp"]
+    assert shown["transports"]["message"] == (
+        "RDMA on 2 of 3 nodes; gets and puts so far 75.0% by RDMA, 25.0% by shared memory "
+        "(without 2 older nodes); replication so far 100.0% by RDMA"
+    )
+    lately = overview(seen(a=new | {"rates": {"bytes_by_tcp": 9}}))
+    assert "gets and puts now 100.0% by TCP" in lately["transports"]["message"]
+
+
+@pytest.mark.parametrize(("uptime_s", "health"), [(1, "warning"), (31, "error")])
+def test_the_first_backups_of_a_new_cluster_are_awaited_for_a_while(uptime_s, health):
+    view = replace(a_view(), buckets={i: record(node) for i, node in enumerate("abc")})
+    view.meta = replace(view.meta, min_in_sync=2)
+    nodes = {node: {"uptime_s": uptime_s} for node in "abc"}
+    assert overview(seen(view, **nodes))["health"] == health

@@ -68,6 +68,12 @@ def cut(adapter: str) -> None:
     _ip(rules, "-n", "switch")
 
 
+def reconnect(adapter: str) -> None:
+    """Ends a cut, much faster than ``mend``."""
+    rules = [f"rule del pref 5 {end} {_subnet(adapter)}.1 blackhole" for end in ("from", "to")]
+    _ip(rules, "-n", "switch")
+
+
 def unplug(adapter: str) -> None:
     """Takes the adapter's port down, as a pulled cable does."""
     _ip([f"link set {adapter} down"], "-n", "switch")

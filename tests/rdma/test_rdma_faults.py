@@ -10,12 +10,16 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import fabric
 import pytest
 from hosts import Engine, Fork, KiB, Lab, MiB, Warnings, metric, rdma_metrics, value_of
 
 from p2pkv import P2PKVError
+from p2pkv.commands import survey
+from p2pkv.monitoring import transports
+from p2pkv.monitoring.overview import overview
 
 VALUE = value_of("key", MiB)
 PART_BYTES = 256 * KiB
@@ -251,6 +255,43 @@ def test_replication_falls_back_to_tcp_while_the_rdma_link_between_nodes_is_stal
         lab["n0"].kill()
         is_right = kv.get(key) == last
         assert is_right
+
+
+def test_a_lost_packet_is_retransmitted_without_a_fallback(lab: Lab) -> None:
+    lab.start_nodes()
+    engine = Engine(lab).wait_for_rdma()
+    value = value_of("key", PART_BYTES)
+    engine.put("key", value)
+    by_socket = fabric.socket_bytes()
+    with engine.without_copies(), ThreadPoolExecutor(1) as threads:
+        fabric.cut("client0")
+        sent, call = fabric.packets("client0"), threads.submit(is_served, engine, "key", value)
+        while fabric.packets("client0") == sent:
+            pass
+        fabric.reconnect("client0")
+        assert call.result()
+    assert fabric.socket_bytes() - by_socket < len(value)
+
+
+def test_status_warns_of_clients_that_fall_back_and_of_a_node_without_rdma(lab: Lab) -> None:
+    def status() -> dict[str, Any]:
+        assert is_served(engine)
+        return overview(survey.observe(lab.client_config(timeout_s=60)))
+
+    def warns(words: str) -> bool:
+        return any(f.level == "warning" and words in f.message for f in status()["findings"])
+
+    transports.TCP_BYTES_PER_S = 0  # The guest is slow.
+    lab.start_nodes()
+    engine = Engine(lab).wait_for_rdma()
+    engine.put("key", VALUE)
+    lab.wait(lambda: status()["health"] == "ok", "the probe's time is over")
+    assert status()["nodes"][0]["transport"] == "rdma"
+    assert status()["transports"]["bytes"]["rdma"] >= 2 * len(VALUE)
+    fabric.cut("client0")
+    lab.wait(lambda: warns("clients move large values by TCP"), "the fallback shows")
+    lab.start_node(("absent",), weight=0)
+    lab.wait(lambda: warns("RDMA could not be started on n1"), "the node without RDMA shows")
 
 
 def test_hosts_without_rdma_connectivity_use_tcp(lab: Lab) -> None:

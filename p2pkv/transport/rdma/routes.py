@@ -294,6 +294,12 @@ class Rdma:
         up = [route.up for route in routes if route.references]
         return counts | {"routes_up": sum(up), "routes_down": len(up) - sum(up)}
 
+    def fallbacks(self) -> dict[str, str]:
+        """Returns the nodes that TCP reaches because their routes have failed, and why."""
+        with self.lock:
+            routes = [route for route in self._routes.values() if route.references]
+        return {route.name: why for route in routes if (why := route.health.why) and not route.up}
+
     def wake(self) -> None:
         if self._woken.empty():
             self._woken.put(None)

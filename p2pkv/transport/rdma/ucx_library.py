@@ -265,6 +265,11 @@ def _text(buffer: Any) -> str:
     return raw.decode(errors="replace")
 
 
+def is_loaded() -> bool:
+    """Returns True if p2pkv has loaded a libucp. Unlike ``available``, it does not try to."""
+    return _loaded is not None
+
+
 def available() -> bool:
     """Returns True if the extension was built and a libucp loads."""
     try:

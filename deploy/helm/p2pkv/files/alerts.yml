@@ -80,6 +80,47 @@ groups:
             Open the node's `control_port` and `data_port` to clients, and check its `advertise`
             address.
 
+      - alert: P2pkvRdmaDown
+        expr: p2pkv_rdma_routes_down > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches {{ $value }} nodes by TCP, because RDMA is down"
+          description: >-
+            `p2pkv status` names the nodes. Check their NICs, firewalls and `rdma_devices`. RDMA
+            resumes by itself once a probe succeeds.
+
+      - alert: P2pkvRdmaUnavailable
+        expr: p2pkv_rdma_unavailable == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not start RDMA, so other hosts use TCP"
+          description: >-
+            The node's log says why. Fix that and restart the node, or set `ucx = off`.
+
+      - alert: P2pkvClientsUseTcp
+        # Gets below 8 KiB and puts below 128 KiB always use TCP, so those sizes are deducted. TCP is
+        # also expected if some hosts lack RDMA.
+        expr: >-
+          sum by (job, instance) (
+            rate(p2pkv_request_bytes_total{transport="tcp", operation="get"}[5m])
+              - 8192 * rate(p2pkv_request_keys_total{transport="tcp", operation="get"}[5m])
+            or rate(p2pkv_request_bytes_total{transport="tcp", operation="put"}[5m])
+              - 131072 * rate(p2pkv_requests_total{transport="tcp", operation="put"}[5m])
+          ) > 1048576
+          > on (job, instance) (
+            sum by (job, instance) (rate(p2pkv_request_bytes_total{transport="ucx"}[5m]))
+            or sum by (job, instance) (0 * p2pkv_ucx_workers)
+          )
+          and on (job) min by (job) (p2pkv_ucx_workers) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients of {{ $labels.instance }} move large values by TCP instead of RDMA"
+          description: >-
+            Read the engines' logs, and run `p2pkv doctor` on their hosts or in their containers.
+
       - alert: P2pkvUnderReplicated
         expr: >-
           sum by (job) (p2pkv_buckets_lacking_copies) > 0
