@@ -77,6 +77,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     folder = tmp_path_factory.mktemp("driver")
     module = (libraries / "ucx/libuct_cuda.so.0").read_bytes()
     names = {name.decode() for name in re.findall(rb"\0((?:cu|nvml)[A-Z]\w+)(?=\0)", module)}
+    names.remove("cuMemPoolDestroy")  # As in a driver that is older than UCX's toolkit
     stub = "__attribute__((weak)) int {}(void) {{ return 801; }}\n"
     (folder / "stubs.c").write_text("".join(map(stub.format, names)))
     sources = [Path(__file__).parents[1] / "transport/cuda_driver.c", folder / "stubs.c"]

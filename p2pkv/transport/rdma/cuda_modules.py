@@ -38,6 +38,11 @@ _FILES: Final = ("libuct_cuda.so.0", "libucm_cuda.so.0", "libuct_ib_mlx5_gda.so.
 _OPTION, _ALL, _WITHOUT_CUDA = b"MODULES", b"all", b"^cuda,gda"
 _is_of_binding = re.compile(r"(nixl\w*|ucp|ucxx|mpi4py)\.").match
 """Matches only submodules, because programs also look up a package to see if it is installed."""
+_dlopen = ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int)(
+    ("dlopen", ctypes.CDLL(None))
+)
+"""Unlike ``ctypes.CDLL``, it can bind lazily, as UCX does. A module may name functions that an
+older driver lacks."""
 
 _lock = threading.RLock()
 """Held while p2pkv opens a context, since UCX does not lock its list of modules."""
@@ -86,13 +91,10 @@ def load() -> None:
     global _deferred
     with _lock:
         for file in _deferred or ():
-            try:
-                module = ctypes.CDLL(str(file))
-            except OSError as e:
-                log.debug("UCX's module %s cannot be loaded: %s", file.name, e)
-                continue
-            if file.name == _FILES[0]:
-                module.ucs_module_global_init()  # Loads its own modules, such as gdrcopy.
+            if not (handle := _dlopen(os.fsencode(file), os.RTLD_LAZY)):
+                log.debug("UCX's module %s cannot be loaded", file)
+            elif file.name == _FILES[0]:  # It has modules of its own, such as gdrcopy.
+                ctypes.CDLL(str(file), handle=handle).ucs_module_global_init()
         _deferred = []
 
 
