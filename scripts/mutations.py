@@ -146,7 +146,7 @@ class Runner:
 
     def with_pytest(self, loop):
         self.loop, self.result = loop, FAILED
-        arguments = ["--tier=suite", "-m", "not processes and not isolated", "--assert=plain"]
+        arguments = ["--workers=1", "-m", "not processes and not isolated", "--assert=plain"]
         with open(os.devnull, "w") as null, contextlib.redirect_stdout(null):
             pytest.main([*arguments, "-s", "--timeout=0", *self.tests], [self])
         return self.result

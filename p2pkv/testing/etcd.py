@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 import shutil
 import subprocess
 from pathlib import Path
 
 from p2pkv.errors import ConfigError
-from p2pkv.etcd_server import EtcdCluster, EtcdServer, TlsFiles, find_etcd
+from p2pkv.etcd_server import (
+    ENVIRONMENT,
+    VERSIONS_THAT_CORRUPT,
+    EtcdCluster,
+    EtcdServer,
+    TlsFiles,
+    find_etcd,
+    version_in,
+)
 
 
 def make_certificates(directory: Path, host: str = "127.0.0.1") -> TlsFiles:
@@ -82,15 +91,27 @@ def _replace_data(cluster: EtcdCluster, backup: Path | None) -> None:
     cluster.wait(cluster.members, 30.0)
 
 
+def is_installed() -> bool:
+    """Returns True if there is an etcd server. Raises ConfigError if ``$P2PKV_ETCD`` is wrong."""
+    try:
+        find_etcd()
+    except ConfigError:
+        if os.environ.get(ENVIRONMENT):
+            raise
+        return False
+    return True
+
+
 def survives_kills() -> bool:
-    """Returns True if the etcd in use keeps its data when it is killed under load.
+    """Returns True if there is an etcd, and it keeps its data when it is killed under load.
 
     etcd 3.5.0 to 3.5.2 may not (etcd issue 13766).
     """
+    if not is_installed():
+        return False
     command = [str(find_etcd()), "--version"]
     text = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout
-    version = text.split("\n")[0].rpartition(" ")[2]
-    return version not in ("3.5.0", "3.5.1", "3.5.2")
+    return version_in(text) not in VERSIONS_THAT_CORRUPT
 
 
 def _openssl(*arguments: str | Path) -> None:
@@ -119,6 +140,7 @@ __all__ = [
     "empty",
     "enable_auth",
     "find_etcd",
+    "is_installed",
     "make_certificates",
     "restore",
     "survives_kills",

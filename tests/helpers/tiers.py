@@ -26,6 +26,7 @@ MARKS = {
 }
 ELSEWHERE = {"engines", "upgrade"}
 TIERS = {
+    "all": lambda marks: True,
     "quick": lambda marks: (
         not marks & {"long", *ELSEWHERE} and ("quick" in marks or "processes" not in marks)
     ),

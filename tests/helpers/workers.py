@@ -38,7 +38,7 @@ def worker_count(cores: int, free_bytes: float) -> int:
     return max(1, int(min(WORKERS_PER_CORE * cores, free_bytes / WORKER_BYTES)))
 
 
-def _count(text: str) -> int:
+def parse_count(text: str) -> int:
     if text.isdecimal():
         return int(text)
     if text != "auto":
@@ -49,11 +49,12 @@ def _count(text: str) -> int:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--workers", type=_count, default=1, help="a number of processes, or auto")
+    parser.addoption("--workers", type=parse_count, help="a number of processes, or auto")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("workers") > 1:
+    config.option.workers = config.option.workers or 1
+    if config.option.workers > 1:
         # The threads of torch and numpy would not survive the fork, and would spin on busy cores.
         os.environ["OMP_NUM_THREADS"] = "1"
 
