@@ -684,7 +684,7 @@ class CacheConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_field
     """A save or load that has been queued for longer than this is dropped."""
     threads: Annotated[int, Limit(ge=1, le=64)] = 2
     """The number of threads that save blocks. Loads from local memory, other loads, lookups and
-    prefetches each get the same number of threads."""
+    prefetches each get the same number of threads, and so do LMCache's loads from disk."""
     load_batches: Annotated[int, Limit(ge=1, le=64)] = 4
     """How many batches one load of vLLM's connector fetches in parallel, each with its own thread
     and connections. Raise it if loads saturate neither the network nor the cores."""

@@ -163,6 +163,17 @@ def test_a_key_is_free_after_as_many_unlocks_as_locks() -> None:
     assert len(locks) == 0
 
 
+def test_a_key_on_disk_is_unpinned_only_if_another_lookup_has_pinned_it() -> None:
+    locks, keys = Locks(100), [b"before", b"after", b"never"]
+    locks.lock([b"before"], 0)
+    locks.lock(keys, 1, on_disk=keys)
+    locks.lock([b"after"], 2)
+    assert [locks.any_on_disk([key, b"unknown"]) for key in keys] == [False, False, True]
+    assert locks.unlock(keys, 3) == []
+    assert locks.unlock(keys, 4) == [b"before", b"after"]
+    assert len(locks) == 0
+
+
 def test_unlocking_a_key_that_was_never_locked_unpins_nothing() -> None:
     assert Locks(100).unlock([b"a"], 0) == []
 

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import itertools
 import json
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import pytest
 from clusters import Cluster
+from cold_values import MIB, map_indexes, nodes_with_disks
 
 from p2pkv import Client
+from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.etcd_server import EtcdCluster
@@ -161,6 +166,60 @@ def test_a_server_reloads_the_chunks_that_a_preempted_request_released(
     assert second.manager.get_l1_usage()[0] == 0
     wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
     assert second.load() == [1, 2, 3, 4]
+
+
+def in_memory(cluster: Cluster, keys: list[bytes]) -> list[bool]:
+    with Cache(cluster.client(timeout=WAIT_S), owned=True) as cache:
+        map_indexes(cluster, cache)
+        return list(cache.host.has_in_memory(keys))
+
+
+def test_a_hit_in_memory_is_served_while_hits_on_disk_wait(
+    etcd: EtcdCluster, options: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with ExitStack() as stack:
+        cluster = stack.enter_context(nodes_with_disks(etcd, tmp_path, 1))
+        kv = stack.enter_context(cluster.client(timeout=WAIT_S))
+        # Without the node's index, as on another host, only the lookup tells what is on disk.
+        options |= {"cluster": cluster.name, "path": "tcp"}
+        options["cache"] |= {"threads": 1}
+        writer, reader = Server(options), Server(options)
+        stack.callback(writer.manager.close)
+        stack.callback(reader.manager.close)
+
+        cold = saved_by(writer, kv, "cold")
+        fillers = (f"filler {n}" for n in itertools.count())
+        while any(in_memory(cluster, cold)):
+            for filler in itertools.islice(fillers, 32):
+                kv.put(filler, bytes(MIB // 4))
+        writer.save("warm")
+        wait_for(lambda: len(stored(kv)) == 2 * CHUNKS, "the chunks are not saved")
+
+        waiting, drive, calls = threading.Event(), threading.Event(), []
+        stack.callback(drive.set)
+
+        def stall(name: str) -> None:
+            """A node responds to these calls only when it has read the values."""
+            call = getattr(Client, name)
+
+            def stalled(client: Client, keys: list[bytes], *more: Any, **given: Any) -> Any:
+                if set(keys) & set(cold):
+                    calls.append(name)
+                    waiting.set()
+                    drive.wait()
+                return call(client, keys, *more, **given)
+
+            monkeypatch.setattr(Client, name, stalled)
+
+        for name in ("pin", "unpin", "batch_get_into"):
+            stall(name)
+        from_disk = ThreadPoolExecutor(1).submit(reader.load, "cold")
+        assert waiting.wait(WAIT_S)
+        assert reader.load("warm") == [1, 2, 3, 4]
+        assert not any(in_memory(cluster, cold)), "a prefetch may overtake an earlier load"
+        drive.set()
+        assert from_disk.result() == [1, 2, 3, 4]
+    assert calls == ["batch_get_into"]
 
 
 def test_a_salt_shares_no_chunks_with_its_percent_encoded_form(

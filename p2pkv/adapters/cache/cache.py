@@ -474,16 +474,23 @@ class Cache:
         return taken
 
     def submit_load(
-        self, keys: Sequence[Key], targets: Sequence[Any], done: Done, **options: Any
+        self,
+        keys: Sequence[Key],
+        targets: Sequence[Any],
+        done: Done,
+        *,
+        on_disk: bool = False,
+        **options: Any,
     ) -> bool:
         """Queues a ``load``. Returns False, and never calls ``done``, if the queue is full.
 
-        The targets may be written until ``done`` has been called.
+        The targets may be written until ``done`` has been called. ``on_disk`` says that a lookup
+        found some of the values only on disk, so that other loads need not wait behind this one.
         """
         keys, targets = list(keys), list(targets)
         size = sum(map(size_of, targets))
         load = partial(self.load, keys, targets, **options)
-        pool = self.load_pool.pool_for(is_local=all(self.host.has_in_memory(keys)))
+        pool = self.load_pool.pool_for(is_local=all(self.host.has_in_memory(keys)), on_disk=on_disk)
         return self._submit(pool, keys, size, load, done)
 
     def submit_exists(
@@ -493,16 +500,16 @@ class Cache:
         *,
         request: Hashable = None,
         within: float | None = None,
+        left_on_disk: set[bytes] | None = None,
     ) -> bool:
         """Queues an ``exists``. Returns False, and never calls ``done``, if the queue is full.
 
         ``done`` receives True, False or a ``P2PKVError`` for each key. Only True is a hit. If the
-        queue is full, treat all keys as misses.
+        queue is full, treat all keys as misses. For ``left_on_disk``, see ``CacheReads``.
         """
         keys = list(keys)
-        return self._submit(
-            self._lookups, keys, 0, partial(self._exists, keys, request, within), done
-        )
+        look_up = partial(self._exists, keys, request, within, left_on_disk=left_on_disk)
+        return self._submit(self._lookups, keys, 0, look_up, done)
 
     def submit_presence(self, keys: Sequence[Key], done: Done) -> bool:
         """Like ``submit_exists``, but updates neither metrics nor recency, and also reports hits

@@ -11,26 +11,33 @@ from p2pkv.adapters.cache.job_pool import JobPool
 
 
 class LoadPool(JobPool):
-    """The thread pool for network and disk loads. It also owns the pool for local loads."""
+    """The thread pool for network and disk loads.
+
+    It also owns the pools for local loads, and for loads that are known to read a disk.
+    """
 
     def __init__(self, threads: int, limits: BacklogLimits) -> None:
         super().__init__("p2pkv-loads", threads, limits)
         self._local = JobPool("p2pkv-local-loads", threads, limits)
+        self._from_disk = JobPool("p2pkv-disk-loads", threads, limits)
 
-    def pool_for(self, *, is_local: bool) -> JobPool:
+    def pool_for(self, *, is_local: bool, on_disk: bool = False) -> JobPool:
         """Returns the pool of a load. It is local if all its values are in this host's memory."""
+        if on_disk:
+            return self._from_disk
         return self._local if is_local else self
 
     def idle(self, timeout_s: float) -> bool:
         # The local pool comes first, since it may pass a load on to the other.
-        return _all_within(timeout_s, self._local.idle, super().idle)
+        return _all_within(timeout_s, self._local.idle, super().idle, self._from_disk.idle)
 
     def close(self, timeout_s: float) -> bool:
-        return _all_within(timeout_s, super().close, self._local.close)
+        return _all_within(timeout_s, super().close, self._local.close, self._from_disk.close)
 
     def figures(self) -> dict[str, int]:
         metrics = Counter(super().figures())
         metrics.update(self._local.figures())
+        metrics.update(self._from_disk.figures())
         return dict(metrics)
 
 

@@ -3,10 +3,14 @@
 LMCache's controllers submit tasks and wait on file descriptors. p2pkv's threads run the tasks from
 bounded queues. A task that fails or finds its queue full is reported as a miss or a failed store.
 
-A lookup pins its hits for ``lock_ttl_s``, which protects them from eviction. A chunk that cannot be
-pinned, for example because of the node's ``hard_pin_quota``, is still a hit. A pin ends when
-LMCache releases the chunk's last lock, or when it expires. The pins of a crashed server therefore
-last for at most ``lock_ttl_s``.
+A lookup pins its hits in memory for ``lock_ttl_s``, which protects them from eviction. A chunk that
+cannot be pinned, for example because of the node's ``hard_pin_quota``, is still a hit. A pin ends
+when LMCache releases the chunk's last lock, or when it expires. The pins of a crashed server
+therefore last for at most ``lock_ttl_s``.
+
+Hits on disk are only marked as used. To pin or unpin such a chunk, a node first reads it, and other
+lookups would wait for that thread meanwhile. They are not prefetched either: LMCache loads them at
+once, and a load would time out if the disk served the prefetches of later lookups first.
 """
 
 from __future__ import annotations
@@ -111,28 +115,30 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
         self, keys: list[Any], group_layout_descs: Mapping[int, Any]
     ) -> int:
         task, names = self._lookups.begin(), list(map(self._names.of, keys))
+        on_disk: set[bytes] = set()
 
         def done(outcomes: Sequence[Any]) -> None:
             there = [outcome is True for outcome in outcomes]
             try:
-                self._lock_found(list(itertools.compress(names, there)))
+                self._lock_found(list(itertools.compress(names, there)), on_disk)
             finally:
                 self._lookups.finish(task, bitmap(there))
 
-        if not self._cache.submit_exists(names, done):
+        if not self._cache.submit_exists(names, done, left_on_disk=on_disk):
             self._lookups.finish(task, bitmap([False] * len(keys)))
         return task
 
-    def _lock_found(self, names: list[bytes]) -> None:
-        """Pins the chunks that a lookup found. One that cannot be pinned is still a hit.
+    def _lock_found(self, names: list[bytes], on_disk: set[bytes]) -> None:
+        """Pins the chunks that a lookup found in memory. One that cannot be pinned is still a hit.
 
         Every hit counts as a lock, because LMCache unlocks every hit. Otherwise that unlock could
         release the lock of another lookup.
         """
-        outcomes = self._cache.ask(names, lambda items: self._pin(names, items)) if names else []
-        self._failure_log.report_outcomes("lock", outcomes)
+        if in_memory := [name for name in names if name not in on_disk]:
+            outcomes = self._cache.ask(in_memory, lambda items: self._pin(in_memory, items))
+            self._failure_log.report_outcomes("lock", outcomes)
         with self._lock:
-            self._locks.lock(names, clock.monotonic())
+            self._locks.lock(names, clock.monotonic(), on_disk)
 
     def _pin(self, names: Sequence[bytes], items: Sequence[int]) -> Sequence[Any]:
         return self._cache.client.pin(
@@ -191,10 +197,10 @@ class P2PKVL2Adapter(L2AdapterInterface):  # type: ignore[misc]
             self._notify_keys_accessed([k for k, hit in zip(keys, there, strict=True) if hit])
             self._loads.finish(task, bitmap(there))
 
-        targets = self._memory(objects)
-        if targets is None or not self._cache.submit_load(
-            list(map(self._names.of, keys)), targets, done
-        ):
+        names, targets = list(map(self._names.of, keys)), self._memory(objects)
+        with self._lock:
+            on_disk = self._locks.any_on_disk(names)
+        if targets is None or not self._cache.submit_load(names, targets, done, on_disk=on_disk):
             self._loads.finish(task, bitmap([False] * len(keys)))
         return task
 
