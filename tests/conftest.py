@@ -15,7 +15,7 @@ from p2pkv.config import host_files
 from p2pkv.testing import isolation
 from p2pkv.testing.etcd import is_installed
 
-pytest_plugins = ["tiers", "seeds", "cpu_times", "forked", "workers"]
+pytest_plugins = ["tiers", "seeds", "skips", "cpu_times", "forked", "workers"]
 collect_ignore = ["rdma", "engines", "upgrade", "web_servers"]
 """Scripts of their own run these. They name the files, which pytest then collects all the same."""
 

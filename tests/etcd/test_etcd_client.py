@@ -866,6 +866,7 @@ def test_stopping_leaves_neither_process_nor_data() -> None:
     assert not directory.exists()
 
 
+@pytest.mark.processes
 def test_the_binary_is_taken_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     real = find_etcd()
     monkeypatch.setenv("P2PKV_ETCD", str(real))

@@ -14,7 +14,7 @@ import pytest
 
 def program(name):
     found = shutil.which(name, path=f"{sys.prefix}/bin") or shutil.which(name)
-    return found or pytest.skip(f"no {name}: see unpack_monitoring_tools in scripts/lib.sh")
+    return found or pytest.skip(f"no {name}: `scripts/test --all suite` fetches it")
 
 
 def get(url, path, **headers):
