@@ -8,6 +8,11 @@ that has lost etcd must stop serving.
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # This comes first, since the command imports this module by its name.
+    from p2pkv.__main__ import run_subcommand
+
+    run_subcommand("node")
+
 import asyncio
 import logging
 from collections.abc import Coroutine, Iterable

@@ -11,6 +11,11 @@ distributed at that moment. The clients' operations are not fully reproducible.
 
 from __future__ import annotations
 
+if __name__ == "__main__":  # This comes first, since the command imports this module by its name.
+    from p2pkv.__main__ import run_subcommand
+
+    run_subcommand("failover")
+
 import math
 import tempfile
 import threading

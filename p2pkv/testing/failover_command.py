@@ -327,3 +327,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 __all__ = ["app", "main"]
+
+if __name__ == "__main__":
+    main()

@@ -83,9 +83,11 @@ def nothing_stays() -> Iterator[None]:
 class Command:
     """``p2pkv`` as a process; its lines of JSON can be waited for."""
 
-    def __init__(self, *arguments: str, environ: dict[str, str] | None = None) -> None:
+    def __init__(
+        self, *arguments: str, environ: dict[str, str] | None = None, module: str = "p2pkv.cli"
+    ) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "p2pkv.cli", *arguments],  # as the installed command
+            [sys.executable, "-P", "-m", module, *arguments],  # as the installed command
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -998,6 +1000,25 @@ def test_a_failed_drain_and_its_lost_buckets_are_reported(etcd: EtcdCluster) -> 
     )
     assert second.end(signal.SIGINT) == 0
     assert invoke("status", *where).exit_code == 4
+
+
+@pytest.mark.processes
+def test_the_module_of_the_node_runs_as_the_command(etcd: EtcdCluster) -> None:
+    options = ["--cluster=module", "--memory-limit-bytes=16MiB", "--json"]
+    started = Command(*options, "--etcd-endpoints", etcd.endpoints[0], module="p2pkv.node")
+    assert started.line()["pid"] == started.process.pid
+    assert started.end(signal.SIGINT) == 0
+    refused = Command("--bucket-count=0", module="p2pkv.node")
+    assert refused.end() == invoke("node", "--bucket-count=0").exit_code == 2
+    assert refused.said("bucket_count = ")
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("module", ["node", "testing.failover", "testing.failover_command"])
+def test_a_module_that_stands_for_a_command_prints_its_help(module: str) -> None:
+    command = [sys.executable, "-Werror::RuntimeWarning", "-m", f"p2pkv.{module}", "--help"]
+    name = "node" if module == "node" else "failover"
+    assert f"Usage: p2pkv {name} [OPTIONS]" in subprocess.check_output(command, text=True)
 
 
 def launch(home: str, *arguments: str, **environ: str) -> subprocess.Popen[str]:
