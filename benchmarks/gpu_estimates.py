@@ -40,6 +40,11 @@ from random import Random
 from typing import Any
 from unittest import mock
 
+if __name__ == "__main__":
+    from lib.needs import require
+
+    require("numpy", "torch", description=__doc__)
+
 import numpy as np
 import torch
 from lib.earlier import ROOT, output_with, package_of

@@ -10,6 +10,11 @@ from __future__ import annotations
 
 import argparse
 
+if __name__ == "__main__":
+    from needs import require
+
+    require("numpy", "ray", description=__doc__)
+
 import numpy as np
 import ray
 from local import endpoints

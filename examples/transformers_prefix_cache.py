@@ -21,6 +21,11 @@ import sys
 import time
 from typing import Any
 
+if __name__ == "__main__":
+    from needs import require
+
+    require("torch", "transformers", description=__doc__)
+
 import torch
 from transformers import DynamicCache, DynamicLayer, LlamaConfig, LlamaForCausalLM
 

@@ -6,6 +6,7 @@ Needs root and debootstrap. The image becomes DIR/Dockerfile/, and its user, env
 DIR/Dockerfile.json. An unsupported instruction is an error.
 """
 
+import argparse
 import json
 import os
 import shlex
@@ -117,7 +118,13 @@ def build(file: Path, directory: Path) -> Image:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 3 or os.geteuid() or not shutil.which("debootstrap"):
-        sys.exit(__doc__)
-    made = build(Path(sys.argv[1]), Path(sys.argv[2]).resolve())
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("dockerfile", type=Path)
+    parser.add_argument("dir", type=Path)
+    options = parser.parse_args()
+    if os.geteuid() or not shutil.which("debootstrap"):
+        sys.exit("this program needs root and debootstrap")
+    made = build(options.dockerfile, options.dir.resolve())
     Path(f"{made.root}.json").write_text(json.dumps(asdict(made), default=str))

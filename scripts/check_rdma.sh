@@ -22,6 +22,7 @@
 # anyone who can connect, and its ucx_perftest listens on all addresses, so serve only in a network
 # that you trust.
 set -uo pipefail
+source "$(dirname "${BASH_SOURCE[0]}")/help.sh"
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 tls=${P2PKV_RDMA_TLS:-rc}

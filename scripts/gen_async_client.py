@@ -6,6 +6,7 @@ are kept by hand. Writing needs ruff, which formats the result. The check compar
 
 from __future__ import annotations
 
+import argparse
 import ast
 import subprocess
 import sys
@@ -117,9 +118,12 @@ def generated(source: str, target: str) -> str:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if outdated")
+    only_checks = parser.parse_args().check
     present = TARGET.read_text()
     wanted = generated(SOURCE.read_text(), present)
-    if "--check" not in sys.argv[1:]:
+    if not only_checks:
         TARGET.write_text(wanted)
         subprocess.run(["ruff", "format", "-q", TARGET], check=True)
     elif ast.dump(ast.parse(wanted)) != ast.dump(ast.parse(present)):

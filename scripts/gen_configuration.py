@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
@@ -39,6 +40,7 @@ Write a size as `4096`, `1e9`, `512Mi` or `1.5GiB`; units are powers of 1,024. W
 (seconds) or `200ms`, and a list as `a,b` or `["a", "b"]`.
 
 Invalid values and unknown fields are rejected. An unknown `P2PKV_` variable only causes a warning.
+A file may have 16 MiB, of which 1 MiB may be outside comments.
 
 If a file or the environment names both `seeds` and etcd, clients use the seeds. In Python, the
 argument `etcd=EtcdConfig(…)` sets all of etcd's fields, while `etcd={…}` sets only those that it
@@ -236,7 +238,9 @@ def page() -> str:
 
 
 def main() -> None:
-    if sys.argv[1:] == ["--check"]:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if outdated")
+    if parser.parse_args().check:
         if PAGE.read_text() != page():
             sys.exit(f"{PAGE} is not up to date: run scripts/gen_configuration.py")
         return

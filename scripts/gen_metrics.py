@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -86,7 +87,9 @@ def page() -> str:
 
 
 def main() -> None:
-    if sys.argv[1:] == ["--check"]:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if outdated")
+    if parser.parse_args().check:
         if PAGE.read_text() != page():
             sys.exit(f"{PAGE} is not up to date: run scripts/gen_metrics.py")
         return

@@ -5,6 +5,7 @@
 # code does not check the version at import, and so neither refuses nor warns of any. It needs Python
 # 3.12 or earlier. `scripts/test-versions protobuf` tries the oldest and the newest version.
 set -euo pipefail
+source "$(dirname "${BASH_SOURCE[0]}")/help.sh"
 cd "$(dirname "$0")/.."
 
 generator="grpcio-tools==1.64.3"

@@ -8,6 +8,7 @@ dependencies itself, and has pip install each level without the next. scripts/te
 
 from __future__ import annotations
 
+import argparse
 import importlib
 import re
 import subprocess
@@ -80,4 +81,8 @@ def main(engine: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("engine", help="the name of an installed package")
+    main(parser.parse_args().engine)

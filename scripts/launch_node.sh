@@ -54,6 +54,13 @@ name_host() {
     fi
 }
 
+# pip installs this script alone, so it cannot use scripts/help.sh. The node's options follow.
+if [[ ${1:-} == -h || ${1:-} == --help ]]; then
+    sed -n '1d; /^#/!q; s/^# \?//p' "$0"
+    echo
+    (find_p2pkv) || exit 0
+fi
+
 find_p2pkv
 name_host
 exec "${p2pkv[@]}" node "$@"

@@ -22,13 +22,6 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
-import coverage
-import hypothesis
-import libcst as cst
-import pytest
-from libcst.metadata import MetadataWrapper, PositionProvider
-from mutmut.mutation.mutators import mutation_operators
-
 TESTS = {
     "replication": [
         "replicas/test_replication.py",
@@ -58,6 +51,37 @@ TESTS = {
     "adapters.keys": ["adapters/test_adapter_keys.py", "adapters/test_homes.py"],
 }
 """The unit tests of each module, below tests/."""
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(prog="scripts/test-mutations")
+    add = parser.add_argument
+    add("modules", nargs="*", default=list(TESTS), help=f"default: {' '.join(TESTS)}")
+    add("--sample", type=int, default=60, help="mutants per module (default: 60)")
+    add("--seed", type=int, default=0, help="selects the sample")
+    add("--only", type=int, nargs="+", metavar="NUMBER", help="test these mutants, not a sample")
+    add("--tests", nargs="+", metavar="PATH", help="run these instead of the module's unit tests")
+    add("--budget", type=float, default=3, help="CPU seconds of tests per mutant (default: 3)")
+    options = parser.parse_args()
+    if Path("scripts").exists():
+        parser.error("this program edits the source, so start it with scripts/test-mutations")
+    if not options.tests and (unknown := set(options.modules) - set(TESTS)):
+        parser.error(f"--tests is required for {', '.join(sorted(unknown))}")
+    return options
+
+
+# The options come before the other imports, so that --help works before anything is installed.
+# ruff: noqa: E402
+if __name__ == "__main__":
+    OPTIONS = parse_options()
+
+import coverage
+import hypothesis
+import libcst as cst
+import pytest
+from libcst.metadata import MetadataWrapper, PositionProvider
+from mutmut.mutation.mutators import mutation_operators
+
 REDUNDANT_OPERATORS = {"string.lower", "string.upper"}  # string.wrap changes the same strings.
 PASSED, FAILED = 0, 10
 
@@ -280,23 +304,10 @@ def test_module(module, options):
     print(f"== {module}: {len(mutants)} of {total} mutants: {summary}", flush=True)
 
 
-def main():
-    parser = argparse.ArgumentParser(prog="scripts/test-mutations")
-    add = parser.add_argument
-    add("modules", nargs="*", default=list(TESTS), help=f"default: {' '.join(TESTS)}")
-    add("--sample", type=int, default=60, help="mutants per module (default: 60)")
-    add("--seed", type=int, default=0, help="selects the sample")
-    add("--only", type=int, nargs="+", metavar="NUMBER", help="test these mutants, not a sample")
-    add("--tests", nargs="+", metavar="PATH", help="run these instead of the module's unit tests")
-    add("--budget", type=float, default=3, help="CPU seconds of tests per mutant (default: 3)")
-    options = parser.parse_args()
-    if Path("scripts").exists():
-        parser.error("this program edits the source, so start it with scripts/test-mutations")
-    if not options.tests and (unknown := set(options.modules) - set(TESTS)):
-        parser.error(f"--tests is required for {', '.join(sorted(unknown))}")
+def main(options):
     for module in options.modules:
         test_module(module, options)
 
 
 if __name__ == "__main__":
-    main()
+    main(OPTIONS)

@@ -33,6 +33,11 @@ from random import Random
 from typing import Any
 from unittest import mock
 
+if __name__ == "__main__":
+    from lib.needs import require
+
+    require("torch", description=__doc__)
+
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 

@@ -23,6 +23,11 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+if __name__ == "__main__":
+    from lib.needs import require
+
+    require("torch", description=__doc__)
+
 import torch
 from gpu_estimates import FINGERPRINT, NODE_BYTES, StandInTime
 from lib.compare.processes import cpu_seconds

@@ -17,6 +17,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+if __name__ == "__main__":
+    from lib.needs import require
+
+    require("matplotlib", description=__doc__)
+
 import matplotlib
 from lib.compare.report import against_peers, human, is_ours, place_of, title
 

@@ -5,6 +5,7 @@ Run it without arguments whenever one of them has changed.
 
 from __future__ import annotations
 
+import argparse
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -82,4 +83,5 @@ def draw(page: str) -> str:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
     PICTURE.write_text(draw(RESULTS.read_text("utf-8")), "utf-8")

@@ -1,0 +1,1 @@
+../benchmarks/lib/needs.py
