@@ -23,6 +23,7 @@ from p2pkv.config import (
     NodeConfig,
     build,
     config_sources,
+    config_syntax,
     load,
     local,
     parse_size,
@@ -610,6 +611,58 @@ def test_a_huge_file_is_rejected_without_reading_all_of_it(tmp_path: Path) -> No
         load(NodeConfig, {}, huge, {})
     with pytest.raises(ConfigError, match=r"etcd\.ca_file.*larger than 16 MiB"):
         _read_files(EtcdConfig(endpoints=("https://127.0.0.1:1",), ca_file=str(huge)))
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [('zone =\xa0"a"', "no-break space"), ("zone = “a”", "left double quotation mark")],
+)
+def test_a_pasted_special_character_is_named(tmp_path: Path, text: str, name: str) -> None:
+    with pytest.raises(ConfigError, match=f"line 2.*replace the {name} there"):
+        load(NodeConfig, {}, file(tmp_path, f"weight = 1\n{text}"), {})
+
+
+ABSURD_FILES = {
+    "tables": ("a = " + "{a = " * 5000 + "1" + "}" * 5000, "nested more than 8 deep"),
+    "arrays": ("a = " + "[" * 5000 + "]" * 5000, "nested more than 8 deep"),
+    "dotted name": ("a." * 30_000 + "a = 1", "nested more than 8 deep"),
+    "quoted header": ("[" + '"a" . ' * 30_000 + "a]", "nested more than 8 deep"),
+    "after strings": (
+        '''a = ["\\"#", '\\', """#"""", ''' + "[" * 5000,
+        "nested more than 8 deep",
+    ),
+    "digits": ("weight = " + "9" * 5000, "number of more than 1,000 characters"),
+    "hexadecimal": ("weight = 0x" + "f" * 5000, "number of more than 1,000 characters"),
+    "string": (f'zone = "{"a" * MiB}"', "1,048,576 characters outside comments"),
+}
+
+
+@pytest.mark.parametrize("case", ABSURD_FILES)
+def test_an_absurd_file_is_rejected_with_its_line(tmp_path: Path, case: str) -> None:
+    text, problem = ABSURD_FILES[case]
+    with pytest.raises(ConfigError, match=rf"p2pkv\.toml' has .*{problem} \(at line 2\)"):
+        load(NodeConfig, {}, file(tmp_path, f"# first line\n{text}"), {})
+
+
+@pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
+def test_the_limits_allow_long_comments_strings_and_lists(tmp_path: Path, quote: str) -> None:
+    password = "[{a." * 100 + "9" * 5000
+    seeds = [f"tcp://node-{number}.rack.example.org:7000" for number in range(10_000)]
+    text = f"# {'[{a.' * MiB}\netcd.password = {quote}{password}{quote}\nseeds = {seeds}"
+    path = file(tmp_path, text)
+    assert config_syntax.read_toml(path) == {"etcd": {"password": password}, "seeds": seeds}
+
+
+def test_absurd_arguments_and_variables_get_a_short_error() -> None:
+    tables, arrays = {}, []
+    for _ in range(50_000):
+        tables, arrays = {"a": tables}, [arrays]
+    arguments = [{"etcd": tables}, {"zone": arrays}, {"zone": 10**5000}, {"a" * 5000: 1}]
+    variables = [{"P2PKV_BUCKET_COUNT": "9" * 5000}, {"P2PKV_ETCD__ENDPOINTS": "[" * 5000}]
+    for flags, environ in [*((a, {}) for a in arguments), *(({}, v) for v in variables)]:
+        with pytest.raises(ConfigError) as caught:
+            load(NodeConfig, flags, None, environ)
+        assert len(str(caught.value)) < 1000
 
 
 @pytest.mark.parametrize("given", [{}, {"weight": 1.0}, {"weight": 2.0}])

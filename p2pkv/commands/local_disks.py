@@ -135,5 +135,5 @@ class LocalDisks:
         """Returns the previous run's options from ``up.json``, or None if that is unreadable."""
         try:
             return msgspec.json.decode(self._file.read_bytes(), type=TrialLayout)
-        except (OSError, msgspec.DecodeError):
+        except (OSError, msgspec.DecodeError, RecursionError):
             return None

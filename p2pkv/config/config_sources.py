@@ -58,6 +58,7 @@ _WRITTEN = {
     "time": "a time, such as 5, 200ms or 2m",
 }
 _ORIGINS = "origins"
+_SHOWN_CHARACTERS_MAX = 500
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -128,11 +129,13 @@ def from_tree(
     ConfigError for an unknown name.
     """
     try:
-        tree = msgspec.to_builtins(tree, enc_hook=_plain)
+        leaves = list(_leaves(kind, msgspec.to_builtins(tree, enc_hook=_plain), "", origin))
     except TypeError as e:
         raise ConfigError(f"not a configuration: {e}") from None
+    except RecursionError:
+        raise ConfigError(f"not a configuration: it is nested too deeply{_from(origin)}") from None
     found: Source = {}
-    for name, value in _leaves(kind, tree, "", origin):
+    for name, value in leaves:
         if name in fields(kind):
             found[name] = GivenValue(_read(name, fields(kind)[name], value, origin), origin)
         elif name not in others:
@@ -164,9 +167,9 @@ def _leaves(kind: Any, tree: Any, place: str, origin: str) -> Iterator[tuple[str
 
 
 def _unknown(name: str, known: Collection[str], origin: str) -> ConfigError:
-    near = nearest(name, known)
+    near = nearest(_shortened(name), known)
     suggestion = f": did you mean `{near}`?" if near else ""
-    return ConfigError(f"unknown field `{name}`{_from(origin)}{suggestion}", name)
+    return ConfigError(f"unknown field `{_shortened(name)}`{_from(origin)}{suggestion}", name)
 
 
 def from_environment(
@@ -346,7 +349,13 @@ def refusal(name: str, value: Any, allowed: str, origin: str = "") -> ConfigErro
 
     A secret value is masked.
     """
-    return ConfigError(f"{name} = {shown(name, value)}: {allowed}{_from(origin)}", name)
+    return ConfigError(f"{name} = {_shortened(shown(name, value))}: {allowed}{_from(origin)}", name)
+
+
+def _shortened(text: str) -> str:
+    if len(text) <= _SHOWN_CHARACTERS_MAX:
+        return text
+    return f"{text[:_SHOWN_CHARACTERS_MAX]}... ({len(text):,} characters)"
 
 
 def _from(origin: str) -> str:
@@ -363,7 +372,10 @@ def shown(name: str, value: Any) -> str:
         return "[...]"
     if isinstance(value, str) and name.endswith("user"):
         return repr(re.sub(r"(?s):.*", ":***", value))  # etcdctl takes user:password.
-    return _CREDENTIALS.sub(r"\1***@", repr(value))
+    try:
+        return _CREDENTIALS.sub(r"\1***@", repr(value))
+    except ValueError:  # Python refuses to print such an integer.
+        return "a number with thousands of digits"
 
 
 def has_secret(name: str, value: Any) -> bool:

@@ -8,6 +8,7 @@ import ipaddress
 import os
 import re
 import tomllib
+import unicodedata
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,19 @@ from p2pkv.errors import ConfigError
 
 _FILE_MIB_MAX = 16
 """The size limit for configuration and certificate files. A system CA bundle is below 1 MiB."""
+_SETTINGS_CHARACTERS_MAX = 1 << 20
+"""The limit for a TOML file without its comments. 10,000 seeds take about a third of it."""
+_DEPTH_MAX = 8
+"""The limit for nested brackets, and for the parts of a dotted name. Settings need three."""
+_WORD_CHARACTERS_MAX = 1000
+# No closing quote is required, so that a match never fails after it has read far ahead.
+_TOML_TOKEN = re.compile(
+    r"""(?P<comment>\#)
+    | (?P<string> "{3} (?:[^"\\]+|\\.|"(?!""))* "{0,5} | '{3} (?:[^']+|'(?!''))* '{0,5}
+        | " (?:[^"\\\n]+|\\.)* "? | ' [^'\n]* '?)
+    | (?P<word>[\w-]+) | (?P<space>[ \t]+) | .""",
+    re.VERBOSE | re.DOTALL,
+)
 # Helm writes large numbers as 6.8719476736e+10.
 _NUMBER = r"((?:\d{1,18}(?:_\d{3}){0,5}(?:\.\d{1,18})?|\.\d{1,18})(?:e\+?\d\d?)?)"
 _SIZE = re.compile(_NUMBER + r"\s*(?:([kmgtp])i?)?b?", re.IGNORECASE)
@@ -120,11 +134,60 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     except (OSError, ValueError) as e:  # ValueError: a NUL in the path
         raise ConfigError(f"{place}: {getattr(e, 'strerror', None) or e}") from None
     try:
-        return tomllib.loads(lines(decode(content)))
+        return parse_toml(content)
     except UnicodeDecodeError as e:
         raise ConfigError(f"{place}: save it as UTF-8 ({e})") from None
-    except (tomllib.TOMLDecodeError, RecursionError) as e:
-        raise ConfigError(f"{place} is not TOML: {e}") from None
+    except tomllib.TOMLDecodeError as e:
+        raise ConfigError(f"{place} is not TOML: {e}{_lookalike(content, e)}") from None
+    except ValueError as e:
+        raise ConfigError(f"{place} {e}: check the path, or correct the file") from None
+
+
+def _lookalike(content: bytes, error: tomllib.TOMLDecodeError) -> str:
+    """Names the special space or quote at the error's position, as pasted from a web page."""
+    if not (at := re.search(r"at line (\d+), column (\d+)\)$", str(error))):
+        return ""
+    line = lines(decode(content)).split("\n")[int(at[1]) - 1]
+    found = line[int(at[2]) - 1 : int(at[2])]
+    if found.isascii() or unicodedata.category(found) not in ("Zs", "Cf", "Pi", "Pf"):
+        return ""
+    return f"; replace the {unicodedata.name(found).lower()} there with plain ASCII"
+
+
+def parse_toml(content: bytes) -> dict[str, Any]:
+    """Returns the tables of a TOML file. Raises ValueError, also if it exceeds a limit."""
+    text = lines(decode(content))
+    _check_limits(text)
+    return tomllib.loads(text)
+
+
+def _check_limits(text: str) -> None:
+    """Raises ValueError for text that no settings need, and that tomllib handles badly.
+
+    tomllib recurses for each bracket, and needs quadratic time and memory for a dotted name. Python
+    can neither parse nor print an integer with thousands of digits.
+    """
+    at = depth = dots = 0
+    left = _SETTINGS_CHARACTERS_MAX
+    while token := _TOML_TOKEN.match(text, at, at + left + 1):
+        start, at = token.span()
+        if token.lastgroup == "comment":
+            at = end if (end := text.find("\n", start)) >= 0 else len(text)
+            continue
+        left -= at - start
+        if token.lastgroup is None:
+            depth += (token[0] in "[{") - (token[0] in "]}")
+            dots = dots + 1 if token[0] == "." else 0
+        if left < 0:
+            problem = f"has more than {_SETTINGS_CHARACTERS_MAX:,} characters outside comments"
+        elif max(depth, dots + 1) > _DEPTH_MAX:
+            problem = f"has tables or arrays that are nested more than {_DEPTH_MAX} deep"
+        elif token.lastgroup == "word" and at - start > _WORD_CHARACTERS_MAX:
+            problem = f"has a name or number of more than {_WORD_CHARACTERS_MAX:,} characters"
+        else:
+            continue
+        line = 1 + text.count("\n", 0, start)
+        raise ValueError(f"{problem} (at line {line})")
 
 
 def decode(content: bytes) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import stat
-import tomllib
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -58,8 +57,8 @@ def parse(content: bytes) -> TenantFile | dict[str, Any]:
     Returns a TenantFile for a tenant's key file, and otherwise the unvalidated TOML fields.
     """
     try:
-        fields = tomllib.loads(config_syntax.lines(config_syntax.decode(content)))
-    except (ValueError, RecursionError) as e:
+        fields = config_syntax.parse_toml(content)
+    except ValueError as e:
         line = re.search(r"at line \d+", str(e))
         raise ValueError(f"is not TOML{f' {line[0]}' if line else ''}: {COPY_AGAIN}") from None
     if fields.get("version") != TENANT_VERSION or "tenant" not in fields:

@@ -117,7 +117,7 @@ def _read(path: Path) -> LocalState | None:
     try:
         with _open_regular(path / "state.json") as file:
             return msgspec.json.decode(file.read(STATE_BYTES_MAX), type=LocalState)
-    except (OSError, msgspec.DecodeError):
+    except (OSError, msgspec.DecodeError, RecursionError):
         return None
 
 
@@ -208,6 +208,6 @@ def noted_nodes(cluster: str, etcd: tuple[str, ...]) -> list[str]:
     """Returns the endpoints that ``note_nodes`` saved last for this cluster and this etcd."""
     try:
         seen = msgspec.json.decode((directory(cluster) / "nodes.json").read_bytes(), type=_Seen)
-    except (ConfigError, OSError, msgspec.DecodeError):
+    except (ConfigError, OSError, msgspec.DecodeError, RecursionError):
         return []
     return seen.nodes if seen.etcd == etcd else []

@@ -124,6 +124,7 @@ def with_header(header):
         b"\xff" * 20,
         b"version https://git-lfs",
         with_header([]),
+        pytest.param(struct.pack("<Q", 100_005) + b'{"w":' + b"[" * 100_000, id="too deep"),
         with_header({"w": 1}),
         *(
             with_header({"w": {"dtype": "U8", "shape": [1], "data_offsets": offsets}})

@@ -4,7 +4,9 @@ Each host is a temporary folder and a loopback address. tests/deploy/systemd/ ha
 need root's folders, accounts and units.
 """
 
+import base64
 import fcntl
+import hashlib
 import json
 import os
 import shutil
@@ -202,6 +204,13 @@ def test_a_ticket_with_a_host_specific_setting_or_a_newline_is_rejected(more):
     forged = ticket.JoinTicket(TICKET.settings | more, TICKET.files)
     with pytest.raises(Failure, match="damaged"):
         ticket.decode(forged.encode().encode(), "it")
+
+
+def test_a_ticket_that_is_nested_too_deeply_counts_as_damaged():
+    body = b'{"unknown":' + b"[" * 100_000
+    content = ticket.HEADER + base64.b64encode(hashlib.sha256(body).digest() + body)
+    with pytest.raises(Failure, match="is damaged"):
+        ticket.decode(content, "it")
 
 
 def test_uninstalling_keeps_a_preexisting_state_folder():

@@ -116,7 +116,14 @@ def reading(path: str | Path) -> Iterator[None]:
     """Turns the errors of missing and damaged files into UnknownWeights."""
     try:
         yield
-    except (OSError, ValueError, struct.error, msgspec.DecodeError, zipfile.BadZipFile) as error:
+    except (
+        OSError,
+        ValueError,
+        RecursionError,
+        struct.error,
+        msgspec.DecodeError,
+        zipfile.BadZipFile,
+    ) as error:
         raise UnknownWeights(f"the weights in {str(path)!r} cannot be read: {error}") from None
 
 

@@ -154,7 +154,7 @@ class Installation:
             record = msgspec.json.decode(path.read_bytes(), type=InstallRecord)
         except FileNotFoundError:
             return None
-        except msgspec.DecodeError as e:
+        except (msgspec.DecodeError, RecursionError) as e:
             raise Failure(f"{path} is damaged ({e}): fix it, or restore it") from None
         if not record.is_complete and record.host not in ("", platform.node()):
             raise Failure(

@@ -353,7 +353,7 @@ class BackgroundServices:
         try:
             saved = (self._folder / f"{name}.json").read_bytes()
             process = msgspec.json.decode(saved, type=ProcessIdentity)
-        except (FileNotFoundError, msgspec.DecodeError):
+        except (FileNotFoundError, msgspec.DecodeError, RecursionError):
             return None
         return process if process.alive else None
 

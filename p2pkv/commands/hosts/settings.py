@@ -223,9 +223,8 @@ def read_variables(path: Path) -> dict[str, str]:
 def _lines_of(path: Path) -> list[str]:
     """Returns the lines of a file of variables, without a leading ``export``. Raises Failure."""
     try:
-        return _EXPORT.sub(
-            "", config_syntax.lines(config_syntax.decode(path.read_bytes()))
-        ).splitlines()
+        text = config_syntax.decode(config_syntax.read_small_file(path))
+        return _EXPORT.sub("", config_syntax.lines(text)).splitlines()
     except UnicodeDecodeError:
         raise Failure(f"{path}: save it as UTF-8") from None
 

@@ -94,6 +94,6 @@ def decode(content: bytes, source: str) -> JoinTicket:
             ticket = msgspec.json.decode(body, type=JoinTicket)
             if _is_in_order(ticket):
                 return ticket
-    except (ValueError, msgspec.DecodeError):
+    except (ValueError, RecursionError, msgspec.DecodeError):
         pass
     raise Failure(f"the ticket in {source} is damaged: {_COPY_AGAIN}", USAGE)

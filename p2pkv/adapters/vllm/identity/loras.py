@@ -106,7 +106,7 @@ class Loras:
         weights = checkpoints.read(folder, formats=WEIGHT_FILES, budget=self._budget)
         try:
             config = msgspec.json.decode((folder / CONFIG_FILE).read_bytes(), type=dict[str, Any])
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, msgspec.DecodeError, RecursionError) as error:
             raise UnknownWeights(f"its {CONFIG_FILE} cannot be read: {error}") from None
         if isinstance(modules := config.get("target_modules"), list):
             config["target_modules"] = set(map(str, modules))  # PEFT writes them in any order
