@@ -100,6 +100,23 @@ def test_keys_and_bytes_are_counted_once_under_their_transport(cluster, path, tr
     assert rise("objects_removed_age_seconds_bucket", reason="overwritten", le="256.0") >= 20
 
 
+def test_a_value_that_a_node_locates_in_shared_memory_is_counted_once(cluster):
+    with cluster.client(read="primary") as kv:
+        kv._ops.router.published.close()
+        kv.put("located", b"")
+        (place,) = kv.locate(["located"])
+        cluster.wait(
+            lambda: kv.put("located", bytes(1 << 20)) and kv._driver.path_to(place.member) == "shm",
+            "the connection stands",
+        )
+        before = scrape(cluster)
+        assert len(kv.get("located")) == 1 << 20
+        after = scrape(cluster)
+    for labels in {}, {"operation": "get", "transport": "shm"}:
+        rise = after("request_bytes_total", **labels) - before("request_bytes_total", **labels)
+        assert rise == 1 << 20
+
+
 def test_every_stat_is_exported_to_prometheus_without_duplicate_series(cluster):
     with cluster.client() as kv:
         stats = next(iter(kv.stats().values()))

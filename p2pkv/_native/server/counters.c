@@ -33,7 +33,7 @@ void count_request(struct poller *by, struct peer *peer) {
     add(&counter->requests, 1);
     add(&counter->keys, request->count);
     P2PKV_EACH(item, request) add(&counter->misses, item->status == P2PKV_MISS);
-    add(&counter->bytes, request->bytes + request->remote_bytes);
+    add(&counter->bytes, request->bytes + request->located_bytes);
     if (kind == P2PKV_KIND_GET || kind == P2PKV_KIND_EXISTS || kind == P2PKV_KIND_MATCH)
         peer->has_read = true;
 }

@@ -204,8 +204,8 @@ uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *r
         bool carried = get && travels(request, item);
         if (item->ref)
             p2pkv_carry(service->store, item->ref, carried ? item->size : 0);
-        if (carried && item->located)
-            service->located_remotely++, request->remote_bytes += item->size;
+        if (get && !item->status && item->located)
+            service->located_remotely += carried, request->located_bytes += item->size;
         if (!get || item->status)
             item->ref = 0;
     }

@@ -47,8 +47,8 @@ struct p2pkv_request {
     /* The client's session has declared by ATTACH that it reads the arena by RDMA. The caller sets
      * this after parsing. */
     bool attached;
-    /* The total size of the values that the client will read by RDMA after this response. */
-    uint64_t remote_bytes;
+    /* The total size of the values that the client will read from the arena after this response. */
+    uint64_t located_bytes;
     uint8_t checksums;
     uint64_t within_ms;
     /* A GET's `bytes_max`, and how much of it the values in its response have used. */
