@@ -35,10 +35,10 @@ class Cache:
             self.pool._insert_block_hash(name + bytes(4), block, num_tokens=16)
         return blocks
 
-    def finish(self, blocks, *, may_be_saved=True):
+    def finish(self, blocks, *, may_be_saved=True, companions=()):
         ids = [block.block_id for block in blocks]
         runs = [Run(b"", [self.contents[block] for block in ids], ids)] * may_be_saved
-        self.late.add(runs, self.late.hashes_of(runs), is_redundant=True)
+        self.late.add(runs, self.late.hashes_of(runs), is_redundant=True, companions=companions)
         self.pool.free_blocks(reversed(blocks))
 
     def sweep(self, room):
@@ -64,6 +64,20 @@ def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
     assert len(swept) > 2 * STEP_BLOCKS_MAX
     assert swept == order[: len(swept)]
     assert cache.queue() == order
+
+
+@pytest.mark.parametrize("is_hybrid", [False, True])
+def test_a_hybrid_models_conversation_is_written_back_whole_before_its_end_is_evicted(is_hybrid):
+    cache, swept = Cache(1000), 0
+    for blocks in [cache.compute(size) for size in (600, 400)]:
+        cache.finish(blocks, companions=["its window"] * is_hybrid)
+    while cache.late.is_due:
+        assert cache.late.would_lose(1, set())
+        cache.sweep(room=200)
+        swept += len(cache.late.swept)
+        cache.held.done(1)
+    assert swept == (600 if is_hybrid else 150)
+    assert not cache.late.would_lose(1, set())
 
 
 def write_backs_of(cache, layers=PLAIN):

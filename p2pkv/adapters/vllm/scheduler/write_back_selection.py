@@ -9,7 +9,9 @@ redundant in the store and has not been written back since. Candidates are selec
 in three ways:
 
 * A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. Its
-  blocks return to their queue positions afterwards.
+  blocks return to their queue positions afterwards. With a hybrid model, it always continues to
+  the start of a conversation. Once vLLM has evicted the end, it cannot use the rest, for which it
+  has no window or state. So the store must have all of it by then.
 * If vLLM might evict a finishing request's blocks before a sweep reaches them, they are held until
   they are written back (``WriteBacks.keep``).
 * A *flush* runs before the engine stops or sleeps, if any candidate is dirty. It takes the
@@ -260,15 +262,33 @@ class WriteBackSelector:
             if first in self._dirty and first not in self._passed and self._valid(first):
                 self.rewind()  # Another connector has reordered the queue.
 
+    def _continues(self, block: int | None, later: int) -> bool:
+        """Returns True if a hit in a hybrid model needs both blocks, and ``later`` is dirty."""
+        if block is None or later not in self._dirty:
+            return False
+        one, other = self._valid(block), self._valid(later)
+        return bool(
+            one and other and one[2].companions and one[2].companions is other[2].companions
+        )
+
+    def _unfinished(self) -> int | None:
+        """Returns the block after the cursor, if that is in the middle of a conversation."""
+        if (cursor := self._cursor()) is None:
+            return None
+        following = islice(self._pool.free_block_queue.iter_blocks_after(cursor), 1)
+        numbers = (block.block_id for block in following)
+        return next((block for block in numbers if self._continues(cursor.block_id, block)), None)
+
     @property
     def is_due(self) -> bool:
         self._cursor()
-        lead = self.ahead - self._headroom
-        return len(self._passed) < min(lead, self._pool.get_num_free_blocks())
+        lead = min(self.ahead - self._headroom, self._pool.get_num_free_blocks())
+        return len(self._passed) < lead or self._unfinished() is not None
 
     def would_lose(self, count: int, reused: set[int]) -> bool:
-        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one, once a cache
-        hit has taken the ``reused`` blocks out of the free queue."""
+        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one, or the end
+        of a hybrid model's conversation that has some. A cache hit first takes the ``reused``
+        blocks out of the free queue."""
         reach = count + self._headroom
         following = (block.block_id for block in self._after_cursor(reach + len(reused)))
         self._cursor()
@@ -276,7 +296,12 @@ class WriteBackSelector:
         blocks = islice(filterfalse(reused.__contains__, following), max(0, reach - clean))
         if any(block in self._dirty and self._valid(block) for block in blocks):
             return True
-        return self._budget <= 0 and clean < count
+        if self._budget <= 0 and clean < count:
+            return True
+        if (rest := self._unfinished()) is None:
+            return False
+        evicted = islice(filterfalse(reused.__contains__, self._passed), max(0, reach - 1), None)
+        return self._continues(next(evicted, None), rest)
 
     def sweep(
         self, wanted: int, room: int, *, only_redundant: bool, is_idle: bool = False
@@ -287,14 +312,19 @@ class WriteBackSelector:
         ``is_idle``, a long search delays no request, so the cursor may pass any number of blocks.
         """
         self._budget = len(self._pool.blocks) if is_idle else STEP_BLOCKS_MAX
-        room, due, passing = min(room, STEP_BLOCKS_MAX), list[int](), {}
+        room, due, passing = min(room, STEP_BLOCKS_MAX), list[int](), dict[int, Any]()
         eligible = self._dirty if only_redundant else self._unwritten
-        for block in self._after_cursor(max(self.ahead, wanted + 2 * self._headroom)):
-            if (number := block.block_id) in eligible:
+        last = cursor.block_id if (cursor := self._cursor()) else None
+        reach = max(self.ahead, wanted + 2 * self._headroom) - len(self._passed)
+        for block in self._after_cursor(len(self._pool.blocks)):
+            number = block.block_id
+            if len(passing) >= reach and not self._continues(last, number):
+                break
+            if number in eligible:
                 if len(due) >= room:
                     break
                 due.append(number)
-            passing[number] = block.block_hash
+            last, passing[number] = number, block.block_hash
         self.note_reused(due)
         self.swept = self.select(reversed(due))
         self._dirty.difference_update(due - self.swept.keys())  # These are duplicates.
