@@ -301,6 +301,16 @@ _CONNECTOR: list[FitRule] = [
     Uses(f"{_CONNECTORS}.base:KVConnectorTransferResults", "failed_recving"),
     Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors _requests_to_connector"),
     Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "_range_load _load_plans", since=(0, 36)),
+    Uses(
+        f"{_CONNECTORS}.offloading_connector:OffloadingConnector",
+        "connector_scheduler",
+        before=(0, 33),
+    ),
+    Uses(
+        f"{_CONNECTORS}.offloading.scheduler:OffloadingConnectorScheduler",
+        "_current_batch_allocated_block_ids",
+        before=(0, 33),
+    ),
     Uses(f"{_CONNECTORS}.multi_connector:RequestLoadPlan", "connector_indices", since=(0, 36)),
     Implements(f"{_CONNECTORS}.metrics:KVConnectorStats", by="p2pkv.adapters.vllm.metrics:Stats"),
     Implements(

@@ -1,5 +1,7 @@
 """Real vLLM engines save what a later prompt can use, and little else."""
 
+from unittest import mock
+
 import pytest
 import vllm_models
 from clusters import Cluster
@@ -8,7 +10,9 @@ from vllm_forks import (
     WHOLE,
     Engine,
     connector,
+    core_of,
     end_saves,
+    generate,
     greedy,
     members,
     prompt,
@@ -160,6 +164,42 @@ def test_blocks_after_an_offloaded_prefix_are_saved_unless_the_weights_have_chan
         before = stored(cluster)
         assert engine.ask(conversation(3)).cached == 3 * BLOCK, "of the old weights"
         assert stored(cluster) == before
+
+
+def test_offloading_does_not_store_blocks_that_a_load_has_overwritten(llama, cluster):
+    def overwrite(llm, first, loaded):
+        """Offloading has room for ``first`` only once that has ended. A load then takes its blocks,
+        and completes before the next step."""
+        from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+        scheduler, engine = core_of(llm).scheduler, llm.llm_engine
+        theirs, ours = scheduler.connector.sub_connectors
+        offloaded = theirs.connector_scheduler.manager
+        with mock.patch.object(offloaded, "prepare_store", return_value=None):
+            generate(llm, [loaded])
+            end_saves(llm)
+            assert llm.reset_prefix_cache()
+            with mock.patch.object(ours._scheduler, "_writes", False):
+                (right,) = generate(llm, [first])
+        engine.add_request("loaded", loaded, greedy(1))
+        engine.step()
+        assert [r.status.name for r in scheduler.requests.values()] == ["WAITING_FOR_REMOTE_KVS"]
+        assert get_kv_transfer_group().sub_connectors[1]._worker.settle(60)
+        while engine.has_unfinished_requests():
+            engine.step()
+        end_saves(llm)
+        return right.tokens
+
+    first, loaded = prompt(1, 7 * BLOCK + 1), prompt(2, 7 * BLOCK + 1)
+    small = {"num_gpu_blocks_override": 10, "max_model_len": 8 * BLOCK, "async_scheduling": False}
+    transfer = members(offloading(), connector(cluster, lookup_wait_s=60))
+    worker = {"worker_cls": "vllm_neighbours.WorkerThatOffloads"}
+    with Engine(llama, transfer, **small, **worker) as engine:
+        right = engine.do(overwrite, first, loaded)
+        assert engine.ask(first).tokens == right
+        assert engine.do(
+            lambda llm: core_of(llm).scheduler.connector.sub_connectors[1]._must_order_loads()
+        )
 
 
 @pytest.mark.parametrize("is_named", [True, False])

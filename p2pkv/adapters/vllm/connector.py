@@ -337,6 +337,8 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         if num_external_tokens and self._draft_managers and self._loads_alone(request):
             for number, manager in self._draft_managers.items():
                 tables[number] = patches.free_unread_blocks(manager, request)
+        if num_external_tokens and self._core is not None and self._core.connector is not self:
+            patches.report_load_to_offloading(self._core.connector, blocks)
         self._scheduler.allocated(request, tables, num_external_tokens)
 
     def _loads_alone(self, request: Any) -> bool:
@@ -376,12 +378,14 @@ class P2PKVConnector(KVConnectorBase_V1, SupportsHMA):
         The wait is unnecessary if vLLM frees blocks only after their last step has completed, as it
         does for finished and preempted requests. However, sliding-window and recurrent layers also
         free blocks at other times, and before vLLM 0.36 a draft model may still be running after
-        its step has returned.
+        its step has returned. Another member of a MultiConnector may still be copying from the
+        blocks, and make only the engine's stream wait for that.
         """
         config, layers = self._vllm_config, self._kv_cache_config
         return not (
             self._core is not None
             and self._core.defers_frees
+            and self._core.connector is self
             and is_plain(layers)
             and not layers.needs_kv_cache_zeroing
             and config.parallel_config.pipeline_parallel_size == 1

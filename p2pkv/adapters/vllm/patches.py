@@ -213,6 +213,21 @@ def _counting_from_first_block(window: Any) -> Callable[..., int]:
     return hooked
 
 
+def report_load_to_offloading(connector: Any, blocks: Any) -> None:
+    """Tells each OffloadingConnector in a MultiConnector that a load will overwrite new ``blocks``.
+
+    It copies a request's blocks even after they are freed, unless it knows that they were
+    reallocated. In vLLM 0.32, it overlooks those of another member's load, and so stores the loaded
+    bytes under the former request's hashes. Later versions add the same blocks themselves.
+    """
+    for member in getattr(connector, "sub_connectors", ()):
+        report_load_to_offloading(member, blocks)
+    scheduler = getattr(connector, "connector_scheduler", None)
+    if (allocated := getattr(scheduler, "_current_batch_allocated_block_ids", None)) is not None:
+        new = (block for block in chain.from_iterable(blocks.blocks) if block.block_hash is None)
+        allocated.update(block.block_id for block in new if not block.is_null)
+
+
 # -- the queue of free blocks
 
 
