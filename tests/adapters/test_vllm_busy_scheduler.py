@@ -535,6 +535,13 @@ def test_save_throttling_ends_once_saves_keep_up_or_the_engine_has_free_blocks(
     assert sizes(engine.generate(3, engine.admit(prompt(250, seed=7)))) == expected
 
 
+def test_save_throttling_ends_when_the_engine_becomes_idle():
+    engine, saves, cancelled = with_slow_saves()
+    engine.scheduler.finished(prompt(200, seed=9))
+    engine.report(saves, unsaved=cancelled, is_behind=True)
+    assert sizes(engine.step(engine.admit(prompt(250, seed=7))).saves) == [250]
+
+
 def test_a_failed_save_cancels_the_later_saves_of_its_request():
     engine = Engine()
     asking = engine.admit(prompt(3))

@@ -111,6 +111,10 @@ class InFlightSaves(Generic[Note]):
             self._cancelled.update(self.held_blocks.jobs_beyond(self._limit, self._write_backs))
         self._is_behind = False
 
+    def end_shortage(self) -> None:
+        """Notes that the engine has no request left. It may run no step until the next one."""
+        self._lack_steps = 0
+
     def of_step(self) -> tuple[list[Transfer], list[int]]:
         """Returns the saves that the workers are to start, and the jobs that they are to cancel."""
         saves, cancelled = self._now, sorted(self._cancelled)

@@ -632,6 +632,8 @@ class ConnectorScheduler:
         name = request.request_id
         tracked = self._tracked.pop(name, None)
         self._tried.discard(name)
+        if not self._tracked:
+            self._in_flight_saves.end_shortage()
         if tracked is not None:
             self._waiting.remove(tracked, self._now)
             if self._writes:
