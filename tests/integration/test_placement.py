@@ -157,6 +157,16 @@ def test_the_next_runs_entry_makes_up_for_lost_ones_after_a_short_local_prefix(c
     assert sorted(search.into.found) == [*range(18)]
 
 
+def test_the_entry_of_a_local_run_makes_up_for_the_lost_ones_of_the_run_before(cluster, engine):
+    a, b = engine(cluster, "a"), engine(cluster, "b")
+    a.serve(prompt(RUN))
+    first = entries(a)
+    b.serve(prompt(2 * RUN))
+    assert loads(b, prompt(2 * RUN)) == "a" * RUN + "b" * RUN  # It has checked its entries now.
+    a.cache.client.batch_delete(first)
+    assert loads(b, prompt(2 * RUN)) == "a" * RUN + "b" * RUN
+
+
 def test_a_newer_entry_with_outdated_homes_does_not_hide_a_prefix(cluster, engine):
     a, b = engine(cluster, "a"), engine(cluster, "b")
     chain = Chain([BlockKeys(FINGERPRINT, 0, RUN)], prompt(2 * RUN), RUN)

@@ -230,11 +230,12 @@ class SearchPlan:
             for at in {missing[0], self.end_of_hit} - {self.search.blocks.stop}:
                 self.search.into.errors.setdefault(at, error)
 
-    def _near(self, count: int = NEAR_RUNS) -> list[range]:
+    def _near(self, count: int = NEAR_RUNS, *, with_whole: bool = False) -> list[range]:
         """Returns the incomplete runs among the ``count`` runs that start at each of two gaps.
 
         The gaps are the first missing block, and the first missing block beyond the engine's own
-        cache. A search with ``has_gaps`` gets all incomplete runs.
+        cache. A search with ``has_gaps`` gets all incomplete runs. ``with_whole`` adds the complete
+        ones among them, whose entries also record the blocks before them.
         """
         search, missing = self.search, self._missing
         if search.has_gaps or not missing:
@@ -246,7 +247,7 @@ class SearchPlan:
             for i in range(count)
         )
         runs = dict.fromkeys(self._run_of(at) for at in starts if at < search.blocks.stop)
-        return [run for run in runs if run in missing]
+        return [run for run in runs if with_whole or run in missing]
 
     # -- blocks
 
@@ -372,7 +373,7 @@ class SearchPlan:
             return list(dict.fromkeys([*first, check]))
         if not first and self.end_of_hit <= self._end_at_read:
             return []  # The previous directory read did not extend the hit.
-        runs = [run for run in self._near() if run not in self._read]
+        runs = [run for run in self._near(with_whole=True) if run not in self._read]
         if not runs or self._reads < NEAR_READS:
             return runs
         # The hit spans many hosts. An entry describes RUNS_BACK runs, so one read per RUNS_BACK
