@@ -11,7 +11,7 @@ from pathlib import Path
 
 from combinations import disks
 from combinations.scenario import Scenario
-from combinations.settings import draw, valid_pairs
+from combinations.settings import draw, known_choices, valid_pairs
 
 LISTED_MAX = 40
 
@@ -21,19 +21,19 @@ def seeds(text):
     return range(int(first), int(last or first) + 1)
 
 
-def report(scenario, command):
-    counts, seed = scenario.counts, scenario.settings.seed
+def report(scenario, command_of):
+    counts, seed, rates = scenario.counts, scenario.settings.seed, scenario.hit_rates
     print(
         f"seed {seed} {'FAILED' if scenario.failures else 'passed'} in {scenario.seconds:.0f} s: "
         f"{counts['requests']} requests, "
         f"{counts['exclusive_caching_requests:exclusive']} with exclusive caching, "
-        f"{counts['hit_tokens'] / max(1, counts['prompt_tokens']):.0%} hits, "
+        f"{rates.measured:.0%} hits before the events (LRU: {rates.expected:.0%}), "
         f"{counts['failed_loads']} failed loads, {counts['checked_hits']} hits checked, "
         f"{counts['misses_without_entries']} of which lacked directory entries"
     )
     if scenario.failures:
         lines = [*scenario.failures, f"settings: {' '.join(scenario.settings.choices)}"]
-        for line in *lines, f"logs: {scenario.folder}", f"rerun: {command} {seed}":
+        for line in *lines, f"logs: {scenario.folder}", f"rerun: {command_of(seed)}":
             print(f"    {line}")
     sys.stdout.flush()
 
@@ -51,10 +51,10 @@ def report_pairs(scenarios, file):
         file.write_text(json.dumps(covering, sort_keys=True))
 
 
-def play(scenarios, pool, command):
+def play(scenarios, pool, command_of):
     """Returns the seeds that have failed."""
     for played in as_completed([pool.submit(scenario.play) for scenario in scenarios]):
-        report(scenario := played.result(), command)
+        report(scenario := played.result(), command_of)
         if not scenario.failures:
             shutil.rmtree(scenario.folder)
     return [str(scenario.settings.seed) for scenario in scenarios if scenario.failures]
@@ -66,21 +66,33 @@ def main():
     parser.add_argument("seeds", nargs="+", type=seeds, help="numbers, or ranges such as 1-150")
     parser.add_argument("--jobs", type=int, default=2, help="how many seeds run at a time")
     parser.add_argument("--pairs", type=Path, help="writes the seeds of each pair to this file")
+    parser.add_argument(
+        "--with",
+        dest="fixed",
+        nargs="+",
+        default=[],
+        choices=sorted(known_choices()),
+        metavar="NAME=VALUE",
+        help="replaces these choices of the seeds, as in model=gemma or reset=no",
+    )
     parser.add_argument("--disks", action="store_true", help="compares the hit rates with disks")
     args, folder = parser.parse_args(), Path(tempfile.mkdtemp(prefix="p2pkv-combinations-"))
     chosen, pool = sorted(set().union(*args.seeds)), ThreadPoolExecutor(args.jobs)
+    fixed = "".join(f" {word}" for word in ["--with", *args.fixed] if args.fixed)
     try:
         if args.disks:
             command += " --disks"
             failed = [str(seed) for seed in chosen if not disks.compare(seed, folder, pool)]
         else:
-            scenarios = [Scenario(draw(seed), folder / str(seed)) for seed in chosen]
-            failed = play(scenarios, pool, command)
+            scenarios = [Scenario(draw(seed, args.fixed), folder / str(seed)) for seed in chosen]
+            failed = play(scenarios, pool, lambda seed: f"{command} {seed}{fixed}")
             report_pairs(scenarios, args.pairs)
     finally:
         pool.shutdown(cancel_futures=True)
     if failed:
-        sys.exit(f"{len(failed)} of {len(chosen)} seeds failed: {command} {' '.join(failed)}")
+        sys.exit(
+            f"{len(failed)} of {len(chosen)} seeds failed: {command} {' '.join(failed)}{fixed}"
+        )
     shutil.rmtree(folder)
 
 

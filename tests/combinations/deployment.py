@@ -11,7 +11,7 @@ from lib.playback.hosts import EngineProcess, write_model
 from lib.playback.scale import BLOCK_BYTES
 from lib.slow_drives import slow_drives
 
-from combinations.settings import CACHE_BLOCKS
+from combinations.settings import TENANT_SHARE
 
 PATIENCE_S = 120.0
 """Nothing in a correct run takes this long, however busy the machine is."""
@@ -47,8 +47,8 @@ class Deployment:
     def __init__(self, stack, settings, folder, slow_reads=None):
         self._slow_reads = slow_reads
         self.settings, self._folder, self._chance = settings, folder, settings.random("cluster")
-        cache_bytes = CACHE_BLOCKS * BLOCK_BYTES * settings.shards
-        self._unit = cache_bytes * settings.hosts.count("n0") * settings.copies
+        self._cache_bytes = settings.layout.blocks * BLOCK_BYTES * settings.shards
+        self._unit = self._cache_bytes * settings.hosts.count("n0") * settings.copies
         caches = self._chance.uniform(1.1, 1.6) if settings.memory == "tight" else 30
         self.node_bytes = int(caches * self._unit)
         self.cluster = Cluster(0, **self._node_settings())
@@ -108,7 +108,8 @@ class Deployment:
     def _key_of(self, tenant):
         if not tenant:
             return {}
-        fields = {"trusted": self.settings.path == "shm", "memory_min": 0.3, "memory_max": 0.9}
+        fields = {"memory_min": 0.3, "memory_max": TENANT_SHARE}
+        fields["trusted"] = self.settings.path == "shm"
         return {"key_file": str(self.cluster.add_tenant(tenant, **fields))}
 
     def _stop_nodes(self):
@@ -125,11 +126,14 @@ class Deployment:
 
     def _engine(self, number, key):
         settings = self.settings
-        model = self._folder.parent / f"{settings.layers}-{settings.shards}"
+        kind, layers = settings.layers, None
+        if settings.model != "tiny":  # The worker gives each layer the shape of one group.
+            kind, layers = "full", len(settings.layout.groups)
+        model = self._folder.parent / f"{kind}-{layers}-{settings.shards}"
         arguments = model, self._transfer(number, key), settings, self.tenants[number]
         with _forking:
             if not model.exists():
-                write_model(model, settings.layers, settings.shards, ENGINE_MODULE)
+                write_model(model, kind, settings.shards, layers, module=ENGINE_MODULE)
             return EngineProcess(self.logs[number], *arguments, module=ENGINE_MODULE)
 
     def _transfer(self, number, key):
@@ -151,7 +155,7 @@ class Deployment:
         ours = _connector("P2PKVConnector", role, options)
         if settings.connector == "alone":
             return ours
-        size = CACHE_BLOCKS * BLOCK_BYTES * settings.shards // 2
+        size = self._cache_bytes // 2
         members = [ours, _connector("OffloadingConnector", "kv_both", {"cpu_bytes_to_use": size})]
         return _connector("MultiConnector", "kv_both", {"connectors": chance.sample(members, 2)})
 

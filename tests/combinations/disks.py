@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from combinations.deployment import Deployment
 from combinations.settings import CHANCES, FEATURES, Settings, draw
-from combinations.traffic import CACHE_TOKENS, Turn
+from combinations.traffic import Turn
 from p2pkv.testing.waiting import wait_for
 
 STATES = "fast", "slow", "exhausted", "failed"
@@ -26,6 +26,7 @@ def settings_of(seed, state):
         "memory": "tight",
         "ttl": "none",
         "sizes": "equal",
+        "histories": "quarter",
     }
     fixed |= {
         "layers": FEATURES["layers"][seed % 3],
@@ -34,7 +35,7 @@ def settings_of(seed, state):
         "shards": 1,
     }
     fixed |= {"tenants": ("one", "none")[seed // 2 % 2], "disk": state}
-    return Settings(**vars(draw(seed)) | dict.fromkeys(CHANCES, False) | fixed)
+    return Settings(**vars(draw(seed, ["model=tiny"])) | dict.fromkeys(CHANCES, False) | fixed)
 
 
 def turns_of(settings):
@@ -42,7 +43,7 @@ def turns_of(settings):
     chance = settings.random("turns")
     system, texts = chance.randbytes(100), []
     for number in range(0, TURNS, AT_ONCE):
-        while sum(map(len, texts)) < 1.9 * CACHE_TOKENS:
+        while sum(map(len, texts)) < 1.9 * settings.layout.cache_tokens:
             texts.append(system + chance.randbytes(chance.randint(1000, 2000)))
         chance.shuffle(texts)
         prompts = [texts.pop() + chance.randbytes(chance.randint(10, 100)) for _ in range(AT_ONCE)]

@@ -9,8 +9,8 @@ from gc import collect as collect_garbage  # ``vllm_stand_ins`` disables ``gc.co
 
 import msgspec
 import vllm
-from lib.playback.engine import start_llm
-from lib.playback.scale import BLOCK_TOKENS, Conditions
+from lib.playback.engine import shrink_limits, start_llm
+from lib.playback.scale import Conditions
 from lib.playback.timing import VirtualTime
 from lib.playback.worker import TOKEN
 from vllm.renderers.base import BaseRenderer
@@ -20,13 +20,15 @@ from vllm.v1.request import Request
 from vllm_async import require_async_scheduling
 
 from combinations.deployment import PATIENCE_S, Progress
-from combinations.settings import CACHE_BLOCKS
-from combinations.traffic import CACHE_TOKENS, Response, hashes_of
-from combinations.worker import STOP_TOKEN, plan_of
+from combinations.traffic import Response
+from combinations.worker import STOP_TOKEN, Worker, plan_of
+from p2pkv.adapters.exclusive import policy
+from p2pkv.adapters.placement.entry_writer import EntryWriter
 
 HANG_STEPS, HANG_S = 300, 3.0
 """An engine hangs if it has computed nothing for this many steps and seconds, although it has
 requests and no job is in flight. That outlasts ``handover_timeout_s``, the longest timer."""
+TIMEOUTS = "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s"
 
 EngineCore.preprocess_add_request = lambda core, request: (request, 0)
 BaseRenderer.warmup = lambda *arguments, **keywords: None  # It would log a traceback.
@@ -58,30 +60,59 @@ class AdmissionDelays:
         manager.allocate_slots = outer
 
 
+def _set(owner, name, value):
+    is_frozen = isinstance(owner, msgspec.Struct)
+    (msgspec.structs.force_setattr if is_frozen else setattr)(owner, name, value)
+
+
+def _record_entries():
+    """Returns a list that collects the key and value of each directory entry that p2pkv sends.
+
+    An entry that a full queue has dropped has the value None.
+    """
+    entries, put, drop = [], EntryWriter._put, EntryWriter._drop
+
+    def record_put(writer, values, stale):
+        entries.extend(values.items())
+        return put(writer, values, stale)
+
+    def record_drop(writer, waiting, why):
+        entries.extend((key, None) for each in waiting for key in each.keys.values())
+        drop(writer, waiting, why)
+
+    EntryWriter._put, EntryWriter._drop = record_put, record_drop
+    return entries
+
+
 class Engine:
     """A tenant's blocks have other bytes than another's for the same tokens."""
 
     def __init__(self, model, transfer, settings, tenant):
-        chance, self._salt = settings.random("engine"), tenant.encode()
+        sizes, self._layout, self._salt = settings.engine, settings.layout, tenant.encode()
+        if settings.model == "tiny":
+            shrink_limits()
+        else:
+            Worker.real_groups = self._layout.groups
+        self._entries = _record_entries()
         if is_async := settings.scheduling == "async":
             require_async_scheduling()
         self._delays = AdmissionDelays()
         self._llm = start_llm(
             model,
-            CACHE_BLOCKS,
+            self._layout.blocks,
             settings.shards,
             worker_cls="combinations.worker.Worker",
             kv_transfer_config=transfer,
             async_scheduling=is_async,
             scheduling_policy=settings.policy,
             enable_prefix_caching=True,
-            max_model_len=CACHE_TOKENS // 3,
-            max_num_seqs=chance.choice([256, 256, 256, 6]),
-            max_num_batched_tokens=chance.choice([1024, 2048, 2048]),
+            max_model_len=settings.tokens_max,
+            max_num_seqs=sizes.requests_max,
+            max_num_batched_tokens=sizes.step_tokens,
         )
         self._core = core = self._llm.llm_engine.engine_core.engine_core
         self._scheduler, self._worker = core.scheduler, core.model_executor.driver_worker.worker
-        link = Conditions(link_gb_per_s=chance.choice([30, 100, 400]), short_outputs=True)
+        link = Conditions(link_gb_per_s=sizes.link_gb_per_s, short_outputs=True)
         self._worker.attach(core.scheduler, VirtualTime(), link)
         self._worker.until_s = math.inf
         self._transfers, self._counts = self._worker.transfers, self._worker.counts
@@ -92,9 +123,16 @@ class Engine:
         core.scheduler.schedule = lambda *arguments: self._checked(schedule(*arguments))
         self._open, self._alive, self._sent_saves = {}, weakref.WeakSet(), set()
         self._active_at = 0, time.monotonic()
-        assert core.scheduler.block_size == BLOCK_TOKENS
+        self._timers = []
+        self._check_layout()
         assert (core.batch_queue is not None) == is_async
         assert self._ours._keys.shards(self._ours._layers.groups[0]) == settings.shards
+
+    def _check_layout(self):
+        end = 100 * self._layout.block_tokens
+        for wanted, group in zip(self._layout.groups, self._ours._layers.groups, strict=True):
+            assert group.block_tokens == wanted.block_tokens
+            assert group.skipped(end) == (end - wanted.window + 1 if wanted.window else 0)
 
     def run(self, arrivals, aborts, steps):
         faulthandler.dump_traceback_later(PATIENCE_S, exit=True)  # A step may never return.
@@ -123,7 +161,7 @@ class Engine:
 
     def _add(self, turn):
         text = turn.prompt + turn.answer
-        hashes = hashes_of(text)
+        hashes, each = self._layout.hashes(text), self._layout.hash_tokens
         # Some requests end at their limit, which an asynchronous scheduler foresees.
         spare_tokens = 0 if len(turn.answer) == 1 or len(text) % 2 else 500
         request = self._open[turn.name] = Request(
@@ -137,9 +175,12 @@ class Engine:
             ),
             pooling_params=None,
             priority=turn.priority,
-            block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // BLOCK_TOKENS],
+            block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // each],
         )
-        request.contents, request.end = hashes_of(text, self._salt), len(text)
+        request.contents, request.end = (
+            self._layout.hashes(text, self._salt) if self._salt else hashes,
+            len(text),
+        )
         request.hit_tokens = None
         self._alive.add(request)
         self._core.add_request(*self._core.preprocess_add_request(request))
@@ -196,14 +237,26 @@ class Engine:
             if member is not self._transfers.scheduler:
                 member.reset_cache()
 
-    # -- the final checks
+    # -- the checks of hits
 
     def wait_patiently(self):
-        """From now on, a busy machine causes no timeout, and no save backlog."""
-        self._transfers.saver._behind_s = PATIENCE_S
+        """From now on, a busy machine causes no timeout, no save backlog and no expiry."""
+        saver, entries = self._transfers.saver, self._ours._lookups._placer._entries
+        timers = [(saver, "_behind_s"), (policy, "SLOW_MIN_S")]
+        if entries._ttl_s:
+            timers += [(saver._options, "ttl_s"), (entries, "_ttl_s")]
         for cache in self._transfers.caches:
-            for name in "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s":
-                msgspec.structs.force_setattr(cache.config, name, PATIENCE_S)
+            timers += [(cache.config, name) for name in TIMEOUTS]
+        self._timers = [(owner, name, getattr(owner, name)) for owner, name in timers]
+        for owner, name in timers:
+            _set(owner, name, 10 * PATIENCE_S if "ttl" in name else PATIENCE_S)
+
+    def restore_timers(self):
+        for timer in self._timers:
+            _set(*timer)
+
+    def sent_entries(self, names):
+        return [(key, value) for key, value in self._entries if key.partition(b"}")[2] in names]
 
     def has_open_breakers(self):
         return any(cache.calls.health.failing for cache in self._transfers.caches)
@@ -220,7 +273,7 @@ class Engine:
         ours, transfers = self._ours, self._transfers
         collect_garbage()
         held = {
-            "GPU blocks": CACHE_BLOCKS - self._pool.get_num_free_blocks(),
+            "GPU blocks": self._layout.blocks - self._pool.get_num_free_blocks(),
             "references to blocks": sum(abs(b.ref_cnt) for b in self._pool.blocks if not b.is_null),
             "reserved blocks": self._scheduler._inflight_prefill_reserved_blocks(),
             "requests": len(self._alive),

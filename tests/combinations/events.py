@@ -17,7 +17,6 @@ from lib.playback.scale import BLOCK_BYTES
 from combinations.deployment import PATIENCE_S
 from combinations.hits import stored_blocks
 from combinations.settings import EXCLUSIVE
-from combinations.traffic import CACHE_TOKENS, hashes_of
 from p2pkv import P2PKVError
 from p2pkv.testing.cluster import unsettled
 
@@ -41,21 +40,19 @@ def sleep(seconds):
 
 
 class Events:
-    """Runs those of the events ``names`` that the seed has drawn, one after the other."""
+    """Runs those of the events ``names`` that the seed has drawn, and then ``last``."""
 
-    def __init__(self, deployment, traffic, names):
+    def __init__(self, deployment, traffic, names, last=None):
         self._deployment, self._cluster, self._traffic = deployment, deployment.cluster, traffic
         self._chance = deployment.settings.random(names)
         self._names = [name for name in names if getattr(deployment.settings, name)]
         self._names += ["failed_loads"] * 2 * ("failed_loads" in self._names)
         self._chance.shuffle(self._names)
+        self._names += [last] if last and getattr(deployment.settings, last) else []
         self.occurred = []
         """The events so far, each with ``EXCLUSIVE`` if that was on at its start."""
 
     def run(self):
-        yield from self._serve(3)
-        if self._deployment.settings.memory == "tight":
-            yield from self._serve(6, lambda engine: engine.is_exclusive)
         for name in self._names:
             yield from self._serve(1, lambda engine: engine.loading)
             yield from self._serve(1, lambda engine: engine.loading or engine.is_saving)
@@ -66,11 +63,7 @@ class Events:
 
     def _serve(self, caches, is_due=lambda engine: False):
         """Waits until each engine has served about this many times its cache, or one ``is_due``."""
-        traffic, deployment = self._traffic, self._deployment
-        engines = len(deployment.engines) if deployment.settings.roles == "both" else 1
-        end = traffic.finished_tokens + caches * CACHE_TOKENS * engines
-        while traffic.finished_tokens < end and not any(map(is_due, deployment.progress)):
-            yield
+        return self._traffic.serve(caches, lambda: any(map(is_due, self._deployment.progress)))
 
     # -- node events
 
@@ -182,7 +175,8 @@ class Events:
             names = set()
             for each in filter(None, map(conversations.get, progress.loading)):
                 share = share_of()
-                names.update(h for h in hashes_of(each.text) if self._chance.random() < share)
+                hashes = deployment.settings.layout.hashes(each.text)
+                names.update(h for h in hashes if self._chance.random() < share)
             self._delete(engine, lambda block, names=names: block.name in names)
         deployment.call_all("release_transfers")
         yield from self._serve(0.3)
@@ -217,3 +211,19 @@ class Events:
                 stored += 1
             yield
         return stored > 0
+
+    def idle_bursts(self):
+        """All conversations return together to idle engines, as in a batch job.
+
+        Before the later bursts, the engines lose their own caches, as in a restart.
+        """
+        deployment, traffic = self._deployment, self._traffic
+        traffic.is_paused = True
+        for is_restarted in False, True, True:
+            while traffic.open or any(engine.is_busy for engine in deployment.progress):
+                yield
+            if is_restarted:
+                deployment.call_all("clear_own_caches")
+            traffic.return_together()
+        traffic.is_paused = False
+        return bool(traffic.open)

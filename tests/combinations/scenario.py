@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 
 from lib.playback.hosts import EngineFailed
 
+from combinations import lru
 from combinations.deployment import PATIENCE_S, Deployment
 from combinations.events import Events
 from combinations.hits import needless_misses
@@ -14,11 +15,17 @@ from combinations.settings import CACHE_EVENTS, EXCLUSIVE, NODE_EVENTS, pairs_of
 from combinations.traffic import Traffic
 from p2pkv.testing.waiting import wait_for
 
+WARM_UP_CACHES, SAMPLE_CACHES = 8, 10
+"""Before the events, each engine serves this many times its cache, to fill the nodes and turn
+exclusive caching on, and then to have its hits counted."""
+SAMPLES_MAX = 4
+
 
 class Scenario:
     def __init__(self, settings, folder):
         self.settings, self.folder = settings, folder
         self.failures, self.counts, self.seconds = [], Counter(), 0.0
+        self.hit_rates = lru.HitRates(0, 0)
         self.pairs = set()
         """The pairs of choices that have really occurred together."""
 
@@ -40,7 +47,13 @@ class Scenario:
 
     def _play(self, stack, deployment):
         traffic = Traffic(self.settings)
-        lanes = [Events(deployment, traffic, names) for names in (NODE_EVENTS, CACHE_EVENTS)]
+        deployment.call_all("wait_patiently")
+        _serve(deployment, traffic, [self._check_hit_rate(deployment, traffic)], drains=False)
+        deployment.call_all("restore_timers")
+        lanes = [
+            Events(deployment, traffic, NODE_EVENTS),
+            Events(deployment, traffic, CACHE_EVENTS, last="idle_bursts"),
+        ]
         _serve(deployment, traffic, [stack.enter_context(closing(lane.run())) for lane in lanes])
         self.counts = sum(deployment.call_all("counts"), Counter())
         deployment.cluster.wait_settled()
@@ -60,6 +73,24 @@ class Scenario:
             self.failures.append(f"in {steps} steps, nothing would have ended an admission's delay")
         self._note_pairs(deployment, traffic, [event for lane in lanes for event in lane.occurred])
 
+    def _check_hit_rate(self, deployment, traffic):
+        """Lets the traffic run without events, and compares its hits with an LRU cache's.
+
+        A sample may have only a few dozen requests, so one that falls short is enlarged.
+        """
+        yield from traffic.serve(WARM_UP_CACHES)
+        warm_up = len(traffic.served)
+        for _ in range(SAMPLES_MAX):
+            yield from traffic.serve(SAMPLE_CACHES)
+            rates = lru.hit_rates(self.settings, deployment.node_bytes, traffic.served, warm_up)
+            self.hit_rates = rates
+            if rates.measured >= rates.expected - lru.MARGIN:
+                return
+        self.failures.append(
+            f"without events, the hit rate is {rates.measured:.0%} instead of "
+            f"{rates.expected:.0%}: {deployment.call_all('counts')}"
+        )
+
     def _note_pairs(self, deployment, traffic, events):
         was_on = {
             "preemptions": self.counts["preemptions"],
@@ -74,10 +105,10 @@ class Scenario:
             self.pairs |= pairs_of([*lasting, EXCLUSIVE])
 
 
-def _serve(deployment, traffic, lanes):
-    """Sends requests until the events are over, and waits for all responses."""
+def _serve(deployment, traffic, lanes, *, drains=True):
+    """Sends requests until the ``lanes`` have ended. If it ``drains``, it awaits all responses."""
     deadline = time.monotonic() + PATIENCE_S
-    while lanes or traffic.open:
+    while lanes or (drains and traffic.open):
         for engine, progress in enumerate(deployment.progress):
             aborts = traffic.aborts(progress.open) if progress.responses or progress.loading else []
             arrivals = traffic.arrivals(engine, is_ending=not lanes)

@@ -3,11 +3,15 @@
 import random
 from itertools import combinations
 from types import SimpleNamespace
+from typing import NamedTuple
 
-CACHE_BLOCKS = 512
-"""The size of each engine's cache."""
+from combinations.layouts import REAL, TINY
+
+TENANT_SHARE = 0.9
+"""A tenant may use this fraction of a node's memory."""
 
 FEATURES = {
+    "model": ("tiny", "tiny", *REAL),
     "engines": ("one", "one", "two_on_one_host", "two_hosts", "two_hosts"),
     "layers": ("full", "window", "recurrent"),
     "shards": (1, 2),
@@ -24,6 +28,8 @@ FEATURES = {
     "ttl": ("none", "none", "short"),
     "prompts": ("short", "long", "long", "mixed"),
     "sizes": ("equal", "unequal"),
+    "histories": ("quarter", "whole"),
+    "turns": ("short", "long"),
 }
 """A seed draws one value of each. A repeated value is more likely."""
 TRAFFIC = "system_prompt", "repeats", "moves", "aborts", "preemptions"
@@ -34,11 +40,18 @@ CHANCES = {
     **dict.fromkeys(NODE_EVENTS, 0.3),
     **dict.fromkeys(CACHE_EVENTS, 0.4),
     "failed_loads": 0.7,
+    "idle_bursts": 0.6,
 }
+OWN_GENERATORS = {"sizes": "node sizes"} | {
+    name: name for name in ("model", "histories", "turns", "idle_bursts")
+}
+"""With its own generator, a later choice leaves the other draws of a seed as they were."""
 EXCLUSIVE = "exclusive_caching"
 """This cannot be drawn, since the engines decide it."""
 
 CONFLICTS = {
+    **{f"model={name}": ("layers=full", "layers=recurrent") for name in REAL},
+    "shards=2": ("model=deepseek_v4",),  # It has one KV head.
     "engines=one": ("roles=prefill_decode", "tenants=per_engine", "moves"),
     "roles=prefill_decode": ("tenants=per_engine", "moves"),
     "layers=recurrent": ("shards=2",),  # Such a model has one shard per rank.
@@ -47,6 +60,15 @@ CONFLICTS = {
     EXCLUSIVE: ("memory=ample",),
 }
 INVALID_PAIRS = {frozenset((one, other)) for one in CONFLICTS for other in CONFLICTS[one]}
+
+
+LINKS = 30, 100, 400
+
+
+class EngineSizes(NamedTuple):
+    requests_max: int
+    step_tokens: int
+    link_gb_per_s: int
 
 
 class Settings(SimpleNamespace):
@@ -67,6 +89,26 @@ class Settings(SimpleNamespace):
         return hosts[self.engines]
 
     @property
+    def layout(self):
+        return TINY[self.layers] if self.model == "tiny" else REAL[self.model]
+
+    @property
+    def engine(self):
+        chance = self.random("engine")
+        return EngineSizes(*map(chance.choice, ([256, 256, 256, 6], self.layout.steps, LINKS)))
+
+    @property
+    def prefill_blocks(self):
+        steps = 2 if self.scheduling == "async" else 1
+        return self.layout.prefill_blocks(steps * self.engine.step_tokens)
+
+    @property
+    def tokens_max(self):
+        """Returns the engines' ``max_model_len``. A request of this length may fill a cache."""
+        whole = (self.layout.blocks - self.prefill_blocks - 1) * self.layout.block_tokens
+        return whole if self.histories == "whole" else min(whole, self.layout.cache_tokens // 3)
+
+    @property
     def run_blocks(self):
         return self.random("connector").choice([16, 64])
 
@@ -82,22 +124,33 @@ class Settings(SimpleNamespace):
         return random.Random(f"{self.seed}/{purpose}")
 
 
-def draw(seed):
-    settings = Settings(seed=seed)
-    chance, chosen = settings.random("settings"), []
+def draw(seed, fixed=()):
+    """``fixed`` has choices that replace the seed's, such as ``model=tiny`` or ``reset=no``."""
+    settings, fixed = Settings(seed=seed), dict(choice.split("=") for choice in fixed)
+    shared, chosen = settings.random("settings"), []
+
+    def chance(name):
+        return settings.random(OWN_GENERATORS[name]) if name in OWN_GENERATORS else shared
 
     def is_valid(choice):
         return INVALID_PAIRS.isdisjoint(pairs_of([*chosen, choice]))
 
     for name, values in FEATURES.items():
-        # With its own generator, a later feature leaves the other choices of a seed as they were.
-        own = settings.random("node sizes") if name == "sizes" else chance
-        value = own.choice([value for value in values if is_valid(f"{name}={value}")])
+        value = chance(name).choice([value for value in values if is_valid(f"{name}={value}")])
+        value = type(value)(fixed.get(name, value))
         setattr(settings, name, value)
         chosen.append(f"{name}={value}")
     for name, probability in CHANCES.items():
-        setattr(settings, name, chance.random() < probability and is_valid(name))
+        is_drawn = chance(name).random() < probability
+        setattr(
+            settings, name, (fixed[name] == "yes" if name in fixed else is_drawn) and is_valid(name)
+        )
     return settings
+
+
+def known_choices():
+    features = {f"{name}={value}" for name, values in FEATURES.items() for value in values}
+    return features | {f"{name}={answer}" for name in CHANCES for answer in ("yes", "no")}
 
 
 def pairs_of(choices):

@@ -1,25 +1,16 @@
 """Conversations that keep the engines saturated. A text has one byte per token. Does no I/O."""
 
-import hashlib
 from dataclasses import dataclass
-from itertools import accumulate, count
+from itertools import count
 from typing import NamedTuple
 
-from lib.playback.scale import BLOCK_TOKENS
+from combinations.layouts import TINY
+from combinations.lru import Served
 
-from combinations.settings import CACHE_BLOCKS
-
-CACHE_TOKENS = CACHE_BLOCKS * BLOCK_TOKENS
-TOKENS_MAX = CACHE_TOKENS // 4
-"""A conversation ends at this length."""
 SHORT, LONG = (40, 800), (1000, 3600)
+"""The lengths of first prompts in a tiny model's cache. They grow with the cache."""
 FIRST_PROMPTS = {"short": [SHORT], "long": [LONG], "mixed": [SHORT, LONG]}
-
-
-def hashes_of(text, salt=b""):
-    ends = range(BLOCK_TOKENS, len(text) + 1, BLOCK_TOKENS)
-    blocks = (text[end - BLOCK_TOKENS : end] for end in ends)
-    return list(accumulate(blocks, lambda a, b: hashlib.sha256(a + b).digest(), initial=salt))[1:]
+ANSWER_TOKENS_MAX = 100
 
 
 class Turn(NamedTuple):
@@ -49,29 +40,61 @@ class Traffic:
 
     def __init__(self, settings):
         self._settings, self._chance = settings, settings.random("traffic")
-        chance, self._names = self._chance, map(str, count())
+        chance, self._names, layout = self._chance, map(str, count()), settings.layout
+        self._scale = layout.cache_tokens // TINY["full"].cache_tokens
+        is_tiny = settings.model == "tiny"
+        self._checkpoint_tokens = 0 if is_tiny else layout.checkpoint_blocks * layout.block_tokens
+        """A conversation's windows take as much memory as this many tokens."""
+        self._prompt_max = settings.tokens_max - ANSWER_TOKENS_MAX - 1
+        self._tokens_max = self._prompt_max - 100
+        """A conversation ends at this length."""
+        if settings.histories == "quarter":
+            self._tokens_max = min(self._tokens_max, layout.cache_tokens // 4)
         self._system = chance.randbytes(chance.choice([100, 700]) * settings.system_prompt)
-        self._working_set = chance.uniform(1.6, 2.2) * CACHE_TOKENS
+        self._working_set = chance.uniform(1.6, 2.2) * layout.cache_tokens
         """An engine's conversations need its cache and a tight node together."""
-        self._open_tokens = chance.choice([0.4, 1.1, 1.1, 1.3]) * CACHE_TOKENS
+        self._open_tokens = chance.choice([0.4, 1.1, 1.1, 1.3]) * layout.cache_tokens
         self._moving_share = chance.choice([0.03, 0.3]) * settings.moves
         self._is_split = settings.roles == "prefill_decode"
-        self._handovers = []
+        self._handovers, self._returning = [], []
         self.idle, self.open = [], {}
-        self.finished_tokens = 0
+        self.is_paused = False
+        self.served = []
+        """The requests that have finished. With prefill and decode, they are engine 0's."""
+        self._finished_tokens = 0
         """This paces the events. A short request counts as longer, since it costs as much CPU."""
         self.occurred = {"system_prompt"} if self._system else set()
 
     def _tokens(self, conversations, engine):
-        return sum(len(c.text) - len(self._system) for c in conversations if c.engine == engine)
+        return sum(self._size(each) for each in conversations if each.engine == engine)
+
+    def _size(self, conversation):
+        return len(conversation.text) - len(self._system) + self._checkpoint_tokens
+
+    def serve(self, caches, is_due=lambda: False):
+        """Yields until each engine has served about this many times its cache, or ``is_due()``."""
+        engines = 1 if self._is_split else len(self._settings.hosts)
+        end = self._finished_tokens + caches * self._settings.layout.cache_tokens * engines
+        while self._finished_tokens < end and not is_due():
+            yield
+
+    def return_together(self):
+        """Makes all idle conversations send their next turns at once."""
+        self._returning, self.idle = self.idle, []
+        self._chance.shuffle(self._returning)
+        for conversation in self._returning:
+            self._continue(conversation)
+            self._ask(conversation)
 
     def arrivals(self, engine, *, is_ending):
         """Returns an engine's new requests."""
         if self._is_split and engine == 1:
             turns, self._handovers = self._handovers, []
             return turns
-        turns = []
-        while not is_ending and self._tokens(self.open.values(), engine) < self._open_tokens:
+        turns = [each.turn for each in self._returning if each.engine == engine]
+        self._returning = [each for each in self._returning if each.engine != engine]
+        is_open = not (is_ending or self.is_paused)
+        while is_open and self._tokens(self.open.values(), engine) < self._open_tokens:
             turns.append(self._ask(self._next_conversation(engine)))
         if self._is_split:
             return [t._replace(answer=b".", params={"do_remote_decode": True}) for t in turns]
@@ -84,15 +107,26 @@ class Traffic:
             return Conversation(chance.choice(list(self.open.values())).text, engine)
         if self._tokens([*self.idle, *self.open.values()], engine) < self._working_set:
             tokens = chance.randint(*chance.choice(FIRST_PROMPTS[self._settings.prompts]))
-            return Conversation(self._system + chance.randbytes(tokens), engine)
+            tokens *= self._scale
+            if self._settings.histories == "whole" and chance.random() < 0.15:
+                tokens = chance.randint(self._prompt_max // 4, self._prompt_max)
+            text = self._system + chance.randbytes(tokens)
+            return Conversation(text[: self._prompt_max], engine)
         conversation = chance.choice([each for each in self.idle if each.engine == engine])
         self.idle.remove(conversation)
-        conversation.text += chance.randbytes(chance.randint(10, 100))
+        return self._continue(conversation)
+
+    def _continue(self, conversation):
+        """A long turn, such as a tool's result, takes up to two steps."""
+        chance, tokens = self._chance, self._chance.randint(10, 100)
+        if self._settings.turns == "long" and chance.random() < 0.4:
+            tokens = chance.randint(100, 2 * self._settings.engine.step_tokens)
+        conversation.text = (conversation.text + chance.randbytes(tokens))[: self._prompt_max]
         return conversation
 
     def _ask(self, conversation):
         chance, settings = self._chance, self._settings
-        lengths = (4, 20, 40, 100) if settings.preemptions else (1, 4, 10, 10, 40)
+        lengths = (4, 20, 40, ANSWER_TOKENS_MAX) if settings.preemptions else (1, 4, 10, 10, 40)
         priority = chance.randrange(3) if settings.policy == "priority" else 0
         answer = chance.randbytes(chance.choice(lengths))
         turn = conversation.turn = Turn(next(self._names), conversation.text, answer, priority)
@@ -109,11 +143,14 @@ class Traffic:
 
     def answered(self, engine, response):
         conversation = self.open[response.name]
+        if engine == 0 or not self._is_split:
+            turn = conversation.turn
+            self.served.append(Served(engine, turn.prompt, turn.answer, response.hit_tokens))
         if self._is_split and engine == 0:
             self._handovers.append(conversation.turn._replace(params=response.params))
             return
         conversation.text += conversation.turn.answer
-        self.finished_tokens += max(LONG[0], len(conversation.text) - len(self._system))
+        self._finished_tokens += max(LONG[0] * self._scale, self._size(conversation))
         if self._chance.random() < self._moving_share:
             self.occurred.add("moves")
             conversation.engine = 1 - engine
@@ -122,5 +159,5 @@ class Traffic:
     def _end_turn(self, conversation):
         tokens = self._tokens([*self.idle, *self.open.values()], conversation.engine)
         ending_share = 0.03 if tokens < self._working_set else 0.3
-        if len(conversation.text) < TOKENS_MAX and self._chance.random() > ending_share:
+        if len(conversation.text) < self._tokens_max and self._chance.random() > ending_share:
             self.idle.append(conversation)

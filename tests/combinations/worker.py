@@ -5,9 +5,11 @@ from collections import Counter
 from functools import partial
 
 from lib.playback.connectors import P2PKVTransfers
-from lib.playback.scale import BLOCK_TOKENS
 from lib.playback.timing import pools_in
 from lib.playback.worker import TOKEN, PlaybackWorker
+from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.v1.worker.utils import allocate_kv_cache
+from vllm_layouts import reshape_layer
 from vllm_neighbours import WorkerThatOffloads
 
 from p2pkv.adapters.cache.job_pool import Job
@@ -98,6 +100,24 @@ class DelayedTransfers:
 class Worker(PlaybackWorker, WorkerThatOffloads):
     """``Engine`` gives each request the attributes ``contents``, ``end`` and ``hit_tokens``."""
 
+    real_groups = ()
+    """If set, the model's layers get these shapes, one each."""
+
+    def load_model(self, **options):
+        super().load_model(**options)
+        for place, group in enumerate(self.real_groups):
+            reshape_layer(self, place, group.block_tokens, group.window)
+        if self.real_groups:  # The kernels for CPUs reject some of these block sizes.
+            self.model_runner.initialize_kv_cache = self._allocate_cache
+
+    def _allocate_cache(self, config, **options):
+        layout = self.cache_config.get_resolved_kv_cache_layout()
+        caches = allocate_kv_cache(config, self.device, layout)
+        for name, layer in self.vllm_config.compilation_config.static_forward_context.items():
+            layer.kv_cache = caches[name]
+        self.model_runner.kv_caches = list(caches.values())
+        get_kv_transfer_group().register_kv_caches(caches)
+
     def _kind_of_transfers(self):
         return DelayedTransfers
 
@@ -120,7 +140,7 @@ class Worker(PlaybackWorker, WorkerThatOffloads):
         if end + 1 == request.end:
             for table in self._scheduler.kv_cache_manager.get_block_ids(request.request_id):
                 self._memory.check_again(table)
-        elif new_tokens == 1 and end % BLOCK_TOKENS > 1:
+        elif new_tokens == 1 and end % self._hash_tokens > 1:
             return 0  # The step neither begins nor fills a block.
         return super()._write(request, new_tokens)
 

@@ -1,5 +1,6 @@
 """What the connector stores of models that need eight GPUs. docs/models.md has these sizes."""
 
+from pathlib import Path
 from types import SimpleNamespace as Fields
 from unittest import mock
 
@@ -33,6 +34,22 @@ def cache(models, etcd):
     ):
         cache.connect(60)
         yield cache
+
+
+@pytest.mark.parametrize(
+    ("name", "family"),
+    [("gpt_oss", "gpt-oss-120b"), ("gemma", "Gemma 3 27B"), ("deepseek_v4", "DeepSeek V4 Flash")],
+)
+def test_the_random_combinations_have_the_real_layer_groups(models, monkeypatch, name, family):
+    for folder in "tests", "benchmarks":
+        monkeypatch.syspath_prepend(Path(__file__).parents[2] / folder)
+    from combinations.layouts import REAL
+
+    def window(group, end=1 << 16):
+        return end + 1 - group.skipped(end) if group.skipped(end) else None
+
+    groups = models.Planned(models.FAMILIES[family](1), 1).layers.groups
+    assert [(g.block_tokens, window(g)) for g in groups] == [g[:2] for g in REAL[name].groups]
 
 
 def test_the_manual_has_a_size_for_each_family(models):

@@ -38,10 +38,10 @@ def _replayed(layer):
     return specs.SlidingWindowMLASpec(**_fields(layer) | latent | window)
 
 
-def _sliding(layer):
+def _sliding(layer, window=WINDOW):
     if hasattr(layer, "spec"):
-        return managers.SlidingWindowManager.layer_config(layer.spec, sliding_window=WINDOW)
-    return specs.SlidingWindowSpec(**_fields(layer), sliding_window=WINDOW)
+        return managers.SlidingWindowManager.layer_config(layer.spec, sliding_window=window)
+    return specs.SlidingWindowSpec(**_fields(layer), sliding_window=window)
 
 
 def _chunked(layer):
@@ -60,6 +60,20 @@ def _change_layer(worker, place, change):
     name = "get_kv_cache_config" if hasattr(layer, "get_kv_cache_config") else "get_kv_cache_spec"
     usual = getattr(layer, name)
     setattr(layer, name, lambda config: change(usual(config)))
+
+
+def reshape_layer(worker, place, block_tokens, window=None):
+    """Gives a layer another block size and a sliding window. Its page keeps its bytes."""
+
+    def reshaped(layer):
+        spec = getattr(layer, "spec", layer)
+        size = spec.head_size * spec.block_size // block_tokens
+        new = dataclasses.replace(spec, block_size=block_tokens, head_size=size, head_size_v=size)
+        assert new.page_size_bytes == spec.page_size_bytes
+        layer = new if layer is spec else dataclasses.replace(layer, spec=new)
+        return _sliding(layer, window) if window else layer
+
+    _change_layer(worker, place, reshaped)
 
 
 class WorkerWithWindow(WorkerWithoutKernels):

@@ -14,7 +14,7 @@ class OwnRows:
     """Stands for the shared host memory in which vLLM's offloading keeps its blocks."""
 
     def create_next_worker_view(self, page):
-        return torch.zeros((1024, page), dtype=torch.int8)
+        return torch.zeros((2048, page), dtype=torch.int8)
 
     def cleanup(self):
         """The rows are ordinary tensors."""

@@ -42,13 +42,6 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
     # Only on x86 does vLLM insist on Triton and on kernels of its own.
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
-# The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
-# In release 0.6, this constant is in the module of lookups.
-getattr(scheduler, "hits", scheduler.lookups).FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
-# A step examines as many tokens of free blocks as in the real engine. Several modules import this.
-for _module in vars(scheduler).values():
-    if hasattr(_module, "STEP_BLOCKS_MAX"):
-        _module.STEP_BLOCKS_MAX //= TRACE_BLOCK_TOKENS // ENGINE_BLOCK_TOKENS
 # Lookups do not spend real time on waiting for the launch of their step.
 connector.LAUNCH_S = 1e-9
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
@@ -64,6 +57,18 @@ SAMPLE_STEPS = 7
 def hash_of(block: int) -> bytes:
     """A block's number stands for its whole prefix, so no tokens need to be hashed."""
     return hashlib.sha256(b"%d" % block).digest()
+
+
+def shrink_limits() -> None:
+    """Scales the connector's limits to the shrunken prompts. Call it once, before ``start_llm``."""
+    # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
+    # In release 0.6, this constant is in the module of lookups.
+    hits = getattr(scheduler, "hits", scheduler.lookups)
+    hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
+    # A step examines as many tokens of free blocks as in the real engine.
+    for module in vars(scheduler).values():
+        if hasattr(module, "STEP_BLOCKS_MAX"):  # Several modules import it.
+            module.STEP_BLOCKS_MAX //= TRACE_BLOCK_TOKENS // ENGINE_BLOCK_TOKENS
 
 
 def start_llm(model: Path, blocks: int, heads: int = 1, **arguments: Any) -> Any:
@@ -101,6 +106,7 @@ class Engine:
     ) -> None:
         step_tokens = conditions.step_blocks * BLOCK_TOKENS
         tuning = {"max_num_scheduled_tokens": step_tokens} if batch_steps > 1 else {}
+        shrink_limits()
         self._llm = start_llm(
             model,
             blocks,

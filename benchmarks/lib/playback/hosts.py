@@ -80,9 +80,16 @@ def _write_model(*arguments: Any) -> None:
     import_module("lib.playback.models").write_model(*arguments)
 
 
-def write_model(folder: Path, kind: str, heads: int = 1, module: str = ENGINE_MODULE) -> None:
+def write_model(
+    folder: Path,
+    kind: str,
+    heads: int = 1,
+    layers: int | None = None,
+    *,
+    module: str = ENGINE_MODULE,
+) -> None:
     """``module`` is that of the engines which will be started, since they share a fork server."""
-    process = _forks(module).Process(target=_write_model, args=(folder, kind, heads))
+    process = _forks(module).Process(target=_write_model, args=(folder, kind, heads, layers))
     process.start()
     process.join()
     if process.exitcode:

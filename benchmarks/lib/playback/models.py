@@ -43,8 +43,10 @@ ARCHITECTURES = {
 }
 
 
-def write_model(folder: Path, kind: str, heads: int) -> None:
+def write_model(folder: Path, kind: str, heads: int, layers: int | None) -> None:
     architecture, fields = ARCHITECTURES[kind]
+    if layers:
+        fields = fields | {"num_hidden_layers": layers}
     model = getattr(transformers, f"{architecture}ForCausalLM")
     sizes = SIZES | {"num_attention_heads": heads, "num_key_value_heads": heads}
     model(model.config_class(**sizes | fields)).save_pretrained(folder)

@@ -88,6 +88,8 @@ class PlaybackWorker(CPUWorker):
         """Prepares the steps, once the scheduler exists in this process."""
         self._scheduler, self._time, self._is_crowded = scheduler, time, conditions.is_crowded
         self.connector = get_kv_transfer_group()
+        groups = scheduler.kv_cache_manager.coordinator.single_type_managers
+        self._hash_tokens = min(group.block_size for group in groups)
         layers = self.vllm_config.compilation_config.static_forward_context.values()
         self._memory = Memory(next(x.kv_cache for x in layers if torch.is_tensor(x.kv_cache)))
         self._saves, self._loads = (Link(time, conditions.link_gb_per_s) for _ in range(2))
@@ -198,16 +200,19 @@ class PlaybackWorker(CPUWorker):
         Returns how many of the latter belong to the prompt.
         """
         end, hashes = request.num_computed_tokens, self._hashes_of(request)  # It counts this step.
-        start, stop = (end - new_tokens) // BLOCK_TOKENS, end // BLOCK_TOKENS
         manager = self._scheduler.kv_cache_manager
         for group, table in enumerate(manager.get_block_ids(request.request_id)):
             of_group = manager.coordinator.single_type_managers[group]
-            first = max(0, of_group.get_num_skipped_tokens(end - new_tokens)) // BLOCK_TOKENS
-            read = slice(first, start)
-            self.counts["wrong"] += self._memory.count_wrong(table[read], hashes[read], group)
+            size = of_group.block_size
+            start, stop, each = (end - new_tokens) // size, end // size, size // self._hash_tokens
+            first = max(0, of_group.get_num_skipped_tokens(end - new_tokens)) // size
+            read = hashes[(first + 1) * each - 1 : start * each : each]
+            self.counts["wrong"] += self._memory.count_wrong(table[first:start], read, group)
             # A recurrent group has the null block, 0, wherever it keeps no state.
-            if new := {table[at]: hashes[at] for at in range(start, stop) if table[at]}:
+            filled = [at for at in range(start, stop) if table[at]]
+            if new := {table[at]: hashes[(at + 1) * each - 1] for at in filled}:
                 self._memory.compute(list(new), list(new.values()), group)
+        start, stop = (end - new_tokens) // BLOCK_TOKENS, end // BLOCK_TOKENS
         of_prompt = max(0, min(stop, request.num_prompt_tokens // BLOCK_TOKENS) - start)
         self.counts["computed_blocks"] += stop - start
         self.computed[request.request_id] += of_prompt
