@@ -276,13 +276,21 @@ class Engine:
             "GPU blocks": self._layout.blocks - self._pool.get_num_free_blocks(),
             "references to blocks": sum(abs(b.ref_cnt) for b in self._pool.blocks if not b.is_null),
             "reserved blocks": self._scheduler._inflight_prefill_reserved_blocks(),
-            "requests": len(self._alive),
+            "requests": len(
+                {each.request_id for each in self._alive} - self._offloading_requests()
+            ),
             "loads": len(transfers.loader._queued) + len(transfers.loader._finished),
             "saves": len(transfers.saver._in_flight) + len(ours._held_blocks.jobs),
             "write-backs": len(ours.ageing.write_backs._in_flight) + len(ours.ageing._ended),
             "lookups": len(ours._lookups._running),
         }
         return {name: count for name, count in held.items() if count}
+
+    def _offloading_requests(self):
+        """Returns the finished requests that vLLM's offloading keeps until it has room for them."""
+        members = getattr(self._scheduler.connector, "sub_connectors", ())
+        schedulers = (getattr(member, "connector_scheduler", None) for member in members)
+        return set().union(*(getattr(each, "_draining_req_ids", ()) for each in schedulers))
 
     def counts(self):
         self._counts.update(self._transfers.take_counts())
