@@ -29,6 +29,7 @@ from p2pkv.operations.coalesced import after_orphans
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
+    AwaitSignal,
     Effect,
     Exchange,
     Found,
@@ -38,7 +39,6 @@ from p2pkv.protocol.requests import (
     Peer,
     Request,
     RequestResult,
-    Wait,
 )
 from p2pkv.protocol.wire import Welcome
 from p2pkv.transport.rdma.routes import Route
@@ -295,7 +295,7 @@ class AsyncDriver:
             return self.carry_out(effect)
         if isinstance(effect, Pause):
             return asyncio.sleep(effect.duration_ns / SECOND_NS)
-        if isinstance(effect, Wait):
+        if isinstance(effect, AwaitSignal):
             return _wait(effect)
         return self._search(effect.deadline_ns)
 
@@ -467,7 +467,7 @@ class AsyncDriver:
             run_in_background(self._shared.context.term)
 
 
-async def _wait(wait: Wait) -> None:
+async def _wait(wait: AwaitSignal) -> None:
     loop, woken = asyncio.get_running_loop(), asyncio.Event()
 
     def wake() -> None:

@@ -35,6 +35,7 @@ from p2pkv.operations.arguments import nanoseconds
 from p2pkv.operations.routing import Router
 from p2pkv.placement import discovery
 from p2pkv.protocol.requests import (
+    AwaitSignal,
     Effect,
     Exchange,
     Found,
@@ -43,7 +44,6 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
     RequestResult,
-    Wait,
 )
 from p2pkv.transport.rdma.routes import Route
 
@@ -142,7 +142,7 @@ class BlockingChannel(Channel):
                 return
 
 
-def _wait(wait: Wait) -> None:
+def _wait(wait: AwaitSignal) -> None:
     """Waits on a queue, since an interrupt can leave a ``threading.Event`` locked."""
     wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
     wait.signal.on_set(partial(wakes.put, None))
@@ -375,7 +375,7 @@ class SocketDriver:
             return channel.exchange(effect)
         if isinstance(effect, Pause):
             return time.sleep(effect.duration_ns / SECOND_NS)
-        if isinstance(effect, Wait):
+        if isinstance(effect, AwaitSignal):
             return _wait(effect)
         return self._search(effect.deadline_ns)
 

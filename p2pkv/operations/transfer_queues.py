@@ -19,7 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pkv.operations.routing import CallContext
-from p2pkv.protocol.requests import Operation, Signal, Wait
+from p2pkv.protocol.requests import AwaitSignal, Operation, Signal
 from p2pkv.protocol.wire import Welcome
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ class TransferQueues:
             queue[entry] = None
             _start_first(queue, ctx.router.welcomes.of.get(owner), ctx.clock())
             while not (entry.may_start.is_set or ctx.expired()):
-                yield Wait(entry.may_start, ctx.deadline)
+                yield AwaitSignal(entry.may_start, ctx.deadline)
             return (yield from transfer)
         finally:
             queue.pop(entry, None)

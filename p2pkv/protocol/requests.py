@@ -2,8 +2,8 @@
 
 An *operation* (``operations/``) is a generator that implements one client call. It yields
 *effects*, which describe I/O: send requests (``Exchange``), sleep (``Pause``), wait for another
-operation (``Wait``) or search for nodes (``Rediscover``). It receives their results, and returns
-its own result. A *driver* (``drivers/``) executes the effects. Drivers know nothing of an
+operation (``AwaitSignal``) or search for nodes (``Rediscover``). It receives their results, and
+returns its own result. A *driver* (``drivers/``) executes the effects. Drivers know nothing of an
 operation's logic, and operations know nothing of sockets (https://sans-io.readthedocs.io).
 
 Does no I/O.
@@ -234,7 +234,7 @@ class Pause(msgspec.Struct, frozen=True):
 
 
 class Signal:
-    """A flag by which one operation ends the ``Wait`` of another. Thread-safe."""
+    """A flag by which one operation ends the ``AwaitSignal`` of another. Thread-safe."""
 
     __slots__ = ("_wake", "is_set")
 
@@ -255,7 +255,7 @@ class Signal:
             wake()
 
 
-class Wait(msgspec.Struct, frozen=True):
+class AwaitSignal(msgspec.Struct, frozen=True):
     """Makes the driver wait until the signal is set, but not beyond the deadline."""
 
     signal: Signal
@@ -277,7 +277,7 @@ class Nowhere(msgspec.Struct, frozen=True):
 
 
 Found = list[str] | Nowhere
-Effect = Exchange | Pause | Wait | Rediscover
+Effect = Exchange | Pause | AwaitSignal | Rediscover
 Operation = Generator[Effect, Any, T]
 
 

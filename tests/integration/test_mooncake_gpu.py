@@ -23,6 +23,7 @@ from p2pkv import Client
 from p2pkv.adapters.mooncake import ErrorCode, MooncakeDistributedStore
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeviceError
+from p2pkv.host import cuda_state
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda
@@ -228,7 +229,8 @@ def test_a_host_program_never_initializes_cuda(cluster, monkeypatch, is_loaded):
         return library
 
     monkeypatch.setattr(cuda, "_driver", None)
-    monkeypatch.setattr(cuda, "ctypes", mock.Mock(wraps=ctypes, CDLL=load))
+    for module in cuda, cuda_state:
+        monkeypatch.setattr(module, "ctypes", mock.Mock(wraps=ctypes, CDLL=load))
     host = np.ones(PAGE, np.uint8)
     with store_of(cluster) as store:
         assert store.register_buffer(4096, PAGE) == INVALID

@@ -8,7 +8,7 @@ from clientside import BUCKETS, SMALL, A, B, Desk, Script, key_in, refused, repl
 from p2pkv.errors import DeadlineExceeded, ProtocolError
 from p2pkv.operations.transfer_queues import TRANSFERS_MAX
 from p2pkv.protocol import wire
-from p2pkv.protocol.requests import Signal, Wait
+from p2pkv.protocol.requests import AwaitSignal, Signal
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 
 ON_A, ON_B = key_in(0), key_in(1)
@@ -32,9 +32,9 @@ def put(desk: Desk, size: int, key: bytes = ON_A, timeout: float = 60) -> Script
 def started(*scripts: Script) -> list[bool]:
     """Resumes those whose signal is set, as a driver would."""
     for script in scripts:
-        if isinstance(script.effect, Wait) and script.effect.signal.is_set:
+        if isinstance(script.effect, AwaitSignal) and script.effect.signal.is_set:
             script.send(None)
-    return [not isinstance(script.effect, Wait) for script in scripts]
+    return [not isinstance(script.effect, AwaitSignal) for script in scripts]
 
 
 def test_large_puts_allocate_half_of_a_node_at_most_and_start_in_order() -> None:
