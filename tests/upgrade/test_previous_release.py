@@ -190,6 +190,7 @@ print([*leads({99: DirectoryEntry.decode(bytes.fromhex(sys.argv[1]))}, range(128
 
 
 def test_a_backup_of_the_previous_release_keeps_its_computation_of_a_block(tmp_path):
+    takes_new_bytes = Path(PREVIOUS, "p2pkv/_native/store/recomputed.c").exists()  # since 0.10
     config = {"replication_factor": 2, "bucket_count": 4, "memory_limit_bytes": 8 * MIB}
     with Cluster(0, checksums="always", compare_every_s=0.05, **config) as cluster:
         for name, prefix in ("new", ()), ("old", IN_PREVIOUS):
@@ -210,8 +211,8 @@ def test_a_backup_of_the_previous_release_keeps_its_computation_of_a_block(tmp_p
 
             enough = compared() + 8
             cluster.wait(lambda: compared() > enough, "the buckets are compared")
-            assert kv.batch_get(keys) == [anew, anew, first]
+            assert kv.batch_get(keys) == [anew, anew, anew if takes_new_bytes else first]
             assert_no_corruption(cluster, kv)
             assert kv.delete(keys[1])
             cluster["new"].kill()
-            assert kv.batch_get(keys) == [first, None, first]
+            assert kv.batch_get(keys) == [first, None, anew if takes_new_bytes else first]
