@@ -13,6 +13,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
 from deployed import ALERTS, CLIENT, DASHBOARD, FREE_MEMORY, SERVICES, environment, node_pod, text
@@ -145,13 +146,16 @@ def test_a_pod_replaces_a_systemd_node_and_exports_the_alert_and_dashboard_metri
             kv.put("k", b"v")
             counts = {"found_tokens": 1} | to_report({"nonfinite_blocks": 1}, "process")
             assert kv.report_usage(Usage("f", "model", counts))
+        with Client.from_config(msgspec.structs.replace(config, path="tcp")) as kv:
+            kv.put("k", kv.get("k"))
 
         bearer = {"Authorization": f"Bearer {new_key.token}"}
         assert get(url, "/metrics", **bearer)[0] == 401
         publish(secret, new_key, key)
         wait_for(lambda: get(url, "/metrics", **bearer)[0] == 200, "the new key is taken")
         metrics = get(url, "/metrics", **bearer)[1]
-        assert not not_exported(metrics)
+        # These nodes have no RDMA device, and so no series of that transport.
+        assert not_exported(metrics) == {("p2pkv_request_bytes_total", "transport", "ucx")}
         assert f"\np2pkv_replication_factor {copies}" in metrics
         assert stop(new) == 0
     assert [file.name for file in Path("/dev/shm").glob("p2pkv-*")] == ["p2pkv-gpu-1@prod.kept"]
