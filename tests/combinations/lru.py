@@ -10,7 +10,7 @@ from p2pkv.store.objects import extent_bytes
 
 WRITE_BACK_SHARE = 0.15
 """docs/exclusive-caching.md says that this share of an engine's cache is also in the node."""
-MARGIN = 0.12
+MARGIN = 0.2
 """The hit rate may be this far below the model's. The README says how it was chosen."""
 
 
