@@ -57,10 +57,6 @@ bool p2pkv_look_up(const struct p2pkv_service *service, struct p2pkv_request *re
     struct p2pkv_store *store = service->store;
     bool get = request->kind == P2PKV_KIND_GET, decided = true, any_on_disk = false;
     uint64_t disk_bytes = 0;
-    for (int depth = 0; depth < P2PKV_PREFETCH_DEPTH && request->count > 1; depth++)
-        P2PKV_EACH(item, request) p2pkv_prefetch_entry(store, &item->key, depth);
-    if (get && request->count > 1)
-        P2PKV_EACH(item, request) p2pkv_prefetch_value(store, &item->key);
     P2PKV_EACH(item, request) {
         if ((item->ref = hot_copy(store, request, item, now))) {
             item->status = P2PKV_OK;

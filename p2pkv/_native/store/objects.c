@@ -242,15 +242,6 @@ void object_prefetch_next(const Store *store, uint32_t id, enum link by) {
     __builtin_prefetch(p2pkv_chain_of(store->index, store->entries[id].hash));
 }
 
-void p2pkv_prefetch_value(const Store *store, const struct p2pkv_key *key) {
-    enum { TINY = 256 }; /* The CPU prefetches a longer value by itself while it is copied. */
-    uint32_t id = table_guess(store, key, P2PKV_PREFETCH_DEPTH);
-    const struct p2pkv_entry *entry = &store->entries[id];
-    p2pkv_prefetch_bytes(&store->records[id], sizeof(struct record));
-    if (id && entry->size > 0 && entry->size <= TINY)
-        p2pkv_prefetch_bytes(p2pkv_arena(store) + entry->offset, entry->size);
-}
-
 void p2pkv_prefetch_removals(const Store *store, const struct p2pkv_key *const *keys,
                              size_t count) {
     uint32_t ids[P2PKV_PREFETCHED];

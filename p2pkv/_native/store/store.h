@@ -139,9 +139,6 @@ enum { P2PKV_PREFETCH_DEPTH = 3 };
 /* Prefetches the entry at `depth` in the key's hash chain. After `p2pkv_prefetch`, call it for all
  * keys of a batch with depth 0, then with depth 1, and so on. */
 void p2pkv_prefetch_entry(const struct p2pkv_store *store, const struct p2pkv_key *key, int depth);
-/* Prefetches the record of the key's object, and its value if that is tiny. Call it after
- * `p2pkv_prefetch_entry`. */
-void p2pkv_prefetch_value(const struct p2pkv_store *store, const struct p2pkv_key *key);
 /* One call of `p2pkv_prefetch_removals` takes at most this many keys. */
 enum { P2PKV_PREFETCHED = 32 };
 /* Prefetches all that finding these keys and removing their objects will touch. */
