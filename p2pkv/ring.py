@@ -455,12 +455,17 @@ class _Rebalancer:
         if sum(at_least_one.values()) <= sum(map(len, units.values())):
             self.low = at_least_one
         self.high = {node: math.ceil(part * (1 + OVER)) for node, part in parts.items()}
-        self.high |= {node: max(1, math.floor(parts[node] * (1 + OVER))) for node in rounded_down}
+        lower = self.high | {n: max(1, math.floor(parts[n] * (1 + OVER))) for n in rounded_down}
+        if sum(lower.values()) >= sum(map(len, units.values())):
+            self.high = lower
         self.candidates = candidates
         self.legal = legal
         self.move = move
         self.queues: dict[tuple[NodeId, NodeId], list[int]] = {}
         self.by_load = sorted(map(self._load, parts))
+        self.stuck: dict[bool, set[NodeId]] = {True: set(), False: set()}
+        """The nodes from which, and those to which, no chain leads. Searching them again for each
+        node that is out of bounds would take cubic time."""
 
     def run(self) -> Iterator[None]:
         """Moves copies or primaries from nodes with too many to nodes with too few.
@@ -510,12 +515,12 @@ class _Rebalancer:
         The list ends with ``start``, and is empty if there is no chain. If ``outgoing`` is set, its
         first node has room for another unit. Otherwise its first node has a unit to spare.
         """
-        chains = {start: [start]}
-        queue = deque([start])
+        stuck, chains = self.stuck[outgoing], {start: [start]}
+        queue = deque(chains.keys() - stuck)
         while queue:
             node = queue.popleft()
             for _, other in self.by_load if outgoing else reversed(self.by_load):
-                if other in chains:
+                if other in chains or other in stuck:
                     continue
                 yield
                 source, target = (node, other) if outgoing else (other, node)
@@ -525,6 +530,7 @@ class _Rebalancer:
                 if self._ends(other, outgoing):
                     return chains[other]
                 queue.append(other)
+        stuck.update(chains)
         return []
 
     def _ends(self, node: NodeId, outgoing: bool) -> bool:

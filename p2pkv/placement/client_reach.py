@@ -16,9 +16,11 @@ ordinary bucket moves, so no safety rule depends on the reports (invariant I16 i
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from p2pkv.clock import SECOND_NS
 from p2pkv.placement._weights import specs
-from p2pkv.placement.records import View
+from p2pkv.placement.records import NodeSizing, View
 from p2pkv.types import NodeId
 
 REPORT_LASTS_NS = 300 * SECOND_NS
@@ -27,6 +29,7 @@ remaining bucket, so reports are rare, and each expiry moves a full share of buc
 """
 BUCKETS_KEPT = 1.5
 """The target number of buckets of a hidden node. The planner never rounds it down to 0."""
+_TINY = 1e-9
 
 
 def is_hidden(reported_ns: int | None, now: int, *, used: bool) -> bool:
@@ -41,7 +44,13 @@ def is_hidden(reported_ns: int | None, now: int, *, used: bool) -> bool:
 def hidden_weight(view: View, node: NodeId, weight: float) -> float:
     """Returns the weight that a hidden node publishes in place of ``weight``."""
     records = {n: r for n, r in view.nodes.items() if n != node and not r.draining}
-    derived = sum(spec.weight for spec in specs(view, records).values())
+    # The others' automatic weights depend on the size of a node with an explicit weight.
+    nodes = dict(records)
+    if own := view.nodes.get(node):
+        nodes[node] = replace(own, weight=_TINY, sizing=NodeSizing(is_automatic=False))
+    derived = sum(
+        spec.weight for spec in specs(replace(view, nodes=view.nodes | nodes), nodes).values()
+    )
     others = min(derived, sum(record.weight for record in records.values()))  # Either may apply.
     rest = (view.meta.bucket_count if view.meta else 0) - BUCKETS_KEPT
     return min(weight, others * BUCKETS_KEPT / rest) if others and rest > 0 else weight

@@ -25,7 +25,7 @@ Does no I/O.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta as Limit
@@ -69,8 +69,29 @@ class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
     """What determines a node's share of the buckets, besides its weight and its memory."""
 
     is_automatic: bool
-    """True if the operator has set no weight, so that the share follows the memory."""
+    """True if the operator has set no weight, so that the share follows the capacity."""
     disk_bytes: Annotated[int, Limit(ge=0)] = 0
+    rule: int = 2
+    """The newest rule for weights that the node knows (``_weights.py``). Release 0.10 has rule 1,
+    and does not write this field."""
+
+    @classmethod
+    def decode(cls, value: str | msgspec.Raw) -> NodeSizing:
+        """Raises msgspec.DecodeError."""
+        return msgspec.convert({"rule": 1} | msgspec.json.decode(value, type=dict), cls)
+
+
+class NodeSize(NamedTuple):
+    """The fields of a node's record from which its weight is derived."""
+
+    published: float
+    memory: int
+    sizing: NodeSizing
+
+    @property
+    def capacity(self) -> int:
+        """A disk also has the values that are in memory, so the two do not add up."""
+        return max(self.memory, self.sizing.disk_bytes)
 
 
 class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -114,7 +135,7 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         """Reverses ``encode``. Raises msgspec.DecodeError."""
         record = msgspec.json.decode(value, type=cls)
         try:
-            sizing = msgspec.json.decode(record.gossip[1], type=NodeSizing)
+            sizing = NodeSizing.decode(record.gossip[1])
         except (IndexError, msgspec.DecodeError):
             return record
         return replace(record, gossip=record.gossip[:1], sizing=sizing)
@@ -151,6 +172,20 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     capacity_bytes: int = 0
     sizing: NodeSizing | None = None
     """As in the node's record, so that its share stays the same while it restarts."""
+
+    @classmethod
+    def decode(cls, value: bytes) -> Restart:
+        """Raises msgspec.DecodeError."""
+        record = msgspec.json.decode(value, type=cls)
+        if record.sizing is None:
+            return record
+        fields = msgspec.json.decode(value, type=dict[str, msgspec.Raw])
+        return replace(record, sizing=NodeSizing.decode(fields["sizing"]))
+
+
+def runs_0_10(record: NodeRecord | Restart) -> bool:
+    """Returns True if the node has release 0.10 or an earlier one."""
+    return not record.sizing or record.sizing.rule == 1
 
 
 class BucketRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):

@@ -1,10 +1,12 @@
-"""Nodes without a weight get shares that follow their memory."""
+"""Nodes without a weight get shares that follow their capacity."""
 
-from collections import Counter
+from collections import Counter, deque
 from itertools import permutations
 
 import msgspec
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 from msgspec import UNSET
 from test_planner import Cluster
 
@@ -12,14 +14,14 @@ from p2pkv.placement._weights import specs
 from p2pkv.placement.client_reach import hidden_weight
 from p2pkv.placement.planner import Planner, PlannerLimits
 from p2pkv.placement.records import NodeRecord, NodeSizing, Restart
-from p2pkv.ring import plan, target_copies
+from p2pkv.ring import Placement, plan, target_copies
 
 FAST = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4096, moves_per_node=4096)
 
 
-def node(memory, *, weight=None, published=1.0, disk=0, is_old=False, **labels):
+def node(memory, *, weight=None, published=1.0, disk=0, is_old=False, rule=2, **labels):
     """Returns the fields of a node's record."""
-    sizing = NodeSizing(is_automatic=weight is None, disk_bytes=disk)
+    sizing = NodeSizing(is_automatic=weight is None, disk_bytes=disk, rule=rule)
     weight = published if weight is None else weight
     return {
         "capacity_bytes": memory,
@@ -49,15 +51,26 @@ def copies_after_joins(nodes, buckets, copies):
     return Counter(name for holders in table for name in holders), table
 
 
-def test_automatic_weights_follow_memory_and_average_one():
-    assert weights(a=node(1), b=node(3), c=node(50, weight=1), d=node(1, weight=2)) == [
-        *(0.5, 1.5, 1, 2)
-    ]
+@pytest.mark.parametrize(
+    ("automatic", "explicit", "expected"),
+    [
+        ([8, 8], node(8, weight=2), [1, 1]),
+        ([8, 8], node(8, weight=0.25), [1, 1]),
+        ([8, 24], node(24, weight=3), [1, 3]),
+        ([8, 1], node(8, weight=2), [1, 1 / 8]),
+        ([1], node(64, weight=1), [1 / 64]),
+        ([64], node(1, weight=1), [64]),
+    ],
+    ids=["raised", "lowered", "matched to memory", "tiny", "all explicit", "small explicit"],
+)
+def test_weight_one_stands_for_a_node_of_the_usual_size(automatic, explicit, expected):
+    nodes = {f"a{n}": node(memory) for n, memory in enumerate(automatic)}
+    assert weights(**nodes, z=explicit) == [*expected, explicit["weight"]]
 
 
 def test_a_draining_node_or_one_of_weight_zero_does_not_count():
     leaving = node(99) | {"draining": True}
-    assert weights(a=node(1), b=node(3), c=leaving, d=node(99, weight=0)) == [0.5, 1.5, 0, 0]
+    assert weights(a=node(1), b=node(4), c=leaving, d=node(99, weight=0)) == [0.25, 1, 0, 0]
 
 
 def test_published_weights_apply_while_a_registered_or_restarting_node_is_old():
@@ -67,7 +80,18 @@ def test_published_weights_apply_while_a_registered_or_restarting_node_is_old():
     world.view.restarts["c"] = Restart(boot=1)
     assert weights(world) == [1, 4, 1]
     world.start("c", **node(2))
-    assert weights(world) == [0.5, 1.5, 1]
+    assert weights(world) == [1 / 3, 1, 2 / 3]
+
+
+def test_the_weights_of_0_10_apply_while_a_registered_or_restarting_node_has_it():
+    world = cluster_of(a=node(3, disk=999), b=node(8, disk=999), c=node(1, rule=1))
+    assert weights(world) == [1.375, 1.375, 0.25]
+    world.kill("c")
+    stored = b'{"boot":1,"capacity_bytes":1,"sizing":{"is_automatic":true,"disk_bytes":0}}'
+    world.view.restarts["c"] = Restart.decode(stored)
+    assert weights(world) == [1.375, 1.375, 0.25]
+    world.start("c", **node(1))
+    assert weights(world) == [1, 1, 0.125]
 
 
 def test_a_restart_changes_no_weight():
@@ -82,13 +106,13 @@ def test_a_restart_changes_no_weight():
     ("nodes", "expected"),
     [
         ([node(1, disk=999), node(7, disk=999)], [1, 1]),
-        ([node(3, disk=999), node(8, disk=999), node(1)], [1.375, 1.375, 0.25]),
+        ([node(3, disk=999), node(8, disk=999), node(1)], [1, 1, 0.125]),
         ([node(1, disk=999), node(7)], [1, 1]),
-        ([node(1, disk=2), node(6)], [0.5, 1.5]),
+        ([node(1, disk=2), node(6)], [1 / 3, 1]),
     ],
     ids=["equal", "combined", "sheds nothing", "small disk"],
 )
-def test_nodes_with_disks_divide_their_combined_share_equally(nodes, expected):
+def test_a_disk_counts_up_to_the_largest_memory(nodes, expected):
     assert weights(**dict(zip("abc", nodes, strict=False))) == expected
 
 
@@ -102,13 +126,89 @@ def test_weights_that_were_matched_to_the_shim_overload_no_node(segment, explici
     assert weights(a=shim, b=explicit) == [expected, explicit["weight"]]
 
 
-def test_upgrading_equal_nodes_moves_no_bucket():
-    world = cluster_of(**{name: node(7, is_old=True) for name in "abcde"})
+@pytest.mark.parametrize("release", [{"is_old": True}, {"rule": 1}], ids=["0.9", "0.10"])
+@pytest.mark.parametrize("disk", [0, 999])
+def test_upgrading_equal_nodes_moves_no_bucket(release, disk):
+    world = cluster_of(**{name: node(7, disk=disk, **release) for name in "abcde"})
     planner = Planner(FAST)
     world.settle(planner)
     for name in "abcde":
-        world.set(name, **node(7))
+        world.set(name, **node(7, disk=disk))
         assert world.settle(planner) == 0
+
+
+def test_unequal_nodes_move_buckets_only_when_the_last_is_upgraded():
+    sizes = {"a": (3, 999), "b": (8, 999), "c": (4, 0), "d": (1, 2)}
+    world = cluster_of(**{name: node(m, disk=d, rule=1) for name, (m, d) in sizes.items()})
+    world.settle(Planner(FAST))
+    moves = []
+    for name, (memory, disk) in sizes.items():
+        world.set(name, **node(memory, disk=disk))
+        moves.append(world.settle(Planner(FAST)))
+    assert moves[:-1] == [0, 0, 0] != moves[1:]
+
+
+GIB = 1 << 30
+BUCKETS = 1024
+AUTOMATIC = st.builds(
+    lambda memory, disk: node(memory * GIB, disk=disk * GIB),
+    st.integers(16, 1024),
+    st.just(0) | st.integers(16, 16384),
+)
+
+
+@st.composite
+def old_nodes(draw):
+    """Automatic nodes, and perhaps some with a weight that was raised, lowered or matched."""
+    found = draw(st.lists(AUTOMATIC, min_size=1, max_size=8))
+    usual, weight = found[0]["capacity_bytes"], draw(st.sampled_from([0.25, 1, 2, 3, 8]))
+    explicit = node(int(usual * draw(st.sampled_from([1, weight]))), weight=weight)
+    return found + [explicit] * draw(st.integers(0, 3))
+
+
+def before_and_after(old, new):
+    world = cluster_of(BUCKETS, **{f"old{n}": fields for n, fields in enumerate(old)})
+    before = plan(specs(world.view), [()] * BUCKETS, 1)
+    for n, fields in enumerate(new):
+        world.start(f"new{n}", **fields)
+    return world.view, before, plan(specs(world.view), before, 1)
+
+
+@given(old_nodes(), st.lists(AUTOMATIC, min_size=1, max_size=5))
+@example([node(64, disk=2048), node(256)], [node(4)] * 4)
+@example([node(128), node(128), node(384, weight=3)], [node(4)] * 5)
+@example([node(128)] * 8 + [node(384, weight=3)], [node(384)])
+@example([node(128)] * 4 + [node(64, disk=160)], [node(2048, disk=4096)])
+def test_a_join_does_not_fill_the_fullest_old_node_further(old, new):
+    view, before, after = before_and_after(old, new)
+
+    def fullest(table, rounding):
+        held = Counter(name for (name,) in table if name.startswith("old"))
+        records = {name: view.nodes[name] for name in held}
+        capacity = {n: max(r.capacity_bytes, r.sizing.disk_bytes) for n, r in records.items()}
+        return max((held[name] + rounding) / capacity[name] for name in held)
+
+    assert fullest(after, -1) <= 1.02 * fullest(before, 1)
+
+
+@given(old_nodes(), st.integers(1, 50), st.sampled_from([4 << 20, 64 << 20]))
+@example([node(128 * GIB, disk=8000 * GIB)] * 2 + [node(512 * GIB)] * 2, 8, 64 << 20)
+@example([node(128 * GIB, weight=1), node(512 * GIB, weight=4)], 8, 64 << 20)
+def test_tiny_nodes_move_no_bucket_between_large_ones(old, workers, memory):
+    _, before, after = before_and_after(old, [node(memory)] * workers)
+    assert all(
+        was == now or now[0].startswith("new") for was, now in zip(before, after, strict=True)
+    )
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_a_join_among_many_small_nodes_takes_few_steps(copies):
+    world = cluster_of(4096, copies, **{f"n{n}": node(16 if n < 100 else 1) for n in range(1000)})
+    placement = Placement(4096)
+    deque(placement.replan(specs(world.view), copies, {}))
+    world.start("new", **node(16))
+    assert sum(1 for _ in placement.replan(specs(world.view), copies, {})) < 10_000
+    assert len(placement.held["new"]) > 20 * copies
 
 
 @pytest.mark.parametrize("ratio", [2, 3, 8, 13, 24, 29, 32])
@@ -155,9 +255,11 @@ def test_a_tiny_node_still_separates_the_copies(label):
 
 
 @pytest.mark.parametrize("published", [0.1, 1, 100])
-def test_a_node_that_clients_cannot_reach_keeps_about_one_bucket(published):
-    world = cluster_of(**{name: node(8, published=published) for name in "abc"})
-    world.set("c", **node(8, weight=hidden_weight(world.view, "c", published)))
+@pytest.mark.parametrize("memory", [8, 800])
+def test_a_node_that_clients_cannot_reach_keeps_about_one_bucket(published, memory):
+    world = cluster_of(**{name: node(8, published=published) for name in "ab"})
+    world.start("c", **node(memory, published=published))
+    world.set("c", **node(memory, weight=hidden_weight(world.view, "c", published)))
     assert 0 < target_copies(specs(world.view), 1024, 1)["c"] < 1.6
 
 
@@ -165,5 +267,6 @@ def test_a_stored_record_has_no_field_that_0_9_would_reject():
     record = NodeRecord(boot=1, control=("c",), gossip=("g",), **node(8, disk=9))
     stored = msgspec.json.decode(record.encode())
     assert "sizing" not in stored
-    assert stored["gossip"] == ["g", '{"is_automatic":true,"disk_bytes":9}']
+    assert stored["gossip"] == ["g", '{"is_automatic":true,"disk_bytes":9,"rule":2}']
     assert NodeRecord.decode(record.encode()) == record
+    assert NodeRecord.decode(record.encode().replace(rb",\"rule\":2", b"")).sizing.rule == 1
