@@ -238,6 +238,46 @@ class Account(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The part of those bytes that was evicted because their engine still had them."""
 
 
+class BucketUsage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Says how much one tenant's values in memory take in one bucket."""
+
+    bucket: int
+    slot: int
+    """The tenant's slot, or 0 for the cluster key."""
+    memory_bytes: int
+    """The size of the values' extents, which includes headers and alignment."""
+    metadata_bytes: int
+    pinned_bytes: int
+    """The part of ``memory_bytes`` that has hard pins, or pins from ``pin()``."""
+
+
+class ShareUsage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Says how much of a node one tenant uses, and may use. Usage is counted as in ``Account``.
+
+    The limits of the slots are not independent. Copies keep their hard pins if:
+
+    1. each slot's pins fit into its ``pinned_max_bytes``;
+    2. all pins together fit into ``StoreStats.hard_pin_limit_bytes``;
+    3. the pins of slot 0, plus each tenant's pins beyond its ``memory_min_bytes``, fit into the
+       ``memory_min_bytes`` of slot 0.
+
+    The same fractions apply to the metadata. As a simpler, conservative check, the pins that are
+    added to all slots together must fit into the least room that 1 and 2 leave for any of these
+    slots, and into the room that 3 leaves.
+    """
+
+    slot: int
+    memory_bytes: int
+    memory_max_bytes: int
+    metadata_bytes: int
+    metadata_max_bytes: int
+    pinned_bytes: int
+    pinned_max_bytes: int
+    """The most that the slot may hold hard-pinned through copies, if no other slot has pins."""
+    memory_min_bytes: int
+    """The slot's guarantee. That of slot 0 is whatever is not guaranteed to a tenant."""
+
+
 class TierCounts(msgspec.Struct, frozen=True):
     """Counts the values that have passed between memory and disk since the store was opened."""
 
@@ -302,6 +342,8 @@ class StoreStats(msgspec.Struct, frozen=True):
     backed_bytes: int
     """The part of ``size_bytes`` that is already backed by pages."""
     hard_pin_quota_bytes: int
+    hard_pin_limit_bytes: int
+    """The quota limits new pins. Copies of acknowledged values stay pinned up to this limit."""
     large_hole_bytes: int
     index_entries: int
     counters: Counters

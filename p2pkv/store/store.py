@@ -35,6 +35,7 @@ from p2pkv.store.miss_ratio_curve import MissRatioCurve
 from p2pkv.store.objects import (
     METADATA_BYTES,
     Account,
+    BucketUsage,
     Carried,
     Inventory,
     KeyAges,
@@ -44,6 +45,7 @@ from p2pkv.store.objects import (
     Presence,
     RemovalReason,
     Reservation,
+    ShareUsage,
     StoreStats,
     Summary,
     Tombstones,
@@ -64,6 +66,7 @@ SORT_STEPS: Final = 1024
 _RESULTS: Final[dict[str, Any]] = {
     "accounts": list[Account],
     "allocate": tuple[list[Object | Status], tuple[int, int, int]],
+    "bucket_usage": list[BucketUsage],
     "commit": list[Status],
     "delete": list[Status],
     "expire": list[Status],
@@ -76,6 +79,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "presence": list[Presence | None],
     "removals": Removed,
     "reserve": Reservation,
+    "share_usage": list[ShareUsage],
     "stats": StoreStats,
     "summary": Summary | None,
     "take_carried": list[Carried],
@@ -322,6 +326,19 @@ class Store:
     def all_accounts(self) -> list[Account]:
         """Returns the quota counters of all tenant slots, including unused ones."""
         return self.accounts(list(range(TENANTS_MAX + 1)))
+
+    def share_usage(self) -> list[ShareUsage]:
+        """Returns the usage and the limits of the cluster key and of each known tenant."""
+        rows: list[ShareUsage] = self._call("share_usage")
+        return rows
+
+    def bucket_usage(self) -> list[BucketUsage]:
+        """Returns a row for each open bucket and each tenant that has values in its memory.
+
+        The time does not depend on the number of values.
+        """
+        rows: list[BucketUsage] = self._call("bucket_usage")
+        return rows
 
     def memory_for(self, slot: int) -> tuple[int, int]:
         """Returns a tenant's memory usage, and the usage at which eviction would begin."""

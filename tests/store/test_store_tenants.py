@@ -1,6 +1,7 @@
 """The tenants' shares of the memory and the metadata, and the erasing of removed tenants."""
 
 import pytest
+from msgspec.structs import astuple
 from storeside import KIB, MIB, PAGE, S, value_of
 
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
@@ -266,3 +267,26 @@ def test_only_a_refusal_within_a_guarantee_counts_against_the_node(kv):
     kv.find(*keys(b"", 16), hold=True)
     assert kv.put(A + b"small") == [NO_MEMORY]
     assert kv.stats.counters.refused_memory == 1
+
+
+def test_usage_is_reported_by_bucket_and_tenant(kv):
+    share(kv, (A, 0.25, 0.5), (B, 0.5, 1))
+    kv.fill(keys(A, 2) + keys(b"", 3))
+    kv.fill(keys(A, 1, 2), flags=HARD_PIN)
+    [item] = kv.find(b"0000")
+    assert kv.store.repin(item, add=CLIENT_PIN) is OK
+    assert [astuple(row) for row in kv.store.bucket_usage()] == [
+        (item.bucket, 0, 12 * KIB, 3 * (128 + 4), 4 * KIB),
+        (item.bucket, 1, 12 * KIB, 3 * (128 + len(A) + 4), 4 * KIB),
+    ]
+    assert [
+        (s.slot, s.memory_bytes, s.memory_max_bytes, s.pinned_bytes, s.pinned_max_bytes)
+        for s in kv.store.share_usage()
+    ] == [
+        (0, 12 * KIB, 64 * KIB, 4 * KIB, 16 * KIB),
+        (1, 12 * KIB, 32 * KIB, 4 * KIB, 24 * KIB),
+        (2, 0, 64 * KIB, 0, 48 * KIB),
+    ]
+    assert kv.stats.hard_pin_limit_bytes == 48 * KIB
+    kv.store.drop_bucket(item.bucket)
+    assert kv.store.bucket_usage() == []

@@ -11,12 +11,22 @@
  * own. */
 struct sums {
     struct metrics metrics;
-    uint64_t digest, ringed, cells, hot_bytes, hot_count;
+    uint64_t digest, usage, ringed, cells, hot_bytes, hot_count;
     struct account_sums {
         uint64_t used[RESOURCES], pinned[RESOURCES], dormant_pinned[RESOURCES];
         uint64_t directory[RESOURCES], batch_bytes, reserved_bytes, allocated;
     } accounts[P2PKV_TENANT_SLOTS];
 };
+
+/* Returns a weighted sum of usage counters. Sums of these agree only if each value is counted for
+ * the right bucket and tenant. */
+static uint64_t mark_of(uint64_t bucket, uint32_t slot, struct usage usage) {
+    const uint64_t place[] = {bucket, slot};
+    const uint8_t *bytes = (const uint8_t *)place;
+    return usage.memory * p2pkv_hash_seeded(bytes, sizeof place, 1) +
+           usage.metadata * p2pkv_hash_seeded(bytes, sizeof place, 2) +
+           usage.pinned * p2pkv_hash_seeded(bytes, sizeof place, 3);
+}
 
 static const char *add_committed(const Store *store, uint32_t id, struct sums *sums) {
     const struct record *record = &store->records[id];
@@ -45,6 +55,9 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
         struct p2pkv_range from_it = {key.bucket, bytes, NULL, key.length, 0};
         CHECK((uint32_t)p2pkv_next(store, &from_it, NULL, 0) == id);
     }
+    const struct usage usage = {length_of(store, id), cost_of(store, id, METADATA),
+                                record->flags & HARD ? length_of(store, id) : 0};
+    sums->usage += mark_of(entry->bucket, slot_of(store, id), usage);
     sums->metrics.objects++, sums->metrics.value_bytes += entry->size;
     return NULL;
 }
@@ -128,7 +141,7 @@ static const char *audit_account(const Store *store, uint32_t slot, const struct
 
 const char *p2pkv_audit(const Store *store) {
     struct sums sums = {0};
-    uint64_t end = 0, digest = 0, objects = 0, dormant = 0;
+    uint64_t end = 0, digest = 0, objects = 0, dormant = 0, usage = 0;
     for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
         CHECK(store->entries[id].offset == end + P2PKV_VALUE_HEADER);
         end += length_of(store, id);
@@ -140,12 +153,16 @@ const char *p2pkv_audit(const Store *store) {
         sums.metrics.buckets += store->buckets[i].open;
         digest += store->buckets[i].digest, objects += store->buckets[i].objects;
         dormant += store->buckets[i].dormant.count;
+        for (uint32_t slot = 0; slot < store->slots; slot++)
+            if (usage_in(store, i, slot)->memory || usage_in(store, i, slot)->pinned)
+                usage += mark_of(i, slot, *usage_in(store, i, slot));
     }
     CHECK(end == store->usable);
     CHECK(sums.hot_bytes == store->hot.bytes && sums.hot_count == store->hot.count);
     CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
     CHECK(digest == sums.digest && objects == sums.metrics.objects);
     CHECK(dormant == sums.metrics.dormant);
+    CHECK(usage == sums.usage);
     uint64_t ringed = 0, guaranteed = 0;
     for (uint32_t slot = 0; slot < store->slots; slot++) {
         const char *wrong = audit_account(store, slot, &sums.accounts[slot]);

@@ -37,8 +37,17 @@ static void count_life(Store *store, uint32_t id, const struct p2pkv_key *key, i
             sign * p2pkv_hash_seeded(key->bytes, key->length, store->records[id].stamp);
 }
 
+static void count_usage(Store *store, uint32_t id, int sign) {
+    struct usage *usage = usage_in(store, store->entries[id].bucket, slot_of(store, id));
+    usage->memory += sign * cost_of(store, id, MEMORY);
+    usage->metadata += sign * cost_of(store, id, METADATA);
+    if (store->records[id].flags & HARD)
+        usage->pinned += sign * cost_of(store, id, MEMORY);
+}
+
 static void count_value(Store *store, uint32_t id, int sign) {
     uint64_t size = store->entries[id].size;
+    count_usage(store, id, sign);
     bucket_of(store, id)->objects += sign;
     bucket_of(store, id)->value_bytes += sign * size;
     store->metrics.objects += sign;
@@ -497,8 +506,13 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     if (set & HARD && !(record->flags & HARD) &&
         !quota_allows(store, &claim, record->flags & DORMANT))
         return P2PKV_QUOTA;
+    bool in_bucket = !(record->flags & DORMANT) && ring_of(store, id) != HOT_RING;
     object_leave_ring(store, id);
+    if (in_bucket)
+        count_usage(store, id, -1);
     record->flags = (record->flags & ~(clear & pins)) | (set & pins);
+    if (in_bucket)
+        count_usage(store, id, 1);
     if (clear & P2PKV_SOFT_PIN)
         soft_pin_set_end(store, id, 0);
     record->redundant = record->redundant_when_written = false;

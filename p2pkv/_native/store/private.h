@@ -122,6 +122,12 @@ struct tombstones {
     uint8_t *bits;
 };
 
+/* The bytes that one tenant's committed values take in one bucket. objects.BucketUsage explains the
+ * fields. */
+struct usage {
+    uint64_t memory, metadata, pinned;
+};
+
 struct bucket {
     bool open, deleting, watched;
     /* The number of `p2pkv_announce_close` calls still awaiting their `p2pkv_close_bucket`. */
@@ -133,6 +139,7 @@ struct bucket {
     struct tombstones tombstones;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
+    struct usage usage; /* This is the usage of slot 0. See `usage_in`. */
     struct carried carried;
     /* These keys have changed since Python last fetched them. They are recorded only while it
      * watches the bucket. */
@@ -351,6 +358,9 @@ struct p2pkv_store {
     /* The sweep that reports reads to the backups looked at this entry of the index last. */
     uint32_t uses_swept;
     struct bucket *buckets;
+    /* The usage of all buckets by the tenant in slot 1, then by that in slot 2, and so on. Only the
+     * pages of tenants with values use physical memory. */
+    struct usage *tenant_usage;
     int fd;
     uint64_t index_at;
 
@@ -468,6 +478,11 @@ static inline uint32_t slot_of(const Store *store, uint32_t id) {
     return p2pkv_tenant_slot(store->entries[id].key, store->entries[id].key_length);
 }
 
+static inline struct usage *usage_in(const Store *store, uint64_t bucket, uint32_t slot) {
+    return slot ? &store->tenant_usage[(slot - 1) * store->options.buckets + bucket]
+                : &store->buckets[bucket].usage;
+}
+
 static inline struct account *account_of(Store *store, uint32_t id) {
     return &store->accounts[slot_of(store, id)];
 }
@@ -524,12 +539,23 @@ static inline uint64_t memory_of(const Store *store) {
     return store->growing ? store->options.arena_bytes : store->usable;
 }
 
+static inline uint64_t whole_of(const Store *store, enum resource resource) {
+    return resource == MEMORY ? memory_of(store) : store->options.metadata_bytes;
+}
+
 static inline uint64_t part_of(uint64_t whole, uint64_t ppm) {
     return (uint64_t)((unsigned __int128)whole * ppm / MILLION);
 }
 
 static inline uint64_t hard_pin_quota(const Store *store) {
     return part_of(memory_of(store), store->options.hard_pin_ppm);
+}
+
+/* Returns the part of a resource that hard pins may take through copies (shares.c). The rest keeps
+ * the node able to accept puts. */
+static inline uint64_t hard_pin_limit(const Store *store, uint64_t whole) {
+    const uint64_t least_ppm = MILLION / 4 * 3, ppm = store->options.hard_pin_ppm;
+    return part_of(whole, ppm > least_ppm ? ppm : least_ppm);
 }
 
 /* Returns the object's eviction ring, or RINGS for a hard pin, which is in none. */
@@ -696,6 +722,8 @@ Slots shares_spared(const Store *store, const struct claim *claim);
 /* Returns an upper bound on the memory that a put could get by eviction. It respects hard pins and
  * other tenants' guarantees, but ignores fragmentation and values in use. */
 uint64_t shares_obtainable(const Store *store, const struct claim *claim);
+/* Returns the most that a tenant can hold hard-pinned through copies, if no other has any pins. */
+uint64_t share_pin_limit(const Store *store, const struct account *account, enum resource resource);
 /* Returns true if a new hard pin fits into the node's and the tenants' hard-pin quotas, and counts
  * a rejection otherwise. `granted` means that this node or the primary accepted the pin earlier. In
  * that case the pins of dormant values (dormant.c) are not counted, since they may be stale. They

@@ -123,6 +123,7 @@ METHOD(stats) {
         {"size_bytes", memory_of(store)},
         {"backed_bytes", store->usable},
         {"hard_pin_quota_bytes", hard_pin_quota(store)},
+        {"hard_pin_limit_bytes", hard_pin_limit(store, memory_of(store))},
         {"large_hole_bytes", free_length(store, hole_large(store))},
         {"index_entries", store->numbers.backed},
     };

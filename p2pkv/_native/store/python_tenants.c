@@ -53,3 +53,40 @@ METHOD(accounts) {
         GIVE(row);
     }
 }
+
+/* Returns an objects.BucketUsage for each open bucket and each tenant that has values in it. */
+METHOD(bucket_usage) {
+    struct p2pkv_items rows = {0};
+    for (uint32_t slot = 0; slot < store->slots; slot++) {
+        for (uint64_t at = 0; store->accounts[slot].used[MEMORY] && at < store->options.buckets; at++) {
+            const struct usage *usage = usage_in(store, at, slot);
+            if (!is_open(store, at) || !usage->memory)
+                continue;
+            const uint64_t row[] = {at, slot, usage->memory, usage->metadata, usage->pinned};
+            p2pkv_add_uints(&rows.packed, row, sizeof row / sizeof *row);
+            rows.count++;
+        }
+        p2pkv_yield(store);
+    }
+    p2pkv_add_items(&c->out, &rows);
+}
+
+/* Returns an objects.ShareUsage for each known tenant, and for the cluster key. */
+METHOD(share_usage) {
+    struct p2pkv_items rows = {0};
+    for (uint32_t slot = 0; slot < store->slots; slot++) {
+        const struct account *a = &store->accounts[slot];
+        if (!a->known)
+            continue;
+        const uint64_t row[] = {
+            slot,
+            a->used[MEMORY],   min(a->most[MEMORY], whole_of(store, MEMORY)),
+            a->used[METADATA], min(a->most[METADATA], whole_of(store, METADATA)),
+            a->pinned[MEMORY], share_pin_limit(store, a, MEMORY),
+            a->least[MEMORY],
+        };
+        p2pkv_add_uints(&rows.packed, row, sizeof row / sizeof *row);
+        rows.count++;
+    }
+    p2pkv_add_items(&c->out, &rows);
+}

@@ -125,6 +125,12 @@ uint64_t shares_obtainable(const Store *store, const struct claim *claim) {
 
 /* -- hard pins */
 
+uint64_t share_pin_limit(const Store *store, const struct account *account, enum resource resource) {
+    uint64_t own = account == store->accounts ? 0 : account->least[resource];
+    return min(hard_pin_limit(store, min(account->most[resource], whole_of(store, resource))),
+               own + store->accounts[0].least[resource]);
+}
+
 static uint64_t pins_of(const struct account *account, enum resource resource, bool granted) {
     return account->pinned[resource] - (granted ? account->dormant_pinned[resource] : 0);
 }

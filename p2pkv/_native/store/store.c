@@ -15,11 +15,16 @@ _Static_assert(sizeof(struct record) + sizeof(struct p2pkv_entry) + sizeof(struc
                        2 * sizeof(uint16_t) + 2 * sizeof(uint32_t) <= P2PKV_METADATA,
                "an object is charged what it costs");
 
+static size_t tenant_usages(const Store *store) {
+    return (P2PKV_TENANT_SLOTS - 1) * store->options.buckets;
+}
+
 /* Returns the size of the store's private arrays, which clients do not map. Address space is
  * reserved for the maximum number of objects, so the arrays are never reallocated. */
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
-    return entries * (sizeof(struct record) + 3 * sizeof(uint32_t) + sizeof(uint16_t)) +
+    return tenant_usages(store) * sizeof(struct usage) +
+           entries * (sizeof(struct record) + 3 * sizeof(uint32_t) + sizeof(uint16_t)) +
            DEPARTURES * sizeof(struct departure);
 }
 
@@ -32,9 +37,11 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
     store->arena = arena, store->index = index, store->fd = fd, store->index_at = index_at;
     store->buckets = (void *)(store + 1);
     pthread_mutex_init(&store->lock, NULL);
-    store->records = mmap(NULL, private_bytes(store), PROT_READ | PROT_WRITE,
-                          MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-    if (store->records == MAP_FAILED || !table_open(store)) {
+    store->tenant_usage = mmap(NULL, private_bytes(store), PROT_READ | PROT_WRITE,
+                               MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (store->tenant_usage != MAP_FAILED)
+        store->records = (void *)(store->tenant_usage + tenant_usages(store));
+    if (store->records == NULL || !table_open(store)) {
         p2pkv_store_close(store);
         return NULL;
     }
@@ -56,8 +63,8 @@ void p2pkv_store_close(Store *store) {
         free(store->buckets[i].changes.packed.bytes), free(store->buckets[i].tombstones.bits);
     free(store->losses.packed.bytes);
     free(store->removals), free(store->hot.leased), free(store->erasing.prefixes);
-    if (store->records != MAP_FAILED)
-        munmap(store->records, private_bytes(store));
+    if (store->tenant_usage != MAP_FAILED)
+        munmap(store->tenant_usage, private_bytes(store));
     pthread_mutex_destroy(&store->lock);
     free(store);
 }
