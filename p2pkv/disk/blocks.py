@@ -416,6 +416,11 @@ class Disk:
         """Returns True if new blocks evict older ones."""
         return bool(lib.p2pkv_disk_is_evicting(self._disk))
 
+    def space(self) -> tuple[int, int, int]:
+        """Returns the fields of ``struct p2pkv_disk_space``."""
+        space = lib.p2pkv_disk_space(self._disk)
+        return space.capacity_bytes, space.used_bytes, space.block_bytes_min
+
     def losses(self) -> Losses:
         native = lib.p2pkv_disk_losses(self._disk)
         return Losses(*(getattr(native, name) for name in Losses.__struct_fields__))

@@ -11,6 +11,7 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.disk import upkeep
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
+from p2pkv.store.tier import DiskUsage
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
@@ -390,3 +391,23 @@ def test_compacting_a_full_ring_keeps_all_in_order(rig, void_each):
     rig.reopen()
     assert rig.keys() == before
     assert len({block.segment for block in rig.disk.blocks(None, 0)}) == -(-len(before) // 4)
+
+
+@pytest.mark.parametrize("size", [1, 1000, 10_000])
+def test_the_reported_space_can_be_written_without_evicting_a_held_bucket(rig, size):
+    disk = rig.disk
+    disk.hold(1, True)
+    for n in range(3):
+        rig.put(b"departed %d" % n, 0, size=20_000)
+        disk.flush()
+    assert disk.space()[1] == 0
+    rig.put(b"held", 1)
+    capacity, used, least = disk.space()
+    usage = DiskUsage(capacity, used, {}, disk.shape.segment_bytes, least)
+    count = (capacity - used) // usage.cost(1, size)
+    for n in range(3 * count):
+        assert n > count or disk.find(1, b"held", 0)
+        while rig.put(b"%d" % n, 1, size=size) is WriteOutcome.BUSY:
+            disk.flush()
+    disk.flush()
+    assert not disk.find(1, b"held", 0)

@@ -149,6 +149,15 @@ P2PKV_EXPORT double p2pkv_disk_wear_seconds(struct p2pkv_disk *disk, uint64_t by
 /* Returns true if the disk is so full that new blocks evict older ones. */
 P2PKV_EXPORT bool p2pkv_disk_is_evicting(struct p2pkv_disk *disk);
 
+/* The size of the ring, and the part of it that cannot be written without evicting a block of a
+ * held bucket (`p2pkv_disk_hold`). Each block takes at least `block_bytes_min` of it, since a
+ * segment and the index hold a limited number of blocks. All are 0 if the disk is off or its drive
+ * has no space. */
+struct p2pkv_disk_space {
+    uint64_t capacity_bytes, used_bytes, block_bytes_min;
+};
+P2PKV_EXPORT struct p2pkv_disk_space p2pkv_disk_space(struct p2pkv_disk *disk);
+
 enum p2pkv_disk_answer {
     /* The disk has accepted the block, and the caller must supply its value with
      * `p2pkv_disk_fill`. */

@@ -112,8 +112,9 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
         .bucket = block->bucket,
         .live = true,
     };
-    disk->buckets[block->bucket].blocks++;
-    disk->buckets[block->bucket].bytes += block->size;
+    struct bucket *bucket = &disk->buckets[block->bucket];
+    bucket->first = bucket->blocks++ ? min(bucket->first, position) : position;
+    bucket->bytes += block->size;
     disk->has_ends |= block->ends != 0;
 }
 

@@ -214,6 +214,7 @@ struct bucket {
      * then be removed. */
     uint32_t sweeping;
     uint64_t blocks, unverified, bytes, changed_at;
+    uint64_t first; /* None of the bucket's blocks is before this position. */
     /* The bytes that this bucket's blocks are charged to each tenant, by slot, or NULL. */
     uint64_t *tenant_bytes;
     /* If the bucket is dropped when the disk is opened, its blocks are added to this counter. */

@@ -139,3 +139,38 @@ bool disk_free_drive(Disk *disk, uint64_t serial, uint64_t released) {
     end_evicting(disk);
     return freed;
 }
+
+/* -- the space that is left before a block in use is evicted */
+
+static uint64_t first_held_segment(const Disk *disk) {
+    uint64_t first = disk->next;
+    for (const struct bucket *b = disk->buckets; b < disk->buckets + disk->shape.buckets; b++)
+        if (b->held && b->blocks)
+            first = min(first, serial_of(b->first));
+    return max(first, disk->oldest);
+}
+
+static struct p2pkv_disk_space space_of(Disk *disk) {
+    uint64_t size = disk->shape.segment_bytes, index = disk->options.index_bytes_max;
+    uint64_t segments = disk->drive_segments ? disk->drive_segments : disk->shape.segments;
+    uint64_t first = first_held_segment(disk), entries = disk->entries, capacity = segments * size;
+    for (uint64_t serial = disk->oldest; serial < first; serial++)
+        entries -= segment_of(disk, serial)->count;
+    uint64_t end = max(min(successor_of(disk, first), first + segments), disk->next);
+    uint64_t left = (end - disk->next) * size;
+    if (disk->appending && first < disk->next)
+        left += size - buffer_of(disk, disk->next - 1)->used;
+    uint64_t in_index = index ? (capacity * INDEX_BYTES_EACH + index - 1) / index : 0;
+    uint64_t used = max(capacity - min(left, capacity), entries * in_index);
+    return (struct p2pkv_disk_space){capacity, min(used, capacity),
+                                     max(size / disk->shape.segment_blocks, in_index)};
+}
+
+struct p2pkv_disk_space p2pkv_disk_space(Disk *disk) {
+    lock(disk);
+    struct p2pkv_disk_space space = {0};
+    if (is_on(disk) && !disk->starved)
+        space = space_of(disk);
+    unlock(disk);
+    return space;
+}
