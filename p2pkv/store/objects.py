@@ -20,6 +20,8 @@ METADATA_BYTES: Final = 128
 
 CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
 """Node-local object flags, which are not replicated. See ``_native/store/store.h``."""
+NO_EVICTION = 1 << 18
+"""Makes an allocation fail if it would have to evict."""
 
 
 def extent_bytes(size: int) -> int:

@@ -1018,6 +1018,9 @@ bool share_may_fit(const Store *store, const struct claim *claim);
 /* Returns true if the index has capacity for a put's key, or eviction can free it. This call itself
  * removes only expired objects. */
 bool key_may_fit(Store *store, const struct claim *claim, uint64_t now);
+/* Returns false if a put that must not evict need not try: the index is full, or there is no hole
+ * and too little free memory to make compaction worthwhile. */
+bool may_fit_into_free(Store *store, const struct claim *claim);
 /* Evicts until the index has capacity for a put's key. Returns false if that is impossible. */
 bool evict_for_key(Store *store, const struct claim *claim, uint64_t now);
 /* Evicts a tenant's own values until its put fits into its maximum share. Returns false if that is

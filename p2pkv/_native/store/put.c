@@ -213,11 +213,13 @@ static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
 /* Returns a hole for the put, or 0. It yields the lock, and then repeats the put's checks. */
 static uint32_t make_hole(Store *store, const struct p2pkv_put *put, const struct claim *claim,
                           enum p2pkv_status *status, uint64_t now) {
-    struct p2pkv_reclaim state = {0};
+    bool evicts = !(put->options.flags & P2PKV_NO_EVICTION);
+    struct p2pkv_reclaim state = {evicts ? P2PKV_EVICT_ANY : P2PKV_EVICT_NONE};
     bool was_interrupted = false;
     uint32_t hole;
     for (;; was_interrupted = state.begun) {
-        if (is_refused(store, put, claim, status, now) || !key_may_fit(store, claim, now))
+        if (is_refused(store, put, claim, status, now) ||
+            !(evicts ? key_may_fit(store, claim, now) : may_fit_into_free(store, claim)))
             return 0;
         if (reclaim(store, claim, &state, WORK_PER_HOLD, &hole, now))
             break;
@@ -295,7 +297,8 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
     uint32_t id = from ? allocate_reserved(store, put, &claim, from, &status, now)
                        : allocate_anywhere(store, put, &claim, &status, now);
     if (!id) {
-        if (status == P2PKV_OUT_OF_MEMORY && !put->tentative) {
+        if (status == P2PKV_OUT_OF_MEMORY && !put->tentative &&
+            !(put->options.flags & P2PKV_NO_EVICTION)) {
             account->counters.refused_memory++;
             /* The node-wide counter omits rejections of a tenant that would exceed its guaranteed
              * share, since they do not show that the node lacks memory. */

@@ -210,6 +210,16 @@ bool has_space_soon(const Store *store, const struct claim *claim, bool was_inte
 
 /* -- making a hole */
 
+static bool is_roomy(const Store *store, uint64_t length) {
+    return store->metrics.free_bytes >= length + store->usable / WIDE_SLACK;
+}
+
+bool may_fit_into_free(Store *store, const struct claim *claim) {
+    uint64_t length = claim->bytes[MEMORY];
+    return !metadata_lacking(store, claim) &&
+           (store->growing || is_roomy(store, length) || hole_for(store, length, 0));
+}
+
 /* Evicts the next value in order, unless the put has evicted `times` its size already, or the free
  * memory exceeds its size by 1/`slack` of the node. That could be all that a small tenant has, so
  * the tenant's loss is also limited to a fraction of its own memory. */
@@ -252,6 +262,9 @@ static uint32_t window_up_to(Store *store, const struct claim *claim, Reclaim *s
 /* Returns the extent at which compaction starts, or 0, and sets `state->clears` for a window. */
 static uint32_t choose_start(Store *store, const struct claim *claim, Reclaim *state) {
     uint64_t length = claim->bytes[MEMORY], budget = move_budget(length, DEAR);
+    /* Without eviction, compaction is the only remedy, so it may move more. */
+    if (state->victims == P2PKV_EVICT_NONE && is_roomy(store, length))
+        budget = DEAR * length + MOVED_MAX;
     uint32_t first = holes_near(store, length, budget, state->victims == P2PKV_EVICT_NONE);
     state->clears = false;
     if (first || !evicts_any(state))

@@ -64,7 +64,9 @@ enum {
     P2PKV_OFFERED = 1 << 16,
     /* The value is a KV block that belongs in memory even if the disk has it (recomputed.c). Only a
      * put has this flag. */
-    P2PKV_RECOMPUTED = 1 << 17
+    P2PKV_RECOMPUTED = 1 << 17,
+    /* The put evicts nothing, and fails instead. Only a put has this flag. */
+    P2PKV_NO_EVICTION = 1 << 18
 };
 
 /* In snapshots and in the warm restart inventory, the bits of `flags` from this one up hold the
