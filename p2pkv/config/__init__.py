@@ -321,7 +321,7 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
     chart set a smaller fraction for large nodes. Raise it if the values are very small."""
     hard_pin_quota: Annotated[float, Limit(ge=0, le=1)] = 0.25
     """The fraction of ``memory_limit_bytes`` that hard-pinned values, which are never evicted, may
-    take."""
+    take before new pins are rejected. Copies from other nodes may exceed it."""
     huge_pages: bool = False
     """Requests huge pages even without ``tune_memory``, and logs a warning if they are unavailable.
     They need Linux 6.1, or ``mount -o remount,huge=advise /dev/shm``."""

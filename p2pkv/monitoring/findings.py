@@ -616,7 +616,21 @@ def _memory(seen: Observation) -> Findings:
                 "hold fewer zero-copy views, store smaller values, or raise `memory_limit_bytes`"
             )
             yield Finding(WARNING, "memory", message, remedy)
+    yield from _softened_pins(seen)
     yield from _shares(seen)
+
+
+def _softened_pins(seen: Observation) -> Findings:
+    remedy = "add memory, unpin values, or raise their tenant's share"
+    for node, response in _each(seen):
+        if softened := response.metric("hard_pins_softened"):
+            pins = counted(softened, "hard pin", "hard pins")
+            message = f"{node} has softened {pins} for lack of room, and may evict those values"
+            yield Finding(WARNING, "memory", message, remedy)
+        if evicted := response.metric("hard_pins_evicted_total"):
+            values = counted(evicted, "value", "values")
+            message = f"{node} has evicted {values} after softening hard pins"
+            yield Finding(WARNING, "memory", message, remedy)
 
 
 def _shares(seen: Observation) -> Findings:

@@ -336,6 +336,10 @@ class Metrics:
             "memory_fragmentation_ratio": store.fragmentation,
             "hard_pinned_bytes": store.hard_pinned_bytes,
             "hard_pin_quota_bytes": store.hard_pin_quota_bytes,
+            "hard_pin_limit_bytes": store.hard_pin_limit_bytes,
+            "hard_pins_softened": store.softened,
+            "hard_pins_softened_total": store.counters.softened_pins,
+            "hard_pins_evicted_total": store.counters.softened_evictions,
             "metadata_bytes": store.metadata_bytes,
             "metadata_limit_bytes": self.store.metadata_limit_bytes,
         }

@@ -362,7 +362,7 @@ class Journal:
         if op.kind == OpKind.UNPIN:
             self._pins.unpin(op.extra, op.key)
         elif (item := self.store.find(bucket, op.key, now)) and item.ref == ref:
-            self._pins.pin(op.extra, item, now + op.ttl_ms * MILLISECOND_NS)
+            self._pins.pin(op.extra, item, now + op.ttl_ms * MILLISECOND_NS, copied=True)
 
 
 def _rows(buckets: Sequence[int], keys: Sequence[bytes]) -> list[Row]:

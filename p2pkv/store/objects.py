@@ -23,6 +23,9 @@ CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
 NO_EVICTION = 1 << 18
 """Makes an allocation fail if it would have to evict."""
 
+SOFTENED: Final = (1 << 32) - 1
+"""The ``soft_pin_s`` of a value whose hard pin is softened."""
+
 
 def extent_bytes(size: int) -> int:
     """Returns the bytes of the arena that a value of ``size`` bytes takes, header included."""
@@ -201,6 +204,10 @@ class Counters(msgspec.Struct, frozen=True):
     """Bytes evicted as redundant (still in an engine's cache). They are not counted in ``lost``."""
     out_of_order_evictions: int
     """Values evicted before their turn, because a put needed their contiguous memory."""
+    softened_pins: int
+    """Hard pins that became soft, and pins from ``pin()`` that were dropped, beyond the limit."""
+    softened_evictions: int
+    """Values that were evicted while their hard pin was softened."""
     lost: list[int]
     """The number of committed objects that were removed, indexed by RemovalReason."""
     lost_bytes: list[int]
@@ -346,6 +353,8 @@ class StoreStats(msgspec.Struct, frozen=True):
     hard_pin_quota_bytes: int
     hard_pin_limit_bytes: int
     """The quota limits new pins. Copies of acknowledged values stay pinned up to this limit."""
+    softened: int
+    """The number of values whose hard pin is soft until the limit has room for it again."""
     large_hole_bytes: int
     index_entries: int
     counters: Counters

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import CLIENT_PIN, Object
+from p2pkv.store.objects import CLIENT_PIN, DECIDED, Object
 from p2pkv.store.store import ALL, Store
 
 PINS_SLACK = 1024
@@ -30,9 +30,12 @@ class KeyPins:
     def __len__(self) -> int:
         return sum(len(owners) for _, owners in self._pins.values())
 
-    def pin(self, owner: bytes, item: Object, until: int) -> Status:
-        """Pins an object, or prolongs this owner's pin. Returns OK, MISS or QUOTA."""
-        status = self._store.repin(item, add=CLIENT_PIN)
+    def pin(self, owner: bytes, item: Object, until: int, *, copied: bool = False) -> Status:
+        """Pins an object, or prolongs this owner's pin. Returns OK, MISS or QUOTA.
+
+        A pin that is ``copied`` from the primary may exceed the quota.
+        """
+        status = self._store.repin(item, add=CLIENT_PIN | (DECIDED if copied else 0))
         if status is Status.OK:
             pinned = self._pins.get(item.key)
             if pinned and pinned[0].ref != item.ref:

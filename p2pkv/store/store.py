@@ -302,7 +302,7 @@ class Store:
         if softened := self._call("soften_pins"):
             log.warning(
                 "%d pinned values can now be evicted, because the tenants' new shares leave them "
-                "no quota; raise their owner's --memory-min, and pin them again",
+                "no room; raise their owner's --memory-min or --memory-max",
                 softened,
             )
         self.tenants = tenants
@@ -785,5 +785,8 @@ class Store:
         self._call("restamp", item.ref, stamp)
 
     def repin(self, item: Object, *, add: int = 0, remove: int = 0) -> Status:
-        """Adds and removes pin flags of the object. Returns OK, MISS or QUOTA."""
+        """Adds and removes pin flags of the object. Returns OK, MISS or QUOTA.
+
+        Add DECIDED too for the copy of an acknowledged pin, which may exceed the quota.
+        """
         return Status(self._call("repin", item.ref, add, remove))

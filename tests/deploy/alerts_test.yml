@@ -198,6 +198,20 @@ tests:
           - {labels: '{alertname="P2pkvPutsRefused",instance="a"}', value: 1}
           - {labels: '{alertname="P2pkvPeersRefused",instance="b"}', value: 1}
 
+  - name: hard pins that stay soft, that are restored, and that are evicted
+    interval: 1m
+    input_series:
+      - *up
+      - {series: 'p2pkv_hard_pins_softened{job="p2pkv",instance="a"}', values: 3x9}
+      - {series: 'p2pkv_hard_pins_softened{job="p2pkv",instance="b"}', values: 3 0x8}
+      - {series: 'p2pkv_hard_pins_evicted_total{job="p2pkv",instance="c"}', values: 0 2x8}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="P2pkvHardPinsSoftened",instance="a"}', value: 1}
+          - {labels: '{alertname="P2pkvHardPinsSoftened",instance="c"}', value: 1}
+
   - name: corruption, and evictions
     interval: 1m
     input_series:

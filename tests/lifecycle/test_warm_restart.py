@@ -272,38 +272,54 @@ def test_a_pin_beyond_a_smaller_limit_gets_its_place_among_scattered_values(star
     assert not start(memory=MEMORY * 3 // 4).serve(2).missing([b"pinned", *KEYS[1:-4:2]])
 
 
-def test_hard_pins_beyond_a_smaller_quota_become_soft(start):
-    first = start(hard_pin_quota=0.5).serve(1)
-    first.fill(KEYS[: PAGES // 2], flags=HARD_PIN)
-    first.stop()
-    second = start(hard_pin_quota=0.25).serve(2)
-    assert second.stats.hard_pinned == PAGES // 4
-    assert not second.missing(KEYS[: PAGES // 2])
-
-
-def test_hard_pins_beyond_a_tenants_quota_become_soft(start):
-    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES // 4]]
+@pytest.mark.parametrize("tenants", [(), TEAMS])
+def test_hard_pins_beyond_the_quota_stay_hard(start, tenants):
+    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES // 2]]
     first = start().serve(1)
-    first.fill(keys, flags=HARD_PIN)
+    first.fill(keys, flags=HARD_PIN | DECIDED)
+    first.stop()
+    second = start(tenants=Tenants(present=tenants))
+    second.store.set_tenants(Tenants(present=tenants))
+    assert not second.serve(2).missing(keys)
+    assert (second.stats.hard_pinned, second.stats.counters.softened_pins) == (len(keys), 0)
+
+
+def test_hard_pins_beyond_the_limit_are_softened_until_a_later_process_has_room(start):
+    first = start(hard_pin_quota=1).serve(1)
+    first.fill(KEYS[:PAGES], flags=HARD_PIN)
+    first.stop()
+    second = start().serve(2)
+    assert (second.stats.hard_pinned, second.stats.softened) == (PAGES * 3 // 4, PAGES // 4)
+    assert second.stats.counters.softened_pins == PAGES // 4
+    second.stop()
+    third = start(memory=2 * MEMORY).serve(3)
+    third.store.reap(third.now)
+    assert (third.stats.hard_pinned, third.stats.softened) == (PAGES, 0)
+    assert not third.missing(KEYS[:PAGES])
+
+
+def test_hard_pins_that_take_another_tenants_guarantee_become_soft(start):
+    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES * 3 // 4]]
+    first = start().serve(1)
+    first.fill(keys, flags=HARD_PIN | DECIDED)
     first.stop()
     second = start()
     second.store.set_tenants(Tenants(present=TEAMS))
     assert not second.serve(2).missing(keys)
-    assert second.stats.hard_pinned == PAGES // 8
+    assert second.stats.hard_pinned == PAGES // 2
 
 
-def test_dormant_pins_leave_the_quota_to_a_primarys_copies_but_not_to_new_pins(start):
+def test_dormant_pins_leave_the_limit_to_a_primarys_copies_but_not_the_quota_to_new_pins(start):
     first = start().serve(1)
     first.fill(KEYS[: PAGES // 4], flags=HARD_PIN)
     first.stop()
-    second, newer = start().serve(0), named(range(PAGES // 4), "newer")
+    second, newer = start().serve(0), named(range(PAGES * 3 // 4), "newer")
     assert second.put(b"new", flags=HARD_PIN) == [Status.QUOTA]
     second.fill(newer, flags=HARD_PIN | DECIDED)
-    assert second.put(b"too many", flags=HARD_PIN | DECIDED) == [Status.QUOTA]
     second.store.learned(0)
     second.store.validate()
     assert not second.missing(newer)
-    assert second.stats.hard_pinned == PAGES // 4
+    assert (second.stats.hard_pinned, second.stats.softened) == (len(newer), 0)
 
 
 @pytest.mark.long_unless("[0-4]")

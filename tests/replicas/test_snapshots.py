@@ -397,9 +397,9 @@ def test_values_that_do_not_fit_on_the_learner_are_counted_and_the_rest_arrive_i
         peers.put(KEYS[30], b"x" * 40 * KIB)
         outgoing = peers.drive()
         peers.cluster.settle()
-        assert outgoing.dropped > 1
+        assert outgoing.dropped == 1
         copied = peers.target.content()
-        assert len(copied) == 31 - outgoing.dropped
+        assert len(copied) == 30
         assert copied.items() <= peers.source.content().items()
 
 

@@ -239,8 +239,8 @@ def test_earlier_pins_give_way_to_a_new_guarantee(make, caplog, pinner, pin):
     share(kv, (A, 0, 1), (C, 0, 1))
     assert (kv.stats.hard_pinned, caplog.text) == (16, "")
     share(kv, (A, 0, 1), (B, 0.875, 1))
-    assert kv.stats.hard_pinned == 2
-    assert "14 pinned values can now be evicted" in caplog.text
+    assert kv.stats.hard_pinned == kv.stats.counters.softened_pins == 8
+    assert "8 pinned values can now be evicted" in caplog.text
     if pin == "unfinished":
         assert set(kv.commit(made)) == {OK}
     assert kv.missing(keys(pinner, 16)) == []

@@ -11,7 +11,7 @@
  * own. */
 struct sums {
     struct metrics metrics;
-    uint64_t digest, usage, ringed, cells, hot_bytes, hot_count;
+    uint64_t digest, usage, softened, ringed, cells, hot_bytes, hot_count;
     struct account_sums {
         uint64_t used[RESOURCES], pinned[RESOURCES], dormant_pinned[RESOURCES];
         uint64_t directory[RESOURCES], batch_bytes, reserved_bytes, allocated;
@@ -87,6 +87,7 @@ static const char *add_extent(const Store *store, uint32_t id, struct sums *sums
         if (record->flags & DORMANT && record->flags & HARD)
             account->dormant_pinned[resource] += cost_of(store, id, resource);
     }
+    sums->softened += soft_pin_end(store, id) == SOFTENED;
     metrics->metadata_bytes += P2PKV_METADATA + store->entries[id].key_length;
     for (uint32_t cell = store->entries[id].cell; cell; cell = p2pkv_cells(store->index)[cell].next)
         sums->cells++;
@@ -162,7 +163,7 @@ const char *p2pkv_audit(const Store *store) {
     CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
     CHECK(digest == sums.digest && objects == sums.metrics.objects);
     CHECK(dormant == sums.metrics.dormant);
-    CHECK(usage == sums.usage);
+    CHECK(usage == sums.usage && sums.softened == store->soft_pins.softened);
     uint64_t ringed = 0, guaranteed = 0;
     for (uint32_t slot = 0; slot < store->slots; slot++) {
         const char *wrong = audit_account(store, slot, &sums.accounts[slot]);

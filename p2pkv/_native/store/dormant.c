@@ -63,8 +63,8 @@ static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
     if (table_find(store, key) || (on_disk && block.stamp != store->records[id].stamp))
         return false;
     struct claim claim = claim_of(store, id);
-    if (store->records[id].flags & P2PKV_HARD_PIN && !quota_allows(store, &claim, true))
-        p2pkv_repin(store, ref_of(store, id), P2PKV_SOFT_PIN, P2PKV_HARD_PIN);
+    if (store->records[id].flags & P2PKV_HARD_PIN && !limit_allows(store, &claim, true))
+        object_soften(store, id);
     dormant_leave(store, id);
     object_enter_bucket(store, id, key);
     table_replace(store, 0, id);
@@ -76,11 +76,11 @@ static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
 }
 
 /* Sets a dormant value's pin flags and P2PKV_BATCH from `flags`. If they are unchanged, the value
- * keeps its position in the eviction order. */
+ * keeps its position in the eviction order. `wake` checks a hard pin against the limit. */
 static void set_pins(Store *store, uint32_t id, uint32_t flags) {
     const uint32_t pins = P2PKV_HARD_PIN | P2PKV_SOFT_PIN | P2PKV_BATCH;
     if ((store->records[id].flags ^ flags) & pins)
-        p2pkv_repin(store, ref_of(store, id), flags & pins, ~flags & pins);
+        object_set_pins(store, id, flags & pins, ~flags & pins);
 }
 
 static bool is_on_disk_too(const Store *store, uint32_t id, const struct p2pkv_key *key) {

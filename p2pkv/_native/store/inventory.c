@@ -217,6 +217,12 @@ static void charge_row(Store *store, const struct row *row, uint64_t total[RESOU
     }
 }
 
+/* Returns a row's flags with the hard pin softened, and counts that. */
+static uint64_t softened(Store *store, uint64_t flags) {
+    store->counters.softened_pins++;
+    return (flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN | (uint64_t)SOFTENED << P2PKV_SOFT_PIN_SHIFT;
+}
+
 /* Drops inventory rows until the rest fits into `space`. Like eviction, it takes them from the
  * tenant that is furthest above its guaranteed share. The rows are temporarily charged to their
  * tenants' accounts, so that `share_donor` can choose that tenant. */
@@ -228,8 +234,8 @@ static void give_up_borrowed(Store *store, struct row *rows, size_t count,
         if (row->header == NULL)
             continue;
         struct claim claim = claim_of_row(store, row);
-        if (row->facts.flags & P2PKV_HARD_PIN && !pin_fits_shares(store, &claim, false))
-            row->facts.flags = (row->facts.flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
+        if (row->facts.flags & P2PKV_HARD_PIN && !limit_allows(store, &claim, false))
+            row->facts.flags = softened(store, row->facts.flags);
         charge_row(store, row, total, 1);
         struct row **list = &first[claim.account - store->accounts];
         if (!(row->facts.flags & P2PKV_HARD_PIN))
@@ -343,15 +349,16 @@ static void move_in(Store *store, struct row *row, uint32_t hole) {
 }
 
 /* Makes contiguous space for an inventory value that must be relocated, but fits into no free
- * extent. Other values are evicted for it only if it is pinned or within its tenant's guaranteed
- * share. Otherwise only compaction is tried. Returns the free extent, or 0. */
+ * extent. Compaction is tried first. Other values are evicted for it only if it is pinned or within
+ * its tenant's guaranteed share. Returns the free extent, or 0. */
 static uint32_t make_hole_for(Store *store, const struct row *row, uint64_t now) {
     struct claim claim = claim_of_row(store, row);
     bool evicts = row->facts.flags & (P2PKV_HARD_PIN | P2PKV_SOFT_PIN) ||
                   (store->has_tenants && is_within_guarantee(&claim));
-    struct p2pkv_reclaim state = {evicts ? P2PKV_EVICT_ANY : P2PKV_EVICT_NONE};
     uint32_t hole;
-    reclaim(store, &claim, &state, UINT64_MAX, &hole, now);
+    reclaim(store, &claim, &(struct p2pkv_reclaim){P2PKV_EVICT_NONE}, UINT64_MAX, &hole, now);
+    if (!hole && evicts)
+        reclaim(store, &claim, &(struct p2pkv_reclaim){P2PKV_EVICT_ANY}, UINT64_MAX, &hole, now);
     return hole;
 }
 
@@ -360,12 +367,12 @@ static void adopt_row(Store *store, const struct row *row, uint64_t listed_at) {
     struct record *record = &store->records[row->id];
     store->entries[row->id].version = facts->version;
     store->entries[row->id].expires_at = facts->ttl_ns ? listed_at + facts->ttl_ns : 0;
-    record->flags = facts->flags & LISTED;
-    soft_pin_set_end(store, row->id,
-                     soft_pin_end_after(facts->flags >> P2PKV_SOFT_PIN_SHIFT, listed_at));
     struct claim claim = claim_of(store, row->id);
-    if (record->flags & P2PKV_HARD_PIN && !quota_allows(store, &claim, false))
-        record->flags = (record->flags & ~P2PKV_HARD_PIN) | P2PKV_SOFT_PIN;
+    uint64_t flags = facts->flags;
+    if (flags & P2PKV_HARD_PIN && !limit_allows(store, &claim, false))
+        flags = softened(store, flags);
+    record->flags = flags & LISTED;
+    soft_pin_set_end(store, row->id, soft_pin_end_after(flags >> P2PKV_SOFT_PIN_SHIFT, listed_at));
     record->state = COMMITTED;
     record->stamp = facts->stamp;
     record->quarter = (claim.account->quarter - facts->quarters) % 32;

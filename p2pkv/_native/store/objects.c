@@ -183,6 +183,7 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
         return;
     }
     if (reason == P2PKV_EVICTED) {
+        store->counters.softened_evictions += soft_pin_end(store, id) == SOFTENED;
         bucket_of(store, id)->carried.evicted_bytes += store->entries[id].size;
         account_of(store, id)->counters.evictions++;
         account_of(store, id)->counters.evicted_bytes += store->entries[id].size;
@@ -496,18 +497,12 @@ enum p2pkv_status p2pkv_restamp(Store *store, p2pkv_ref ref, uint64_t stamp) {
     return id ? rewrite(store, id, store->entries[id].expires_at, stamp) : P2PKV_MISS;
 }
 
-enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_t clear) {
+void object_set_pins(Store *store, uint32_t id, uint32_t set, uint32_t clear) {
     const uint32_t pins = HARD | P2PKV_SOFT_PIN | P2PKV_BATCH;
-    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
-    if (!id)
-        return P2PKV_MISS;
     struct record *record = &store->records[id];
-    struct claim claim = claim_of(store, id);
-    if (set & HARD && !(record->flags & HARD) &&
-        !quota_allows(store, &claim, record->flags & DORMANT))
-        return P2PKV_QUOTA;
-    bool in_bucket = !(record->flags & DORMANT) && ring_of(store, id) != HOT_RING;
-    object_leave_ring(store, id);
+    bool committed = record->state == COMMITTED;
+    bool in_bucket = committed && !(record->flags & DORMANT) && ring_of(store, id) != HOT_RING;
+    committed ? object_leave_ring(store, id) : count_bytes(store, id, -1);
     if (in_bucket)
         count_usage(store, id, -1);
     record->flags = (record->flags & ~(clear & pins)) | (set & pins);
@@ -516,29 +511,41 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
     if (clear & P2PKV_SOFT_PIN)
         soft_pin_set_end(store, id, 0);
     record->redundant = record->redundant_when_written = false;
-    object_enter_ring(store, id, 0);
-    uint8_t bytes[P2PKV_KEY_MAX];
-    struct p2pkv_key key = key_read(store, id, bytes);
-    note_change(store, &key);
+    committed ? object_enter_ring(store, id, 0) : count_bytes(store, id, 1);
+    if (committed) {
+        uint8_t bytes[P2PKV_KEY_MAX];
+        struct p2pkv_key key = key_read(store, id, bytes);
+        note_change(store, &key);
+    }
+}
+
+enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_t clear) {
+    uint32_t id = id_of(store, ref, COMMITTED, COMMITTED);
+    if (!id)
+        return P2PKV_MISS;
+    struct claim claim = claim_of(store, id);
+    bool is_copy = set & P2PKV_DECIDED;
+    if (set & HARD && !(store->records[id].flags & HARD) &&
+        !(is_copy ? limit_allows(store, &claim, true) : quota_allows(store, &claim))) {
+        store->counters.softened_pins += is_copy;
+        return P2PKV_QUOTA;
+    }
+    object_set_pins(store, id, set, clear);
     return P2PKV_OK;
 }
 
-static bool has_excess_pins(const Store *store, struct account *account, bool granted) {
-    return account->pinned[MEMORY] && !pin_fits_shares(store, &(struct claim){account}, granted);
+void object_soften(Store *store, uint32_t id) {
+    /* A client pin is just removed, since nothing would ever remove a soft pin that replaced it. */
+    uint32_t soft = store->records[id].flags & P2PKV_HARD_PIN ? P2PKV_SOFT_PIN : 0;
+    object_set_pins(store, id, soft, HARD);
+    if (soft)
+        soft_pin_set_end(store, id, SOFTENED);
+    store->counters.softened_pins++;
 }
 
-static void soften(Store *store, uint32_t id) {
-    struct record *record = &store->records[id];
-    /* A hard pin is demoted to a soft pin. A client pin is just removed, since nothing would ever
-     * remove a soft pin that replaced it. */
-    uint32_t soft = record->flags & P2PKV_HARD_PIN ? P2PKV_SOFT_PIN : 0;
-    if (record->state == COMMITTED) {
-        p2pkv_repin(store, ref_of(store, id), soft, HARD);
-        return;
-    }
-    count_bytes(store, id, -1);
-    record->flags = (record->flags & ~HARD) | soft;
-    count_bytes(store, id, 1);
+static bool has_excess_pins(const Store *store, struct account *account, bool granted) {
+    return store->has_tenants && account->pinned[MEMORY] &&
+           !limit_allows(store, &(struct claim){account}, granted);
 }
 
 uint64_t objects_soften_pins(Store *store) {
@@ -550,7 +557,7 @@ uint64_t objects_soften_pins(Store *store) {
         const struct record *record = &store->records[id];
         if (record->state >= ALLOCATED && record->state <= COMMITTED && record->flags & HARD &&
             has_excess_pins(store, account_of(store, id), !(record->flags & DORMANT)))
-            soften(store, id), count++;
+            object_soften(store, id), count++;
         if (id % (16 * STEPS_PER_YIELD) == 0)
             p2pkv_yield(store);
     }

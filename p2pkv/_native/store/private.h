@@ -160,7 +160,8 @@ struct metrics {
 #define STORE_COUNTERS(X)                                                \
     X(hits) X(misses) X(puts) X(put_bytes) X(aborts) X(moved_bytes)      \
     X(refused_memory) X(refused_quota) X(refused_size)                   \
-    X(redundant_evicted_bytes) X(out_of_order_evictions)
+    X(redundant_evicted_bytes) X(out_of_order_evictions)                 \
+    X(softened_pins) X(softened_evictions)
 
 struct counters {
 #define X(name) uint64_t name;
@@ -351,6 +352,7 @@ struct p2pkv_store {
         uint32_t *ends;
         /* `count` is the number of nonzero `ends`, and `swept` is the expiry sweep's cursor. */
         uint32_t count, swept;
+        uint32_t softened; /* This many `ends` are SOFTENED. */
     } soft_pins;
     /* For each entry of the index, this is the reference bit as it was last reported to the
      * backups. */
@@ -640,6 +642,10 @@ uint32_t heap_due(const Store *store, uint64_t now);
 
 /* -- soft_pins.c. An `end` is a pin's expiry time. An end or a duration of 0 means permanent. */
 
+/* This end, or duration, marks a soft pin that stands in for a hard pin. Copies and the inventory
+ * carry it like any other duration, so earlier versions take the pin as permanent. */
+static const uint32_t SOFTENED = UINT32_MAX;
+
 uint32_t soft_pin_end_after(uint32_t seconds, uint64_t now);
 uint32_t soft_pin_end(const Store *store, uint32_t id);
 /* Returns the seconds until the object's soft pin expires. An overdue pin returns 1, because 0
@@ -647,7 +653,8 @@ uint32_t soft_pin_end(const Store *store, uint32_t id);
 uint32_t soft_pin_seconds(const Store *store, uint32_t id, uint64_t now);
 /* Sets the expiry time of the object's soft pin. It stores 0 if the object has no soft pin. */
 void soft_pin_set_end(Store *store, uint32_t id, uint32_t end);
-/* Removes at most `steps` soft pins whose time is over. */
+/* Removes soft pins whose time is over, and makes softened pins hard again where the limit allows.
+ * It looks at no more than `steps` such pins. */
 void soft_pins_sweep(Store *store, uint64_t steps, uint64_t now);
 
 /* -- order.c */
@@ -724,14 +731,12 @@ Slots shares_spared(const Store *store, const struct claim *claim);
 uint64_t shares_obtainable(const Store *store, const struct claim *claim);
 /* Returns the most that a tenant can hold hard-pinned through copies, if no other has any pins. */
 uint64_t share_pin_limit(const Store *store, const struct account *account, enum resource resource);
-/* Returns true if a new hard pin fits into the node's and the tenants' hard-pin quotas, and counts
- * a rejection otherwise. `granted` means that this node or the primary accepted the pin earlier. In
- * that case the pins of dormant values (dormant.c) are not counted, since they may be stale. They
- * are checked against the quota when their values are served again. */
-bool quota_allows(Store *store, const struct claim *claim, bool granted);
-/* Returns true if a new hard pin fits into the tenants' quotas. It ignores the node's quota, and
- * counts no rejection. */
-bool pin_fits_shares(const Store *store, const struct claim *claim, bool granted);
+/* Returns true if a new hard pin fits into the hard-pin quotas, and counts a rejection otherwise. */
+bool quota_allows(Store *store, const struct claim *claim);
+/* Returns true if a pin that was already acknowledged can stay hard. With `granted`, the pins of
+ * dormant values (dormant.c) are not counted, since they may be stale. They are checked when their
+ * values are served again. */
+bool limit_allows(const Store *store, const struct claim *claim, bool granted);
 
 static inline struct claim claim_of(Store *store, uint32_t id) {
     return (struct claim){account_of(store, id),
@@ -787,8 +792,12 @@ uint32_t object_remove(Store *store, uint32_t id, enum p2pkv_reason reason);
  * `p2pkv_take_losses`, so that replication learns of the loss. An evicted value that is still on
  * disk is not recorded. */
 uint32_t object_lose(Store *store, uint32_t id, enum p2pkv_reason reason);
+/* Changes the pin flags of an allocated or committed object, without checking any quota. */
+void object_set_pins(Store *store, uint32_t id, uint32_t set, uint32_t clear);
+/* Demotes an object's hard pin to a soft pin, removes its client pin, and counts that. */
+void object_soften(Store *store, uint32_t id);
 /* Demotes hard pins to soft pins, and removes client pins, until all tenants are within their
- * hard-pin quotas. Returns the number of objects changed. It yields the lock. */
+ * hard-pin limits. Returns the number of objects changed. It yields the lock. */
 uint64_t objects_soften_pins(Store *store);
 
 /* -- dormant.c */

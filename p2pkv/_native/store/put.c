@@ -52,9 +52,9 @@ static bool old_stays(Store *store, const struct p2pkv_key *key, uint32_t old, u
     return true;
 }
 
-/* Returns true if the quota allows a put's hard pin. If the put replaces a hard-pinned value, only
- * the increase in size counts. Otherwise no pinned value could be updated once the quota is used
- * up. */
+/* Returns true if the quota allows a put's hard pin or, for a copy, if the limit does. If the put
+ * replaces a hard-pinned value, only the increase in size counts. Otherwise no pinned value could
+ * be updated once the quota is used up. */
 static bool may_pin(Store *store, const struct p2pkv_put *put, struct claim claim) {
     uint32_t old = table_find(store, &put->key);
     if (old && store->records[old].flags & P2PKV_HARD_PIN) {
@@ -62,7 +62,8 @@ static bool may_pin(Store *store, const struct p2pkv_put *put, struct claim clai
             return true;
         claim = (struct claim){claim.account, {claim.bytes[MEMORY] - length_of(store, old)}};
     }
-    return quota_allows(store, &claim, put->options.flags & P2PKV_DECIDED);
+    return put->options.flags & P2PKV_DECIDED ? limit_allows(store, &claim, true)
+                                              : quota_allows(store, &claim);
 }
 
 /* Returns true, and sets `*status`, if the put stores nothing. This is checked before memory is
@@ -87,7 +88,7 @@ static bool is_refused(Store *store, const struct p2pkv_put *put, const struct c
              old_stays(store, &put->key, table_find(store, &put->key), flags, put->size, status,
                        now))
         return true;
-    else if (flags & HARD && !may_pin(store, put, *claim))
+    else if (flags & HARD && !(flags & P2PKV_DECIDED) && !may_pin(store, put, *claim))
         *status = P2PKV_QUOTA;
     else
         return false;
@@ -248,7 +249,11 @@ static uint32_t allocate_anywhere(Store *store, const struct p2pkv_put *put,
 static void keep_pins(const Store *store, struct p2pkv_put *put, uint32_t *pin_end, uint64_t now) {
     uint32_t old = (uint32_t)p2pkv_find(store, &put->key, now), *flags = &put->options.flags;
     uint32_t kept = old ? store->records[old].flags & put->options.kept_pins : 0;
-    if (kept & P2PKV_HARD_PIN) {
+    /* A softened pin is inherited by the puts that inherit a hard pin. */
+    if (old && soft_pin_end(store, old) == SOFTENED) {
+        if (put->options.kept_pins & P2PKV_HARD_PIN && !(*flags & P2PKV_HARD_PIN))
+            *flags |= P2PKV_SOFT_PIN, *pin_end = SOFTENED;
+    } else if (kept & P2PKV_HARD_PIN) {
         *flags = (*flags & ~P2PKV_SOFT_PIN) | P2PKV_HARD_PIN;
     } else if (kept & P2PKV_SOFT_PIN && !(*flags & (P2PKV_SOFT_PIN | P2PKV_HARD_PIN))) {
         *flags |= P2PKV_SOFT_PIN;
@@ -285,9 +290,15 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
                                        struct p2pkv_reservation *from, uint64_t now) {
     enum p2pkv_status status = P2PKV_OUT_OF_MEMORY;
     store->now = now > store->now ? now : store->now;
-    uint32_t pin_end = soft_pin_end_after(put->options.soft_pin_s, now);
+    bool is_copy = put->options.flags & P2PKV_DECIDED;
+    /* A client must not get a hard pin by claiming that it was softened. */
+    uint32_t pin_end = soft_pin_end_after(min(put->options.soft_pin_s, SOFTENED - !is_copy), now);
     struct p2pkv_put pinned;
-    if (put->options.kept_pins) {
+    if (pin_end == SOFTENED) {
+        pinned = *put;
+        pinned.options.flags = (put->options.flags & ~P2PKV_SOFT_PIN) | P2PKV_HARD_PIN;
+        put = &pinned;
+    } else if (put->options.kept_pins) {
         pinned = *put;
         keep_pins(store, &pinned, &pin_end, now);
         put = &pinned;
@@ -307,9 +318,12 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
         }
         return (struct p2pkv_allocation){.status = status};
     }
+    bool softens = is_copy && put->options.flags & HARD && !may_pin(store, put, claim);
     object_begin(store, id, put);
     compaction_earn(store, claim.bytes[MEMORY]);
     soft_pin_set_end(store, id, pin_end);
+    if (softens)
+        object_soften(store, id);
     if (put->options.cost_us && weigh_cost(account, put))
         store->records[id].flags |= P2PKV_COSTLY;
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};

@@ -124,6 +124,7 @@ METHOD(stats) {
         {"backed_bytes", store->usable},
         {"hard_pin_quota_bytes", hard_pin_quota(store)},
         {"hard_pin_limit_bytes", hard_pin_limit(store, memory_of(store))},
+        {"softened", store->soft_pins.softened},
         {"large_hole_bytes", free_length(store, hole_large(store))},
         {"index_entries", store->numbers.backed},
     };

@@ -11,10 +11,15 @@
  * nothing loses values only to its own puts.
  *
  * Hard-pinned memory cannot be reclaimed, so it must not come out of another tenant's guarantee.
- * Each account may pin the fraction `hard_pin_ppm` of its guarantee. A tenant's further pins count
- * against the pin quota of slot 0. If a tenant's pins exceed even its whole guarantee, the
- * guarantee of slot 0 shrinks by the excess. Hard pins that exceed these quotas after the shares
- * change become soft pins. */
+ * If a tenant's pins exceed its whole guarantee, the guarantee of slot 0 shrinks by the excess.
+ *
+ * The *quota* applies to new pins. Each account may pin the fraction `hard_pin_ppm` of its
+ * guarantee. A tenant's further pins count against the pin quota of slot 0.
+ *
+ * The higher *limit* applies to pins that were already acknowledged: on copies, after a restart,
+ * and after the shares change. They may take the whole guarantees of their account and of slot 0,
+ * but only `hard_pin_limit` of the node and of a maximum share. A hard pin beyond the limit is
+ * softened until there is room again (soft_pins.c). */
 
 #include "private.h"
 
@@ -135,37 +140,70 @@ static uint64_t pins_of(const struct account *account, enum resource resource, b
     return account->pinned[resource] - (granted ? account->dormant_pinned[resource] : 0);
 }
 
-static bool pin_fits_share(const Store *store, const struct claim *claim, enum resource resource,
-                           bool granted) {
-    uint64_t ppm = store->options.hard_pin_ppm, common = 0;
+static uint64_t all_pins(const Store *store, const struct claim *claim, enum resource resource,
+                         bool granted) {
+    uint64_t pinned = claim->bytes[resource];
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++)
+        pinned += pins_of(a, resource, granted);
+    return pinned;
+}
+
+/* Returns true if a pin fits, given that pins may take `ppm` of each guarantee, and `most` bytes in
+ * the claim's account. */
+static bool fits_guarantees(const Store *store, const struct claim *claim, enum resource resource,
+                            uint64_t ppm, uint64_t most, bool granted) {
+    uint64_t common = 0;
     for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
         uint64_t claimed = a == claim->account ? claim->bytes[resource] : 0;
         uint64_t pinned = pins_of(a, resource, granted) + claimed;
         uint64_t own = a == store->accounts ? 0 : part_of(a->least[resource], ppm);
-        if (a == claim->account && pinned <= own)
-            return true;
         /* Hard pins may take only a part of a tenant's maximum share, or it could store nothing
          * else. */
-        if (a == claim->account && pinned > part_of(a->most[resource], ppm))
-            return false;
+        if (a == claim->account && (pinned > most || pinned <= own))
+            return pinned <= most;
         common += beyond(pinned, own);
     }
     return common <= part_of(store->accounts[0].least[resource], ppm);
 }
 
-bool pin_fits_shares(const Store *store, const struct claim *claim, bool granted) {
-    return !store->has_tenants || (pin_fits_share(store, claim, MEMORY, granted) &&
-                                   pin_fits_share(store, claim, METADATA, granted));
+static bool fits_limit(const Store *store, const struct claim *claim, bool granted) {
+    for (enum resource resource = 0; resource < RESOURCES; resource++) {
+        uint64_t most = share_pin_limit(store, claim->account, resource);
+        if (!fits_guarantees(store, claim, resource, MILLION, most, granted) ||
+            all_pins(store, claim, resource, granted) >
+                hard_pin_limit(store, whole_of(store, resource)))
+            return false;
+    }
+    return true;
 }
 
-bool quota_allows(Store *store, const struct claim *claim, bool granted) {
-    uint64_t pinned = claim->bytes[MEMORY];
-    for (uint32_t slot = 0; slot < store->slots; slot++)
-        pinned += pins_of(&store->accounts[slot], MEMORY, granted);
-    bool fits_shares = pin_fits_shares(store, claim, granted);
-    bool allows = fits_shares && pinned <= hard_pin_quota(store);
+static bool fits_tenant_quotas(const Store *store, const struct claim *claim) {
+    uint64_t ppm = store->options.hard_pin_ppm;
+    for (enum resource resource = 0; resource < RESOURCES; resource++) {
+        uint64_t most = part_of(claim->account->most[resource], ppm);
+        if (!fits_guarantees(store, claim, resource, ppm, most, false))
+            return false;
+    }
+    return true;
+}
+
+static bool fits_node_quota(const Store *store, const struct claim *claim, bool granted) {
+    return all_pins(store, claim, MEMORY, granted) <= hard_pin_quota(store);
+}
+
+bool limit_allows(const Store *store, const struct claim *claim, bool granted) {
+    /* Without tenants, the quota does not cover the index. Whatever it allows may also be kept. */
+    return fits_limit(store, claim, granted) ||
+           (!store->has_tenants && fits_node_quota(store, claim, granted));
+}
+
+bool quota_allows(Store *store, const struct claim *claim) {
+    /* The tenants' quotas add up to the node's. That is not checked as well, because copies may
+     * exceed it, and would then use up the quotas of other tenants. */
+    bool fits_own = !store->has_tenants || fits_tenant_quotas(store, claim);
+    bool allows = fits_own && (store->has_tenants ? fits_limit : fits_node_quota)(store, claim, false);
     /* A pin that its tenant's own quota rejects is not counted in the node's metric. */
-    store->counters.refused_quota += !allows && (fits_shares || claim->account == store->accounts);
+    store->counters.refused_quota += !allows && (fits_own || claim->account == store->accounts);
     claim->account->counters.refused_quota += !allows;
     return allows;
 }

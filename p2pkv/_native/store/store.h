@@ -49,7 +49,8 @@ enum {
     /* The put stores the value only if the key has none. */
     P2PKV_IF_ABSENT = 16,
     /* The put's conditions (write-once, if-absent) were already checked, for example by the
-     * primary, so it replaces any existing value unconditionally. */
+     * primary, so it replaces any existing value unconditionally. Its hard pin is subject to the
+     * limit instead of the quota (shares.c), and is softened beyond that. */
     P2PKV_DECIDED = 32,
     /* The value belongs to an offline job. Such values are evicted first, down to a tenth of their
      * tenant's memory. */
@@ -372,7 +373,7 @@ enum p2pkv_status p2pkv_delete(struct p2pkv_store *store, const struct p2pkv_key
 enum p2pkv_status p2pkv_expire(struct p2pkv_store *store, p2pkv_ref ref, uint64_t expires_at);
 enum p2pkv_status p2pkv_restamp(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp);
 /* Sets and clears a value's pin flags and P2PKV_BATCH. Returns QUOTA if a new hard pin would exceed
- * the hard-pin quota. */
+ * the hard-pin quota or, if `set` has P2PKV_DECIDED, the limit for copies. */
 enum p2pkv_status p2pkv_repin(struct p2pkv_store *store, p2pkv_ref ref, uint32_t set,
                               uint32_t clear);
 

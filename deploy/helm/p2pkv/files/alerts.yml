@@ -214,6 +214,16 @@ groups:
           description: >-
             Pin fewer values, or raise `memory_limit_bytes` or `hard_pin_quota`.
 
+      - alert: P2pkvHardPinsSoftened
+        expr: p2pkv_hard_pins_softened > 0 or increase(p2pkv_hard_pins_evicted_total[1h]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has no room for some hard pins, and evicts such values"
+          description: >-
+            Add memory, unpin values, or raise their tenant's share. The pins become hard again
+            when there is room.
+
       - alert: P2pkvPeersRefused
         expr: rate(p2pkv_refusals_total{reason=~"no_key|wrong_key"}[5m]) > 0
         for: 15m
