@@ -57,9 +57,10 @@ from p2pkv.monitoring.http_server import HttpServer
 from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.monitoring.metrics import Metrics
 from p2pkv.monitoring.monitor import Monitor
+from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.site import Site
 from p2pkv.operations.routing import Router
-from p2pkv.placement import joining
+from p2pkv.placement import joining, usage
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.elected_planner import ElectedPlanner
@@ -68,6 +69,7 @@ from p2pkv.placement.metadata_restore import MetadataRestore
 from p2pkv.placement.planner import PlannerLimits
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import Meta, View
+from p2pkv.placement.usage_survey import SURVEY_S
 from p2pkv.placement.voting import Voting
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import ARRIVING
@@ -402,7 +404,7 @@ class Node:
             config.limits,
             meta.bucket_count,
             self._may_serve,
-            {Kind.STATS: self._on_stats},
+            {Kind.STATS: self._on_stats, Kind.USAGE_BY_BUCKET: self._on_usage},
             arriving=ARRIVING.get(config.checksums, Checksums.NONE),
             view_quota_bytes=config.view_quota_bytes,
             quarantine_ns=clock.seconds(config.ucx_quarantine_s),
@@ -507,6 +509,7 @@ class Node:
             self._link_monitor,
             limits,
             self.config.balance_every_s,
+            Poller(self._driver, SURVEY_S).ask,
         )
         self._reporter = LoadReporter(
             self.config, self._store, self._listeners.data, view, authority.loads, self._random
@@ -618,6 +621,7 @@ class Node:
             self._tenant_gossip.run(self._has_etcd, idle_pause(2), self._random),
             self._voting.run(),
             self._planner.run(),
+            self._planner.run_surveys(),
             self._planner.balance(),
             self._reporter.run(),
             self._metadata_restore.run(),
@@ -841,6 +845,9 @@ class Node:
         if session.tenant is not None:
             return Kind.NODE_STATS, self._monitor.stats_for(session.tenant, now), ()
         return Kind.NODE_STATS, self.stats(), ()
+
+    def _on_usage(self, session: Session, body: wire.Empty, frames: Any, now: int) -> Response:
+        return Kind.USAGE_REPORT, usage.report_of(self._store), ()
 
     def stats(self) -> wire.NodeStats:
         """Return this node's labels and metrics. A metric's name ends in its unit, and a counter's

@@ -4,7 +4,7 @@ As in consistent hashing, a membership change moves few buckets. But the assignm
 table rather than a function of the current nodes alone: it is stored in etcd, and changed bucket by
 bucket. ``plan`` computes the next table from the nodes and the previous table. A ``Placement``
 retains the table, so that replanning is incremental. A node's *part* is the number of buckets that
-it should hold, or of which it should be the primary.
+it should hold, or of which it should be the primary. Where a bucket fits, a ``Room`` decides.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import (
     Callable,
+    Collection,
     Generator,
     Hashable,
     Iterable,
@@ -119,6 +120,33 @@ class NodeSpec(msgspec.Struct, frozen=True):
     """True if the node's target number of copies must not be rounded up, except to one."""
 
 
+class Room:
+    """Tells a plan where buckets fit. In this base class, all are empty (``placement/room.py``)."""
+
+    def note(self, bucket: int, before: Collection[NodeId], after: Collection[NodeId]) -> None:
+        """Notes that the plan has changed a bucket's nodes."""
+
+    def size(self, bucket: int) -> tuple[int, int]:
+        """Returns the bucket's hard-pinned bytes, and all its bytes."""
+        return 0, 0
+
+    def best(self, bucket: int, preferred: NodeId, allowed: Iterable[NodeId]) -> NodeId:
+        """Returns the node for a copy that must be placed. ``preferred`` would suit the parts."""
+        return preferred
+
+    def allows(self, bucket: int, node: NodeId) -> bool:
+        """Returns True if a copy that could stay where it is may move to the node."""
+        return True
+
+    def cost(self, bucket: int, source: NodeId, target: NodeId) -> int:
+        """Returns 0 if the move is as good as any, and otherwise more the worse it is."""
+        return 0
+
+    def may_lead(self, bucket: int, node: NodeId) -> bool:
+        """Returns True if no value is lost when this replica becomes the primary."""
+        return True
+
+
 def plan(
     nodes: Mapping[NodeId, NodeSpec],
     previous: Sequence[tuple[NodeId, ...]],
@@ -135,6 +163,8 @@ def plan(
 
     A node's target is proportional to its weight, as far as the zone and host constraints allow.
     For example, with two hosts and two copies, each host has every bucket, whatever its weight.
+
+    With a ``Placement.room``, buckets go only where they fit, even if nodes then miss their target.
 
     The result is deterministic. With fewer nodes than ``replication_factor``, buckets get fewer
     copies. Raises InvalidArgument if the replication factor is below 1, or if a weight is negative
@@ -189,6 +219,9 @@ class Placement:
         self.table: list[tuple[NodeId, ...]] = [()] * bucket_count
         self.held: dict[NodeId, set[int]] = {}
         self.led: dict[NodeId, set[int]] = {}
+        self.room = Room()
+        self.is_balanced = True
+        """False if the last plan has left a node outside its bounds."""
         self._weights: dict[NodeId, float] = {}
         self._spread = _Spread({}, 0)
         self._touched: set[int] = set()
@@ -200,6 +233,7 @@ class Placement:
 
         The first node is the primary if ``led`` is set. Otherwise the next plan chooses one.
         """
+        self.room.note(bucket, self.table[bucket], nodes)
         for node in self.table[bucket]:
             self.held[node].discard(bucket)
             self.led[node].discard(bucket)
@@ -237,8 +271,9 @@ class Placement:
         if eligible:
             parts = self._spread.parts(self._weights, len(self.table))
             yield from self._fill(parts)
-            yield from self._balance_copies(parts, {n for n in eligible if eligible[n].rounds_down})
-            yield from self._choose_primaries(to_lead)
+            rounded_down = {node for node in eligible if eligible[node].rounds_down}
+            self.is_balanced = yield from self._balance_copies(parts, rounded_down)
+            self.is_balanced &= yield from self._choose_primaries(to_lead)
         touched, self._touched = self._touched, set()
         return touched
 
@@ -270,11 +305,13 @@ class Placement:
 
     def _fill(self, parts: Mapping[NodeId, float]) -> Iterator[None]:
         below = [node for node in self._weights if len(self.held[node]) < parts[node]]
-        for bucket in sorted(self._touched):
-            led = bool(self.table[bucket])
-            while len(self.table[bucket]) < self._spread.copies:
-                node = self._pick(bucket, below, parts)
-                self.put(bucket, (*self.table[bucket], node), led=led)
+        short = sorted(b for b in self._touched if len(self.table[b]) < self._spread.copies)
+        for bucket in sorted(short, key=self.room.size, reverse=True):
+            led = bool(self.table[bucket]) and self.room.may_lead(bucket, self.table[bucket][0])
+            while len(held := self.table[bucket]) < self._spread.copies:
+                allowed = filter(partial(self._spread.allows, held), self._weights)
+                node = self.room.best(bucket, self._pick(bucket, below, parts), allowed)
+                self.put(bucket, (*held, node), led=led)
                 if len(self.held[node]) == math.ceil(parts[node]):
                     below.remove(node)
             yield
@@ -299,12 +336,14 @@ class Placement:
 
     def _balance_copies(
         self, parts: Mapping[NodeId, float], rounded_down: Set[NodeId]
-    ) -> Iterator[None]:
+    ) -> Generator[None, None, bool]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
-            return self._in_order_of_moving(self.held[source], source, target)
+            buckets = self._in_order_of_moving(self.held[source], source, target)
+            return sorted(buckets, key=lambda bucket: -self.room.cost(bucket, source, target))
 
         def legal(bucket: int, source: NodeId, target: NodeId) -> bool:
-            return self._spread.allows([n for n in self.table[bucket] if n != source], target)
+            others = [node for node in self.table[bucket] if node != source]
+            return self._spread.allows(others, target) and self.room.allows(bucket, target)
 
         def move(bucket: int, source: NodeId, target: NodeId) -> None:
             held = self.table[bucket]
@@ -313,9 +352,12 @@ class Placement:
 
         return _Rebalancer(self.held, parts, candidates, legal, move, rounded_down).run()
 
-    def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Iterator[None]:
+    def _choose_primaries(self, weights: Mapping[NodeId, float]) -> Generator[None, None, bool]:
         def candidates(source: NodeId, target: NodeId) -> list[int]:
             return self._in_order_of_moving(self.led[source] & self.held[target], source, target)
+
+        def legal(bucket: int, _source: NodeId, target: NodeId) -> bool:
+            return self.room.may_lead(bucket, target)
 
         def move(bucket: int, _source: NodeId, target: NodeId) -> None:
             self.put(bucket, (target, *(n for n in self.table[bucket] if n != target)))
@@ -324,10 +366,11 @@ class Placement:
         parts = _divide(len(self.table), weights, caps)
         for bucket in sorted(self._leaderless):
             held = self.table[bucket]
-            move(bucket, held[0], min(held, key=lambda n: ((len(self.led[n]) + 1) / parts[n], n)))
+            able = [node for node in held if self.room.may_lead(bucket, node)] or held
+            move(bucket, held[0], min(able, key=lambda n: ((len(self.led[n]) + 1) / parts[n], n)))
             yield
         self._leaderless.clear()
-        yield from _Rebalancer(self.led, parts, candidates, lambda *_: True, move).run()
+        return (yield from _Rebalancer(self.led, parts, candidates, legal, move).run())
 
     def _in_order_of_moving(self, buckets: Set[int], source: NodeId, target: NodeId) -> list[int]:
         """Sorts buckets so that the best one to move is last, and home buckets are first."""
@@ -467,10 +510,11 @@ class _Rebalancer:
         """The nodes from which, and those to which, no chain leads. Searching them again for each
         node that is out of bounds would take cubic time."""
 
-    def run(self) -> Iterator[None]:
+    def run(self) -> Generator[None, None, bool]:
         """Moves copies or primaries from nodes with too many to nodes with too few.
 
-        The worst node comes first, until all are within their bounds or no move helps.
+        The worst node comes first, until all are within their bounds or no move helps. Returns
+        True in the first case.
         """
         worst = sorted(
             (-imbalance, node) for node in self.parts if (imbalance := self._imbalance(node)) > 0
@@ -481,6 +525,7 @@ class _Rebalancer:
                 continue
             if (imbalance := self._imbalance(node)) > 0:
                 insort(worst, (-imbalance, node))
+        return all(self._imbalance(node) <= 0 for node in self.parts)
 
     def _imbalance(self, node: NodeId) -> int:
         count = len(self.units[node])

@@ -5,23 +5,28 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from p2pkv.commands.data import open_client
 from p2pkv.commands.drain_progress import DrainProgress
-from p2pkv.commands.output import FAILED, MISS, USAGE, Failure, print_json, say
+from p2pkv.commands.output import FAILED, MISS, UNREACHABLE, USAGE, Failure, print_json, say
 from p2pkv.commands.parameters import LIMIT, Json, Limit, number, with_connection
 from p2pkv.config import ClientConfig, NodeConfig, default
 from p2pkv.errors import DeadlineExceeded, Indeterminate, Unreachable
-from p2pkv.monitoring.formatting import counted
-from p2pkv.placement.records import View
+from p2pkv.monitoring.formatting import counted, size
+from p2pkv.placement.records import View, runs_0_10
 from p2pkv.types import Member, NodeId
+
+if TYPE_CHECKING:
+    from p2pkv.placement.forecast import Reports
+    from p2pkv.placement.room import Shortfall
 
 POLL_S = 0.2
 GIVE_UP_MAX_S = 365 * 86400
 GIVE_UP_HELP = "Skip disk blocks if necessary, so that the values in memory move within --limit."
+CHECK_HELP = "Move nothing, and only report whether the other nodes have room."
 
 
 @with_connection
@@ -37,6 +42,7 @@ def drain(
     ] = True,
     limit: Limit = LIMIT,
     give_up: Annotated[bool, typer.Option("--give-up", help=GIVE_UP_HELP)] = False,
+    check: Annotated[bool, typer.Option("--check", help=CHECK_HELP)] = False,
     as_json: Json = False,
 ) -> None:
     """Move all buckets and copies of a node to the other nodes. The node keeps running.
@@ -48,16 +54,26 @@ def drain(
     With --json: {"node", "draining", "primary", "copies", "left_behind"}. "left_behind" is the
     number of values that were not handed over. It is null unless the node has finished and reported
     it.
+
+    With --check, it exits with code 1 if the other nodes lack room. Its JSON is {"node",
+    "no_room_bytes", "no_room_pinned_bytes"}.
     """
     from p2pkv.commands import survey
 
     limit_s = number("limit", limit, 0, GIVE_UP_MAX_S if give_up else math.inf)
     if give_up and undo:
         raise Failure("pass either --give-up or --undo", USAGE)
+    if check and undo:
+        raise Failure("pass either --check or --undo", USAGE)
     view = survey.read_view(config)
     if NodeId(node) not in view.nodes:
         up = ", ".join(sorted(view.nodes)) or "none"
         raise Failure(f"node {node!r} is not up in cluster {config.cluster!r}; up: {up}", MISS)
+    if check:
+        _check(config, view, NodeId(node), as_json)
+        return
+    if not undo:
+        warn_of_shortfall(config, view, NodeId(node))
     deadline = time.monotonic() + limit_s
     give_up_s = limit_s if give_up else math.inf
     request_drain(config, NodeId(node), draining=not undo, limit_s=give_up_s)
@@ -90,6 +106,54 @@ def drain(
         print(f"{node} holds nothing; it can be stopped")
     if waited and left != 0:
         raise typer.Exit(FAILED)
+
+
+def _check(config: ClientConfig, view: View, node: NodeId, as_json: bool) -> None:
+    from p2pkv.commands import survey
+    from p2pkv.placement.forecast import shortfall_of_drain
+
+    if not any(n != node and r.weight and not r.draining for n, r in view.nodes.items()):
+        raise Failure(f"no other node can take the buckets of {node}: add one first")
+    if old := sorted(name for name, record in view.nodes.items() if runs_0_10(record)):
+        raise Failure(f"--check needs 0.11 on all nodes: upgrade {', '.join(old)}")
+
+    async def checked(view: View, node: NodeId, reports: Reports) -> Shortfall:
+        if silent := sorted(name for name, report in reports.items() if not report.used):
+            raise Failure(f"cannot query {', '.join(silent)}: see `p2pkv status`", UNREACHABLE)
+        return await shortfall_of_drain(view, node, reports)
+
+    pinned_bytes, value_bytes = shortfall = survey.forecast(config, view, node, checked)
+    if as_json:
+        lacking = {"no_room_bytes": value_bytes, "no_room_pinned_bytes": pinned_bytes}
+        print_json({"node": node, **lacking})
+    else:
+        print(_in_words(node, shortfall) or f"the other nodes have room for the values of {node}")
+    if any(shortfall):
+        raise typer.Exit(FAILED)
+
+
+def warn_of_shortfall(config: ClientConfig, view: View, node: NodeId) -> None:
+    """Says what a drain that is about to start will lose for lack of room."""
+    from p2pkv.commands import survey
+    from p2pkv.placement.forecast import shortfall_of_drain
+
+    shortfall = survey.forecast(config, view, node, shortfall_of_drain)
+    if runs_0_10(view.nodes[node]):  # The sizes of its buckets are overestimated.
+        shortfall = shortfall._replace(value_bytes=0)
+    if words := _in_words(node, shortfall):
+        say(f"{words}. To cancel the drain, run `p2pkv drain {node} --undo`.")
+
+
+def _in_words(node: NodeId, shortfall: Shortfall) -> str:
+    parts = []
+    if shortfall.value_bytes:
+        parts.append(f"about {size(shortfall.value_bytes)} of values will be lost")
+    if shortfall.pinned_bytes:
+        parts.append(
+            f"about {size(shortfall.pinned_bytes)} of hard-pinned values will lose their pins, "
+            "and may be evicted"
+        )
+    return f"the other nodes lack room for {node}: {', and '.join(parts)}" if parts else ""
 
 
 def loss_in_words(values: int) -> str:

@@ -30,9 +30,10 @@ from p2pkv.monitoring.observation import Observation, control_endpoints
 from p2pkv.monitoring.polling import Poller, document
 from p2pkv.monitoring.reports import KeyTrace, NodeResponse
 from p2pkv.operations.routing import Router
-from p2pkv.placement import seeds
+from p2pkv.placement import seeds, usage_survey
 from p2pkv.placement.authority import EtcdAuthority, clusters, discover
 from p2pkv.placement.discovery import no_such_cluster, whence
+from p2pkv.placement.forecast import Reports
 from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere
@@ -211,6 +212,10 @@ class ClusterObserver:
     async def ask(self, endpoints: Sequence[str]) -> dict[str, NodeResponse]:
         return await self._poller.latest(endpoints)
 
+    async def usage(self, view: View) -> dict[NodeId, wire.UsageReport]:
+        timeout_s = min(self._config.timeout_s, usage_survey.SURVEY_S)
+        return await usage_survey.survey(self._poller.ask, view, view.nodes, timeout_s)
+
     async def trace(self, seen: Observation, key: bytes) -> dict[str, KeyTrace]:
         """Queries every node for the key's history, because any node may once have held the key."""
         queried = (
@@ -262,6 +267,20 @@ def observe(config: ClientConfig) -> Observation:
 
 def ask_nodes(config: ClientConfig, endpoints: Sequence[str]) -> dict[str, NodeResponse]:
     return asyncio.run(_once(config, lambda observer: observer.ask(endpoints)))
+
+
+def forecast(
+    config: ClientConfig,
+    view: View,
+    node: NodeId,
+    how: Callable[[View, NodeId, Reports], Awaitable[T]],
+) -> T:
+    """Calls a function of ``placement/forecast.py`` with the nodes' present usage."""
+
+    async def run(observer: ClusterObserver) -> T:
+        return await how(view, node, await observer.usage(view))
+
+    return asyncio.run(_once(config, run))
 
 
 async def _once(config: ClientConfig, how: Callable[[ClusterObserver], Awaitable[T]]) -> T:

@@ -115,6 +115,14 @@ class Balancer:
         known = self.factors.items()
         return {n: (f.copies, f.primaries) for n, f in known if n in nodes and applies(n, f)}
 
+    def may_move(self, reports: Mapping[NodeId, LoadReport]) -> bool:
+        """Returns True if the next round may move buckets, so the planner needs recent usage."""
+        return any(
+            rounds + 1 >= ROUNDS_BEFORE_MOVING and node in reports and reports[node].offers
+            for over in self._over
+            for node, rounds in over.items()
+        )
+
     def step(self, planner: Planner, view: View, reports: Mapping[NodeId, LoadReport]) -> int:
         """Runs one round, and returns how many buckets are to move.
 
@@ -264,7 +272,7 @@ class _Round:
         """Yields the possible moves of a bucket.
 
         Either a backup becomes the primary, which copies no data, or the source's copy moves to the
-        first target that is allowed to hold it.
+        first target that is allowed to hold it, and has room.
         """
         bucket, name, placement = BucketId(offer.bucket), source.name, self._planner.placement
         if bucket in self._moved or bucket not in placement.held[name]:
@@ -276,12 +284,14 @@ class _Round:
             for backup in nodes[1:]:
                 if backup in self._nodes and self._may_take(self._nodes[backup], goal):
                     wanted = (backup, *(n for n in nodes if n != backup))
-                    yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
+                    if self._planner.allows(bucket, wanted):
+                        yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
         amount = offer.serving + offer.holding, offer.inflow
         for target in targets:
             wanted = tuple(target.name if n == name else n for n in nodes)
             move = _Move(bucket, wanted, target, offer.size, amount)
-            if placement.allows(wanted) and (goal == TRAFFIC or not self._excess(TRAFFIC, move)):
+            is_allowed = self._planner.allows(bucket, wanted)
+            if is_allowed and (goal == TRAFFIC or not self._excess(TRAFFIC, move)):
                 yield move
                 return
 

@@ -19,10 +19,13 @@ from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.balancer import Balancer, Factor
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.forecast import shortfall_of_drain
 from p2pkv.placement.link_monitor import LinkMonitor
 from p2pkv.placement.planner import Planner, PlannerLimits, moves_away, needs_moves, registered
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, View, is_same_cluster
+from p2pkv.placement.room import Shortfall
+from p2pkv.placement.usage_survey import SURVEY_S, Ask, survey, survey_for_leaving
 from p2pkv.placement.voting import Voting, is_deputy
 from p2pkv.types import Member, NodeId
 
@@ -51,6 +54,7 @@ class ElectedPlanner:
         link_monitor: LinkMonitor,
         limits: PlannerLimits,
         balance_every_s: float,
+        ask: Ask,
     ) -> None:
         self.balanced_total = 0
         """The number of buckets that this node has moved to less loaded nodes."""
@@ -59,15 +63,19 @@ class ElectedPlanner:
         self._voting = voting
         self._provisional = provisional
         self._link_monitor = link_monitor
-        self._planner = Planner(limits, clock.monotonic, provisional)
+        self._ask = ask
+        self._planner = self._new_planner(limits)
         self._balance_every_s = balance_every_s
         self._balancer: Balancer | None = None
         """The balancer while this node is elected and balancing is on, else None."""
         self._kept: dict[NodeId, Factor] = {}
-        self._wanted = asyncio.Event()
+        self._wanted, self._usage_wanted = asyncio.Event(), asyncio.Event()
         self._meta = cluster_view.view.meta
         self._changed = False
         """True if the cluster's parameters in etcd differ from those that this node joined."""
+
+    def _new_planner(self, limits: PlannerLimits) -> Planner:
+        return Planner(limits, clock.monotonic, self._provisional, needs_usage=True)
 
     def wake(self) -> None:
         """Requests a round of planning after a change, unless another node is elected."""
@@ -75,7 +83,7 @@ class ElectedPlanner:
             self._wanted.set()
         elif self._planner.holders or self._balancer:
             # The state would be out of date if this node were elected again.
-            self._planner = Planner(self._planner.limits, clock.monotonic, self._provisional)
+            self._planner = self._new_planner(self._planner.limits)
             self._balancer = None
 
     def queued(self) -> int:
@@ -99,6 +107,32 @@ class ElectedPlanner:
                 continue
             await asyncio.sleep(PAUSE_S)
 
+    async def run_surveys(self) -> None:
+        """Fetches the nodes' usage whenever the planner wants it, until cancelled.
+
+        The planner goes on meanwhile, so an unresponsive node delays only the next plan.
+        """
+        while True:
+            await self._usage_wanted.wait()
+            self._usage_wanted.clear()
+            if self._planner.wants_usage:
+                await self._survey()
+                self.wake()
+
+    async def _survey(self) -> None:
+        planner, view = self._planner, self._cluster_view.view
+        surveyed = registered(view)
+        reports = await survey(self._ask, view, view.nodes.keys() - view.restarting, SURVEY_S)
+        planner.take_usage(reports, surveyed, clock.monotonic())
+
+    async def forecast_drain(self) -> Shortfall:
+        """Returns the bytes of this node for which the other nodes have no room."""
+        view, me = self._cluster_view.view, self._cluster_view.me.node
+        reports = await survey_for_leaving(self._ask, view, me, list(view.nodes))
+        if me not in view.nodes or me not in reports:
+            return Shortfall()
+        return await shortfall_of_drain(view, me, reports)
+
     async def plan_exit(self, dead: Callable[[], set[Member]]) -> None:
         """Reassigns all buckets of this draining node in one round, until cancelled.
 
@@ -117,7 +151,7 @@ class ElectedPlanner:
             settle_s=0,
             rebuild_delay_s=0,
         )
-        planner = Planner(limits, clock.monotonic, self._provisional)
+        planner = self._new_planner(limits)
         while True:
             record, untried = view.nodes.get(me.node), self._link_monitor.untried
             if not (record and record.draining and self._is_as_created(view)):
@@ -128,7 +162,12 @@ class ElectedPlanner:
                 changes = planner.step(view, live, (), clock.monotonic(), untried)
                 with suppress(AuthorityUnavailable, Conflict):
                     await self._propose(moves_away(me, view, changes))
-                if not planner.busy:
+                if planner.wants_usage:
+                    surveyed, nodes = registered(view), [member.node for member in live]
+                    reports = await survey_for_leaving(self._ask, view, me.node, nodes)
+                    planner.take_usage(reports, surveyed, clock.monotonic())
+                    live = registered(view) - dead()
+                elif not planner.busy:
                     break
                 await asyncio.sleep(0)
             await asyncio.sleep(PAUSE_S if untried else INTERVAL_S / 2)
@@ -140,11 +179,15 @@ class ElectedPlanner:
             try:
                 if self._balancer and self._meta:
                     await self._balance(self._balancer, self._meta.cluster_id)
-            except AuthorityUnavailable as e:
+            except (AuthorityUnavailable, Conflict) as e:
                 log.debug("load balancing is waiting for etcd: %s", e)
 
     async def _balance(self, balancer: Balancer, cluster_id: str) -> None:
         reports, view = await self._authority.loads.reports(), self._cluster_view.view
+        if balancer.may_move(reports) and not self._planner.has_recent_usage(clock.monotonic()):
+            await self._survey()
+            if view.planner == self._cluster_view.me:
+                await self._propose(self._changes())  # This step applies the usage.
         if view.planner != self._cluster_view.me or self._planner.busy:
             return
         if moves := balancer.step(self._planner, view, reports):
@@ -188,7 +231,13 @@ class ElectedPlanner:
         lost = self._voting.lost(now)
         factors = self._balancer.factors_for(view) if self._balancer else None
         untried = self._link_monitor.untried
-        return self._planner.step(view, registered(view), lost, now, untried, factors)
+        lacked_room = self._planner.lacks_room
+        changes = self._planner.step(view, registered(view), lost, now, untried, factors)
+        if self._planner.wants_usage:
+            self._usage_wanted.set()
+        if self._planner.lacks_room and not lacked_room:
+            log.info("some buckets stay where they are, until other nodes have room for them")
+        return changes
 
     def _is_as_created(self, view: View) -> bool:
         """Returns True if ``meta`` is unchanged. It is written once, and plans depend on it."""

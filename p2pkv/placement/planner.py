@@ -12,6 +12,9 @@ absence causes no moves. Its copies are not rebuilt on other nodes, and buckets 
 primary are not recreated empty. If the plan assigns it a new copy, another node substitutes for it,
 if one is available.
 
+Buckets go only where they fit (``room.py``). So the planner requests the nodes' usage before it
+plans, and again while buckets move or wait for room.
+
 Each planning step examines only the buckets that need attention. Long computations are spread over
 several steps, because the planner's node must keep renewing its leases on the same event loop.
 """
@@ -19,14 +22,14 @@ several steps, because the planner's node must keep renewing its leases on the s
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from p2pkv._renamed import keep_old_names
-from p2pkv.clock import MILLISECOND_NS, Clock, seconds
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
 from p2pkv.placement._weights import specs
@@ -36,6 +39,8 @@ from p2pkv.placement.histories import counts, next_epoch
 from p2pkv.placement.partition_avoidance import PartitionAvoidance
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
+from p2pkv.placement.room import ReportedRoom
+from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
@@ -46,6 +51,10 @@ RUSH, RUSH_SETTLES_MAX = 4, 30
 no more than ``RUSH_SETTLES_MAX`` times ``settle_s``."""
 ROUND_BUCKETS = 1024
 """If more buckets than this need the same action, they are spread over several planning rounds."""
+USAGE_NS, USAGE_PER_NODE_NS = 5 * SECOND_NS, 20 * MILLISECOND_NS
+"""Usage reports are outdated after the first time, or after the second per node if that is more."""
+RETRY_MAX_NS = 300 * SECOND_NS
+"""Moves that lacked room are planned again, at intervals that double up to this."""
 
 # -- the table as nodes and clients read it --------------------------------------------------------
 
@@ -131,7 +140,8 @@ class Planner:
     A planner can be recreated at any time, such as after an election, because it starts from the
     assignments in the bucket records. With a ``clock``, long computations are time-sliced; without
     one, each step runs to completion. If the node's own ``provisional`` is passed, the waits after
-    an etcd data loss start when the node detected the loss, rather than at the election.
+    an etcd data loss start when the node detected the loss, rather than at the election. With
+    ``needs_usage``, the caller must call ``take_usage`` whenever the planner ``wants_usage``.
     """
 
     def __init__(
@@ -139,6 +149,7 @@ class Planner:
         limits: PlannerLimits | None = None,
         clock: Clock = lambda: 0,
         provisional: Provisional | None = None,
+        needs_usage: bool = False,
     ) -> None:
         self.limits = limits or PlannerLimits()
         self.bucket_index = BucketIndex()
@@ -154,6 +165,19 @@ class Planner:
         """True if the cluster matched the plan at the last step, and no timeout is pending."""
         self.is_settled = False
         """Like ``at_rest``, but ignores the buckets that wait for restarting nodes."""
+        self.room = ReportedRoom({})
+        self.wants_usage = False
+        self.is_blind = False
+        """True if the usage of a member is unknown, such as one that is back from a restart. No
+        move starts then."""
+        self._needs_usage = needs_usage
+        self._usage: Mapping[NodeId, UsageReport] | None = None
+        """The reports that have arrived since the last step."""
+        self._usage_ns = self._planned_ns = 0
+        self._surveyed: Set[Member] = frozenset()
+        """The members that were registered when the last reports were requested."""
+        self._retry_ns: int | None = None
+        """How long after the last plan its moves that lacked room are tried again, if any did."""
         self._clock = clock
         self._requested_moves: list[int] = []
         self._planning: Iterator[None] = iter(())
@@ -183,12 +207,32 @@ class Planner:
         """The members that hold a copy, as of the last step."""
         return self.bucket_index.held.keys()
 
+    def allows(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
+        """Returns True if these nodes satisfy the placement constraints, and have room."""
+        incoming = set(nodes).difference(self.target[bucket])
+        return (
+            self.placement.allows(nodes)
+            and all(self.room.allows(bucket, node) for node in incoming)
+            and self.room.may_lead(bucket, nodes[0])
+        )
+
+    def take_usage(
+        self, reports: Mapping[NodeId, UsageReport], surveyed: Set[Member], now: int
+    ) -> None:
+        """Passes the nodes' usage to the next step. ``surveyed`` were registered at its request."""
+        self._usage, self._surveyed, self._usage_ns = reports, surveyed, now
+        self.wants_usage = False
+
+    def has_recent_usage(self, now: int) -> bool:
+        age_max_ns = max(USAGE_NS, USAGE_PER_NODE_NS * len(self._surveyed))
+        return bool(self._surveyed) and now - self._usage_ns < age_max_ns
+
     def wish(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
         """Overrides the plan for one bucket with ``nodes``, primary first.
 
-        Returns False if the planner is ``busy``, or the nodes violate the placement constraints.
+        Returns False if the planner is ``busy``, or does not allow the move.
         """
-        if self.busy or not self.placement.allows(nodes):
+        if self.busy or not self.allows(bucket, nodes):
             return False
         if not _same(nodes, self.target[bucket]):
             self.placement.put(bucket, nodes)
@@ -225,10 +269,9 @@ class Planner:
         orphans = self._orphans(view, lost, now)
         expected = self._expected_back(view, members, orphans, now) - restarting.keys()
         inputs = _Inputs(specs(view, members), view.meta.bucket_count, view.replication_factor)
-        if not expected and self._is_plan_due(view, inputs, now):
-            self._planning = self._replan(view, inputs, factors or {})
-            if not self._finishes(self._planning):
-                return []
+        self._planning = self._update(view, members, inputs, factors or {}, not expected, now)
+        if not self._finishes(self._planning):
+            return []
         self.rounds += 1
         self.avoidance.adopt(view, now)
         takers = {node for node in members if inputs.nodes[node].weight > 0}
@@ -238,7 +281,8 @@ class Planner:
         awaited = of_any(self.bucket_index.assigned, restarting)
         awaited |= of_any(self.placement.held, restarting)
         moving = (self.astray | self.bucket_index.in_flight) - awaited
-        unplaced = changes or waits or moving or self.missing
+        self.wants_usage |= self._needs_usage and bool(moving) and not self.has_recent_usage(now)
+        unplaced = changes or waits or moving or self.missing or self.wants_usage
         self.is_settled = not (unplaced or self.pending or expected or self.avoidance.ends)
         self.at_rest = self.is_settled and not restarting
         untried = untried - view.restarts.keys()  # They were reached before their restart.
@@ -248,6 +292,11 @@ class Planner:
     def pending(self) -> bool:
         """True while a change of the nodes waits for ``settle_s`` to pass."""
         return self._changed_ns is not None
+
+    @property
+    def lacks_room(self) -> bool:
+        """True if the nodes miss their shares, because some buckets do not fit elsewhere."""
+        return self._retry_ns is not None
 
     def queued(self, view: View) -> int:
         """Returns how many buckets have all their copies, and wait to be moved."""
@@ -356,6 +405,62 @@ class Planner:
         overdue = {node for node, at in absent.items() if now - at >= self._reset_ns}
         return {n for n, at in self._gone_since.items() if now - at < delay_ns} - overdue
 
+    def _update(
+        self,
+        view: View,
+        members: dict[NodeId, Member],
+        inputs: _Inputs,
+        factors: Factors,
+        may_plan: bool,
+        now: int,
+    ) -> Iterator[None]:
+        """Applies new usage reports, and replans or requests the usage if that is due."""
+        is_changed = may_plan and self._is_plan_due(view, inputs, now)
+        is_retry = self._retry_ns is not None and now - self._planned_ns >= self._retry_ns
+        is_due = is_changed or (is_retry and may_plan and not self.pending)
+        reports, self._usage = self._usage, None
+        if reports is not None:
+            yield from self._load_usage(view, inputs, reports)
+            is_due |= may_plan and not self.pending and (yield from self._is_misplanned(view))
+        asks = self._needs_usage and bool(view.buckets)
+        self.is_blind = asks and not self._surveyed >= set(members.values())
+        if (asks and is_due and reports is None) or (self.is_blind and self.astray and not is_due):
+            self.wants_usage = True
+            return
+        if is_due:
+            yield from self._replan(view, inputs, factors)
+            last_ns = 0 if is_changed else self._retry_ns or 0
+            self._planned_ns, self._retry_ns = now, None
+            if self.room.has_refused and not self.placement.is_balanced:
+                self._retry_ns = min(RETRY_MAX_NS, max(USAGE_NS, 2 * last_ns))
+
+    def _load_usage(
+        self, view: View, inputs: _Inputs, reports: Mapping[NodeId, UsageReport]
+    ) -> Iterator[None]:
+        room = ReportedRoom(reports)
+        yield from room.load(view, {node for node, spec in inputs.nodes.items() if spec.weight})
+        self.room = self.placement.room = room
+        for bucket, record in self._unplaced(view):
+            room.note(bucket, _holders(record), self.target[bucket])
+            yield
+
+    def _unplaced(self, view: View) -> Iterator[tuple[BucketId, BucketRecord]]:
+        """Yields the buckets that are moving or will move."""
+        for bucket in map(BucketId, self.astray | self.bucket_index.in_flight):
+            if bucket < len(self.target) and (found := view.buckets.get(bucket)):
+                yield bucket, found.record
+
+    def _is_misplanned(self, view: View) -> Generator[None, None, bool]:
+        """Returns True if a move that can still be called off no longer fits."""
+        for bucket, record in self._unplaced(view):
+            planned = self.target[bucket] if bucket in self.astray else ()
+            if any(self.room.is_exceeded(bucket, node) for node in planned):
+                return True
+            if _is_rejected(self.room, bucket, record):
+                return True
+            yield
+        return False
+
     def _is_plan_due(self, view: View, inputs: _Inputs, now: int) -> bool:
         if inputs == self._inputs:
             self._changed_ns = None
@@ -377,15 +482,34 @@ class Planner:
         stale: Iterable[int] = self.astray | self.missing
         if len(self.target) != inputs.bucket_count:
             self.placement, stale = Placement(inputs.bucket_count), range(inputs.bucket_count)
+        placement, room = self.placement, self.room
+        placement.room, room.has_refused = room, False
         for bucket in stale:
             found = view.buckets.get(BucketId(bucket))
-            self.placement.put(bucket, found.record.assigned if found else ())
+            placement.put(bucket, found.record.assigned if found else ())
             yield
-        planning = self.placement.replan(inputs.nodes, inputs.replication_factor, factors)
-        for bucket in (yield from planning):
+        for bucket, record in self._unplaced(view):
+            if _is_rejected(room, bucket, record):
+                placement.put(bucket, _holders(record))
+        changed = yield from placement.replan(inputs.nodes, inputs.replication_factor, factors)
+        for bucket in changed:
+            if found := view.buckets.get(BucketId(bucket)):
+                self._keep_pins(bucket, _holders(found.record), inputs)
             self._compare(view, bucket)
             yield
         self._inputs, self._changed_ns = inputs, None
+
+    def _keep_pins(self, bucket: int, holders: tuple[NodeId, ...], inputs: _Inputs) -> None:
+        """Leaves a bucket with its holders if the plan would drop its hard pins and need not.
+
+        The plan gives up a copy only to separate the copies, but hard pins come first.
+        """
+        planned = self.target[bucket]
+        may_stay = all(node in inputs.nodes and inputs.nodes[node].weight for node in holders)
+        drops = any(self.room.drops_pins(bucket, node) for node in set(planned) - set(holders))
+        if drops and may_stay and len(holders) == len(planned):
+            self.placement.put(bucket, holders)
+            self.room.has_refused, self.placement.is_balanced = True, False
 
     def validate(self) -> None:
         """Raises a descriptive AssertionError if the plan violates its invariants."""
@@ -446,7 +570,8 @@ class _Round:
         doubtful = (
             bucket_index.assigned.keys() - self.takers - self.expected
         ) | self.avoidance.ends
-        hindered = bucket_index.in_flight & of_any(bucket_index.assigned, doubtful)
+        rejected = {bucket for bucket, _ in planner.room.rejected}
+        hindered = bucket_index.in_flight & (of_any(bucket_index.assigned, doubtful) | rejected)
         due = (
             planner.astray | self.avoidance.concerned(planner.placement.held)
         ) - bucket_index.in_flight
@@ -543,8 +668,8 @@ class _Round:
         if not wanted:
             return None
         if in_flight(record, record.assigned):
-            assigned = self._redirected(record, wanted)
-        elif record.primary.node in self.newcomers:
+            assigned = self._redirected(bucket, record, wanted)
+        elif record.primary.node in self.newcomers or self.planner.is_blind:
             return None
         elif not _same(wanted, record.assigned) and self._affordable(record, wanted):
             assigned = wanted
@@ -556,23 +681,28 @@ class _Round:
         changed = msgspec.structs.replace(record, assigned=assigned)
         return BucketChange(bucket, versioned.mod_revision, changed)
 
-    def _redirected(self, record: BucketRecord, wanted: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
+    def _redirected(
+        self, bucket: BucketId, record: BucketRecord, wanted: tuple[NodeId, ...]
+    ) -> tuple[NodeId, ...]:
         """Returns where a moving bucket should go.
 
-        The move continues while its targets are present and reachable. Otherwise it is redirected
-        to ``wanted``, or called off. A bucket that waits for a restarting node is also redirected
-        when one of its holders drains, since the wait may be long.
+        The move continues while its targets are present and reachable, and take its hard pins.
+        Otherwise it is redirected to ``wanted``, or called off. A bucket that waits for a
+        restarting node is also redirected when one of its holders drains, since the wait may be
+        long.
         """
         reserved = self._reserved(record)
         needed = set(record.assigned) - reserved if reserved else _incoming(record, record.assigned)
         there = self.takers.issuperset(needed - self.expected)
-        blocked = wanted != record.assigned and self.avoidance.blocks(record, record.assigned)
+        blocked = wanted != record.assigned and (
+            self.avoidance.blocks(record, record.assigned)
+            or _is_rejected(self.planner.room, bucket, record)
+        )
         if there and not blocked:
             return record.assigned
         self._count(record, record.assigned, -1)
         if not self._affordable(record, wanted):
-            holders = [m.node for m in (record.primary, *record.in_sync)]
-            wanted = tuple(dict.fromkeys((*holders, *sorted(reserved))))
+            wanted = tuple(dict.fromkeys((*_holders(record), *sorted(reserved))))
         self._count(record, wanted, 1)
         return wanted
 
@@ -605,6 +735,17 @@ def _fresh(home: Member, wanted: tuple[NodeId, ...], epoch: Epoch, generation: i
     return BucketRecord(
         epoch=epoch, generation=generation, primary=home, in_sync=(home,), assigned=wanted
     )
+
+
+def _holders(record: BucketRecord) -> tuple[NodeId, ...]:
+    """Returns the nodes that are in sync, primary first."""
+    return tuple(dict.fromkeys(member.node for member in (record.primary, *record.in_sync)))
+
+
+def _is_rejected(room: ReportedRoom, bucket: int, record: BucketRecord) -> bool:
+    """Returns True if the bucket is to move to a node that cannot keep its hard pins."""
+    targets = {record.assigned[0], *_incoming(record, record.assigned)}
+    return any((bucket, node) in room.rejected for node in targets)
 
 
 def _incoming(record: BucketRecord, assigned: Iterable[NodeId]) -> set[NodeId]:

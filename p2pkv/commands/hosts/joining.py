@@ -55,6 +55,7 @@ from p2pkv.config import (
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.placement._weights import specs
+from p2pkv.placement.forecast import gets_a_bucket
 from p2pkv.placement.records import View
 from p2pkv.transport import cluster_key
 from p2pkv.transport.zeromq import endpoint_of
@@ -366,6 +367,10 @@ def _await_first_bucket(config: NodeConfig) -> None:
         if earlier is not None and time.monotonic() > deadline:
             if _receives_values(config):
                 return  # The first bucket is large, and is still arriving.
+            operator, node = settings.as_operator(config), NodeId(config.node_id)
+            if own and not survey.forecast(operator, view, node, gets_a_bucket):
+                say("This node gets no bucket yet, because each has more data than it can hold.")
+                return
             if _copy_counts(config, view).is_busy_since(earlier):
                 say(
                     "The other nodes are busy copying buckets, and have not sent any to this node "

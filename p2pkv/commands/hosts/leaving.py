@@ -15,6 +15,7 @@ from p2pkv.commands.drain import (
     loss_in_words,
     progress_of,
     request_drain,
+    warn_of_shortfall,
 )
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
@@ -117,6 +118,7 @@ def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
         return
     has_limit = limit_s < math.inf
     deadline = time.monotonic() + (limit_s if has_limit else config.drain_timeout_s)
+    warn_of_shortfall(operator, view, node)
     host.update(is_leaving=True)
     # Send the request even if the node is draining: an earlier run may have had another limit.
     request_drain(operator, node, draining=True, limit_s=limit_s)

@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec import Meta as Limit
 
 from p2pkv.protocol import _vllm_usage
-from p2pkv.protocol.wire.fields import Body, Count, Key, Keys, Name, Size, Sizes
-from p2pkv.types import Member
+from p2pkv.protocol.wire.fields import Body, Bucket, Count, Key, Keys, Name, Size, Sizes
+from p2pkv.types import Member, NodeId
 
 
 class NodeStats(Body, frozen=True):
@@ -65,6 +65,17 @@ class Usage(Body, frozen=True):
     model: Name
     counts: Annotated[dict[Name, Size], Limit(max_length=_vllm_usage.REPORT_NAMES_MAX)]
     """Holds the counters that USAGE and ``_vllm_usage`` name. The node ignores other names."""
+
+
+class UsageReport(Body, frozen=True):
+    """The response to USAGE_BY_BUCKET, which nodes before version 0.11 reject: what a node holds,
+    and can hold, of the resources that ``placement/usage.py`` names."""
+
+    limits: dict[Name, Size]
+    used: dict[Name, Size]
+    buckets: dict[Name, dict[Bucket, Size]]
+    rejected: tuple[tuple[Bucket, NodeId], ...] = ()
+    """The node's buckets whose hard pins did not fit into another node, each with that node."""
 
 
 class Check(Body, frozen=True):

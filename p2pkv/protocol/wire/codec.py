@@ -122,6 +122,8 @@ BODIES: dict[Kind, type[Body]] = {
     Kind.TOUCH: client.Touch,
     Kind.TOUCHED: client.Touched,
     Kind.EXPLAINED: client.Explained,
+    Kind.USAGE_BY_BUCKET: Empty,
+    Kind.USAGE_REPORT: admin.UsageReport,
 }
 _decoders: dict[int, msgspec.msgpack.Decoder[Any]] = {
     int(kind): msgspec.msgpack.Decoder(body) for kind, body in BODIES.items()

@@ -112,6 +112,8 @@ class Kind(IntEnum):
     TOUCHED = 98
     HOSTS = 100
     HOST_LIST = 101
+    USAGE_BY_BUCKET = 102
+    USAGE_REPORT = 103
 
 
 MUTATING = frozenset(

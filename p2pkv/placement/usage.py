@@ -1,0 +1,126 @@
+"""Builds a node's usage report, from which the planner learns where buckets fit. Does no I/O.
+
+A report has amounts of *resources*. Each bucket needs some of every resource, since it may move to
+any kind of node. A node limits only those that decide whether it evicts: either its memory and
+index, or its disk. A tenant's part of a resource is a resource too, such as ``memory/3``.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from p2pkv.placement.records import NodeRecord
+from p2pkv.protocol.wire import UsageReport
+from p2pkv.ring import home_buckets
+from p2pkv.store.objects import METADATA_BYTES
+from p2pkv.store.tier import BLOCK_OVERHEAD_BYTES, DiskUsage
+from p2pkv.types import NodeId
+
+if TYPE_CHECKING:
+    from p2pkv.store.store import Store
+
+MEMORY, METADATA, DISK, VALUES, PINS = "memory", "metadata", "disk", "values", "pins"
+USABLE = 15 / 16
+"""A node that is fuller than this may evict to find contiguous space."""
+HEADER_BYTES, KEY_BYTES = 128, 64
+"""What a value on disk would take in memory besides its bytes, at most and for a usual key."""
+NO_ROOM = UsageReport({MEMORY: 0, PINS: 0}, {}, {})
+
+_Amounts = defaultdict[str, Counter[int]]
+
+
+def report_of(store: Store, rejected: Iterable[tuple[int, NodeId]] = ()) -> UsageReport:
+    """Returns the report of a node. The time is linear in its number of buckets."""
+    disk = store.tier.usage() if store.tier else DiskUsage(0, 0, {})
+    buckets, stats, shares = _bucket_amounts(store, disk), store.stats(), store.share_usage()
+    # The store grows to the size of its arena while the pages are allocated.
+    memory, growth = store.arena.size, store.arena.size / stats.size_bytes
+    used = {resource: amounts.total() for resource, amounts in buckets.items()}
+    used[DISK] = max(used[DISK], disk.used_bytes)
+    # Reservations and unfinished puts take memory too.
+    unlisted = stats.used_bytes - stats.evictable_bytes - stats.hard_pinned_bytes
+    used[MEMORY] += max(0, unlisted)
+    usable: dict[str, float] = {MEMORY: memory, METADATA: store.metadata_limit_bytes}
+    free_disk, free_memory = disk.capacity_bytes - used[DISK], memory - used[MEMORY]
+    if (free_disk, disk.capacity_bytes) > (max(0, free_memory), memory):
+        values = disk.capacity_bytes / max(1, disk.block_bytes_min)
+        usable = {DISK: disk.capacity_bytes, VALUES: values}
+    limits = {resource: int(USABLE * amount) for resource, amount in usable.items()}
+    for share in shares:
+        if share.memory_max_bytes < stats.size_bytes:
+            part = share.memory_max_bytes / stats.size_bytes
+            limits |= {f"{r}/{share.slot}": int(part * limits[r]) for r in usable}
+        if len(shares) > 1:
+            limits[f"{PINS}/{share.slot}"] = int(growth * share.pinned_max_bytes)
+    limits[PINS] = int(growth * stats.hard_pin_limit_bytes)
+    return UsageReport(
+        limits,
+        {resource: used.get(resource, 0) for resource in limits},
+        {resource: dict(+amounts) for resource, amounts in buckets.items()},
+        tuple(rejected),
+    )
+
+
+def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
+    """Returns the amounts by resource and bucket. Most values in memory are on disk too."""
+    found: _Amounts = defaultdict(Counter, {r: Counter() for r in (MEMORY, DISK)})
+    rows = store.bucket_usage()
+    for row in rows:
+        found[MEMORY][row.bucket] += row.memory_bytes
+        found[METADATA][row.bucket] += row.metadata_bytes
+        found[PINS][row.bucket] += row.pinned_bytes
+        found[f"{PINS}/{row.slot}"][row.bucket] = row.pinned_bytes
+    in_memory = found[MEMORY].copy()
+    for bucket in store.buckets:
+        summary, on_disk = store.summary(bucket), disk.buckets.get(bucket, (0, 0))
+        assert summary
+        values, value_bytes = max(summary.objects, on_disk[0]), max(summary.value_bytes, on_disk[1])
+        found[DISK][bucket] = value_bytes + values * BLOCK_OVERHEAD_BYTES
+        found[VALUES][bucket] = values
+        more = values - summary.objects
+        found[MEMORY][bucket] += value_bytes - summary.value_bytes + more * HEADER_BYTES
+        found[METADATA][bucket] += more * (METADATA_BYTES + KEY_BYTES)
+    # A tenant is assumed to have the same part of a bucket on disk as in memory.
+    for row in rows:
+        if row.slot:
+            part = row.memory_bytes / in_memory[row.bucket]
+            for resource in (MEMORY, METADATA, DISK, VALUES):
+                found[f"{resource}/{row.slot}"][row.bucket] = int(
+                    part * found[resource][row.bucket]
+                )
+    return found
+
+
+def estimated(
+    node: NodeId, metrics: Mapping[str, float], held: Collection[int], led: Collection[int]
+) -> UsageReport:
+    """Returns a report for a node of release 0.10 or earlier, which has only totals.
+
+    Its values may be spread evenly over its buckets, or be blocks in its home buckets. The report
+    assumes both, since too large a bucket only goes to a node with more room than it needs.
+    """
+
+    def metric(name: str) -> int:
+        return int(metrics.get(name, 0))
+
+    resource = DISK if metric("disk_limit_bytes") > metric("memory_limit_bytes") else MEMORY
+    capacity = max(metric("disk_limit_bytes"), metric("memory_limit_bytes"))
+    used = max(metric("disk_value_bytes"), metric("memory_used_bytes"))
+    pinned, homes = metric("hard_pinned_bytes"), home_buckets(node, led)
+    stored = max(metric("disk_value_bytes"), metric("value_bytes"))
+    sizes = Counter({bucket: stored // len(held) for bucket in held})
+    sizes.update({bucket: stored // len(homes) for bucket in homes})
+    return UsageReport(
+        {resource: int(USABLE * capacity), PINS: metric("hard_pin_quota_bytes")},
+        {resource: used, PINS: pinned},
+        {MEMORY: sizes, DISK: sizes, PINS: {bucket: pinned // len(held) for bucket in held}},
+    )
+
+
+def assumed(record: NodeRecord) -> UsageReport:
+    """Returns a report for a node that has not responded. It has room for what could fit at all."""
+    disk_bytes, memory = record.sizing.disk_bytes if record.sizing else 0, record.capacity_bytes
+    resource = DISK if disk_bytes > memory else MEMORY
+    return UsageReport({resource: int(USABLE * max(disk_bytes, memory)), PINS: memory}, {}, {})

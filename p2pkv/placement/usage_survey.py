@@ -1,0 +1,66 @@
+"""Asks the nodes for their usage reports (``usage.py``)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+
+from xxhash import xxh3_64_intdigest
+
+from p2pkv.placement.records import View, runs_0_10
+from p2pkv.placement.usage import NO_ROOM, assumed, estimated
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Reply, RequestResult
+from p2pkv.protocol.wire import Kind
+from p2pkv.ring import sample
+from p2pkv.types import BucketId, NodeId
+
+SURVEY_S = 2.0
+"""The timeout for the nodes' reports. Without one, a node's buckets are placed by number."""
+NODES_PER_S = 250
+"""A survey takes up to a second longer for this many nodes."""
+SAMPLE_MAX, SAMPLE_S = 32, 1.0
+"""A node that leaves asks only so many others, and briefly, since hundreds may leave together."""
+
+Ask = Callable[[str, Kind, wire.Body], Awaitable[RequestResult]]
+"""Sends a request to an endpoint. It limits the number of concurrent requests."""
+
+
+async def survey(
+    ask: Ask, view: View, nodes: Collection[NodeId], timeout_s: float
+) -> dict[NodeId, wire.UsageReport]:
+    """Returns the reports of these registered nodes, with assumptions for unresponsive ones."""
+    records = {node: view.nodes[node] for node in nodes}
+    reports = {node: assumed(record) for node, record in records.items()}
+    totals: dict[NodeId, wire.NodeStats] = {}
+
+    async def query(node: NodeId) -> None:
+        record = records[node]
+        kind = Kind.STATS if runs_0_10(record) else Kind.USAGE_BY_BUCKET
+        response = await ask(record.control[0], kind, wire.Empty())
+        if isinstance(response, Reply) and response.kind == Kind.USAGE_REPORT:
+            reports[node] = response.body
+        elif isinstance(response, Reply) and response.kind == Kind.NODE_STATS:
+            totals[node] = response.body
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s + len(nodes) / NODES_PER_S):
+            await asyncio.gather(*(query(node) for node in nodes if records[node].control))
+    held: dict[NodeId, list[int]] = {node: [] for node in totals}
+    for bucket, found in view.buckets.items() if totals else ():
+        for member in found.record.in_sync:
+            held.get(member.node, []).append(bucket)
+    for node, stats in totals.items():
+        led = [b for b in held[node] if view.buckets[BucketId(b)].record.primary.node == node]
+        reports[node] = estimated(node, stats.figures, held[node], led)
+    return reports
+
+
+async def survey_for_leaving(
+    ask: Ask, view: View, me: NodeId, live: Collection[NodeId]
+) -> dict[NodeId, wire.UsageReport]:
+    """Surveys a node and a sample of the ``live`` others. The rest count as having no room."""
+    others = sorted(node for node in live if node != me)
+    asked = {me, *sample(others, SAMPLE_MAX, xxh3_64_intdigest(me.encode()))} & view.nodes.keys()
+    return dict.fromkeys(others, NO_ROOM) | await survey(ask, view, asked, SAMPLE_S)
