@@ -32,6 +32,8 @@ from process_tree import adopting_orphans, die_with_parent, pidfd_open
 
 NODE = "p2pkv.commands.bare_node"
 COMMANDS = "p2pkv", "p2pkv.cli"
+PROGRAMS = ("moves.worker",)
+"""These modules of the tests have a function ``main``, and are found through ``PYTHONPATH``."""
 _PYTHON = sys.executable
 _STARTUP_VARIABLES = ("PYTHON", "LD_", "LC_", "LANG", "OPENSSL_", "P2PKV_TEST_NATIVE")
 """These take effect before or during the imports."""
@@ -91,7 +93,7 @@ def _launch_of(given) -> Launch | None:
         del words[0]
     elif given["cwd"]:  # It may hold another release.
         return None
-    if python != _PYTHON or words[:1] != ["-m"] or words[1] not in (NODE, *COMMANDS):
+    if python != _PYTHON or words[:1] != ["-m"] or words[1] not in (NODE, *COMMANDS, *PROGRAMS):
         return None
     environ = os.environ if given["env"] is None else given["env"]
     environ = {name: os.fspath(value) for name, value in environ.items()}
@@ -185,7 +187,9 @@ def _serve() -> None:
     caller = socket.socket(fileno=os.dup(0))
     while (message := socket.recv_fds(caller, 1 << 17, 3))[0]:
         launch, streams = Launch(*pickle.loads(message[0])), message[1]
-        if launch.argv[0] != NODE:
+        if launch.argv[0] in PROGRAMS:
+            importlib.import_module(launch.argv[0])
+        elif launch.argv[0] != NODE:
             _preload_commands()
         gc.freeze()
         if os.fork() == 0:
@@ -225,7 +229,7 @@ def _become(launch: Launch, streams: list[int]) -> None:
 def _run_and_exit(module: str) -> None:
     """A command exits as usual. A node skips the interpreter's teardown, which is slow."""
     if module != NODE:
-        sys.exit(sys.modules["p2pkv.__main__"].main())
+        sys.exit(sys.modules[module if module in PROGRAMS else "p2pkv.__main__"].main())
     code = 1
     try:
         sys.modules[NODE].main(as_json=True)

@@ -1,0 +1,105 @@
+"""Compares the cluster with the model, and describes the differences."""
+
+import time
+from collections import Counter, defaultdict
+from typing import NamedTuple
+
+from moves.model import LOST, Value, difference
+
+READ_BYTES = 1 << 19
+"""One batch reads about this much, which fits into the memory of any node."""
+
+
+class Finding(NamedTuple):
+    what: str
+    value: Value
+    reason: str = ""
+    """Why a node says that the value has left its memory."""
+
+
+def inspect(deployment, model, nodes):
+    """Asks each node for its copies, which does not count as a read.
+
+    Returns the findings, and the copies of each key. Forgets the values that have expired.
+    """
+    values, deleted = list(model.values.values()), list(model.deleted.values())
+    copies = deployment.copies(values + deleted)
+    while deployment.has_moved():
+        deployment.wait_for_rest(nodes)
+        copies = deployment.copies(values + deleted)
+    present = {key for key in copies if any(copy.size is not None for copy in copies[key])}
+    findings = [Finding("resurrected", value) for value in deleted if value.key in present]
+    for value in values:
+        if what := difference(value, copies[value.key]):
+            reasons = [c.reason or "never stored" for c in copies[value.key] if c.size is None]
+            findings.append(Finding(what, value, reasons[0] if reasons else ""))
+        elif value.key not in present:
+            model.delete(value)
+    return findings, copies
+
+
+def read(deployment, values, copies):
+    """Compares the bytes of the values, and the TTLs of those that this loads from a disk."""
+    findings = []
+    # Those in memory come first, since a load may evict a value that no disk has.
+    ordered = sorted(values, key=lambda v: (copies[v.key][0].is_on_disk, v.tenant))
+    for batch in _batches(ordered):
+        found = deployment.clients[batch[0].tenant].batch_get([value.key for value in batch])
+        now = time.monotonic()
+        loaded = deployment.copies([v for v in batch if copies[v.key][0].is_on_disk])
+        for value, data in zip(batch, found, strict=True):
+            primary = loaded.get(value.key, copies[value.key])[0]
+            if data is None:
+                # These reads rewrite old values on a disk, which may drop others that are still due.
+                if primary.size is not None and not value.may_have_expired(now):
+                    findings.append(Finding("could not read", value))
+            elif not value.matches(data):
+                findings.append(Finding("returned wrong bytes for", value))
+            elif (what := difference(value._replace(pin=""), [primary])) not in (
+                "",
+                LOST,
+                "pinned",
+            ):
+                findings.append(Finding(what, value))
+    return findings
+
+
+def _batches(values):
+    batch, size = [], 0
+    for value in values:
+        if batch and (size + value.size > READ_BYTES or value.tenant != batch[0].tenant):
+            yield batch
+            batch, size = [], 0
+        batch.append(value)
+        size += value.size
+    if batch:
+        yield batch
+
+
+def described(findings, before, after):
+    """Returns a line for each kind of finding, with the placements ``before`` and ``after``."""
+    groups = defaultdict(list)
+    for finding in findings:
+        groups[finding.what].append(finding)
+    lines = []
+    for what, group in groups.items():
+        values = [finding.value for finding in group]
+        kinds = Counter(kind for v in values for kind in (v.style, v.pin, v.tenant) if kind)
+        kinds.update(finding.reason for finding in group if finding.reason)
+        routes = Counter(_route(before[value.bucket], after[value.bucket]) for value in values)
+        size = sum(value.size for value in values)
+        lines.append(
+            f"{what} {len(values)} values of {size >> 10} KiB ({_counted(kinds)}), "
+            f"such as {values[0].key.decode()} in bucket {values[0].bucket}; {_counted(routes, 5)}"
+        )
+    return lines
+
+
+def _route(old, new):
+    if set(old) == set(new):
+        return f"staying on {'+'.join(sorted(old))}"
+    return f"from {'+'.join(sorted(old))} to {'+'.join(sorted(new))}"
+
+
+def _counted(counter, most=None):
+    return ", ".join(f"{count} {name}" for name, count in counter.most_common(most))

@@ -1,0 +1,199 @@
+"""Runs a seed's etcd and nodes, and observes them without touching a value."""
+
+import shutil
+import subprocess
+import sys
+import time
+
+import clusters
+from clusters import LONG_S
+from keyside import NEW, key_file
+
+from moves.model import Copy
+from p2pkv import P2PKVError
+from p2pkv.monitoring.polling import document
+from p2pkv.monitoring.reports import KeyTrace, NodeReport
+from p2pkv.protocol import wire
+from p2pkv.protocol.requests import Request
+
+PATIENCE_S = 120.0
+"""Nothing in a correct run takes this long, however busy the machine is."""
+QUIET_S = 2.0
+"""The planner waits up to a second after a change of the nodes, and then asks for their usage."""
+POLL_S = 0.25
+IN_FLIGHT = 48
+
+
+class NodeProcess(clusters.NodeProcess):
+    """A node whose prefix is ``EMBEDDED`` runs in ``worker.py``."""
+
+    EMBEDDED = ("embedded",)
+
+    def _spawn(self, environ):
+        if tuple(self._prefix) != self.EMBEDDED:
+            return super()._spawn(environ)
+        with self._log.open("ab") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            command = [sys.executable, "-m", "moves.worker"]
+            return subprocess.Popen(command, env=environ, start_new_session=True, **streams)
+
+
+class Cluster(clusters.Cluster):
+    _node_class = NodeProcess
+
+
+class Deployment:
+    def __init__(self, stack, settings, plan, folder):
+        self.settings, self._plan, self.folder = settings, plan, folder
+        self._written, self._view = {}, None
+        fields = {"replication_factor": settings.copies, "bucket_count": settings.buckets}
+        fields |= {"ucx": "off", "http_address": "off", "rebuild_delay_s": 0.5}
+        fields |= {"drain_timeout_s": LONG_S, "restart_timeout_s": LONG_S}
+        if settings.tenants:
+            fields["key_file"] = key_file(folder / "key", NEW)
+        self.cluster = Cluster(0, **fields)
+        stack.callback(self._stop)
+        self.cluster.start()
+        # Shared memory would reserve part of these small nodes for each connection.
+        self.clients = {"": stack.enter_context(self.cluster.client(path="tcp"))}
+        for node in plan.nodes:
+            self.add(node, 0)
+        self.wait_for_rest(plan.nodes)
+        for tenant, (least, most) in settings.shares.items():
+            shares = {"memory_min": least, "memory_max": most, "disk_min": least, "disk_max": most}
+            key = str(self.cluster.add_tenant(tenant, **shares))
+            client = self.cluster.client(path="tcp", key_file=key)
+            self.clients[tenant] = stack.enter_context(client)
+
+    # -- nodes
+
+    def add(self, node, next_event):
+        fields = {"host": node.host, "zone": node.zone, "hard_pin_quota": node.pin_quota}
+        fields |= {"weight": node.weight} if node.weight else {}
+        if node.disk:
+            (directory := self.folder / f"{node.name}.disk").mkdir()
+            fields |= {"disk_path": [str(directory)], "disk_limit": node.disk}
+            fields["disk_writes_per_day"] = 0.01 if self.settings.is_budget_spent else 0
+        fields["prefix"] = () if node.program == "node" else NodeProcess.EMBEDDED
+        self.cluster.add_node(node.name, wait=False, **fields, **self._changing(node, next_event))
+
+    def start_again(self, node, next_event):
+        self.cluster[node.name].start(**self._changing(node, next_event))
+
+    def _changing(self, node, next_event):
+        on_stop = "keep" if self._plan.keeps_memory(node.name, next_event) else "drain"
+        return {"memory_limit_bytes": node.memory, "on_stop": on_stop}
+
+    def command(self, *words):
+        """Starts ``p2pkv`` with these words, and returns its process."""
+        config = next(iter(self.cluster)).config
+        command = [sys.executable, "-m", "p2pkv", *words, f"--cluster={config.cluster}"]
+        command += [f"--etcd-endpoints={config.etcd.endpoints[0]}", f"--timeout={PATIENCE_S}"]
+        command += [f"--key-file={config.key_file}"] * bool(config.key_file)
+        with (self.folder / "commands.log").open("ab") as log:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def _stop(self):
+        for node in self.cluster:
+            (self.folder / f"{node.name}.log").write_text(node.log(1 << 20))
+            node.end()
+        self.cluster.stop(check=False)
+        for disk in self.folder.glob("*.disk"):
+            shutil.rmtree(disk)
+
+    # -- placement
+
+    @property
+    def placement(self):
+        """Returns the nodes of each bucket, primary first, as of the last ``wait_for_rest``."""
+        records = [self._view.buckets[bucket].record for bucket in range(self.settings.buckets)]
+        names = [[member.node for member in (r.primary, *r.in_sync)] for r in records]
+        return [tuple(dict.fromkeys(each)) for each in names]
+
+    def has_moved(self):
+        return self.cluster.view().buckets != self._view.buckets
+
+    def wait_for_rest(self, nodes, quiet_s=QUIET_S):
+        """Waits until only these nodes hold buckets, and no record has changed for ``quiet_s``.
+
+        It cannot wait for their shares, since a bucket may stay where it is for lack of room.
+        """
+        names, since = {node.name for node in nodes}, time.monotonic()
+        deadline = since + PATIENCE_S
+        while True:
+            before = self._view
+            reason = self._unrest(names)
+            if reason or before is None or self._view.buckets != before.buckets:
+                since = time.monotonic()
+            if not reason and time.monotonic() - since >= quiet_s:
+                if not (reason := self._queued_moves()):
+                    return
+            assert time.monotonic() < deadline, f"no rest: {reason or 'buckets keep moving'}"
+            time.sleep(POLL_S)
+
+    def _unrest(self, names):
+        for name in names:
+            assert self.cluster[name].running, f"{name} has exited"
+        if starting := [name for name in names if not self.cluster[name].serves]:
+            return f"{starting} do not serve"
+        view = self._view = self.cluster.view()
+        if view.nodes.keys() != names or view.restarting or view.planner is None:
+            return f"{sorted(view.nodes)} are registered, and the planner is {view.planner}"
+        if len(view.buckets) < self.settings.buckets:
+            return "a bucket has no record"
+        boots = {name: record.boot for name, record in view.nodes.items()}
+        for bucket, versioned in view.buckets.items():
+            record = versioned.record
+            held = {
+                member.node for member in record.in_sync if boots.get(member.node) == member.boot
+            }
+            if held != set(record.assigned) or len(held) != len(record.in_sync):
+                return f"bucket {bucket} is moving: {record}"
+            if record.primary.node != record.assigned[0]:
+                return f"bucket {bucket} is changing its primary: {record}"
+            if len(held) < min(self.settings.copies, len(names)):
+                return f"bucket {bucket} lacks a copy: {record}"
+        return ""
+
+    def _queued_moves(self):
+        request = self._view.planner.node, wire.Kind.INSPECT, wire.Inspect(False)
+        try:
+            (report,) = self._ask([request], NodeReport)
+        except P2PKVError as error:
+            return str(error)
+        return f"{report.moves_queued} moves are queued" if report.moves_queued else ""
+
+    # -- values and metrics
+
+    def _ask(self, requests, kind):
+        client, nodes = self.clients[""], self._view.nodes
+        requests = [Request(nodes[name].control[0], *message) for name, *message in requests]
+        responses = client._driver.run(client._ops.context(None).exchange(requests))
+        documents = [document(response, kind) for response in responses]
+        assert None not in documents, f"no response: {responses[documents.index(None)]}"
+        return documents
+
+    def copies(self, values):
+        """Returns for each value what the nodes of its bucket say about it, primary first."""
+        placement, found = self.placement, {value.key: [] for value in values}
+        queries = [(name, value) for value in values for name in placement[value.bucket]]
+        for first in range(0, len(queries), IN_FLIGHT):
+            batch, began = queries[first : first + IN_FLIGHT], time.monotonic()
+            keys = [(name, self.clients[v.tenant].tenant_prefix + v.key) for name, v in batch]
+            traces = self._ask([(n, wire.Kind.TRACE, wire.Trace(k)) for n, k in keys], KeyTrace)
+            between = began, time.monotonic()
+            for (_, value), trace in zip(batch, traces, strict=True):
+                facts = trace.bytes, tuple(trace.options), trace.expires_s, between, trace.reason
+                found[value.key].append(Copy(*facts))
+        return found
+
+    def metrics(self):
+        """Returns the metrics of each node, by its name."""
+        stats = self.clients[""].stats()
+        for member, each in stats.items():
+            self._written[member] = each.figures.get("disk_written_bytes_total", 0)
+        return {member.partition("@")[0]: each.figures for member, each in stats.items()}
+
+    def written_to_disk(self, name):
+        """Returns the bytes that all processes of a node had written, at the last ``metrics``."""
+        return sum(size for who, size in self._written.items() if who.startswith(f"{name}@"))

@@ -1,0 +1,119 @@
+"""What the cluster should hold, and how a copy may differ from it. Does no I/O."""
+
+import math
+import random
+import zlib
+from typing import NamedTuple
+
+HEADER_BYTES = ALIGNMENT = 64
+EARLY_S, LATE_S = 1.0, 5.0
+"""A copy may expire this much earlier or later than its put implies. A restart converts the time
+through the wall clock, and a move adds its transit time, which is below the nodes' timeout."""
+DELETED_MAX = 300
+
+_OFFSETS = 1 << 20
+_BYTES = random.Random(0).randbytes(_OFFSETS + (8 << 20))
+
+
+class Value(NamedTuple):
+    bucket: int
+    size: int
+    tenant: str = ""
+    style: str = "hashed"
+    """The kind of key: ``hashed``, ``tag`` or ``block``."""
+    write_once: bool = False
+    pin: str = ""
+    """This is ``soft_pin``, ``hard_pin`` or empty."""
+    ttl_s: float | None = None
+    is_read: bool = True
+    """False for a block that nobody reads before the last check."""
+    key: bytes = b""
+    version: int = 0
+    put_between: tuple[float, float] = (0.0, 0.0)
+
+    @property
+    def extent(self):
+        """Returns the memory that one copy takes."""
+        return -(-(self.size + HEADER_BYTES) // ALIGNMENT) * ALIGNMENT
+
+    @property
+    def _offset(self):
+        return (zlib.crc32(self.key) + self.version) % _OFFSETS
+
+    @property
+    def content(self):
+        return memoryview(_BYTES)[self._offset : self._offset + self.size]
+
+    def matches(self, data):
+        return len(data) == self.size and _BYTES.startswith(data, self._offset)
+
+    @property
+    def expiry(self):
+        """Returns the earliest and the latest time at which a copy may expire."""
+        ttl_s = math.inf if self.ttl_s is None else self.ttl_s
+        return self.put_between[0] + ttl_s - EARLY_S, self.put_between[1] + ttl_s + LATE_S
+
+    def may_have_expired(self, now):
+        return now >= self.expiry[0]
+
+
+class Copy(NamedTuple):
+    """What a node has said about a key, at some time ``between`` these two."""
+
+    size: int | None
+    options: tuple[str, ...] = ()
+    expires_s: float | None = None
+    between: tuple[float, float] = (0.0, 0.0)
+    reason: str = ""
+
+    @property
+    def is_on_disk(self):
+        """A node does not tell the pin and the TTL of a value that is only on its disk."""
+        return "on disk" in self.options
+
+
+LOST, COPY_LOST, UNPINNED = "lost", "lost one copy of", "unpinned"
+NEED_ROOM = LOST, COPY_LOST, UNPINNED
+"""These differences are allowed after an event without room. No other ever is."""
+
+
+def difference(value, copies):
+    """Returns what has happened to a value whose bucket's nodes have these ``copies``, or ""."""
+    found = [copy for copy in copies if copy.size is not None]
+    earliest, latest = value.expiry
+    for copy in found:
+        if copy.size != value.size:
+            return "changed the size of"
+        if copy.between[0] > latest:
+            return "did not expire"
+        if copy.is_on_disk:
+            continue
+        if ("write_once" in copy.options) != value.write_once:
+            return "changed write_once of"
+        if {"soft_pin", "hard_pin"}.intersection(copy.options) and not value.pin:
+            return "pinned"
+        left_s = math.inf if copy.expires_s is None else copy.expires_s
+        if copy.between[1] + left_s < earliest or copy.between[0] + left_s > latest:
+            return "changed the TTL of"
+    if any(c.size is None and not value.may_have_expired(c.between[1]) for c in copies):
+        return COPY_LOST if found else LOST
+    # A disk may take a value with a soft pin, but a hard pin keeps it in memory.
+    in_memory = [copy for copy in found if value.pin == "hard_pin" or not copy.is_on_disk]
+    return UNPINNED if value.pin and any(value.pin not in c.options for c in in_memory) else ""
+
+
+class Model:
+    def __init__(self):
+        self.values = {}
+        """The acknowledged values by key, oldest first."""
+        self.deleted = {}
+        """The values that were deleted last. No key is used again."""
+
+    def put(self, value):
+        self.values[value.key] = value
+
+    def delete(self, value):
+        self.values.pop(value.key, None)
+        self.deleted[value.key] = value
+        if len(self.deleted) > DELETED_MAX:
+            del self.deleted[next(iter(self.deleted))]

@@ -1,0 +1,158 @@
+"""Puts and deletes values in both the cluster and the model, before an event and during it."""
+
+import functools
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import count
+from threading import Event
+
+from moves.deployment import PATIENCE_S
+from moves.workload import LONG_TTL_S, SMALL_BYTES
+from p2pkv import ring
+from p2pkv.errors import Indeterminate, OutOfMemory, QuotaExceeded
+from p2pkv.testing.waiting import wait_for
+
+PAUSE_S = 0.02
+DELETES_PER_WRITE = 0.1
+"""Without a write budget, the traffic deletes only this often, so that it leaves enough values."""
+
+
+def _search(pattern, bucket, buckets, prefix=b""):
+    texts = (pattern % number for number in count())
+    return next(text for text in texts if ring.bucket_of(prefix + text, buckets) == bucket)
+
+
+@functools.cache
+def _tag(style, bucket, buckets):
+    return _search(b"{%d@host}" if style == "block" else b"{%d}", bucket, buckets)
+
+
+def _options(value):
+    pin = {value.pin: True} if value.pin else {}
+    return {"write_once": value.write_once, "ttl": value.ttl_s, **pin}
+
+
+class Traffic:
+    def __init__(self, deployment, model):
+        self._deployment, self._clients, self._model = deployment, deployment.clients, model
+        self._settings, self._serials = deployment.settings, count()
+        self.calls = 0
+        self.wrong, self.failed = [], []
+        """The values that a read got wrong, and the misses and rejections of the last event."""
+
+    def _named(self, value):
+        """Returns the value with a new key, which belongs to its bucket."""
+        name, buckets = b"%d" % next(self._serials), self._settings.buckets
+        if value.style != "hashed":
+            return value._replace(key=_tag(value.style, value.bucket, buckets) + name)
+        prefix = self._clients[value.tenant].tenant_prefix
+        return value._replace(key=_search(name + b"-%d", value.bucket, buckets, prefix))
+
+    def _put(self, value):
+        began = time.monotonic()
+        _repeated(self._clients[value.tenant].put, value.key, value.content, **_options(value))
+        self._model.put(value._replace(put_between=(began, time.monotonic())))
+
+    def delete(self, values):
+        by_tenant = defaultdict(list)
+        for value in values:
+            by_tenant[value.tenant].append(value.key)
+            self._model.delete(value)
+        for tenant, keys in by_tenant.items():
+            self._clients[tenant].batch_delete(keys)
+
+    def fill(self, values, nodes):
+        """Puts the values, no faster than the disks write them."""
+        placement, unwritten = self._deployment.placement, Counter()
+        limits = {node.name: node.memory // 8 for node in nodes if node.disk > node.memory}
+        limits = {} if self._settings.is_budget_spent else limits
+        values = list(map(self._named, values))
+        for value in sorted(values, key=lambda value: value.size <= 64 * SMALL_BYTES):
+            unwritten.update(dict.fromkeys(placement[value.bucket], value.extent))
+            if any(unwritten[name] > limit for name, limit in limits.items()):
+                self._wait_for_disks()
+                unwritten.clear()
+            self._put(value)
+        for value in values:  # The model's order decides which values are deleted first.
+            self._model.put(self._model.values.pop(value.key))
+        if limits:
+            self._wait_for_disks()
+
+    def _wait_for_disks(self):
+        def are_idle():
+            metrics = self._deployment.metrics().values()
+            return not any(node.get("disk_writes_waiting") for node in metrics)
+
+        wait_for(are_idle, "the disks have written all values", PATIENCE_S)
+
+    @contextmanager
+    def running(self, number):
+        """Meanwhile, a thread reads, overwrites and replaces values. No bucket grows by that."""
+        self.wrong, self.failed, stop = [], [], Event()
+        with ThreadPoolExecutor(1) as pool:
+            thread = pool.submit(self._run, self._settings.random(f"traffic/{number}"), stop)
+            try:
+                yield
+            finally:
+                stop.set()
+            thread.result()
+
+    def _run(self, chance, stop):
+        keys = [
+            value.key
+            for value in self._model.values.values()
+            if value.size <= SMALL_BYTES and (value.ttl_s or LONG_TTL_S) >= LONG_TTL_S
+        ]
+        while keys and not stop.wait(PAUSE_S):
+            value = self._model.values[keys.pop(chance.randrange(len(keys)))]
+            if key := self._call(value, chance):
+                keys.append(key)
+            self.calls += 1
+
+    def _call(self, value, chance):
+        """Returns the key that now stands for the value, if any."""
+        client, action = self._clients[value.tenant], chance.choice(["read", "put", "delete"])
+        # Without a write budget, a put or a read from disk may evict a value that no disk has.
+        is_passive = self._settings.is_budget_spent
+        if is_passive and (action != "delete" or chance.random() > DELETES_PER_WRITE):
+            action = "read"
+        if action == "read":
+            if is_passive or not value.is_read:
+                is_found = client.exists(value.key)
+            elif (is_found := (data := client.get(value.key)) is not None) and not value.matches(
+                data
+            ):
+                self.wrong.append(value)
+            if not is_found:
+                self.failed.append(("a read missed", value))
+            return value.key if is_found else None
+        if action == "delete" or value.write_once:
+            _repeated(client.delete, value.key)
+            self._model.delete(value)
+            if is_passive:
+                return None
+            value = self._named(value)
+        try:
+            self._put(value._replace(version=value.version + 1))
+        except (OutOfMemory, QuotaExceeded) as error:
+            # A node may hold more hard pins than its quota after a move, and then takes no new one.
+            if not (isinstance(error, QuotaExceeded) and value.pin == "hard_pin"):
+                self.failed.append((f"{type(error).__name__} rejected", value))
+            _repeated(client.delete, value.key)
+            self._model.delete(value)
+            return None
+        return value.key
+
+
+def _repeated(write, *arguments, **options):
+    """Repeats a write until its outcome is known, which it may not be if its node has stopped."""
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            return write(*arguments, **options)
+        except Indeterminate:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(PAUSE_S)
