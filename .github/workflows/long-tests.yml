@@ -1,4 +1,4 @@
-# Runs the tests marked long, and random combinations of features and failures, with fresh seeds.
+# Runs the tests marked long, and random combinations of features, failures and moves, with fresh seeds.
 name: long tests
 
 on:
@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [long, combinations]
+        part: [long, combinations, moves]
     steps:
       - uses: actions/checkout@v6
         with:

@@ -29,6 +29,16 @@ class Scenario:
         self.pairs = set()
         """The pairs of choices that have really occurred together."""
 
+    def summary(self):
+        counts, rates = self.counts, self.hit_rates
+        return (
+            f"{counts['requests']} requests, "
+            f"{counts['exclusive_caching_requests:exclusive']} with exclusive caching, "
+            f"{rates.measured:.0%} hits before the events (LRU: {rates.expected:.0%}), "
+            f"{counts['failed_loads']} failed loads, {counts['checked_hits']} hits checked, "
+            f"{counts['misses_without_entries']} of which lacked directory entries"
+        )
+
     def play(self):
         began = time.monotonic()
         self.folder.mkdir()

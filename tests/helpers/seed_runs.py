@@ -1,7 +1,7 @@
 """The command line that the seeded tests ``combinations`` and ``moves`` share.
 
-A scenario has ``settings`` (with ``seed`` and ``choices``), a ``folder`` and ``failures``. Its method
-``play`` returns the scenario, and ``summary`` describes the run in one line.
+A scenario has ``settings`` (with ``seed`` and ``choices``), ``folder``, ``failures`` and
+``seconds``. Its method ``play`` returns the scenario, and ``summary`` describes it in one line.
 """
 
 import argparse

@@ -2,9 +2,10 @@
 
 import time
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from moves.model import LOST, Value, difference
+from moves.model import LOST, Copy, Value, difference
 
 READ_BYTES = 1 << 19
 """One batch reads about this much, which fits into the memory of any node."""
@@ -13,8 +14,7 @@ READ_BYTES = 1 << 19
 class Finding(NamedTuple):
     what: str
     value: Value
-    reason: str = ""
-    """Why a node says that the value has left its memory."""
+    copies: Sequence[Copy] = ()
 
 
 def inspect(deployment, model, nodes):
@@ -31,8 +31,7 @@ def inspect(deployment, model, nodes):
     findings = [Finding("resurrected", value) for value in deleted if value.key in present]
     for value in values:
         if what := difference(value, copies[value.key]):
-            reasons = [c.reason or "never stored" for c in copies[value.key] if c.size is None]
-            findings.append(Finding(what, value, reasons[0] if reasons else ""))
+            findings.append(Finding(what, value, copies[value.key]))
         elif value.key not in present:
             model.delete(value)
     return findings, copies
@@ -50,7 +49,7 @@ def read(deployment, values, copies):
         for value, data in zip(batch, found, strict=True):
             primary = loaded.get(value.key, copies[value.key])[0]
             if data is None:
-                # These reads rewrite old values on a disk, which may drop others that are still due.
+                # Loads rewrite old values on a disk, which may drop others that are still due.
                 if primary.size is not None and not value.may_have_expired(now):
                     findings.append(Finding("could not read", value))
             elif not value.matches(data):
@@ -60,7 +59,7 @@ def read(deployment, values, copies):
                 LOST,
                 "pinned",
             ):
-                findings.append(Finding(what, value))
+                findings.append(Finding(what, value, [primary]))
     return findings
 
 
@@ -76,8 +75,11 @@ def _batches(values):
         yield batch
 
 
-def described(findings, before, after):
-    """Returns a line for each kind of finding, with the placements ``before`` and ``after``."""
+def described(findings, before, after, on_disk):
+    """Returns a line for each kind of finding.
+
+    ``before`` and ``after`` are placements, and ``on_disk`` has the keys that were only on disk.
+    """
     groups = defaultdict(list)
     for finding in findings:
         groups[finding.what].append(finding)
@@ -85,14 +87,30 @@ def described(findings, before, after):
     for what, group in groups.items():
         values = [finding.value for finding in group]
         kinds = Counter(kind for v in values for kind in (v.style, v.pin, v.tenant) if kind)
-        kinds.update(finding.reason for finding in group if finding.reason)
+        absent = [[c for c in finding.copies if c.size is None] for finding in group]
+        kinds.update(copies[0].reason or "never stored" for copies in absent if copies)
+        kinds.update("only on disk before" for value in values if value.key in on_disk)
         routes = Counter(_route(before[value.bucket], after[value.bucket]) for value in values)
         size = sum(value.size for value in values)
         lines.append(
-            f"{what} {len(values)} values of {size >> 10} KiB ({_counted(kinds)}), "
-            f"such as {values[0].key.decode()} in bucket {values[0].bucket}; {_counted(routes, 5)}"
+            f"{what} {len(values)} values of {size >> 10} KiB ({_counted(kinds)}); "
+            f"{_counted(routes, 5)}\n        {_example(group[0])}"
         )
     return lines
+
+
+def _example(finding):
+    value, found = finding.value, []
+    for copy in finding.copies:
+        facts = ["nothing" if copy.size is None else f"{copy.size} B", *copy.options]
+        if copy.expires_s is not None:
+            ttl_s = copy.between[0] + copy.expires_s - value.put_between[0]
+            facts.append(f"TTL {ttl_s:.1f} s")
+        found.append(" ".join(facts))
+    put = [f"{value.size} B", "write_once" * value.write_once, value.pin]
+    put += [f"TTL {value.ttl_s:.1f} s"] if value.ttl_s else []
+    text = f"{value.key.decode()} in bucket {value.bucket} was put as {' '.join(filter(None, put))}"
+    return f"{text}; its nodes have {' and '.join(found)}" if found else text
 
 
 def _route(old, new):

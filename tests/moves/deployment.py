@@ -125,9 +125,9 @@ class Deployment:
             reason = self._unrest(names)
             if reason or before is None or self._view.buckets != before.buckets:
                 since = time.monotonic()
-            if not reason and time.monotonic() - since >= quiet_s:
-                if not (reason := self._queued_moves()):
-                    return
+            is_quiet = not reason and time.monotonic() - since >= quiet_s
+            if is_quiet and not (reason := self._queued_moves()):
+                return
             assert time.monotonic() < deadline, f"no rest: {reason or 'buckets keep moving'}"
             time.sleep(POLL_S)
 

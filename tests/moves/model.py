@@ -37,6 +37,12 @@ class Value(NamedTuple):
         return -(-(self.size + HEADER_BYTES) // ALIGNMENT) * ALIGNMENT
 
     @property
+    def next_version(self):
+        """Has another size, so that an outdated backup shows without a read."""
+        size = self.size + 1 if self.size % ALIGNMENT else self.size + 1 - ALIGNMENT
+        return self._replace(size=size, version=self.version + 1)
+
+    @property
     def _offset(self):
         return (zlib.crc32(self.key) + self.version) % _OFFSETS
 
@@ -83,7 +89,7 @@ def difference(value, copies):
     earliest, latest = value.expiry
     for copy in found:
         if copy.size != value.size:
-            return "changed the size of"
+            return "kept another version of"
         if copy.between[0] > latest:
             return "did not expire"
         if copy.is_on_disk:

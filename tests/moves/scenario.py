@@ -11,13 +11,13 @@ from moves import checks, events, room
 from moves.checks import Finding
 from moves.deployment import Deployment
 from moves.model import COPY_LOST, LOST, NEED_ROOM, UNPINNED, Model
-from moves.plan import Plan
+from moves.plan import MiB, Plan
 from moves.traffic import Traffic
 from moves.workload import Budget, Workload
 
 DISK_WRITTEN_MAX = 0.8
-"""A disk is a log, which also has keys and dead values. The workload writes only this much of it."""
-DROPS = "objects_evicted_total", "disk_evicted_total", "copies_dropped_total"
+"""A disk is a log that also has keys and dead values, so the workload writes only this much."""
+DROPS = "objects_evicted_total", "disk_evicted_total", "disk_skipped_total", "copies_dropped_total"
 
 
 class Played(NamedTuple):
@@ -26,6 +26,13 @@ class Played(NamedTuple):
     fill: float
     """The fraction of the remaining nodes' capacity that the values took."""
     values: int
+    on_disk: int
+    """The number of values that a node had only on its disk before the event."""
+
+    def __str__(self):
+        facts = [f"{self.values} values", f"{self.on_disk} on disk" * bool(self.on_disk)]
+        facts += f"{self.fill:.0%} full", "no room" * (not self.has_room)
+        return f"{self.kind} ({', '.join(filter(None, facts))})"
 
 
 class Scenario:
@@ -33,14 +40,11 @@ class Scenario:
         self.settings, self.folder, self._plan = settings, folder, Plan(settings)
         self.failures, self.played, self.seconds = [], [], 0.0
         self._model, self._workload = Model(), Workload(settings, self._plan)
-        self._copies = {}
-        """What the nodes have said about each key at the last check."""
+        self._on_disk = {}
+        """The keys that were only on some node's disk at the last check, with those nodes."""
 
     def summary(self):
-        played = [
-            f"{e.kind} ({e.values} values, {e.fill:.0%}{'' if e.has_room else ', no room'})"
-            for e in self.played
-        ]
+        played = list(map(str, self.played))
         rooms = sum(event.has_room for event in self.played)
         return f"{rooms} of {len(played)} events had room: {', '.join(played)}"
 
@@ -63,7 +67,7 @@ class Scenario:
         if self.failures:
             nodes = sorted(self._plan.all_nodes, key=lambda node: (node.name, node.memory))
             self.failures.append(f"nodes: {', '.join(map(str, nodes))}")
-        self._model = self._copies = self._deployment = self._traffic = None
+        self._model = self._deployment = self._traffic = None
         self.seconds = time.monotonic() - began
         return self
 
@@ -79,19 +83,25 @@ class Scenario:
         self._traffic.delete(surplus)
         self._traffic.fill(new, event.before)
         if self._drops() != drops or deployment.has_moved():
-            findings, self._copies = checks.inspect(deployment, self._model, event.before)
+            findings, copies = checks.inspect(deployment, self._model, event.before)
             self._report(f"before {stage}", findings, placement)
             self._traffic.delete(finding.value for finding in findings)
+            self._note_disks(copies)
+
+    def _note_disks(self, copies):
+        placement, self._on_disk = self._deployment.placement, {}
+        for value in self._values:
+            pairs = zip(placement[value.bucket], copies[value.key], strict=True)
+            if names := [name for name, copy in pairs if copy.is_on_disk]:
+                self._on_disk[value.key] = names
 
     def _drops(self):
-        return {n: list(map(m.get, DROPS)) for n, m in self._deployment.metrics().items()}
+        nodes = self._deployment.metrics()
+        return {name: {metric: nodes[name].get(metric) for metric in DROPS} for name in nodes}
 
     def _limits(self, nodes):
         """Returns the bytes that the workload may keep on each node, and may still write to it."""
-        placement, sizes, writable, relying = self._deployment.placement, {}, {}, set()
-        for value in self._values:
-            copies = zip(placement[value.bucket], self._copies.get(value.key, ()), strict=False)
-            relying.update(name for name, copy in copies if copy.is_on_disk)
+        sizes, writable, relying = {}, {}, set().union(*self._on_disk.values())
         for node in nodes:
             uses_disk = node.disk > node.memory and not self.settings.is_budget_spent
             sizes[node.name] = node.disk if uses_disk else node.memory
@@ -115,12 +125,13 @@ class Scenario:
                 events.restart(deployment, event, number)
         volume = sum(value.extent for value in values)
         fill = volume / room.volume_max(event.remaining, settings.copies)
-        self.played.append(Played(event.kind, not lack, fill, len(values)))
+        on_disk = sum(value.key in self._on_disk for value in values)
+        self.played.append(Played(event.kind, not lack, fill, len(values), on_disk))
         self._check(event, lack, f"{stage} ({lack or 'with room'})", before)
 
     def _check(self, event, lack, stage, before):
         deployment, traffic = self._deployment, self._traffic
-        findings, self._copies = checks.inspect(deployment, self._model, event.after)
+        findings, copies = checks.inspect(deployment, self._model, event.after)
         damaged = {finding.value.key: finding.value for finding in findings}
         violations = [finding for finding in findings if not _is_allowed(finding, event, lack)]
         violations += [Finding("a read returned wrong bytes for", v) for v in traffic.wrong]
@@ -132,21 +143,24 @@ class Scenario:
         due = [
             value
             for value in self._values
-            if is_last or (value.is_read and not self._copies[value.key][0].is_on_disk)
+            if is_last or (value.is_read and not copies[value.key][0].is_on_disk)
         ]
-        self._report(stage, violations + checks.read(deployment, due, self._copies), before)
+        self._report(stage, violations + checks.read(deployment, due, copies), before)
+        self._note_disks(copies)
 
     def _report(self, stage, findings, before):
         if not findings:
             return
         placement, stored = self._deployment.placement, Counter()
         self.failures += [
-            f"{stage}: {line}" for line in checks.described(findings, before, placement)
+            f"{stage}: {line}"
+            for line in checks.described(findings, before, placement, self._on_disk)
         ]
         for value in {v.key: v for v in self._values + [f.value for f in findings]}.values():
             stored.update(dict.fromkeys(placement[value.bucket], value.extent))
-        sizes = [f"{name} {size / (1 << 20):.1f}" for name, size in sorted(stored.items())]
-        self.failures.append(f"    MiB in each node's buckets: {', '.join(sizes)}")
+        for name, drops in sorted(self._drops().items()):
+            counts = "".join(f", {metric} {count:.0f}" for metric, count in drops.items() if count)
+            self.failures.append(f"    {name} should hold {stored[name] / MiB:.1f} MiB{counts}")
 
 
 def _is_allowed(finding, event, lack):
@@ -155,4 +169,7 @@ def _is_allowed(finding, event, lack):
         return False
     if is_hard and event.shrinking and finding.what == UNPINNED:
         return True  # The quota has shrunk with the memory.
+    if not is_hard and finding.what == UNPINNED:
+        # A value that a full node has evicted to its disk has no soft pin afterwards.
+        return bool(lack) or any(node.disk > node.memory for node in event.before + event.after)
     return bool(lack) and finding.what in NEED_ROOM

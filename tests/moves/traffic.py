@@ -135,7 +135,7 @@ class Traffic:
                 return None
             value = self._named(value)
         try:
-            self._put(value._replace(version=value.version + 1))
+            self._put(value.next_version)
         except (OutOfMemory, QuotaExceeded) as error:
             # A node may hold more hard pins than its quota after a move, and then takes no new one.
             if not (isinstance(error, QuotaExceeded) and value.pin == "hard_pin"):
