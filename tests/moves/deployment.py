@@ -49,6 +49,7 @@ class Deployment:
         fields = {"replication_factor": settings.copies, "bucket_count": settings.buckets}
         fields |= {"ucx": "off", "http_address": "off", "rebuild_delay_s": 0.5}
         fields |= {"drain_timeout_s": LONG_S, "restart_timeout_s": LONG_S}
+        fields |= {"beacon_s": 0.5, "lease_s": 2.0}  # Idle nodes would take most of the CPU time.
         if settings.tenants:
             fields["key_file"] = key_file(folder / "key", NEW)
         self.cluster = Cluster(0, **fields)

@@ -17,6 +17,7 @@ from moves.workload import Budget, Workload
 
 DISK_WRITTEN_MAX = 0.8
 """A disk is a log that also has keys and dead values, so the workload writes only this much."""
+TRAFFIC_WRITTEN_MAX = 0.02
 DROPS = "objects_evicted_total", "disk_evicted_total", "disk_skipped_total", "copies_dropped_total"
 
 
@@ -75,6 +76,10 @@ class Scenario:
     def _values(self):
         return list(self._model.values.values())
 
+    @property
+    def _relying_on_disks(self):
+        return set().union(*self._on_disk.values())
+
     def _fill(self, number, event, stage):
         deployment, placement = self._deployment, self._deployment.placement
         drops = self._drops()
@@ -84,7 +89,8 @@ class Scenario:
         self._traffic.fill(new, event.before)
         if self._drops() != drops or deployment.has_moved():
             findings, copies = checks.inspect(deployment, self._model, event.before)
-            self._report(f"before {stage}", findings, placement)
+            violations = [f for f in findings if not _is_soft_pin_on_disk(f, event)]
+            self._report(f"before {stage}", violations, placement)
             self._traffic.delete(finding.value for finding in findings)
             self._note_disks(copies)
 
@@ -101,7 +107,7 @@ class Scenario:
 
     def _limits(self, nodes):
         """Returns the bytes that the workload may keep on each node, and may still write to it."""
-        sizes, writable, relying = {}, {}, set().union(*self._on_disk.values())
+        sizes, writable, relying = {}, {}, self._relying_on_disks
         for node in nodes:
             uses_disk = node.disk > node.memory and not self.settings.is_budget_spent
             sizes[node.name] = node.disk if uses_disk else node.memory
@@ -109,10 +115,19 @@ class Scenario:
             writable[node.name] = left if uses_disk or node.name in relying else math.inf
         return sizes, writable
 
+    def _writable_by_traffic(self, event):
+        """Limits the traffic where a put, or a load from disk, would drop another value."""
+        disks = [node.disk for node in event.before + event.joining if node.disk > node.memory]
+        if (disks and self.settings.is_budget_spent) or min(
+            self._limits(event.before)[1].values()
+        ) < 0:
+            return 0
+        return TRAFFIC_WRITTEN_MAX * min(disks, default=math.inf)
+
     def _carry_out(self, number, event, stage):
         deployment, settings = self._deployment, self.settings
         values, before = self._values, deployment.placement
-        with self._traffic.running(number):
+        with self._traffic.running(number, self._writable_by_traffic(event)):
             if event.joining:
                 events.join(deployment, event, number)
             # The traffic makes no bucket larger, so the values from before it still count.
@@ -137,16 +152,15 @@ class Scenario:
         violations += [Finding("a read returned wrong bytes for", v) for v in traffic.wrong]
         if not lack:
             violations += [Finding(what, v) for what, v in traffic.failed if v.key not in damaged]
+        self._report(stage, violations, before)
         traffic.delete(damaged.values())
-        # A read changes how a move treats a block, and a load from disk evicts other values.
-        is_last = event is self._plan.events[-1]
-        due = [
-            value
-            for value in self._values
-            if is_last or (value.is_read and not copies[value.key][0].is_on_disk)
-        ]
-        self._report(stage, violations + checks.read(deployment, due, copies), before)
         self._note_disks(copies)
+        due = self._values
+        if event is not self._plan.events[-1]:
+            # A read changes how a move treats a block, and a full disk drops values to rewrite it.
+            relying, placement = self._relying_on_disks, deployment.placement
+            due = [v for v in due if v.is_read and relying.isdisjoint(placement[v.bucket])]
+        self._report(f"after {stage}", checks.read(deployment, due, copies), before)
 
     def _report(self, stage, findings, before):
         if not findings:
@@ -169,7 +183,10 @@ def _is_allowed(finding, event, lack):
         return False
     if is_hard and event.shrinking and finding.what == UNPINNED:
         return True  # The quota has shrunk with the memory.
-    if not is_hard and finding.what == UNPINNED:
-        # A value that a full node has evicted to its disk has no soft pin afterwards.
-        return bool(lack) or any(node.disk > node.memory for node in event.before + event.after)
-    return bool(lack) and finding.what in NEED_ROOM
+    return _is_soft_pin_on_disk(finding, event) or (bool(lack) and finding.what in NEED_ROOM)
+
+
+def _is_soft_pin_on_disk(finding, event):
+    """A value that a full node has evicted to its disk has no soft pin afterwards."""
+    has_disks = any(node.disk > node.memory for node in event.before + event.after)
+    return has_disks and (finding.what, finding.value.pin) == (UNPINNED, "soft_pin")

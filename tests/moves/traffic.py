@@ -14,9 +14,10 @@ from p2pkv import ring
 from p2pkv.errors import Indeterminate, OutOfMemory, QuotaExceeded
 from p2pkv.testing.waiting import wait_for
 
-PAUSE_S = 0.02
-DELETES_PER_WRITE = 0.1
-"""Without a write budget, the traffic deletes only this often, so that it leaves enough values."""
+PAUSE_S, CALLS_PER_STEP = 0.02, 150
+"""The pause between two calls grows in steps, so that a slow event does not get many more calls."""
+PASSIVE_DELETES = 0.1
+"""Traffic that cannot put makes only this share of its deletes, so that enough values remain."""
 
 
 def _search(pattern, bucket, buckets, prefix=b""):
@@ -38,7 +39,7 @@ class Traffic:
     def __init__(self, deployment, model):
         self._deployment, self._clients, self._model = deployment, deployment.clients, model
         self._settings, self._serials = deployment.settings, count()
-        self.calls = 0
+        self._writable = 0
         self.wrong, self.failed = [], []
         """The values that a read got wrong, and the misses and rejections of the last event."""
 
@@ -88,9 +89,12 @@ class Traffic:
         wait_for(are_idle, "the disks have written all values", PATIENCE_S)
 
     @contextmanager
-    def running(self, number):
-        """Meanwhile, a thread reads, overwrites and replaces values. No bucket grows by that."""
-        self.wrong, self.failed, stop = [], [], Event()
+    def running(self, number, writable):
+        """Meanwhile, a thread reads, overwrites and replaces values. No bucket grows by that.
+
+        After it has put or read ``writable`` bytes, it only deletes, and asks whether keys exist.
+        """
+        self.wrong, self.failed, self._writable, stop = [], [], writable, Event()
         with ThreadPoolExecutor(1) as pool:
             thread = pool.submit(self._run, self._settings.random(f"traffic/{number}"), stop)
             try:
@@ -105,18 +109,19 @@ class Traffic:
             for value in self._model.values.values()
             if value.size <= SMALL_BYTES and (value.ttl_s or LONG_TTL_S) >= LONG_TTL_S
         ]
-        while keys and not stop.wait(PAUSE_S):
+        for calls in count():
+            if not keys or stop.wait(PAUSE_S * (1 + calls // CALLS_PER_STEP) ** 2):
+                return
             value = self._model.values[keys.pop(chance.randrange(len(keys)))]
             if key := self._call(value, chance):
                 keys.append(key)
-            self.calls += 1
 
     def _call(self, value, chance):
         """Returns the key that now stands for the value, if any."""
         client, action = self._clients[value.tenant], chance.choice(["read", "put", "delete"])
-        # Without a write budget, a put or a read from disk may evict a value that no disk has.
-        is_passive = self._settings.is_budget_spent
-        if is_passive and (action != "delete" or chance.random() > DELETES_PER_WRITE):
+        self._writable -= value.extent
+        is_passive = self._writable < 0
+        if is_passive and (action != "delete" or chance.random() > PASSIVE_DELETES):
             action = "read"
         if action == "read":
             if is_passive or not value.is_read:
