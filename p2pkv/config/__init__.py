@@ -283,8 +283,8 @@ class NodeConfig(Configuration, frozen=True, kw_only=True, forbid_unknown_fields
 
     # -- Placement
     weight: Annotated[float, Limit(ge=0, le=1000)] = 1.0
-    """The node's share of the buckets. If it is not set, the share follows the node's memory. A
-    weight of 1 equals the average of such nodes, and a node with weight 0 gets no buckets."""
+    """The node's share of the buckets. If it is not set, the share follows the node's memory or
+    disk. A weight of 1 stands for a node of the usual size, and one of 0 gets no buckets."""
     host: str = msgspec.field(default_factory=socket.gethostname)
     """The name of the machine that the node runs on. The copies of a bucket are assigned to
     different hosts. Set it if the host name is that of a container."""

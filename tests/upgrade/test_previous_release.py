@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -178,6 +179,7 @@ def test_a_node_of_the_previous_release_is_touched_only_if_it_supports_that():
 def test_the_previous_release_finds_the_same_homes_in_an_entry_that_names_its_engine():
     program = """
 import sys
+import time
 from p2pkv.adapters.placement.directory import DirectoryEntry, leads
 print([*leads({99: DirectoryEntry.decode(bytes.fromhex(sys.argv[1]))}, range(128), 64)])
 """
@@ -216,3 +218,45 @@ def test_a_backup_of_the_previous_release_keeps_its_computation_of_a_block(tmp_p
             assert kv.delete(keys[1])
             cluster["new"].kill()
             assert kv.batch_get(keys) == [first, None, anew if takes_new_bytes else first]
+
+
+def test_unequal_nodes_move_buckets_only_after_the_last_upgrade_and_lose_nothing(tmp_path):
+    disk = {"disk_path": [str(tmp_path)], "disk_limit": 24 * MIB, "disk_writes_per_day": 0}
+    nodes = {"a": (8, disk), "b": (16, {}), "c": (64, {})}
+    with Cluster(0, on_stop="keep") as cluster:
+
+        def at_rest():
+            """Returns the buckets' nodes, once they have not changed for a few planning rounds."""
+            seen = []
+
+            def is_still():
+                records = {b: found.record for b, found in cluster.view().buckets.items()}
+                seen.append((time.monotonic(), records))
+                is_served = all(r.assigned == (r.primary.node,) for r in records.values())
+                same = [at for at, earlier in seen if earlier == records]
+                return len(records) == 64 and is_served and same[-1] - same[0] > 2
+
+            cluster.wait(lambda: all(node.serves for node in cluster) and is_still(), "none moves")
+            return {bucket: record.assigned for bucket, record in seen[-1][1].items()}
+
+        def restart(name, prefix=()):
+            assert cluster[name].terminate() == 0
+            cluster[name].start_as(prefix)
+            return at_rest()
+
+        for name, (memory, more) in nodes.items():
+            cluster.add_node(
+                name, wait=False, prefix=IN_PREVIOUS, memory_limit_bytes=memory * MIB, **more
+            )
+        before, keys = at_rest(), [f"key {n}" for n in range(800)]
+        with cluster.client(path="tcp") as kv:
+            for key in keys:
+                kv.put(key, bytes(MIB // 32))
+            assert all(kv.batch_exists(keys))
+            assert restart("a") == restart("b") == before
+            # A planner of the new release takes over, and perhaps gives way to the old one again.
+            assert restart("c", IN_PREVIOUS) == before
+            assert cluster.view().planner.node != "c"
+            assert restart(cluster.view().planner.node) == before
+            restart("c")
+            assert all(kv.batch_exists(keys))

@@ -1,0 +1,73 @@
+"""Real nodes report their usage, and buckets go only where they fit."""
+
+import json
+import subprocess
+import sys
+
+from clusters import Cluster
+
+from p2pkv.config import KiB, MiB
+from p2pkv.ring import bucket_of, home_buckets
+
+BLOCK = bytes(32 * KiB)
+
+
+def drain(cluster, *arguments):
+    where = "--cluster", cluster.name, "--etcd-endpoints", cluster.etcd.endpoints[0]
+    command = [sys.executable, "-m", "p2pkv", "drain", *arguments, *where]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+
+def blocks_on(cluster, name, size):
+    """Returns the keys of so many bytes of blocks, placed on the node as its engines would."""
+    buckets = cluster.view().buckets
+    homes = home_buckets(name, [b for b, v in buckets.items() if v.record.primary.node == name])
+    tags = {bucket_of(b"%d@host" % n, len(buckets)): b"%d@host" % n for n in range(2000)}
+    return [b"{%b}%d" % (tags[homes[n % len(homes)]], n) for n in range(int(size / len(BLOCK)))]
+
+
+def put_blocks(cluster, keys, **options):
+    with cluster.client(path="tcp") as kv:
+        for start in range(0, len(keys), 8):
+            kv.batch_put(dict.fromkeys(keys[start : start + 8], BLOCK), write_once=True, **options)
+
+
+def test_a_replaced_host_leaves_its_blocks_to_the_new_one(etcd):
+    with Cluster(3, etcd=etcd, memory_limit_bytes=8 * MiB, bucket_count=128) as cluster:
+        keys = [key for node in cluster for key in blocks_on(cluster, node.name, 0.85 * 8 * MiB)]
+        put_blocks(cluster, keys)
+        refused = drain(cluster, "n0", "--check", "--json")
+        assert refused.returncode == 1
+        assert 4 * MiB < json.loads(refused.stdout)["no_room_bytes"] < 5 * MiB
+        assert not cluster.view().nodes["n0"].draining
+        cluster.add_node("new")
+        assert drain(cluster, "n0", "--check").stdout.startswith("the other nodes have room")
+        drained = drain(cluster, "n0")
+        assert (drained.returncode, "lack room" in drained.stderr) == (0, False)
+        with cluster.client() as kv:
+            assert all(kv.batch_exists(keys))
+
+
+def test_a_drain_says_beforehand_that_pins_will_not_fit(etcd):
+    with Cluster(2, etcd=etcd, memory_limit_bytes=8 * MiB, hard_pin_quota=0.45) as cluster:
+        keys = [key for node in cluster for key in blocks_on(cluster, node.name, 0.43 * 8 * MiB)]
+        put_blocks(cluster, keys, hard_pin=True)
+        assert "hard-pinned values will lose their pins" in drain(cluster, "n0").stderr
+        assert cluster["n0"].said("hard-pinned values will lose their pins")
+        with cluster.client() as kv:
+            assert all(kv.batch_exists(keys))
+
+
+def test_a_small_node_with_a_high_weight_takes_only_what_fits(etcd):
+    keys = [b"key %d" % n for n in range(512)]
+    with Cluster(1, etcd=etcd, memory_limit_bytes=32 * MiB) as cluster, cluster.client() as kv:
+        put_blocks(cluster, keys)
+        cluster.add_node("small", wait=False, memory_limit_bytes=2 * MiB, weight=16)
+        cluster.wait(lambda: cluster["n0"].said("buckets stay where they are"), "it is planned")
+
+        def has_moved():
+            records = [found.record for found in cluster.view().buckets.values()]
+            return cluster.owned("small") and all(r.assigned == (r.primary.node,) for r in records)
+
+        cluster.wait(has_moved, "the buckets have moved")
+        assert all(kv.batch_exists(keys))
