@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from moves.model import LOST, Copy, Value, difference
+from p2pkv.testing.waiting import POLL_S, TIMEOUT_S
 
 READ_BYTES = 1 << 19
 """One batch reads about this much, which fits into the memory of any node."""
@@ -23,18 +24,29 @@ def inspect(deployment, model, nodes):
     Returns the findings, and the copies of each key. Forgets the values that have expired.
     """
     values, deleted = list(model.values.values()), list(model.deleted.values())
-    copies = deployment.copies(values + deleted)
+    deployment.wait_for_writes()
+    copies = deployment.copies(values) | _copies_of_deleted(deployment, deleted)
     while deployment.has_moved():
         deployment.wait_for_rest(nodes)
-        copies = deployment.copies(values + deleted)
+        copies = deployment.copies(values) | _copies_of_deleted(deployment, deleted)
     present = {key for key in copies if any(copy.size is not None for copy in copies[key])}
-    findings = [Finding("resurrected", value) for value in deleted if value.key in present]
+    findings = [Finding("resurrected", v, copies[v.key]) for v in deleted if v.key in present]
     for value in values:
         if what := difference(value, copies[value.key]):
             findings.append(Finding(what, value, copies[value.key]))
         elif value.key not in present:
             model.delete(value)
     return findings, copies
+
+
+def _copies_of_deleted(deployment, values):
+    """Gives the backups time to apply a delete, which no metric shows."""
+    copies, deadline = {}, time.monotonic() + TIMEOUT_S
+    while values and time.monotonic() < deadline:
+        copies |= deployment.copies(values)
+        values = [v for v in values if any(c.size is not None for c in copies[v.key][1:])]
+        time.sleep(POLL_S * bool(values))
+    return copies
 
 
 def read(deployment, values, copies):

@@ -15,6 +15,7 @@ from p2pkv.monitoring.polling import document
 from p2pkv.monitoring.reports import KeyTrace, NodeReport
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
+from p2pkv.testing.waiting import wait_for
 
 PATIENCE_S = 120.0
 """Nothing in a correct run takes this long, however busy the machine is."""
@@ -47,9 +48,8 @@ class Deployment:
         self.settings, self._plan, self.folder = settings, plan, folder
         self._written, self._view = {}, None
         fields = {"replication_factor": settings.copies, "bucket_count": settings.buckets}
-        fields |= {"ucx": "off", "http_address": "off", "rebuild_delay_s": 0.5}
+        fields |= {"ucx": "off", "http_address": "off", "rebuild_delay_s": 0.5, "lease_s": 2.0}
         fields |= {"drain_timeout_s": LONG_S, "restart_timeout_s": LONG_S}
-        fields |= {"beacon_s": 0.5, "lease_s": 2.0}  # Idle nodes would take most of the CPU time.
         if settings.tenants:
             fields["key_file"] = key_file(folder / "key", NEW)
         self.cluster = Cluster(0, **fields)
@@ -194,6 +194,19 @@ class Deployment:
         for member, each in stats.items():
             self._written[member] = each.figures.get("disk_written_bytes_total", 0)
         return {member.partition("@")[0]: each.figures for member, each in stats.items()}
+
+    def wait_for_writes(self):
+        """Waits until the backups have applied all puts, and the disks have written them.
+
+        A backup holds a put as an allocation until the primary's next message says that it is
+        committed.
+        """
+        gauges = ["allocations"] + ["disk_writes_waiting"] * (not self.settings.is_budget_spent)
+
+        def are_done():
+            return not any(node.get(gauge) for node in self.metrics().values() for gauge in gauges)
+
+        wait_for(are_done, f"these are 0 on all nodes: {gauges}", PATIENCE_S)
 
     def written_to_disk(self, name):
         """Returns the bytes that all processes of a node had written, at the last ``metrics``."""

@@ -12,7 +12,6 @@ from moves.deployment import PATIENCE_S
 from moves.workload import LONG_TTL_S, SMALL_BYTES
 from p2pkv import ring
 from p2pkv.errors import Indeterminate, OutOfMemory, QuotaExceeded
-from p2pkv.testing.waiting import wait_for
 
 PAUSE_S, CALLS_PER_STEP = 0.02, 150
 """The pause between two calls grows in steps, so that a slow event does not get many more calls."""
@@ -67,26 +66,18 @@ class Traffic:
     def fill(self, values, nodes):
         """Puts the values, no faster than the disks write them."""
         placement, unwritten = self._deployment.placement, Counter()
-        limits = {node.name: node.memory // 8 for node in nodes if node.disk > node.memory}
+        limits = {node.name: node.memory // 6 for node in nodes if node.disk > node.memory}
         limits = {} if self._settings.is_budget_spent else limits
         values = list(map(self._named, values))
         for value in sorted(values, key=lambda value: value.size <= 64 * SMALL_BYTES):
             unwritten.update(dict.fromkeys(placement[value.bucket], value.extent))
             if any(unwritten[name] > limit for name, limit in limits.items()):
-                self._wait_for_disks()
+                self._deployment.wait_for_writes()
                 unwritten.clear()
             self._put(value)
         for value in values:  # The model's order decides which values are deleted first.
             self._model.put(self._model.values.pop(value.key))
-        if limits:
-            self._wait_for_disks()
-
-    def _wait_for_disks(self):
-        def are_idle():
-            metrics = self._deployment.metrics().values()
-            return not any(node.get("disk_writes_waiting") for node in metrics)
-
-        wait_for(are_idle, "the disks have written all values", PATIENCE_S)
+        self._deployment.wait_for_writes()
 
     @contextmanager
     def running(self, number, writable):
