@@ -67,3 +67,17 @@ def test_the_workload_fills_up_to_the_limit_of_the_rule():
     _, new = Workload(settings, plan).changes(0, event, [], placement, budget)
     assert not room.lack_of_room(event, new, placement, 1, settings.shares)
     assert sum(value.extent for value in new) > 0.8 * room.volume_max(event.remaining, 1)
+
+
+@pytest.mark.parametrize(
+    ("seed", "event", "choice"),
+    [
+        (79, "drain", "pins=hard"),
+        (419, "replace", "keys=blocks"),
+        (752, "join_workers", "disk=mixed"),
+    ],
+)
+def test_the_seeds_in_ci_keep_their_draws(seed, event, choice):
+    settings = draw(seed)
+    assert Plan(settings).events[0].kind == event
+    assert {choice, "fill=85"} <= set(settings.choices)
