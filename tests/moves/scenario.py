@@ -126,13 +126,17 @@ class Scenario:
 
     def _carry_out(self, number, event, stage):
         deployment, settings = self._deployment, self.settings
+        # The traffic makes no bucket larger, so these values decide whether there is room.
         values, before = self._values, deployment.placement
+
+        def lack_in(placement):
+            return room.lack_of_room(event, values, placement, settings.copies, settings.shares)
+
         with self._traffic.running(number, self._writable_by_traffic(event)):
             if event.joining:
                 events.join(deployment, event, number)
-            # The traffic makes no bucket larger, so the values from before it still count.
-            arguments = values, deployment.placement, settings.copies, settings.shares
-            lack = room.lack_of_room(event, *arguments)
+            # An operator may check for room before a replacement, or after its join.
+            lack = lack_in(before) and lack_in(deployment.placement)
             deployment.metrics()  # A process that stops takes its counters along.
             if event.leaving:
                 events.leave(deployment, event)
