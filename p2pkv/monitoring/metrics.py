@@ -363,9 +363,7 @@ class Metrics:
             "disk_uring": int(disk.uring),
             "disk_index_bytes": disk.index_bytes,
             "disk_read_queue_bytes": disk.queued_bytes,
-            "disk_writes_waiting": (
-                counts.queued - counts.taken + counts.moves_queued - counts.moves_taken
-            ),
+            "disk_writes_waiting": counts.queued - counts.taken,
             "disk_behind": int(bool(tier.prompts.behind())),
             "disk_over_budget": counts.over_budget,
             "disk_written_total": disk.written_blocks,
