@@ -197,6 +197,14 @@ class Disk:
             lib.p2pkv_disk_fill(self._disk, new_block, source)
         return response
 
+    def takes(self, key: bytes, size: int) -> bool:
+        """Returns True if the disk will accept such a block, once it is not busy."""
+        return bool(lib.p2pkv_disk_takes(self._disk, key, len(key), size))
+
+    def is_busy(self, now: int) -> bool:
+        """Returns True if a burst of writes should wait for the drives."""
+        return bool(lib.p2pkv_disk_is_busy(self._disk, now))
+
     def flush(self) -> None:
         """Waits until all blocks written so far would survive a process crash."""
         lib.p2pkv_disk_flush(self._disk)

@@ -93,6 +93,11 @@ class LeftBehind:
         self._start: tuple[int, int, int] | None = None
         """The time, the number of buckets and their bytes when the first snapshot was sent."""
 
+    def may_stay(self, member: Member) -> bool:
+        """Returns True if the member is registered, and need not give up its buckets."""
+        record = self._cluster_view.view.nodes.get(member.node)
+        return record is not None and record.boot == member.boot and _takes(record)
+
     def finish_within(self, limit_s: float) -> None:
         """Sets the deadline for a stop, unless there is an earlier one."""
         deadline_ns = monotonic() + seconds(limit_s - min(SLACK_MAX_S, SLACK_SHARE * limit_s))
@@ -178,7 +183,11 @@ class LeftBehind:
             found = news[bucket]
             if found and found.record.primary != self._cluster_view.me:
                 blocks = self._only_on_disk.pop(bucket)
-                if not self._has_disk(found.record.primary):
+                is_counted = (bucket, found.record.primary) in self.backups.checked or (
+                    self.backups.is_complete and bucket in (self._by_bucket or ())
+                )
+                # If neither the check nor a snapshot has counted, assume that no block survives.
+                if not (is_counted or self._has_disk(found.record.primary)):
                     self.note(bucket, blocks)
                 self.note(bucket, self.backups.on_disk[bucket, found.record.primary])
                 self._evicted += self.backups.in_memory[bucket, found.record.primary]

@@ -70,6 +70,8 @@ NO_ROOM = 8
 """Marks a PUT that a replica converted to an EVICT because it had no space for the value."""
 IF_FREE = 512
 """Marks a snapshot value that the learner should store only if it fits without eviction."""
+MAY_WAIT = 1024
+"""On the first entry of a snapshot piece: the primary repeats the piece if it gets DEFERRED."""
 SOFT_PIN_SHIFT = 32
 """The bit offset, in a snapshot entry's flags, of the remaining soft-pin time in seconds. The time
 is packed into the flags because earlier versions ignore these bits, but would reject a new field.

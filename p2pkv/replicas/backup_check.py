@@ -48,6 +48,8 @@ class BackupCheck:
         """The same for the values that this node has only in memory."""
         self.is_complete = not self._backups()
         """False if the check has yet to run or has timed out, or a backup has not responded."""
+        self.checked: set[tuple[int, Member]] = set()
+        """The buckets and backups whose counts are final."""
         self._silent: set[Member] = set()
         self._has_run = False
 
@@ -56,12 +58,16 @@ class BackupCheck:
         if self._has_run:
             return
         self._has_run = self.is_complete = True
+        backups = self._backups()
         try:
             async with asyncio.timeout(limit_s), asyncio.TaskGroup() as group:
-                for bucket, members in self._backups().items():
+                for bucket, members in backups.items():
                     await self._check(bucket, members, group)
         except TimeoutError:
             self.is_complete = False
+        else:
+            pairs = ((bucket, m) for bucket, members in backups.items() for m in members)
+            self.checked = {pair for pair in pairs if pair[1] not in self._silent}
 
     async def _check(
         self, bucket: int, members: Sequence[Member], group: asyncio.TaskGroup

@@ -19,6 +19,7 @@ from p2pkv.protocol.requests import Exchange, Pause
 from p2pkv.protocol.wire import Abilities
 from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replicas.pulling_peers import PullingPeers
+from p2pkv.replicas.rejected_copies import RejectedCopies, is_optional
 from p2pkv.replicas.snapshots import (
     PIECE_BYTES,
     PIECE_KEYS,
@@ -28,6 +29,7 @@ from p2pkv.replicas.snapshots import (
     HasTime,
     NotYet,
     OutgoingSnapshot,
+    Rejected,
     Wait,
 )
 from p2pkv.replication import Copy
@@ -48,7 +50,7 @@ class Copier:
 
     ``copied`` is called with each bucket whose learner has received all objects. Before that,
     ``left_behind`` is called with the bucket and the number of values that the learner could not
-    store.
+    store. ``may_stay`` returns True for a member that need not give up its buckets.
     """
 
     def __init__(
@@ -64,7 +66,11 @@ class Copier:
         pulling: PullingPeers | None = None,
         abilities: AbilitiesOf = lambda _: Abilities(),
         has_time_for_disk: HasTime = lambda _rate, _now: True,
+        may_stay: Callable[[Member], bool] = lambda _: False,
     ) -> None:
+        self._may_stay = may_stay
+        self._rejected = RejectedCopies(random)
+        replicas.is_postponed = self._is_postponed
         self._has_time_for_disk = has_time_for_disk
         self._abilities = abilities
         self._pulling = pulling
@@ -97,6 +103,22 @@ class Copier:
         """When a copy last advanced. A pause for the rate limit counts as advancing."""
         return min(self._progress_ns, clock.monotonic())
 
+    def rejected(self) -> list[tuple[int, NodeId]]:
+        """Returns the bucket and learner of each copy that is in backoff after ``Rejected``."""
+        return self._rejected.waiting(clock.monotonic())
+
+    def _is_optional(self, bucket: int) -> bool:
+        record = self._replicas.by_bucket[bucket].record
+        return record is not None and is_optional(record, self._may_stay)
+
+    def _waits(self, bucket: int, to: Member) -> bool:
+        waits = self._rejected.waits(bucket, to.node, clock.monotonic())
+        return waits and self._is_optional(bucket)
+
+    def _is_postponed(self, bucket: int, to: Member) -> bool:
+        """A rejected copy gets one more attempt at once, which only clears the learner."""
+        return self._waits(bucket, to) and self._rejected.is_cleared(bucket, to.node)
+
     def _note_progress(self, copy: Copy, lasts_ns: int = 0) -> None:
         if copy.to.node not in self._failing:
             self._progress_ns = max(self._progress_ns, clock.monotonic() + lasts_ns)
@@ -110,26 +132,38 @@ class Copier:
 
     async def _copy(self, copy: Copy) -> None:
         bucket, session = copy.bucket, copy.session
-        done = False
+        done, clears = False, self._waits(bucket, copy.to)
+        if clears:
+            self._rejected.note_cleared(bucket, copy.to.node)
         try:
             for _ in range(EARLY_MAX):
                 try:
-                    await self._drive(copy)
-                    done = True
+                    await (self._clear(copy) if clears else self._drive(copy))
+                    done = not clears
                     break
                 except NotYet:
                     # The learner's watch of etcd lags behind this node's, usually by milliseconds.
                     await asyncio.sleep(self._random.uniform(EARLY_S / 2, EARLY_S))
+        except Rejected as e:
+            is_news = self._rejected.add(bucket, copy.to.node, clock.monotonic())
+            log.log(
+                logging.WARNING if is_news else logging.INFO,
+                "bucket %d stays on this node for now, because %s. Give that node more memory or "
+                "a lower weight, or unpin values",
+                bucket,
+                e,
+            )
         except Failed as e:
             log.info("could not copy bucket %d to %s for now: %s", bucket, copy.to, e)
             await asyncio.sleep(self._random.uniform(0.1, 0.3))
         finally:
             now = clock.monotonic()
             if done:
+                self._rejected.forget(bucket, copy.to.node)
                 self._replicas.copy_done(bucket, session, now)
                 self._copied(bucket)
             else:
-                self.failed_total += 1
+                self.failed_total += not clears
                 self._failing.add(copy.to.node)
                 self._replicas.copy_failed(bucket, session, now)
 
@@ -146,7 +180,12 @@ class Copier:
             self._pulling,
             self._abilities,
             lambda rate, now: self._has_time_for_disk(rate * max(1, self.in_flight), now),
+            lambda: self._is_optional(copy.bucket),
         )
+
+    async def _clear(self, copy: Copy) -> None:
+        outgoing = self._outgoing(copy)
+        outgoing.check_cleared(await self._driver.carry_out(outgoing.clearing(clock.monotonic())))
 
     async def _wait(self, call: Callable[[], object]) -> object:
         """Runs a blocking disk call on the disk's threads, and returns its result.

@@ -114,6 +114,8 @@ class Replicas:
         """The members that have not yet responded to the last beacon with a grant."""
         self.reads_until = 0
         """All served buckets may be read until this time. After it, call ``serve_until``."""
+        self.is_postponed: Callable[[int, Member], bool] = lambda _bucket, _learner: False
+        """Returns True if a bucket's copy to this learner must not start yet."""
         self.promotions = 0
         self.lost_buckets = 0
         self._settings = settings
@@ -237,9 +239,12 @@ class Replicas:
     @property
     def await_learners(self) -> bool:
         """True if a bucket that this node leads has a backup that is still catching up."""
-        return any(
-            self.by_bucket[b].awaits_learner(self._verdicts) for b in self._with_pending_change
-        )
+        pending = (self.by_bucket[bucket] for bucket in self._with_pending_change)
+        return any(r.awaits_learner(self._verdicts) and not self._must_wait(r) for r in pending)
+
+    def _must_wait(self, replica: Replica) -> bool:
+        learner = None if replica.copying else replica.missing(self._verdicts)
+        return learner is not None and self.is_postponed(replica.bucket, learner)
 
     # -- records
 
@@ -576,7 +581,8 @@ class Replicas:
             if len(self._copying) >= self._options.copies_max:
                 return
             replica = self.by_bucket[bucket]
-            if replica.copying is None and replica.start_copy(now, self._verdicts):
+            may_start = replica.copying is None and not self._must_wait(replica)
+            if may_start and replica.start_copy(now, self._verdicts):
                 self._copying.add(bucket)
 
     # -- learning, on both sides; see Replica

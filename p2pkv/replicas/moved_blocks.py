@@ -17,17 +17,11 @@ Does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.protocol.replica_messages import COSTLY, HARD_PIN, IF_FREE, SOFT_PIN
 from p2pkv.protocol.wire import Entry
-from p2pkv.store.objects import StoreStats, extent_bytes
-
-FRAGMENTED = 1 / 16
-"""This fraction of the arena is subtracted from the free memory, to allow for fragmentation."""
 
 
 def demoted(entry: Entry, was_read: bool) -> Entry:
@@ -40,15 +34,3 @@ def demoted(entry: Entry, was_read: bool) -> Entry:
     if entry.size < 0 or not is_placed or entry.flags & (SOFT_PIN | HARD_PIN):
         return entry
     return replace(entry, flags=entry.flags & ~COSTLY | (0 if was_read else IF_FREE))
-
-
-def admitted(entries: Sequence[Entry], store: StoreStats) -> list[bool]:
-    """Returns for each entry whether the learner should allocate a value for it."""
-    free_bytes = store.free_bytes - FRAGMENTED * store.size_bytes
-    verdicts = []
-    for entry in entries:
-        needed = extent_bytes(max(0, entry.size))
-        is_admitted = entry.size >= 0 and (needed <= free_bytes or not entry.flags & IF_FREE)
-        free_bytes -= needed if is_admitted else 0
-        verdicts.append(is_admitted)
-    return verdicts

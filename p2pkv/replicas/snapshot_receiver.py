@@ -11,8 +11,8 @@ from p2pkv._renamed import keep_old_names
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, SyncSession
 from p2pkv.protocol.wire import Status
+from p2pkv.replicas.incoming_snapshot import Incoming
 from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.snapshots import Incoming
 from p2pkv.store.objects import Object, Presence, Tombstones
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
@@ -53,7 +53,8 @@ class SnapshotReceiver:
             status = learned.take(body, frames, now, pulled)
             dropped = learned.dropped - before
             self.corrupt_arrivals += status is Status.CORRUPT
-            self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
+            if status is not Status.DEFERRED:
+                self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
             self.rdma_bytes += sum(item.size for item in pulled or () if item)
             if body.last and not status and not self._complete(learned, body.base, now):
                 status = Status.CONFLICT
@@ -66,13 +67,16 @@ class SnapshotReceiver:
     ) -> list[Object | None] | wire.SnapshotAck:
         """Allocates the objects into which the caller pulls a piece's values by RDMA.
 
-        For a duplicate or rejected piece, it returns the acknowledgement instead. The caller must
-        abort the objects that ``take`` does not commit.
+        For a duplicate, deferred or rejected piece, it returns the acknowledgement instead. The
+        caller must abort the objects that ``take`` does not commit.
         """
         learned = self._attempt_of(body, sender, now)
-        if learned is None or not learned.expects(body.seq):
+        if learned is None or not learned.expects(body.seq) or learned.is_writing:
             return self.take(body, sender, (), now)
-        return learned.allocate(body.entries, now)
+        made = learned.allocate(body.entries, now)
+        if made is None:
+            return wire.SnapshotAck(body.bucket, body.nonce, body.seq, Status.DEFERRED)
+        return made
 
     def _attempt_of(self, body: wire.Snapshot, sender: Member | None, now: int) -> Incoming | None:
         """Returns the valid attempt that a piece belongs to or begins, or None."""
@@ -150,7 +154,7 @@ class SnapshotReceiver:
         self._forget(bucket)
         self._replicas.begin_learning(bucket, session, now)
         learned = self.in_flight[bucket] = Incoming(
-            self._store, bucket, sender, session, self._check
+            self._store, bucket, sender, session, self._check, self.in_flight.values
         )
         return learned
 

@@ -27,6 +27,12 @@ A restarted learner may have *dormant* values, which survived the restart but ar
 whether the learner already has that version, and sends only the values it missed. The bucket's
 tombstones (records of deleted and replaced keys) are sent after the cut.
 
+A learner with a disk responds DEFERRED while its disk is behind, and the primary repeats the piece
+(``incoming_snapshot.py``).
+
+A learner without a disk receives the values on the primary's disk into its free memory. Values as
+large as one that did not fit are not read.
+
 A learner with a disk also receives the values on the primary's disk (*blocks*), unless a drain's
 deadline leaves no time for them. They are also skipped for a backup whose disk is full and that
 adds a copy instead of replacing one, as in the rebuild after a node's death. That backup's disk
@@ -41,7 +47,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import compress, groupby, islice
+from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -49,19 +55,24 @@ from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock
 from p2pkv.disk.blocks import Block, Disk
-from p2pkv.errors import ProtocolError
-from p2pkv.protocol import payloads, wire
-from p2pkv.protocol.arena_layout import ObjectState
-from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.replica_messages import COPIED, COSTLY, IF_FREE, SOFT_PIN_SHIFT, SyncSession
+from p2pkv.protocol import wire
+from p2pkv.protocol.replica_messages import (
+    COPIED,
+    COSTLY,
+    HARD_PIN,
+    IF_FREE,
+    MAY_WAIT,
+    SOFT_PIN_SHIFT,
+)
 from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request, RequestResult
+from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
-from p2pkv.replicas.moved_blocks import admitted, demoted
+from p2pkv.replicas.moved_blocks import demoted
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.backlog import NO_BUCKET
-from p2pkv.store.objects import COLD, DECIDED, Object, RemovalReason
-from p2pkv.types import BucketId, Member
+from p2pkv.store.objects import COLD, DECIDED, NO_EVICTION, Object, RemovalReason
+from p2pkv.types import Member
 
 if TYPE_CHECKING:
     from p2pkv.replicas.pulling_peers import PullingPeers
@@ -81,6 +92,9 @@ UNLOGGED = 1 << 63
 """The stamps of writes without a log have this bit; see ``_native/store/put.c``."""
 PULLED_BYTES_PER_S_MIN = 16 << 20
 """The minimum rate of an RDMA pull. Its timeout is ``ACK_TIMEOUT_NS`` plus size over this rate."""
+DEFERRED_PAUSE_NS = 20 * MILLISECOND_NS
+DEFERRED_MAX_NS = 90 * SECOND_NS
+"""How long a piece may wait for the learner's disk. A hung or full drive is noticed sooner."""
 
 
 class Failed(Exception):
@@ -89,6 +103,10 @@ class Failed(Exception):
 
 class NotYet(Failed):
     """The learner has not seen the newest record yet, or its store still prepares the bucket."""
+
+
+class Rejected(Failed):
+    """The learner could not store a hard-pinned value, and the bucket can stay where it is."""
 
 
 class CutOver(msgspec.Struct, frozen=True):
@@ -126,7 +144,13 @@ class OutgoingSnapshot:
         pulling: PullingPeers | None = None,
         abilities: AbilitiesOf = lambda _: wire.Abilities(),
         has_time_for_disk: HasTime = lambda _rate, _now: True,
+        is_optional: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_optional = is_optional
+        """Returns True if the copy replaces one that could stay."""
+        self._disk = store.tier.disk if store.tier and not store.tier.off else None
+        self._too_large: dict[int, int] = {}
+        """By tenant slot, the smallest block for which a learner without a disk had no memory."""
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
         self.sent_bytes = 0
@@ -152,6 +176,8 @@ class OutgoingSnapshot:
         self._lacking = PagedList(list[Block])
         """The blocks on disk that were offered, and that the learner does not have."""
         self._has_listed_disk = False
+        self._is_late = False
+        """True once a drain's deadline has left no time for disk blocks."""
         self._range_deleted = False
         """True if a range delete may have removed sent keys from the disk without listing them."""
 
@@ -165,7 +191,8 @@ class OutgoingSnapshot:
                 yield from self._piece([], b"", clock, False, False)
             yield from self._scan(clock)
             if (disk := self._disk) and self._has_time(clock()):
-                yield from self._scan_disk(clock, disk)
+                scan = self._scan_disk if self._has_disk(self.target) else self._fill_memory
+                yield from scan(clock, disk)
             yield from self._passes(clock)
             base = yield CutOver()
             if base is None:
@@ -188,6 +215,15 @@ class OutgoingSnapshot:
             copying = self._replica.copying
             if copying is None or copying.taken_back or copying.session == self.session:
                 self._store.take_changes(self.bucket, watch=False)
+
+    def clearing(self, now: int) -> Exchange:
+        """Returns an empty first piece, which makes the learner drop an earlier partial copy."""
+        request = Request(self.target, Kind.SNAPSHOT, self._body([], False))
+        return Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
+
+    def check_cleared(self, responses: Sequence[RequestResult]) -> None:
+        """Raises Failed unless the learner has accepted the piece of ``clearing``."""
+        self._check(responses[0], [])
 
     def _take_changes(self) -> None:
         """Adds the keys that changed since the last call to those that have to be sent.
@@ -236,12 +272,12 @@ class OutgoingSnapshot:
 
         It then sleeps for as long as the remainder would take at the rate limit. The remainder,
         which for a small bucket is everything, is sent after the cutover, when throttling would
-        delay commits.
+        delay commits. A learner's disk may delay them too, so such a learner always gets a pass.
         """
-        for _ in range(PASSES_MAX):
+        for done in range(PASSES_MAX):
             yield from self._send_range_deletions(clock)
             left = self._left_bytes()
-            if left > REST_BYTES:
+            if left > REST_BYTES or (left and not done and self._learner_writes()):
                 yield from self._send(clock, list(self._dirty), throttled=True)
                 continue
             rest_ns = left * SECOND_NS // self._rate
@@ -266,8 +302,10 @@ class OutgoingSnapshot:
         if self._store.tier:
             self._sent_keys.update(keys)
         at, disk = 0, self._disk
+        # The last piece completes the copy, so nothing can follow it, not even a check of the pins.
+        may_end = last and not disk and not (self._is_optional() and self._has_pins())
         while at < len(keys):
-            left = len(keys) - at if last and not disk else 0
+            left = len(keys) - at if may_end else 0
             ahead = keys[at : at + self._ahead]
             entries = yield from self._send_located(clock, ahead, throttled, left)
             if not entries:
@@ -287,6 +325,9 @@ class OutgoingSnapshot:
                 yield from self._send_stored(clock, disk, absent, throttled)
         if last:
             yield from self._piece([], b"", clock, False, True)
+
+    def _has_pins(self) -> bool:
+        return bool(self._store.stats().hard_pinned_bytes)
 
     def _next_piece(
         self, keys: Sequence[bytes], items: list[Object | None], now: int, free_bytes: int
@@ -328,18 +369,19 @@ class OutgoingSnapshot:
         with holding(self._store, self.bucket, keys, began) as items:
             free_bytes = max(self._piece_bytes, items[0].size if items[0] else 0)
             entries, items = self._next_piece(keys, items, began, free_bytes)
-            body = wire.LocatedSnapshot(
-                self._body(entries, len(entries) == left),
-                [item.offset if item else 0 for item in items],
-                [item.version if item else 0 for item in items],
-            )
+            offsets = [item.offset if item else 0 for item in items]
+            versions = [item.version if item else 0 for item in items]
             size = sum(max(entry.size, 0) for entry in entries)
-            request = Request(self.target, Kind.LOCATED_SNAPSHOT, body)
+
+            def request(piece: Snapshot) -> Request:
+                body = wire.LocatedSnapshot(piece, offsets, versions)
+                return Request(self.target, Kind.LOCATED_SNAPSHOT, body)
+
             timeout_ns = pull_timeout_ns(size) + ACK_TIMEOUT_NS
-            [response] = yield Exchange.between_nodes((request,), began, timeout_ns)
-        acknowledged = isinstance(response, Reply) and response.kind == Kind.SNAPSHOT_ACK
-        stalled = acknowledged and response.body.status == Status.STALLED
-        if stalled or not acknowledged:
+            body = self._body(entries, len(entries) == left)
+            response = yield from self._deliver(body, request, clock, timeout_ns)
+        stalled = (status := _status_of(response)) == Status.STALLED
+        if stalled or status is None:
             pulling.note_failure(self.target)
         if stalled:
             return []
@@ -408,12 +450,7 @@ class OutgoingSnapshot:
             request = Request(self.target, Kind.TOMBSTONES, body)
             yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
 
-    # -- from disk to disk
-
-    @property
-    def _disk(self) -> Disk | None:
-        """This node's disk if the learner has one too, else None."""
-        return self._store.tier.disk if self._store.tier and self._has_disk(self.target) else None
+    # -- from this node's disk
 
     def _has_time(self, now: int) -> bool:
         """Returns False if a drain's limit leaves no time for disk blocks at this copy's speed."""
@@ -446,19 +483,34 @@ class OutgoingSnapshot:
                     lacking.append(block)
                 elif block.stamp < UNLOGGED:
                     newest_kept = max(newest_kept, block.stamp)
-        self._has_listed_disk = has_time
+        self._has_listed_disk, self._is_late = has_time, not has_time
         spares_disk = is_full and self._replaces_no_copy()
         if spares_disk and not has_kept and not self._is_assigned_primary():
             return
         for page in lacking:
             if spares_disk and has_kept:
                 page = _written_after(newest_kept, page)
-            for piece in _in_pieces(iter(page), self._piece_bytes):
-                if has_time := has_time and self._has_time(clock()):
-                    yield from self._send_stored(clock, disk, [b.key for b in piece], True)
-                else:
-                    self.dropped += len(piece)
+            yield from self._send_blocks(clock, disk, page)
             yield Pause(0)
+
+    def _fill_memory(self, clock: Clock, disk: Disk) -> Steps:
+        """Sends disk blocks to a learner without a disk, until none of a page fits any more."""
+        listing = disk.blocks([self.bucket], clock())
+        while page := (yield Wait(partial(list, islice(listing, self._piece_keys)))):
+            page = [b for b in page if b.key not in self._dirty and self._sent_keys.add(b.key)]
+            before = self.dropped
+            yield from self._send_blocks(clock, disk, page)
+            if page and self.dropped - before >= len(page):
+                return
+        self._has_listed_disk = True
+
+    def _send_blocks(self, clock: Clock, disk: Disk, page: list[Block]) -> Steps:
+        for piece in _in_pieces(iter(page), self._piece_bytes):
+            self._is_late = self._is_late or not self._has_time(clock())
+            if self._is_late:
+                self.dropped += len(piece)
+            else:
+                yield from self._send_stored(clock, disk, [b.key for b in piece], True)
 
     def _replaces_no_copy(self) -> bool:
         record = self._replica.record
@@ -474,7 +526,8 @@ class OutgoingSnapshot:
         A block that changes while it is read is sent again later.
         """
         found = filter(None, (disk.find(self.bucket, key, clock()) for key in keys))
-        for blocks in _in_pieces(found, self._piece_bytes):
+        flags = COLD if self._has_disk(self.target) else COLD | IF_FREE
+        for blocks in _in_pieces(filter(self._may_fit, found), self._piece_bytes):
             values = [bytearray(block.size) for block in blocks]
             sums = yield Wait(partial(disk.read, blocks, values))
             entries, payload, now = [], bytearray(), clock()
@@ -483,7 +536,7 @@ class OutgoingSnapshot:
                 if checksum is None:
                     self._dirty[block.key] = None
                 elif not 0 < block.expires_at <= now:
-                    facts = _ttl_ms(block.expires_at, now), block.flags | COLD, checksum
+                    facts = _ttl_ms(block.expires_at, now), block.flags | flags, checksum
                     entries.append(Entry(block.key, block.size, *facts, stamp=block.stamp))
                     payload += value
             for start in range(0, len(payload) or 1, self._piece_bytes):
@@ -492,6 +545,26 @@ class OutgoingSnapshot:
                     ttl = _ttl_ms(blocks[0].expires_at, clock())
                     entries = [replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))]
                 yield from self._piece(entries, part, clock, throttled, False)
+            if entries and flags & IF_FREE:
+                sent = {entry.key for entry in entries}
+                yield from self._count_unfitted(clock, [b for b in blocks if b.key in sent])
+
+    def _may_fit(self, block: Block) -> bool:
+        """Returns False, and counts the block as dropped, if it is too large to be read."""
+        fits = block.size < self._too_large.get(slot_of(block.key), block.size + 1)
+        self.dropped += not fits
+        return fits
+
+    def _count_unfitted(self, clock: Clock, blocks: list[Block]) -> Steps:
+        """Asks which IF_FREE blocks did not fit, since an acknowledgement does not count them."""
+        offer = wire.Offer(self.bucket, {block.key: block.stamp for block in blocks})
+        kept = kept_of(offer, (yield from self._ask(Kind.OFFER, offer, clock)))
+        now = clock()
+        for block in blocks:
+            if block.key not in kept and not 0 < block.expires_at <= now + MILLISECOND_NS:
+                slot = slot_of(block.key)
+                self._too_large[slot] = min(block.size, self._too_large.get(slot, block.size))
+                self.dropped += 1
 
     # -- one message
 
@@ -504,9 +577,58 @@ class OutgoingSnapshot:
         last: bool,
     ) -> Steps:
         began, body = clock(), self._body(entries, last)
-        request = Request(self.target, Kind.SNAPSHOT, body, [payload] if payload else [])
-        [response] = yield Exchange.between_nodes((request,), began, ACK_TIMEOUT_NS)
+
+        def request(piece: Snapshot) -> Request:
+            return Request(self.target, Kind.SNAPSHOT, piece, [payload] if payload else [])
+
+        response = yield from self._deliver(body, request, clock, ACK_TIMEOUT_NS)
         yield from self._end_piece(response, entries, len(payload), began, clock, throttled)
+
+    def _learner_writes(self) -> bool:
+        """Returns True if the learner has a disk, even if this node's own has failed."""
+        abilities = self._abilities(self.target)
+        return self._has_disk(self.target) or bool(abilities and abilities.disk)
+
+    def _deliver(
+        self, body: Snapshot, request: Callable[[Snapshot], Request], clock: Clock, timeout_ns: int
+    ) -> Generator[Effect, Any, RequestResult]:
+        """Sends a piece, and repeats it while the learner waits for its disk or for memory."""
+        until = clock() + DEFERRED_MAX_NS
+        may_wait = body.entries and (self._learner_writes() or body.entries[0].piece >= 0)
+        while True:
+            piece, now = body, clock()
+            if may_wait and now < until and self._has_time(now):
+                first = replace(body.entries[0], flags=body.entries[0].flags | MAY_WAIT)
+                piece = replace(body, entries=[first, *body.entries[1:]])
+            responses: Sequence[RequestResult]
+            responses = yield Exchange.between_nodes((request(piece),), now, timeout_ns)
+            if _status_of(responses[0]) != Status.DEFERRED or now > until + timeout_ns:
+                return responses[0]
+            self._take_changes()
+            yield Pause(DEFERRED_PAUSE_NS)
+
+    def _ask(self, kind: Kind, body: Any, clock: Clock) -> Generator[Effect, Any, Reply]:
+        """Returns the learner's statuses for an offer. Raises Failed if there are none."""
+        request = Request(self.target, kind, body)
+        [response] = yield Exchange.between_nodes((request,), clock(), ACK_TIMEOUT_NS)
+        if not (isinstance(response, Reply) and response.kind == Kind.STATUSES):
+            raise Failed(f"{self.target} did not respond to an offer")
+        self._take_changes()
+        return response
+
+    def _check_pins(self, clock: Clock, entries: list[Entry]) -> Steps:
+        """Raises Rejected if the learner lacks a hard-pinned value of the last piece."""
+        pinned = [entry for entry in entries if entry.flags & HARD_PIN]
+        if not (pinned and self._is_optional()):
+            return
+        offer = wire.OfferValues(self.bucket, self.session, self._seq, pinned)
+        response = yield from self._ask(Kind.OFFER_VALUES, offer, clock)
+        if len(response.body.statuses) < len(pinned):
+            raise Failed(f"{self.target} has abandoned the copy")
+        kept = _accepted((entry.key for entry in pinned), response)
+        lacking = [entry.key for entry in pinned if entry.key not in kept]
+        if any(self._store.presence([self.bucket] * len(lacking), lacking, clock())):
+            raise Rejected(f"{self.target} has no room for a hard-pinned value")
 
     def _body(self, entries: list[Entry], last: bool) -> Snapshot:
         epoch, nonce = self.session.epoch, self.session.nonce
@@ -522,16 +644,20 @@ class OutgoingSnapshot:
         throttled: bool,
     ) -> Steps:
         """Takes the response to a piece with ``size`` bytes of values, and keeps the rate limit."""
-        self._check(response, entries)
+        dropped = self._check(response, entries)
         self._take_changes()
         self._seq += 1
+        self.dropped += dropped
+        if dropped:
+            yield from self._check_pins(clock, entries)
         self.sent_bytes += size
         rest = began + size * SECOND_NS // self._rate - (now := clock())
         self._sending_ns += now - began + max(0, rest)
         if throttled and rest > 0:
             yield Pause(rest)
 
-    def _check(self, response: object, entries: Sequence[Entry]) -> None:
+    def _check(self, response: object, entries: Sequence[Entry]) -> int:
+        """Returns how many of a piece's values the learner dropped. Raises Failed if it refused."""
         if not isinstance(response, Reply):
             raise Failed(
                 f"{self.target} is not responding: {getattr(response, 'reason', response)}"
@@ -551,7 +677,14 @@ class OutgoingSnapshot:
         if ack.status or ack.nonce != self.session.nonce or ack.seq != self._seq:
             status = next((s.name for s in Status if s == ack.status), ack.status)
             raise Failed(f"{self.target} returned status {status} for piece {self._seq}")
-        self.dropped += ack.dropped
+        return ack.dropped
+
+
+def _status_of(response: RequestResult) -> int | None:
+    """Returns the status of a piece's acknowledgement, or None if the response is none."""
+    if isinstance(response, Reply) and response.kind == Kind.SNAPSHOT_ACK:
+        return int(response.body.status)
+    return None
 
 
 def pull_timeout_ns(size: int) -> int:
@@ -632,7 +765,9 @@ def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> E
     return Entry(key, item.size, ttl, flags, item.checksum, stamp=item.stamp)
 
 
-def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> list[Object | None]:
+def allocate(
+    store: Store, bucket: int, entries: Sequence[Entry], now: int, *, evict: bool = True
+) -> list[Object | None]:
     """Allocates an object for each entry of ``entry_of``, with None where memory is lacking."""
     made: list[Object | Status] = []
     for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
@@ -642,7 +777,7 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
             keys,
             sizes,
             now,
-            flags=flags & (COPIED | COLD) | DECIDED,
+            flags=flags & (COPIED | COLD) | DECIDED | (0 if evict else NO_EVICTION),
             ttl_ms=ttl_ms,
             soft_pin_s=flags >> SOFT_PIN_SHIFT,
         )
@@ -650,144 +785,3 @@ def allocate(store: Store, bucket: int, entries: Sequence[Entry], now: int) -> l
         if isinstance(item, Object):
             item.stamp, item.checksum = entry.stamp, entry.checksum
     return [item if isinstance(item, Object) else None for item in made]
-
-
-class Incoming:
-    """One attempt to receive a bucket from its primary. The bucket is already open in the store."""
-
-    def __init__(
-        self,
-        store: Store,
-        bucket: BucketId,
-        source: Member,
-        session: SyncSession,
-        check: bool = False,
-    ) -> None:
-        self.bucket = bucket
-        self.source = source
-        self.session = session
-        self.check = check
-        """If True, values are compared with their checksums as they arrive."""
-        self.complete = False
-        self.dropped = 0
-        self._store = store
-        self._next = 0
-        self._large: Object | None = None
-        self._filled = 0
-
-    def take(
-        self,
-        body: Snapshot,
-        frames: Sequence[wire.Buffer],
-        now: int,
-        pulled: Sequence[Object | None] | None = None,
-    ) -> Status:
-        """Stores one piece, and returns OK, also if it is a repeat.
-
-        The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
-        Returns CONFLICT if the piece is out of order, and CORRUPT if a checksum is wrong. Raises
-        ProtocolError if the piece is malformed.
-        """
-        if not self.expects(body.seq):
-            return Status.OK if body.seq < self._next else Status.CONFLICT
-        if pulled is None:
-            status = self._take_sent(body, frames, now)
-        else:
-            status = self._take_pulled(body.entries, list(filter(None, pulled)), now)
-        if not status:
-            self._next += 1
-            self.complete = body.last
-        return status
-
-    def expects(self, seq: int) -> bool:
-        """Returns True if this is the number of the next piece."""
-        return seq == self._next and not self.complete
-
-    def allocate(self, entries: Sequence[Entry], now: int) -> list[Object | None]:
-        """Removes the old values of a piece's keys, and allocates the new ones.
-
-        The result has None for a deletion, and where memory is lacking. Raises ProtocolError if an
-        entry is a part of a value.
-        """
-        if any(e.piece >= 0 for e in entries):
-            raise ProtocolError("a partial value must be sent alone")
-        self.give_up_large()
-        self._store.delete_batch([self.bucket] * len(entries), [e.key for e in entries], now)
-        return self._allocate(entries, now)
-
-    def _allocate(self, entries: Sequence[Entry], now: int) -> list[Object | None]:
-        wanted = admitted(entries, self._store.stats())
-        made = iter(allocate(self._store, self.bucket, list(compress(entries, wanted)), now))
-        return [next(made) if is_wanted else None for is_wanted in wanted]
-
-    def _take_pulled(self, entries: Sequence[Entry], items: list[Object], now: int) -> Status:
-        # Checking one object is enough: allocations are revoked only when the bucket is dropped,
-        # which revokes all of them.
-        if items and self._store.state_of(items[0]) is not ObjectState.ALLOCATED:
-            return Status.CONFLICT
-        if self.check and self._store.corrupt_among(items):
-            return Status.CORRUPT
-        self._commit(entries, items, now)
-        return Status.OK
-
-    def _commit(self, entries: Sequence[Entry], items: list[Object], now: int) -> None:
-        self._store.commit_batch(items, now, copied=True)
-        # An IF_FREE value that did not fit counts as evicted rather than dropped, so that it does
-        # not fail a drain.
-        needed = {e.key for e in entries if e.size >= 0 and not e.flags & IF_FREE}
-        self.dropped += len(needed.difference(item.key for item in items))
-
-    def _take_sent(self, body: Snapshot, frames: Sequence[wire.Buffer], now: int) -> Status:
-        sizes = [e.piece if e.piece >= 0 else max(e.size, 0) for e in body.entries]
-        values = payloads.packed(frames, sizes)
-        if len(body.entries) == 1 and body.entries[0].piece >= 0:
-            return Status.OK if self._take_part(body.entries[0], values[0], now) else Status.CORRUPT
-        if self.check and not _is_whole(body.entries, values):
-            return Status.CORRUPT
-        made = self.allocate(body.entries, now)
-        for item, value in zip(made, values, strict=True):
-            if item is not None:
-                self._store.write(item.offset, value)
-        self._commit(body.entries, list(filter(None, made)), now)
-        return Status.OK
-
-    def _take_part(self, entry: Entry, value: memoryview, now: int) -> bool:
-        """Stores one part of a large value.
-
-        Returns False if it was the last part and the whole value does not match its checksum.
-        """
-        if entry.start == 0:
-            self.give_up_large()
-            self._store.delete_batch([self.bucket], [entry.key], now)
-            [self._large], self._filled = self._allocate([entry], now), 0
-            self.dropped += self._large is None and not entry.flags & IF_FREE
-        item = self._large
-        if item is None or item.key != entry.key:
-            return True
-        if entry.start != self._filled or entry.start + len(value) > item.size:
-            raise ProtocolError(f"a piece at {entry.start} of a value of {item.size} bytes")
-        self._store.arena.write(item.offset + entry.start, value)
-        self._filled += len(value)
-        if self._filled == item.size:
-            if self.check and self._store.corrupt_among([item]):
-                self.give_up_large()
-                return False
-            self._store.commit_batch([item], now, copied=True)
-            # This is the time to live that is left at the end of the transfer.
-            ttl = entry.ttl_ms * MILLISECOND_NS
-            # Skip values without a time to live, since the update would rewrite them to disk.
-            if ttl or item.ttl_ms:
-                self._store.expire_batch([self.bucket], [entry.key], ttl, now)
-            self._large = None
-        return True
-
-    def give_up_large(self) -> None:
-        if self._large is not None:
-            self._store.abort_batch([self._large])
-            self._large = None
-
-
-def _is_whole(entries: Sequence[Entry], values: Sequence[memoryview]) -> bool:
-    """Returns True if all values that have a checksum match it."""
-    summed = [(e, v) for e, v in zip(entries, values, strict=True) if e.checksum and e.size >= 0]
-    return checksums_of([v for _, v in summed]) == [e.checksum for e, _ in summed]

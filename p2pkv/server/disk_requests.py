@@ -26,13 +26,13 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
+from p2pkv.replicas.incoming_snapshot import DISK_WAIT_NS
 from p2pkv.server.admission import Admission
 from p2pkv.server.ranges import KEYS_PER_CHUNK, Ranges
 from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
 from p2pkv.store.loads import Place
-from p2pkv.store.objects import COLD
 from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 
@@ -45,8 +45,6 @@ the client is told to retry, which it does until its own deadline.
 PREFETCH_POLL_S: Final = 0.02
 """While there are prefetches, the node checks this often which of them have been read."""
 BACKLOG_POLL_S: Final = 0.002
-BACKLOG_NS: Final = 2000 * MILLISECOND_NS
-"""How long a snapshot piece waits for disk writes. It is well below the sender's timeout."""
 
 Answer = Response | Deferred
 Run = Callable[[Handler, int], Answer]
@@ -72,8 +70,7 @@ class DiskRequests:
             **dict.fromkeys((Kind.EXISTS, Kind.MATCH), self._look_up),
             Kind.SCAN: self._scan,
             Kind.DELETE_RANGE: self._delete_range,
-            Kind.SNAPSHOT: self._learn,
-            Kind.LOCATED_SNAPSHOT: self._learn_located,
+            **dict.fromkeys((Kind.SNAPSHOT, Kind.LOCATED_SNAPSHOT), self._learn),
         }
         self._store = store
         self._tier = tier
@@ -315,46 +312,25 @@ class DiskRequests:
 
     # -- snapshots
 
-    def _learn_located(self, kind: int, body: wire.LocatedSnapshot, run: Run, now: int) -> Answer:
-        """Queues a snapshot piece's values for the disk, once they have been pulled by RDMA."""
+    def _learn(self, kind: int, body: object, run: Run, now: int) -> Answer:
+        """Repeats a snapshot's piece while it waits for the disk, for at most ``DISK_WAIT_NS``."""
+        deferred = Deferred()
 
-        def take_moves(response: Response) -> Response:
-            keys = [entry.key for entry in body.piece.entries if entry.size >= 0]
-            self._tier.take_moves(body.piece.bucket, keys, monotonic())
+        def go_on(at: int, response: Response) -> Response:
+            waits = response[0] == Kind.SNAPSHOT_ACK and response[1].status == Status.DEFERRED
+            if waits and at - now < DISK_WAIT_NS:
+                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll)
+            else:
+                deferred.complete(response)
             return response
 
-        return mapped(run(self._handlers[kind], now), take_moves)
-
-    def _learn(self, kind: int, body: wire.Snapshot, run: Run, now: int) -> Answer:
-        """Stores a snapshot's piece, with backpressure: responds no faster than the disk writes.
-
-        Blocks from the primary's disk are acknowledged once this disk has them, or else reported as
-        dropped.
-        """
-        ack, deferred = run(self._handlers[kind], now), Deferred()
-        whole = [e for e in body.entries if e.size >= 0 and e.piece in (-1, e.size - e.start)]
-        self._tier.take_moves(body.bucket, [entry.key for entry in whole], now)
-        blocks = [entry for entry in whole if entry.flags & COLD]
-        if not blocks:
-            return ack
-
-        def amend(response: Response) -> Response:
-            response_kind, content, payload = response
-            if response_kind != Kind.SNAPSHOT_ACK or content.status:
-                return response
-            find, later = self._tier.disk.find, monotonic()
-            waited_ms = (later - now) // MILLISECOND_NS + 1
-            unexpired = (entry for entry in blocks if not 0 < entry.ttl_ms <= waited_ms)
-            lacking = sum(not find(body.bucket, entry.key, later) for entry in unexpired)
-            return response_kind, replace(content, dropped=max(content.dropped, lacking)), payload
-
-        def poll(queued: int) -> None:
+        def poll() -> None:
             if not self._store.address:
                 return
-            if self._tier.counts().moves_taken < queued and monotonic() - now < BACKLOG_NS:
-                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll, queued)
+            if (at := monotonic()) - now < DISK_WAIT_NS and self._tier.disk.is_busy(at):
+                asyncio.get_running_loop().call_later(BACKLOG_POLL_S, poll)
             else:
-                deferred.follow(mapped(ack, amend))
+                mapped(run(self._handlers[kind], at), partial(go_on, at))
 
-        poll(self._tier.counts().moves_queued)
-        return deferred
+        mapped(run(self._handlers[kind], now), partial(go_on, now))
+        return deferred.response or deferred

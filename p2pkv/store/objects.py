@@ -299,9 +299,6 @@ class TierCounts(msgspec.Struct, frozen=True):
     """The number of values that were evicted before they could be written to disk."""
     loaded: int
     loaded_bytes: int
-    moves_queued: int
-    """The number of values queued by bucket transfers, which have a separate write queue."""
-    moves_taken: int
     recomputed: int
     """The number of blocks on disk that engines have put back into memory."""
     recomputed_bytes: int

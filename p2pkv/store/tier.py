@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from p2pkv.config import NodeConfig, default
@@ -150,9 +151,20 @@ class Tier:
         """Does one iteration of the writer thread's work. Returns True if it made progress."""
         return bool(self._call("write", now))
 
-    def take_moves(self, bucket: int, keys: Sequence[bytes], now: int) -> None:
-        """Queues values from a bucket transfer for writing, exempt from the daily write budget."""
-        self._call("take_moves", now, [(bucket, key) for key in keys])
+    @contextmanager
+    def keeping_evicted(self) -> Iterator[None]:
+        """Meanwhile, evicted values are written regardless of admission policy and budgets."""
+        self._call("keep_evicted", 1)
+        try:
+            yield
+        finally:
+            self._call("keep_evicted", 0)
+
+    @property
+    def has_room(self) -> bool:
+        """True if another segment can be written without evicting blocks of this node's buckets."""
+        capacity, used, _ = self.disk.space()
+        return capacity - used >= self.disk.shape.segment_bytes
 
     @property
     def off(self) -> bool:

@@ -11,8 +11,8 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.disk import upkeep
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
-from p2pkv.store.tier import DiskUsage
 from p2pkv.protocol.tenants import prefix_of
+from p2pkv.store.tier import DiskUsage
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
 SECOND, WALL = 10**9, 18 * 10**17

@@ -20,7 +20,8 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, OutgoingSnapshot
+from p2pkv.replicas.incoming_snapshot import Incoming
+from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.replication import Copy, Copying
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import RemovalReason

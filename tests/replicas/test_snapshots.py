@@ -16,12 +16,13 @@ from p2pkv import ring
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
-from p2pkv.protocol.replica_messages import SyncSession
+from p2pkv.protocol.replica_messages import MAY_WAIT, SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
+from p2pkv.replicas.incoming_snapshot import Incoming
 from p2pkv.replicas.key_pages import PAGE_ITEMS, KeySet
-from p2pkv.replicas.snapshots import CutOver, Failed, Incoming, NotYet
+from p2pkv.replicas.snapshots import CutOver, Failed, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Tombstones
@@ -164,7 +165,9 @@ def test_unread_blocks_that_leave_their_host_evict_nothing(
         monkeypatch.setattr("replicating.OutgoingSnapshot", with_disk)
     outgoing = peers.drive(copy=peers.wanted() if case == "backup" else peers.wanted(B))
     assert all(store.find(BUCKET, key, now) for key in (read, pinned, KEYS[0]))
-    assert {store.find(BUCKET, key, now) is None for key in unread} == {case == "full"}
+    # In a full store, small blocks fit into the holes that are left between the large values.
+    is_dropped = case == "full" and size > PIECE_BYTES
+    assert {store.find(BUCKET, key, now) is None for key in unread} == {is_dropped}
     assert store.warm([store.find(BUCKET, read, now)]) == [case in ("backup", "disk")]
     assert outgoing.dropped == 0
 
@@ -988,3 +991,50 @@ def test_a_learner_confirms_only_a_timely_offer_of_the_same_write(peers, seq, st
     offer = wire.OfferValues(BUCKET, session, seq, [Entry(KEYS[0], 1, stamp=stamp)])
     response = peers.target.learning.take_values_offer(offer, A, peers.cluster.now)
     assert list(response.statuses) == statuses
+
+
+def fragmented(store: Store, rng: random.Random) -> list[bytes]:
+    """Fills the store, deletes about half of the values, and returns the keys of the others."""
+    store.open_bucket(OTHER)
+    store.open_bucket(BUCKET)
+    keys: list[bytes] = []
+    while store.stats().free_bytes > 20 * KIB:
+        keys.append(b"%d" % len(keys))
+        plant(store, OTHER, keys[-1], bytes(rng.randrange(8 * KIB, 16 * KIB)))
+    store.delete_batch([OTHER] * len(keys[::2]), keys[::2], 1)
+    return keys[1::2]
+
+
+@pytest.mark.parametrize("sizes", [[MIB // 3], [100 * KIB] * 4, [200 * KIB, 30 * KIB, 150 * KIB]])
+def test_a_snapshot_evicts_nothing_from_fragmented_memory_that_has_room(
+    peers: Peers, sizes: list[int]
+) -> None:
+    store = peers.target.store
+    own = fragmented(store, random.Random(1))
+    incoming = Incoming(store, BucketId(BUCKET), A, SyncSession(1, 1))
+    entries = [Entry(key, size, stamp=1) for key, size in zip(KEYS, sizes, strict=False)]
+    assert incoming.take(Snapshot(BUCKET, 1, 1, 0, entries), [bytes(sum(sizes))], 1) is Status.OK
+    assert all(store.find(BUCKET, entry.key, 1) for entry in entries)
+    assert all(store.find_batch([OTHER] * len(own), own, 1))
+
+
+def test_a_large_value_waits_while_another_snapshots_value_splits_the_free_memory(
+    peers: Peers,
+) -> None:
+    store, attempts = peers.target.store, list[Incoming]()
+    store.open_bucket(OTHER)
+    store.open_bucket(BUCKET)
+    attempts += [Incoming(store, b, A, SyncSession(1, 1), False, attempts.copy) for b in (0, 1)]
+
+    def part(bucket: int, seq: int, size: int, start: int, length: int) -> Status:
+        entry = Entry(b"k", size, 0, MAY_WAIT, 0, start, length, 1)
+        return attempts[bucket].take(Snapshot(bucket, 1, 1, seq, [entry]), [bytes(length)], 1)
+
+    plant(store, OTHER, b"gone", bytes(400 * KIB))
+    assert part(0, 0, 200 * KIB, 0, KIB) is Status.OK
+    store.delete_batch([OTHER], [b"gone"], 1)
+    assert part(1, 0, 600 * KIB, 0, KIB) is Status.DEFERRED
+    assert part(0, 1, 200 * KIB, KIB, 199 * KIB) is Status.OK
+    assert part(1, 0, 600 * KIB, 0, 600 * KIB) is Status.OK
+    assert store.find(0, b"k", 1)
+    assert store.find(1, b"k", 1)

@@ -127,6 +127,8 @@ struct p2pkv_block {
     /* The write is exempt from the daily write budget, because the block comes from another node,
      * or because the caller charges it later with `p2pkv_disk_wear`. */
     bool moved;
+    /* The write does not wait for the budget per second either, but is charged to it. */
+    bool urgent;
 };
 
 /* Looks up `block`'s key and bucket. Returns true, and fills in the other fields, if there is a
@@ -173,6 +175,12 @@ enum p2pkv_disk_answer {
     /* The disk has failed and is off, or the key's tenant has no share of it. */
     P2PKV_DISK_OFF
 };
+
+/* Returns true if the disk will accept a block with this key and size, once it is not busy. */
+P2PKV_EXPORT bool p2pkv_disk_takes(struct p2pkv_disk *disk, const uint8_t *key, uint32_t key_length,
+                                   uint64_t size);
+/* Returns true if over half of the write buffers are in use, or the budget per second is spent. */
+P2PKV_EXPORT bool p2pkv_disk_is_busy(struct p2pkv_disk *disk, uint64_t now);
 
 /* Begins a write: enters the block into the index, where it can be found and invalidated from now
  * on, and sets its position. If the key has a different block, that block is invalidated regardless

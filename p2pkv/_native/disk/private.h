@@ -542,6 +542,7 @@ bool disk_free_drive(Disk *disk, uint64_t serial, uint64_t released);
 /* These functions never release the disk's lock. `disk_admit` returns BEGUN if the tenants' shares
  * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
+bool disk_has_share(const Disk *disk, uint32_t slot);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
 
 /* This function releases the disk's lock while it waits, and takes it again. */

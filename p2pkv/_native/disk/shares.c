@@ -83,12 +83,15 @@ static bool is_due(const Disk *disk, uint64_t spare) {
            (index_max(disk) && index_bytes > index_max(disk));
 }
 
+bool disk_has_share(const Disk *disk, uint32_t slot) {
+    return disk->shares == NULL || !slot || disk->shares->accounts[slot].share.max_ppm;
+}
+
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
     struct shares *shares = disk->shares;
     if (shares == NULL)
         return P2PKV_DISK_BEGUN;
-    uint32_t slot = p2pkv_tenant_slot(block->key, block->key_length);
-    if (slot && !shares->accounts[slot].share.max_ppm)
+    if (!disk_has_share(disk, p2pkv_tenant_slot(block->key, block->key_length)))
         return P2PKV_DISK_OFF;
     if (is_due(disk, RESERVE + 1))
         pthread_cond_signal(&disk->to_share);

@@ -81,6 +81,11 @@ static bool is_old(const Disk *disk, uint64_t position) {
     return disk->next + disk->shape.segments / 4 > successor_of(disk, serial_of(position));
 }
 
+static bool is_too_large(const Disk *disk, uint64_t key_length, uint64_t size) {
+    uint64_t bytes = block_bytes(key_length, min(size, SEGMENT_MAX));
+    return key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described_bytes(key_length));
+}
+
 static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
     uint64_t same = block->position = keep_same(disk, block);
     uint64_t described = described_bytes(block->key_length);
@@ -89,10 +94,10 @@ static enum p2pkv_disk_answer begin(Disk *disk, struct p2pkv_block *block) {
         return P2PKV_DISK_OFF;
     if (same && !is_old(disk, same))
         return P2PKV_DISK_PRESENT;
-    if (block->key_length > P2PKV_KEY_MAX || !fits(disk, bytes, 8 + described))
+    if (is_too_large(disk, block->key_length, block->size))
         return P2PKV_DISK_TOO_LARGE;
     uint32_t slot = p2pkv_tenant_slot(block->key, block->key_length);
-    if (!disk_has_budget(disk, slot, block->moved))
+    if (!block->urgent && !disk_has_budget(disk, slot, block->moved))
         return same ? P2PKV_DISK_PRESENT : P2PKV_DISK_OVER_BUDGET;
     enum p2pkv_disk_answer admitted = disk_admit(disk, block);
     if (admitted != P2PKV_DISK_BEGUN)
@@ -129,6 +134,23 @@ enum p2pkv_disk_answer p2pkv_disk_begin(Disk *disk, struct p2pkv_block *block, u
     disk->metrics.refused_size += answer == P2PKV_DISK_TOO_LARGE;
     unlock(disk);
     return answer;
+}
+
+bool p2pkv_disk_takes(Disk *disk, const uint8_t *key, uint32_t key_length, uint64_t size) {
+    lock(disk);
+    bool takes = is_on(disk) && !disk->starved && !is_too_large(disk, key_length, size) &&
+                 disk_has_share(disk, p2pkv_tenant_slot(key, key_length));
+    unlock(disk);
+    return takes;
+}
+
+bool p2pkv_disk_is_busy(Disk *disk, uint64_t now) {
+    lock(disk);
+    disk->now = max(disk->now, now);
+    bool busy = 2 * (disk->next - disk->writing) > disk->buffer_count ||
+                !disk_has_budget(disk, 0, true);
+    unlock(disk);
+    return busy;
 }
 
 bool p2pkv_disk_is_old(Disk *disk, uint64_t position) {

@@ -258,7 +258,7 @@ struct tier {
      * each. */
     struct tier_counts {
         uint64_t queued, taken, over_budget, skipped, loaded, loaded_bytes;
-        uint64_t moves_queued, moves_taken, recomputed, recomputed_bytes;
+        uint64_t recomputed, recomputed_bytes;
     } counts;
     /* Each tenant has its own disk write queues, so that a burst from one tenant does not block the
      * others. The queues are served round robin. */
@@ -267,9 +267,9 @@ struct tier {
     uint32_t last_turn;
     /* This is the sum of the queues' debts to the daily budget. */
     uint64_t debt;
-    /* The queue for values received when a bucket moved to this node. It has priority over the
-     * tenants' queues. */
-    struct write_queue moves;
+    /* A bucket transfer is allocating memory, so evicted values are written whatever the admission
+     * policy and the write budgets say. */
+    bool keeps_evicted;
     uint16_t *ghosts;
     uint32_t swept;
     /* Transfers to and from the disk hold this many references to values, which will be released

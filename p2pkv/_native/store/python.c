@@ -568,13 +568,8 @@ METHOD(write) {
     give(c, p2pkv_tier_write(store, number(c)));
 }
 
-METHOD(take_moves) {
-    uint64_t now = number(c);
-    EACH {
-        struct p2pkv_key key = row_key(c);
-        p2pkv_tier_take_move(store, p2pkv_find(store, &key, now));
-        p2pkv_add_nil(&c->out);
-    }
+METHOD(keep_evicted) {
+    store->tier.keeps_evicted = number(c);
 }
 
 /* Returns the fields of a PromptBacklog for each tenant whose blocks have a disk write backlog. */

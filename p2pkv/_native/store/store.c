@@ -58,7 +58,7 @@ void p2pkv_store_close(Store *store) {
     writer_stop(store);
     for (uint32_t turn = 0; turn < P2PKV_TENANT_SLOTS * QUEUE_KINDS; turn++)
         free(store->tier.queues[turn].refs);
-    free(store->tier.moves.refs), free(store->tier.ghosts);
+    free(store->tier.ghosts);
     for (uint64_t i = 0; i < store->options.buckets; i++)
         free(store->buckets[i].changes.packed.bytes), free(store->buckets[i].tombstones.bits);
     free(store->losses.packed.bytes);

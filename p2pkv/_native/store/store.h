@@ -598,9 +598,6 @@ bool p2pkv_tier_open(struct p2pkv_store *store, const struct p2pkv_tier_options 
 /* Writes some queued values to the disk, and releases the store's lock meanwhile. Returns true if
  * it made progress. */
 bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
-/* Queues a value that was received in a bucket transfer to be written to disk. The write is exempt
- * from the daily write budget. */
-void p2pkv_tier_take_move(struct p2pkv_store *store, p2pkv_ref ref);
 
 /* Returns true if the key has a block on disk. In that case it sets `*flags`, unless `flags` is
  * NULL. */

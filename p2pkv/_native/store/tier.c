@@ -160,11 +160,6 @@ void tier_admit(Store *store, uint32_t id) {
         queue_fall_behind(store, queue);
 }
 
-void p2pkv_tier_take_move(Store *store, p2pkv_ref ref) {
-    if (store->tier.disk && ref)
-        queue_add(store, &store->tier.moves, (uint32_t)ref);
-}
-
 void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
     if (!MUTANT(keepold))
         invalidate(store, key, store->records[id].flags & P2PKV_WRITE_ONCE);
@@ -253,6 +248,7 @@ static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_bloc
         .checksum = p2pkv_checksum_of(store, id),
         .flags = object.flags & KEPT,
         .moved = beyond_budget || store->records[id].flags & P2PKV_COLD,
+        .urgent = beyond_budget && store->tier.keeps_evicted,
     };
     enum p2pkv_disk_answer answer = p2pkv_disk_begin(store->tier.disk, block, now);
     block->key = NULL;
@@ -281,11 +277,23 @@ static bool write_now(Store *store, uint32_t id) {
     return answer == P2PKV_DISK_BEGUN;
 }
 
+/* Writes a value that a bucket transfer evicts. The transfer has waited for a free write buffer. */
+static bool write_for_move(Store *store, uint32_t id) {
+    struct p2pkv_block block;
+    if (begin(store, id, &block, true, store->now) != P2PKV_DISK_BEGUN)
+        return false;
+    store->work += block.size;
+    p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
+    return true;
+}
+
 bool tier_keeps(Store *store, uint32_t id) {
     uint8_t bytes[P2PKV_KEY_MAX];
     struct p2pkv_key key = key_read(store, id, bytes);
     struct p2pkv_block block;
     if (tier_peek(store, &key, &block, store->now))
+        return true;
+    if (store->tier.keeps_evicted && write_for_move(store, id))
         return true;
     if (is_fleeting(store, id))
         return false;
@@ -318,7 +326,7 @@ static void end_wait(Store *store, p2pkv_ref ref) {
  * the disk cannot take yet stays first in its queue. */
 static size_t begin_chunk(Store *store, struct write_queue *queue,
                           struct write writes[STEPS_PER_YIELD], uint64_t now) {
-    bool borrows = queue_is_behind(store, queue), moved = queue == &store->tier.moves;
+    bool borrows = queue_is_behind(store, queue);
     uint64_t count = 0, bytes = 0;
     for (int step = 0; queue->count && step < STEPS_PER_YIELD && bytes < COPIED_MAX; step++) {
         struct write *write = &writes[count];
@@ -326,7 +334,7 @@ static size_t begin_chunk(Store *store, struct write_queue *queue,
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
         enum p2pkv_disk_answer answer = P2PKV_DISK_OFF;
         if (id && !has_expired(store, id, now) && !(store->records[id].flags & DORMANT))
-            answer = begin(store, id, &write->block, moved || borrows, now);
+            answer = begin(store, id, &write->block, borrows, now);
         queue->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
         if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;
@@ -369,12 +377,10 @@ static bool is_over_budget(const Store *store) {
     return tier->counts.taken < tier->counts.queued || tier->debt;
 }
 
-/* Begins a chunk of disk writes, and returns their number. Values from bucket transfers go first.
- * Otherwise the tenants' queues are tried round robin, until one of them begins a write. */
+/* Begins a chunk of disk writes, and returns their number. The tenants' queues are tried round
+ * robin, until one of them begins a write. */
 static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], uint64_t now) {
     struct tier *tier = &store->tier;
-    if (tier->moves.count)
-        return begin_chunk(store, &tier->moves, writes, now);
     uint32_t turns = store->slots * QUEUE_KINDS, last = tier->last_turn;
     size_t count = 0;
     for (uint32_t later = 1; later <= turns && !count; later++)
@@ -386,7 +392,7 @@ static size_t begin_queued(Store *store, struct write writes[STEPS_PER_YIELD], u
 bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct tier *tier = &store->tier;
     struct write writes[STEPS_PER_YIELD];
-    uint64_t before = tier->counts.taken + tier->counts.moves_taken, debt = tier->debt;
+    uint64_t before = tier->counts.taken, debt = tier->debt;
     uint64_t count = begin_queued(store, writes, now);
     tier->refcount += count;
     p2pkv_unlock(store);
@@ -398,5 +404,5 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
         end_wait(store, writes[i].ref);
     }
     tier->refcount -= count;
-    return tier->counts.taken + tier->counts.moves_taken > before || tier->debt < debt;
+    return tier->counts.taken > before || tier->debt < debt;
 }

@@ -28,8 +28,7 @@ bool queue_add(Store *store, struct write_queue *queue, uint32_t id) {
         queue->first = 0, queue->over_budget = false;
     queue->refs[(queue->first + queue->count++) % QUEUE_MAX] = ref_of(store, id);
     queue->bytes += store->entries[id].size;
-    struct tier_counts *counts = &store->tier.counts;
-    *(queue == &store->tier.moves ? &counts->moves_queued : &counts->queued) += 1;
+    store->tier.counts.queued++;
     writer_wake(store);
     return true;
 }
@@ -39,8 +38,7 @@ void queue_advance(Store *store, struct write_queue *queue) {
      * unknown. */
     queue->bytes -= queue->bytes / queue->count;
     queue->first++, queue->count--;
-    struct tier_counts *counts = &store->tier.counts;
-    *(queue == &store->tier.moves ? &counts->moves_taken : &counts->taken) += 1;
+    store->tier.counts.taken++;
 }
 
 /* -- write backlogs */

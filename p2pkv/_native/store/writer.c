@@ -6,12 +6,8 @@
 /* A node that stops continues writing values to disk for at most this long. */
 static const int64_t SHUTDOWN_NS = 10ll * SECOND;
 
-static bool has_moves(const struct tier *tier) {
-    return tier->counts.moves_taken < tier->counts.moves_queued;
-}
-
 static bool has_work(const struct tier *tier) {
-    return tier->counts.taken < tier->counts.queued || has_moves(tier);
+    return tier->counts.taken < tier->counts.queued;
 }
 
 /* Writes some queued values to disk. If that makes no progress, it sleeps briefly before it blocks
@@ -42,8 +38,8 @@ static void *run(void *argument) {
         while (!has_work(tier) && id < store->numbers.used)
             tier_readmit(store, id++);
         write_chunk(store);
-    } while ((has_work(tier) || id < store->numbers.used) &&
-             (!tier->counts.over_budget || has_moves(tier)) && p2pkv_now_ns() < end);
+    } while ((has_work(tier) || id < store->numbers.used) && !tier->counts.over_budget &&
+             p2pkv_now_ns() < end);
     p2pkv_unlock(store);
     return NULL;
 }
