@@ -461,6 +461,7 @@ class Node:
             pulling,
             self._abilities_of,
             left.has_time_for_disk,
+            left.may_stay,
         )
         timeouts = LinkTimeouts.within(slow_ns, clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
