@@ -48,7 +48,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import groupby, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -600,10 +600,9 @@ class OutgoingSnapshot:
             if may_wait and now < until and self._has_time(now):
                 first = replace(body.entries[0], flags=body.entries[0].flags | MAY_WAIT)
                 piece = replace(body, entries=[first, *body.entries[1:]])
-            responses: Sequence[RequestResult]
-            responses = yield Exchange.between_nodes((request(piece),), now, timeout_ns)
-            if _status_of(responses[0]) != Status.DEFERRED or now > until + timeout_ns:
-                return responses[0]
+            [response] = yield Exchange.between_nodes((request(piece),), now, timeout_ns)
+            if _status_of(response) != Status.DEFERRED or now > until + timeout_ns:
+                return cast("RequestResult", response)
             self._take_changes()
             yield Pause(DEFERRED_PAUSE_NS)
 
