@@ -82,6 +82,7 @@ from p2pkv.replicas.backup_check import BackupCheck
 from p2pkv.replicas.copier import Copier
 from p2pkv.replicas.link_prober import LinkProber
 from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
+from p2pkv.replicas.pin_check import PinCheck
 from p2pkv.replicas.pulling_peers import PullingPeers
 from p2pkv.replicas.quorum_leases import LEASE_MESSAGES_PER_TERM, QuorumLeases
 from p2pkv.replicas.replicator import Replicator, idle_beacon_s
@@ -485,6 +486,8 @@ class Node:
             self._quorum_leases,
             pulling,
         )
+        write_again = self._anti_entropy.write_again
+        self._pin_check = PinCheck(self._journal, driver, write_again, config.beacon_s, random)
         self._recency_sync = RecencySync(self._journal, self._anti_entropy, driver)
         self._touches = Touches(
             self._store,
@@ -632,6 +635,7 @@ class Node:
             self._replicator.run(),
             self._anti_entropy.run(asyncio.sleep if eager else idle_pause(COMPARING_STRETCH)),
             self._recency_sync.run(idle_pause(BACKGROUND_STRETCH)),
+            self._pin_check.run(),
             self._scrubber.run(),
             self.liveness.run(),
             self._link_prober.run(),

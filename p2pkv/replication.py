@@ -145,7 +145,17 @@ class Changed(msgspec.Struct, frozen=True, gc=False):
     bucket: BucketId
 
 
-Instruction = Notify | Dropped | Propose | Copy | Changed
+class CheckPins(msgspec.Struct, frozen=True, gc=False):
+    """Instructs the owner to find the hard-pinned values that the followers lack.
+
+    The owner calls ``note_pins`` for each follower.
+    """
+
+    bucket: BucketId
+    for_handover: bool = False
+
+
+Instruction = Notify | Dropped | Propose | Copy | Changed | CheckPins
 
 
 # -- the replica
@@ -161,6 +171,11 @@ class Follower(msgspec.Struct, eq=False):
     """The last operation that the follower had when its session began."""
     lacking: bool = False
     """True if the follower has dropped committed objects."""
+    lacking_pins: int = 0
+    """The number of hard-pinned values that the follower lacks, or has with a softer pin."""
+    pins_checked_ns: int = -_FOREVER
+    pins_known: bool = False
+    """False unless the follower has responded to the last check of its pins."""
     arrival_ns: int = 0
     """When unacknowledged bytes last reached the follower."""
     staged: tuple[int, int] = (0, 0)
@@ -593,6 +608,13 @@ class Replica:
                 copies += 1
         return copies
 
+    @property
+    def copies_lacking_pins(self) -> int:
+        """The number of those ``copies`` that lack hard-pinned values."""
+        assert self.record is not None
+        in_sync = self.record.in_sync
+        return sum(1 for m, f in self.followers.items() if f.lacking_pins and m in in_sync)
+
     # -- follower progress that the native log does not see
 
     def note_staged(self, to: Member, seq: int, filled: int, now: int) -> bool:
@@ -622,6 +644,20 @@ class Replica:
                 follower.lacking = member in members
                 self._configure(now)
 
+    def check_pins(self) -> None:
+        """Has the followers' copies of hard-pinned values checked, if there are any."""
+        if self.followers and self.log.has_hard_pins:
+            self.out.append(CheckPins(self.bucket))
+
+    def note_pins(self, member: Member, lacking: int | None, now: int) -> None:
+        """Notes how many hard-pinned values a follower lacks, or None if it has not responded."""
+        follower = self.followers[member]
+        follower.pins_checked_ns, follower.pins_known = now, lacking is not None
+        if lacking is not None:
+            lacked, follower.lacking_pins = follower.lacking_pins, lacking
+            if bool(lacked) != bool(lacking):
+                self._changed(now)
+
     def activate(self, now: int) -> None:
         """Begins to serve, if all earlier operations are committed and no other node can serve."""
         if self.active or not self.primary_epoch or self.quorum_leased or self._unconfirmed():
@@ -636,6 +672,7 @@ class Replica:
             self.log.note_epoch(self.primary_epoch)
             self.active = True
             self._changed(now)
+            self.check_pins()
 
     def bequeath(self, now: int) -> None:
         """Prepares a warm restart for a node that became primary, but has not served yet.
@@ -752,7 +789,12 @@ class Replica:
         if self._restarting and any(map(self._restarts, (self.me, *self.grantors))):
             return True
         present = {self.me.node, *(m.node for m in self.followers)}
-        return present != set(record.assigned) or self.me.node not in record.assigned[:1]
+        if present != set(record.assigned):
+            return True
+        # A handover that waits for the repair of hard pins is resumed by ``note_pins``.
+        first = record.assigned[0]
+        waits = any(f.lacking_pins and m.node == first for m, f in self.followers.items())
+        return self.me.node != first and (not waits or first in self._restarting)
 
     def tick(
         self,
@@ -848,6 +890,7 @@ class Replica:
             return
         follower.session = self._snapshot_sessions[copying.member.node] = session
         self._changed(now)
+        self.check_pins()
         self.activate(now)
 
     def copy_failed(self, session: SyncSession, now: int) -> None:
@@ -999,16 +1042,38 @@ class Replica:
         """Returns the assigned primary if it has caught up and is known to be alive, else None.
 
         The next assigned node stands in for one that is restarting. If this node is restarting, any
-        member that has caught up will do.
+        member that has caught up will do. A member that lacks hard-pinned values succeeds only a
+        primary that is leaving, and only if no other member lacks fewer.
         """
         order = [node for node in record.assigned if node not in self._restarting]
+        ranked = sorted(ready, key=lambda m: [*order, m.node].index(m.node))
+        alive = [m for m in ranked if m == self.handing or self._grants(m, now)]
+
+        def rank(member: Member) -> tuple[bool, int]:
+            return member != self.handing, self.followers[member].lacking_pins
+
         if self._restarts(self.me):
-            successors = sorted(
-                ready, key=lambda m: (m != self.handing, [*order, m.node].index(m.node))
-            )
-        else:
-            successors = [m for m in ready if m.node in order[:1]]
-        return next((m for m in successors if m == self.handing or self._grants(m, now)), None)
+            return min(alive, key=rank, default=None)
+        if not alive or alive[0].node not in order[:1]:
+            return None
+        first = alive[0]
+        if first == self.handing or not self.log.has_hard_pins:
+            return first
+        if self.me.node in record.assigned:
+            follower = self.followers[first]
+            is_whole = not follower.lacking_pins and self._has_checked_pins([first], now)
+            return first if is_whole and follower.pins_known else None
+        choice = [m for m in ranked if m.node in order]
+        is_known = len(choice) == 1 or self.handing in choice or self._has_checked_pins(choice, now)
+        best = min(choice, key=rank)
+        return best if is_known and best in alive else None
+
+    def _has_checked_pins(self, members: list[Member], now: int) -> bool:
+        """Returns True if these followers' pins were checked just now, and else asks for that."""
+        if all(now - self.followers[m].pins_checked_ns <= self.timing.slow_ns for m in members):
+            return True
+        self.out.append(CheckPins(self.bucket, for_handover=True))
+        return False
 
     def _hand_to(self, target: Member | None, now: int) -> None:
         if self.handing != target:

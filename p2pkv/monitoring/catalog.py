@@ -241,7 +241,10 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Buckets of which this node is the primary, but which it cannot serve yet."),
         _M("buckets_lacking_copies",
            "Under-replicated buckets, which this node serves with fewer copies than "
-           "`replication_factor`."),
+           "`replication_factor`. A backup that lacks hard-pinned values is no copy."),
+        _M("buckets_lacking_pins",
+           "Buckets that are under-replicated only because a backup lacks hard-pinned values, or "
+           "has softened their pins."),
         _M("buckets_copying", "Buckets that this node is copying to other nodes now."),
         _M("buckets_learning", "Buckets that other nodes are copying to this node now."),
         _M("buckets_copied_total", "Buckets that this node has finished copying to another node."),

@@ -516,6 +516,10 @@ def _copies(seen: Observation) -> Findings:
             yield Finding(ERROR, "copies", message, remedy)
     elif factor > 1 and (short := _short_of_copies(seen, factor)):
         yield Finding(WARNING, "copies", f"{_have(short)} fewer than {factor} copies", remedy)
+    if unpinned := seen.buckets_lacking_pins:
+        message = f"{_have(unpinned)} a backup that lacks hard-pinned values or their pins"
+        remedy = "a failover could lose them; add memory, unpin values, or finish the upgrade"
+        yield Finding(WARNING, "copies", message, remedy)
     if reset := seen.buckets.reset:
         # Bucket records do not show whether a reset lost values, so report the nodes' counters.
         message = (

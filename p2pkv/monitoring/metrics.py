@@ -232,6 +232,7 @@ class Metrics:
             "buckets_served": len(replicas.served),
             "buckets_waiting": len(replicas.waiting),
             "buckets_lacking_copies": replicas.lacking(factor),
+            "buckets_lacking_pins": replicas.lacking_only_pins(factor),
             "buckets_copying": self.copier.in_flight,
             "buckets_learning": len(self.learning.in_flight),
             "buckets_taken_away_total": replicas.lost_buckets,

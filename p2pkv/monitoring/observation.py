@@ -36,7 +36,8 @@ class Buckets(msgspec.Struct):
     lost_owner: int = 0
     """Buckets whose primary is down or no longer registered."""
     short_of_copies: int = 0
-    """Buckets with fewer copies than the replication factor."""
+    """Buckets with fewer copies than the replication factor. A backup that lacks hard-pinned values
+    is no copy."""
     reset: int = 0
     """Buckets that have been recreated at least once, either empty or from the data that their node
     retained."""
@@ -304,4 +305,12 @@ class Observation:
                 buckets.moving += count
             if self.copies(record) < view.replication_factor:
                 buckets.short_of_copies += count
+        buckets.short_of_copies = min(
+            buckets.short_of_copies + self.buckets_lacking_pins, total - buckets.restarting
+        )
         return buckets
+
+    @cached_property
+    def buckets_lacking_pins(self) -> int:
+        """Counts the buckets whose records have enough copies, but whose backups lack hard pins."""
+        return int(sum(r.metric("buckets_lacking_pins") for r in self.answering.values()))

@@ -13,7 +13,8 @@ usable, all replicas drop the object. Every repair goes through the log, so it i
 client writes and needs no special rules.
 
 Anti-entropy uses only free memory for a copy, except when the primary restores an object that was
-corrupt. ``background/recency_sync.py`` makes backups evict for values that are in use.
+corrupt. ``background/recency_sync.py`` makes backups evict for values that are in use, and
+``pin_check.py`` for hard-pinned values.
 
 The replicas compare *notes*: digests of their keys and versions, taken at the same log position
 (``store/digests.py``). A note covers only the objects in memory that have no expiry. A node that
@@ -137,6 +138,10 @@ class AntiEntropy:
     def _note_lacking(self, bucket: int) -> None:
         self._replicas.by_bucket[bucket].note_lacking(self._missing.members(bucket), self._now())
 
+    def _check_pins(self, bucket: int) -> None:
+        self._replicas.by_bucket[bucket].check_pins()
+        self._replicas.settle(self._now())
+
     # -- as primary: the schedule
 
     async def run(self, dawdle: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
@@ -180,6 +185,7 @@ class AntiEntropy:
     # -- comparing
 
     async def compare(self, bucket: BucketId, members: Sequence[Member]) -> None:
+        self._check_pins(bucket)
         copies = await self._noted(bucket, None, members)
         # Each copy erases a removed tenant's values by itself, so they differ until all are done.
         if copies is None or self._store.erasing:
@@ -490,6 +496,7 @@ class AntiEntropy:
             if member in in_step.get(bucket, ()):
                 self._missing.add(bucket, member, count)
                 self._note_lacking(bucket)
+                self._check_pins(bucket)
                 self._schedule.doubt(bucket)
         return Kind.PONG, wire.Empty(), ()
 

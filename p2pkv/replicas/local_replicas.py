@@ -39,6 +39,7 @@ from p2pkv.protocol.wire import Status
 from p2pkv.replicas.buckets_by_peer import BucketsByPeer
 from p2pkv.replication import (
     Changed,
+    CheckPins,
     Copy,
     Instruction,
     Notify,
@@ -116,6 +117,8 @@ class Replicas:
         """All served buckets may be read until this time. After it, call ``serve_until``."""
         self.is_postponed: Callable[[int, Member], bool] = lambda _bucket, _learner: False
         """Returns True if a bucket's copy to this learner must not start yet."""
+        self.check_pins: Callable[[int, bool], None] = lambda _bucket, _for_handover: None
+        """Carries out ``CheckPins``. It is set by ``pin_check.PinCheck``."""
         self.promotions = 0
         self.lost_buckets = 0
         self._settings = settings
@@ -222,8 +225,26 @@ class Replicas:
         return replica is not None and bool(replica.grantors)
 
     def lacking(self, wanted: int) -> int:
-        """Returns how many of the served buckets have fewer than ``wanted`` in-sync copies."""
-        return sum(self.by_bucket[bucket].copies < wanted for bucket in self.served)
+        """Returns how many of the served buckets have fewer than ``wanted`` in-sync copies.
+
+        A copy that lacks hard-pinned values does not count.
+        """
+        served = (self.by_bucket[bucket] for bucket in self.served)
+        return sum(replica.copies - replica.copies_lacking_pins < wanted for replica in served)
+
+    def lacking_only_pins(self, wanted: int) -> int:
+        """Returns how many of the ``lacking`` buckets have enough copies according to etcd."""
+        served = (self.by_bucket[bucket] for bucket in self.served & self.shared)
+        return sum(r.copies - r.copies_lacking_pins < wanted <= r.copies for r in served)
+
+    def lacking_pins(self) -> list[tuple[int, NodeId]]:
+        """Returns the bucket and the node of each follower that lacks hard-pinned values."""
+        return [
+            (bucket, member.node)
+            for bucket in sorted(self.shared)
+            for member, follower in self.by_bucket[bucket].followers.items()
+            if follower.lacking_pins
+        ]
 
     @property
     def are_needed(self) -> bool:
@@ -712,6 +733,8 @@ class Replicas:
             self.proposals.append(instruction.change)
         elif isinstance(instruction, Copy):
             self.copies.append(instruction)
+        elif isinstance(instruction, CheckPins):
+            self.check_pins(instruction.bucket, instruction.for_handover)
         else:
             self._buckets_by_peer.follow(self.by_bucket[instruction.bucket])
             self.lost_buckets += instruction.lost

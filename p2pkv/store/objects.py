@@ -23,9 +23,6 @@ CLIENT_PIN, IF_ABSENT, DECIDED, COLD = 8, 16, 32, 256
 NO_EVICTION = 1 << 18
 """Makes an allocation fail if it would have to evict."""
 
-SOFTENED: Final = (1 << 32) - 1
-"""The ``soft_pin_s`` of a value whose hard pin is softened."""
-
 
 def extent_bytes(size: int) -> int:
     """Returns the bytes of the arena that a value of ``size`` bytes takes, header included."""

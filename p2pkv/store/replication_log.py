@@ -399,6 +399,10 @@ class Log:
         """False while the store is still recovering or dropping the bucket's values."""
         return self._bucket not in self._logs.store.backlog
 
+    @property
+    def has_hard_pins(self) -> bool:
+        return self._logs.store.hard_pins(self._bucket) > 0
+
     def prioritize(self) -> None:
         """Has the store make this bucket ready first, because clients wait for it."""
         self._logs.store.backlog.prioritize(self._bucket)

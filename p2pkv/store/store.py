@@ -71,6 +71,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "delete": list[Status],
     "expire": list[Status],
     "find": list[Object | None],
+    "hard_pinned": tuple[list[Object], list[bytes]],
     "history": KeyAges | None,
     "hold": list[Object | None],
     "inventory": Inventory,
@@ -560,6 +561,17 @@ class Store:
         """Returns the keys and the sizes of ``objects``, without reading the values' headers."""
         keys, sizes = self._call("listing", bucket, prefix, b"", after, limit, now, 0)
         return keys, sizes
+
+    def hard_pins(self, bucket: int) -> int:
+        """Returns how many values of the bucket have a hard pin, not counting ``pin()``."""
+        return int(self._call("hard_pins", bucket))
+
+    def hard_pinned(
+        self, bucket: int, now: int, after: bytes, limit: int
+    ) -> tuple[list[Object], bytes]:
+        """Returns the hard-pinned ones among ``objects``, and the last key of all, if any."""
+        found, last = self._call("hard_pinned", bucket, b"", b"", after, limit, now, 1)
+        return found, b"".join(last)
 
     def delete_range(
         self, bucket: int, prefix: bytes, now: int, *, last: bytes = b"", limit: int = ALL

@@ -151,6 +151,7 @@ EFFECTS = ["error 1 bucket has no primary", "warning 2 buckets have fewer than 2
         (seen(a=LACKING | {"objects": 8}), ["note 2 values lack a copy"]),
         (seen(a=LACKING | {"objects": 7}), ["warning 2 values lack a copy"]),
         (seen(a={"copies_in_use_missing": 1}), ["warning 1 value in use lacks a copy"]),
+        (seen(a={"buckets_lacking_pins": 1}), ["warning 1 bucket has a backup that lacks hard"]),
         (seen(a={"hard_pins_softened": 2}), ["warning a has softened 2 hard pins"]),
         (seen(a={"hard_pins_softened_total": 2}), []),
         (seen(a={"hard_pins_evicted_total": 1}), ["warning a has evicted 1 value after"]),
@@ -485,3 +486,8 @@ def test_the_first_backups_of_a_new_cluster_are_awaited_for_a_while(uptime_s, he
     view.meta = replace(view.meta, min_in_sync=2)
     nodes = {node: {"uptime_s": uptime_s} for node in "abc"}
     assert overview(seen(view, **nodes))["health"] == health
+
+
+def test_a_backup_that_lacks_hard_pins_counts_as_under_replicated():
+    assert seen().buckets.short_of_copies == 0
+    assert seen(a={"buckets_lacking_pins": 1}).buckets.short_of_copies == 1

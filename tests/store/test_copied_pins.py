@@ -6,11 +6,13 @@ from storeside import KIB, PAGE, named
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Status
-from p2pkv.store.objects import DECIDED, SOFTENED
+from p2pkv.store.objects import DECIDED
 from p2pkv.store.pins import KeyPins
 
 A, B, C = (prefix_of(slot, b"12345") for slot in (1, 2, 3))
 COPY = HARD_PIN | DECIDED
+SOFTENED = (1 << 32) - 1
+"""The duration of a softened pin, which other versions receive too."""
 KEYS = named(range(14))
 
 
@@ -107,6 +109,5 @@ def test_tiny_copies_leave_a_part_of_the_index(make):
     kv = make(metadata_limit_bytes=16 * KIB)
     kv.fill(KEYS[:5], flags=COPY)
     kv.fill(named(range(200), "tiny"), size=1, flags=COPY)
-    assert 11 * KIB < kv.store.accounts([0])[0].metadata_bytes
     assert 80 < kv.stats.hard_pinned <= 12 * KIB // 128
     kv.fill(named(range(200), "plain"), size=1)

@@ -161,6 +161,10 @@ static bool accept_put(Logs *logs, struct log *log, struct entry *entry,
      * meanwhile. */
     if (!p2pkv_is_allocated(logs->store, value->ref) || !log_append(log, entry))
         return false;
+    /* A softened pin is reported like a dropped copy, so that the primary checks its pins. */
+    if (entry->op.flags & P2PKV_HARD_PIN &&
+        !(p2pkv_object_of(logs->store, value->ref).flags & P2PKV_HARD_PIN))
+        note_lost(logs, &entry->op.key, stamp_of(entry), 0);
     p2pkv_seal(logs->store, value->ref, value->checksum);
     p2pkv_release(logs->store, value->ref);
     entry->op.value = value->ref, value->ref = 0;

@@ -11,7 +11,7 @@
  * own. */
 struct sums {
     struct metrics metrics;
-    uint64_t digest, usage, softened, ringed, cells, hot_bytes, hot_count;
+    uint64_t digest, usage, softened, hard_pins, ringed, cells, hot_bytes, hot_count;
     struct account_sums {
         uint64_t used[RESOURCES], pinned[RESOURCES], dormant_pinned[RESOURCES];
         uint64_t directory[RESOURCES], batch_bytes, reserved_bytes, allocated;
@@ -57,6 +57,7 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     }
     const struct usage usage = {length_of(store, id), cost_of(store, id, METADATA),
                                 record->flags & HARD ? length_of(store, id) : 0};
+    sums->hard_pins += (record->flags & P2PKV_HARD_PIN) != 0;
     sums->usage += mark_of(entry->bucket, slot_of(store, id), usage);
     sums->metrics.objects++, sums->metrics.value_bytes += entry->size;
     return NULL;
@@ -142,7 +143,7 @@ static const char *audit_account(const Store *store, uint32_t slot, const struct
 
 const char *p2pkv_audit(const Store *store) {
     struct sums sums = {0};
-    uint64_t end = 0, digest = 0, objects = 0, dormant = 0, usage = 0;
+    uint64_t end = 0, digest = 0, objects = 0, dormant = 0, usage = 0, hard_pins = 0;
     for (uint32_t id = store->places.first; id; id = beside(store, id, AFTER)) {
         CHECK(store->entries[id].offset == end + P2PKV_VALUE_HEADER);
         end += length_of(store, id);
@@ -153,7 +154,7 @@ const char *p2pkv_audit(const Store *store) {
     for (uint64_t i = 0; i < store->options.buckets; i++) {
         sums.metrics.buckets += store->buckets[i].open;
         digest += store->buckets[i].digest, objects += store->buckets[i].objects;
-        dormant += store->buckets[i].dormant.count;
+        dormant += store->buckets[i].dormant.count, hard_pins += store->buckets[i].hard_pins;
         for (uint32_t slot = 0; slot < store->slots; slot++)
             if (usage_in(store, i, slot)->memory || usage_in(store, i, slot)->pinned)
                 usage += mark_of(i, slot, *usage_in(store, i, slot));
@@ -162,7 +163,7 @@ const char *p2pkv_audit(const Store *store) {
     CHECK(sums.hot_bytes == store->hot.bytes && sums.hot_count == store->hot.count);
     CHECK(memcmp(&sums.metrics, &store->metrics, sizeof sums.metrics) == 0);
     CHECK(digest == sums.digest && objects == sums.metrics.objects);
-    CHECK(dormant == sums.metrics.dormant);
+    CHECK(dormant == sums.metrics.dormant && hard_pins == sums.hard_pins);
     CHECK(usage == sums.usage && sums.softened == store->soft_pins.softened);
     uint64_t ringed = 0, guaranteed = 0;
     for (uint32_t slot = 0; slot < store->slots; slot++) {

@@ -43,6 +43,8 @@ static void count_usage(Store *store, uint32_t id, int sign) {
     usage->metadata += sign * cost_of(store, id, METADATA);
     if (store->records[id].flags & HARD)
         usage->pinned += sign * cost_of(store, id, MEMORY);
+    if (store->records[id].flags & P2PKV_HARD_PIN)
+        bucket_of(store, id)->hard_pins += sign;
 }
 
 static void count_value(Store *store, uint32_t id, int sign) {

@@ -139,6 +139,7 @@ struct bucket {
     struct tombstones tombstones;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
+    uint64_t hard_pins; /* This many of the objects have P2PKV_HARD_PIN. */
     struct usage usage; /* This is the usage of slot 0. See `usage_in`. */
     struct carried carried;
     /* These keys have changed since Python last fetched them. They are recorded only while it

@@ -316,6 +316,27 @@ METHOD(listing) {
     p2pkv_add_items(&c->out, &columns[0]), p2pkv_add_items(&c->out, &columns[1]);
 }
 
+/* Adds a hard-pinned object to the first column. The second keeps the last key of any object. */
+static void add_if_hard_pinned(struct p2pkv_items *columns, const Store *store, p2pkv_ref ref) {
+    uint8_t key[P2PKV_KEY_MAX];
+    if (store->records[(uint32_t)ref].flags & P2PKV_HARD_PIN)
+        add_object(&columns[0], store, ref);
+    columns[1].packed.length = 0, columns[1].count = 1;
+    p2pkv_add_bytes(&columns[1].packed, key, p2pkv_copy_key(store, ref, key));
+}
+
+METHOD(hard_pinned) {
+    struct p2pkv_items columns[2] = {0};
+    list_objects(c, add_if_hard_pinned, columns);
+    p2pkv_add_array(&c->out, 2);
+    p2pkv_add_items(&c->out, &columns[0]), p2pkv_add_items(&c->out, &columns[1]);
+}
+
+METHOD(hard_pins) {
+    uint64_t bucket = number(c);
+    give(c, is_open(store, bucket) ? store->buckets[bucket].hard_pins : 0);
+}
+
 METHOD(with_hashes) {
     uint64_t bucket = number(c), now = number(c);
     EACH give_object(c, p2pkv_find_hash(store, (uint32_t)bucket, number(c), now));

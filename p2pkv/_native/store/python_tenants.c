@@ -58,7 +58,8 @@ METHOD(accounts) {
 METHOD(bucket_usage) {
     struct p2pkv_items rows = {0};
     for (uint32_t slot = 0; slot < store->slots; slot++) {
-        for (uint64_t at = 0; store->accounts[slot].used[MEMORY] && at < store->options.buckets; at++) {
+        uint64_t buckets = store->accounts[slot].used[MEMORY] ? store->options.buckets : 0;
+        for (uint64_t at = 0; at < buckets; at++) {
             const struct usage *usage = usage_in(store, at, slot);
             if (!is_open(store, at) || !usage->memory)
                 continue;

@@ -201,7 +201,8 @@ bool quota_allows(Store *store, const struct claim *claim) {
     /* The tenants' quotas add up to the node's. That is not checked as well, because copies may
      * exceed it, and would then use up the quotas of other tenants. */
     bool fits_own = !store->has_tenants || fits_tenant_quotas(store, claim);
-    bool allows = fits_own && (store->has_tenants ? fits_limit : fits_node_quota)(store, claim, false);
+    bool allows = store->has_tenants ? fits_own && fits_limit(store, claim, false)
+                                     : fits_node_quota(store, claim, false);
     /* A pin that its tenant's own quota rejects is not counted in the node's metric. */
     store->counters.refused_quota += !allows && (fits_own || claim->account == store->accounts);
     claim->account->counters.refused_quota += !allows;
