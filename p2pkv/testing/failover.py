@@ -288,6 +288,7 @@ class HarnessRun:
         with self._client(read="primary") as kv, _recorder(self._directory, "pressure") as recorder:
             recorded = RecordedClient(kv, recorder, self._plan.timeout_s)
             pressure = Pressure(kv, recorded, self._observer.replication_factor())
+            pressure.pin(self._observer.primaries(), self._observer.bucket_count())
             pressure.fill()
             with ThreadPoolExecutor(1) as thread:
                 running = thread.submit(pressure.run, self._stopped)

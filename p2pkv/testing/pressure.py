@@ -4,20 +4,26 @@ This runs only with ``Plan.full``. Filler values, which are never read, force co
 Every key whose history is checked is read before each portion of filler is written. Primaries and
 backups must therefore evict the filler first, so a miss on a checked key still proves data loss. No
 filler is written while a checked key is unreadable, because that key's recency cannot be refreshed.
+
+The exception are hard-pinned values, which are read only at the end. Only their pins protect them.
 """
 
 from __future__ import annotations
 
 import threading
-from itertools import count
+from collections.abc import Mapping
+from itertools import count, islice
 
+from p2pkv import ring
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
+from p2pkv.store.objects import extent_bytes
 from p2pkv.testing import probe
 from p2pkv.testing.recording import RecordedClient
 from p2pkv.testing.workload import BLOCK, REGISTER
+from p2pkv.types import BucketId, Member
 
-FILLER = "f/"
+FILLER, PINNED = "f/", "h/"
 FILLER_VALUE = bytes(64 << 10)
 BATCH = 16
 """The number of filler values in one ``batch_put``."""
@@ -27,6 +33,9 @@ PAUSE_S = 1.0
 """The pause between two portions of filler."""
 FILL_TIMEOUT_S = 60.0
 """The put timeout of the initial fill. It is long, since slow puts are harmless at that point."""
+PINNED_FRACTION_MAX = 0.25
+"""New pins stop at this fraction of a node's memory even if its quota is higher, so that the
+remaining nodes have room for all pins after a fault."""
 GENERATIONS_KEPT = 8
 """How many past generations of the workload's register keys are kept.
 
@@ -38,7 +47,8 @@ class Pressure:
     """Writes filler values to keep the nodes evicting.
 
     ``kv`` writes the filler and refreshes the checked keys, and must read only from primaries.
-    ``recorded`` reads and deletes old register keys, so that those calls appear in the history.
+    ``recorded`` makes the calls that belong in the history: it writes the hard-pinned values, and
+    reads and deletes old register keys.
     """
 
     def __init__(self, kv: Client, recorded: RecordedClient, copies: int) -> None:
@@ -47,6 +57,24 @@ class Pressure:
         self._numbers = count()
         memory = [stats.figures["memory_limit_bytes"] for stats in kv.stats().values()]
         self._capacity_bytes = int(sum(memory)) // min(copies, len(memory))
+
+    def pin(self, primaries: Mapping[BucketId, Member], bucket_count: int) -> None:
+        """Uses up the hard-pin quota of one primary after another. Raises P2PKVError.
+
+        The earlier nodes thus have to keep copies of the later nodes' pins beyond their quotas.
+        """
+        size, keys = len(FILLER_VALUE), (f"{PINNED}{number}" for number in count())
+        for member in sorted(set(primaries.values())):
+            node = self._kv.stats()[str(member)].figures
+            most = PINNED_FRACTION_MAX * node["memory_limit_bytes"]
+            room = min(node["hard_pin_quota_bytes"], most) - node["hard_pinned_bytes"]
+            own = (
+                key
+                for key in keys
+                if primaries.get(ring.bucket_of(key.encode(), bucket_count)) == member
+            )
+            for key in islice(own, max(0, int(room) // extent_bytes(size))):
+                self._recorded.put(key, "pinned", size, hard_pin=True)
 
     def fill(self) -> None:
         """Fills every store before the load begins. Raises P2PKVError."""
