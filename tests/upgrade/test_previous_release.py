@@ -260,3 +260,27 @@ def test_unequal_nodes_move_buckets_only_after_the_last_upgrade_and_lose_nothing
             assert restart(cluster.view().planner.node) == before
             restart("c")
             assert all(kv.batch_exists(keys))
+
+
+def test_a_backup_of_the_previous_release_that_drops_pins_does_not_become_primary():
+    """Its quota holds 64 of the 100 values."""
+    keys, value = [f"pinned-{n}" for n in range(100)], bytes((64 << 10) - 64)
+    options = {"replication_factor": 2, "bucket_count": 16, "on_stop": "keep", "weight": 1.0}
+    with Cluster(1, memory_limit_bytes=64 * MIB, **options) as cluster, cluster.client() as kv:
+
+        def total(name):
+            return sum(stats.figures.get(name, 0) for stats in kv.stats().values())
+
+        kv.batch_put(dict.fromkeys(keys, value), hard_pin=True, ttl=3600)
+        old = cluster.add_node("old", wait=False, prefix=IN_PREVIOUS, memory_limit_bytes=16 * MIB)
+        cluster.wait(
+            lambda: total("buckets_backed_up") == 16 and total("buckets_lacking_pins"),
+            "the backup's lack is reported",
+        )
+        assert kv.batch_get(keys) == [value] * len(keys)
+        assert old.terminate() == 0
+        old.start_as(())
+        cluster.wait_settled()
+        cluster.wait(lambda: total("hard_pinned_bytes") == 200 * (64 << 10), "two pins each")
+        cluster.wait(lambda: not total("buckets_lacking_pins"), "nothing is lacking")
+        assert kv.batch_get(keys) == [value] * len(keys)
