@@ -205,6 +205,10 @@ class Disk:
         """Returns True if a burst of writes should wait for the drives."""
         return bool(lib.p2pkv_disk_is_busy(self._disk, now))
 
+    def keep_blocks(self, now: int) -> None:
+        """Makes the next writes fill the ring's gaps before they evict blocks of held buckets."""
+        lib.p2pkv_disk_keep_blocks(self._disk, now)
+
     def flush(self) -> None:
         """Waits until all blocks written so far would survive a process crash."""
         lib.p2pkv_disk_flush(self._disk)

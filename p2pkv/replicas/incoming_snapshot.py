@@ -113,6 +113,8 @@ class Incoming:
         """
         if not self.expects(body.seq):
             return Status.OK if body.seq < self._next else Status.CONFLICT
+        if self._store.tier and body.entries:
+            self._store.tier.disk.keep_blocks(now)
         if not self.is_writing:
             if pulled is None:
                 status = self._take_sent(body.entries, frames, now)

@@ -105,7 +105,7 @@ class SnapshotReceiver:
         found = self._store.presence([body.bucket] * len(body.stamps), list(body.stamps), now)
         rows = zip(found, body.stamps.values(), strict=True)
         statuses = [Status.OK if p and p.stamp == s else Status.MISS for p, s in rows]
-        if tier and body.session and tier.disk.evicting:
+        if tier and body.session and tier.disk.evicting and not tier.has_room:
             statuses.append(Status.OUT_OF_MEMORY)
         return wire.Statuses(bytes(statuses))
 

@@ -29,46 +29,30 @@ amplification at 4.
 """
 BLOCK_OVERHEAD_BYTES: Final = 320
 """The most that a block's head, alignment and footer entry take, with a key of up to 64 bytes."""
-FOOTER_PAGE_BYTES: Final = 4096
 
 
 class DiskUsage(NamedTuple):
     """How much a disk holds, and how much more it can take from buckets that move to it.
 
-    The unit is bytes of the disk's circular log; ``cost`` converts values to it. Moved values need
-    no write budget, and pass any admission policy. These values are never written, and need memory:
-    those that do not fit into a segment (``cost`` is None), and those of a tenant whose maximum
-    share of the disk is 0. Pinned values are written, but need memory too.
+    The unit is bytes of the disk's circular log. Moved values need no write budget, and pass any
+    admission policy. These values are never written, and need memory: those that do not fit into a
+    segment, and those of a tenant whose maximum share of the disk is 0.
     """
 
     capacity_bytes: int
     """The size of the log. It is 0 if the disk has failed, or its drive has run out of space."""
     used_bytes: int
-    """The part of the log from the first block of this node's buckets to the newest block.
+    """What this node's buckets take of the log, without the values that are only in memory.
 
-    The log is overwritten in order, so this includes the gaps that deleted values and departed
-    buckets have left. It excludes values that are only in memory.
+    The gaps of deleted values and departed buckets count too, unless they are worth a compaction.
     """
     buckets: dict[int, tuple[int, int]]
     """The number of values and their bytes, for each bucket with values on disk.
 
     Most values in memory are on disk too. A bucket that has moved away may still be listed.
     """
-    segment_bytes: int = 0
     block_bytes_min: int = 0
-    """Each value costs at least this much, as segments and the index hold a limited number."""
-
-    def cost(self, values: int, value_bytes: int) -> int | None:
-        """Returns what these values would add to ``used_bytes``, judging by their mean size.
-
-        Returns None if a value of that size does not fit into a segment.
-        """
-        if not values:
-            return 0
-        each = value_bytes // values + BLOCK_OVERHEAD_BYTES
-        if (in_segment := (self.segment_bytes - FOOTER_PAGE_BYTES) // each) < 1:
-            return None
-        return values * max(self.segment_bytes // in_segment, self.block_bytes_min)
+    """Each value takes at least this much, as segments and the index hold a limited number."""
 
 
 def guarantees_of(tenants: Tenants) -> dict[int, float]:
@@ -175,7 +159,7 @@ class Tier:
         disk = self.disk
         capacity, used, block_bytes_min = disk.space()
         buckets = {b: disk.held([b]) for b in range(disk.shape.buckets) if disk.count(b)}
-        return DiskUsage(capacity, used, buckets, disk.shape.segment_bytes, block_bytes_min)
+        return DiskUsage(capacity, used, buckets, block_bytes_min)
 
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))

@@ -12,7 +12,7 @@ from p2pkv.disk import upkeep
 from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.tenants import prefix_of
-from p2pkv.store.tier import DiskUsage
+from p2pkv.store.tier import BLOCK_OVERHEAD_BYTES
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
 SECOND, WALL = 10**9, 18 * 10**17
@@ -403,8 +403,9 @@ def test_the_reported_space_can_be_written_without_evicting_a_held_bucket(rig, s
     assert disk.space()[1] == 0
     rig.put(b"held", 1)
     capacity, used, least = disk.space()
-    usage = DiskUsage(capacity, used, {}, disk.shape.segment_bytes, least)
-    count = (capacity - used) // usage.cost(1, size)
+    segment = disk.shape.segment_bytes
+    in_segment = (segment - 4096) // (size + BLOCK_OVERHEAD_BYTES)
+    count = (capacity - used) // max(segment // in_segment, least)
     for n in range(3 * count):
         assert n > count or disk.find(1, b"held", 0)
         while rig.put(b"%d" % n, 1, size=size) is WriteOutcome.BUSY:

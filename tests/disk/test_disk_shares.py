@@ -91,6 +91,29 @@ def test_a_write_flood_that_fills_the_index_evicts_no_guaranteed_block():
         assert rig.kept(ours) == ours
 
 
+@pytest.mark.parametrize("has_tenants", [False, True])
+def test_moved_blocks_fill_the_gaps_of_a_departed_bucket(rig, has_tenants):
+    if has_tenants:
+        rig.disk.set_share(1, 0, 1)
+    rig.disk.hold(1, True)
+    ours = []
+    for _ in range(95):
+        ours += rig.put(b"", 1)
+        rig.put(b"", 1, bucket=1)
+    capacity, full, _ = rig.disk.space()
+    rig.disk.hold(1, False)
+    assert rig.disk.space()[1] < 0.7 * full < 0.7 * capacity
+    for _ in range(85):
+        rig.disk.keep_blocks(0)
+        ours += rig.put(b"", 1)
+    assert rig.kept(ours) == ours
+    for _ in range(400):  # Without gaps, the oldest blocks go.
+        rig.disk.keep_blocks(0)
+        newest = rig.put(b"", 1)
+    assert (rig.kept(ours), rig.kept(newest)) == ([], newest)
+    assert rig.disk.metrics().rewritten <= len(ours)
+
+
 def test_a_tenant_borrows_what_is_free_and_keeps_its_newest_blocks(rig):
     rig.disk.set_share(1, 0.25, 1)
     ours = rig.put(A, 240)

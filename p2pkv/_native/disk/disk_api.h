@@ -159,6 +159,9 @@ struct p2pkv_disk_space {
     uint64_t capacity_bytes, used_bytes, block_bytes_min;
 };
 P2PKV_EXPORT struct p2pkv_disk_space p2pkv_disk_space(struct p2pkv_disk *disk);
+/* Makes the writes of the next seconds compact the ring instead of evicting blocks of held buckets,
+ * if it has enough gaps. `p2pkv_disk_space` counts on this. */
+P2PKV_EXPORT void p2pkv_disk_keep_blocks(struct p2pkv_disk *disk, uint64_t now);
 
 enum p2pkv_disk_answer {
     /* The disk has accepted the block, and the caller must supply its value with

@@ -251,6 +251,9 @@ struct shares {
     /* New blocks have to wait, because a tenant's blocks are being erased from a segment that is
      * about to be overwritten. */
     bool erasing_oldest;
+    /* Until this time, the blocks in the segments before `kept_before` are rewritten instead of
+     * evicted (`p2pkv_disk_keep_blocks`). */
+    uint64_t keeps_until, kept_before;
     struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -536,12 +539,16 @@ bool disk_is_full(const Disk *disk);
 void disk_take_places(Disk *disk, uint64_t last);
 void disk_bound_index(Disk *disk);
 bool disk_free_drive(Disk *disk, uint64_t serial, uint64_t released);
+/* Returns how many bytes can be written before a block of a held bucket is evicted. This keeps the
+ * lock. */
+uint64_t disk_space_left(Disk *disk);
 
 /* -- shares.c */
 
 /* These functions never release the disk's lock. `disk_admit` returns BEGUN if the tenants' shares
  * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
+uint64_t disk_used_if_compacted(const Disk *disk);
 bool disk_has_share(const Disk *disk, uint32_t slot);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
 

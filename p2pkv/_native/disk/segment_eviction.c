@@ -150,20 +150,34 @@ static uint64_t first_held_segment(const Disk *disk) {
     return max(first, disk->oldest);
 }
 
-static struct p2pkv_disk_space space_of(Disk *disk) {
-    uint64_t size = disk->shape.segment_bytes, index = disk->options.index_bytes_max;
-    uint64_t segments = disk->drive_segments ? disk->drive_segments : disk->shape.segments;
-    uint64_t first = first_held_segment(disk), entries = disk->entries, capacity = segments * size;
+static uint64_t capacity_of(const Disk *disk) {
+    return (disk->drive_segments ? disk->drive_segments : disk->shape.segments) *
+           disk->shape.segment_bytes;
+}
+
+/* Returns the part of the capacity that corresponds to one entry of the index. */
+static uint64_t bytes_per_entry(const Disk *disk) {
+    uint64_t index = disk->options.index_bytes_max;
+    return index ? (capacity_of(disk) * INDEX_BYTES_EACH + index - 1) / index : 0;
+}
+
+uint64_t disk_space_left(Disk *disk) {
+    uint64_t size = disk->shape.segment_bytes, capacity = capacity_of(disk);
+    uint64_t first = first_held_segment(disk), entries = disk->entries;
     for (uint64_t serial = disk->oldest; serial < first; serial++)
         entries -= segment_of(disk, serial)->count;
-    uint64_t end = max(min(successor_of(disk, first), first + segments), disk->next);
+    uint64_t end = max(min(successor_of(disk, first), first + capacity / size), disk->next);
     uint64_t left = (end - disk->next) * size;
     if (disk->appending && first < disk->next)
         left += size - buffer_of(disk, disk->next - 1)->used;
-    uint64_t in_index = index ? (capacity * INDEX_BYTES_EACH + index - 1) / index : 0;
-    uint64_t used = max(capacity - min(left, capacity), entries * in_index);
-    return (struct p2pkv_disk_space){capacity, min(used, capacity),
-                                     max(size / disk->shape.segment_blocks, in_index)};
+    return min(left, capacity - min(entries * bytes_per_entry(disk), capacity));
+}
+
+static struct p2pkv_disk_space space_of(Disk *disk) {
+    uint64_t capacity = capacity_of(disk), used = capacity - disk_space_left(disk);
+    uint64_t in_segment = disk->shape.segment_bytes / disk->shape.segment_blocks;
+    return (struct p2pkv_disk_space){capacity, min(used, disk_used_if_compacted(disk)),
+                                     max(in_segment, bytes_per_entry(disk))};
 }
 
 struct p2pkv_disk_space p2pkv_disk_space(Disk *disk) {

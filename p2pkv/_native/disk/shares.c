@@ -1,11 +1,15 @@
 /* Enforces each tenant's guaranteed and maximum share of the disk. Nothing here runs until shares
- * are first set.
+ * are first set, or a moving bucket needs the gaps in the ring.
  *
  * The ring evicts the oldest segment, regardless of which tenant wrote the new blocks. A thread
  * therefore examines each segment shortly before its eviction, and rewrites the blocks of tenants
  * that are within their guarantee. Other writes wait if this thread falls behind. A tenant above
  * its maximum share loses its own oldest blocks, and a tenant without a share has its blocks
  * erased.
+ *
+ * Deleted values and departed buckets leave gaps, which the ring reuses only by evicting the blocks
+ * around them. While buckets arrive, the same thread therefore rewrites all blocks in use, as long
+ * as they fit. That compacts the ring, at the cost of writing it once at most.
  *
  *     oldest ... | examined ... blocks that count for their tenants ... | next */
 
@@ -17,8 +21,12 @@ enum {
      * earlier. */
     RESERVE = 2,
     ENTRIES_PER_YIELD = 1024,
-    MILLION = 1000000
+    MILLION = 1000000,
+    /* Compaction pays only if at least 1/GAP_PARTS of the ring is gaps. */
+    GAP_PARTS = 16
 };
+/* Blocks are kept for this long after the last piece of a moving bucket. */
+#define KEEP (10 * SECOND)
 #define RETRY (5 * MILLISECOND)
 
 /* -- accounts */
@@ -44,9 +52,9 @@ static uint64_t share_bytes(const Disk *disk, uint64_t ppm) {
  * including padding. If the block takes a larger fraction of the index's capacity than of the
  * disk's, that fraction of the disk is charged instead. A tenant therefore cannot displace others
  * by filling the index with tiny values. */
-static uint64_t cost_of(const Disk *disk, const struct entry *entry) {
+static uint64_t cost_of(const Disk *disk, uint64_t size) {
     uint64_t segment = disk->shape.segment_bytes, index = index_max(disk);
-    uint64_t in_segment = segment / block_bytes(LINE, entry->size);
+    uint64_t in_segment = segment / block_bytes(LINE, size);
     uint64_t in_index = index ? segments_max(disk) * segment * INDEX_BYTES_EACH / index : 0;
     return max(segment / min(max(in_segment, 1), disk->shape.segment_blocks), in_index);
 }
@@ -57,23 +65,39 @@ static bool is_above(const Disk *disk, const struct account *account) {
 }
 
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign) {
-    if (disk->shares == NULL || !entry->tenant || position < disk->shares->examined)
+    if (disk->shares == NULL || !disk->shares->slots || !entry->tenant ||
+        position < disk->shares->examined)
         return;
     struct account *account = &disk->shares->accounts[entry->tenant];
     uint64_t **in_bucket = &disk->buckets[entry->bucket].tenant_bytes;
     if (!*in_bucket && !(*in_bucket = disk_need(disk, calloc(P2PKV_TENANT_SLOTS, sizeof(uint64_t)))))
         return;
-    (*in_bucket)[entry->tenant] += sign * cost_of(disk, entry);
-    account->bytes += sign * cost_of(disk, entry);
+    (*in_bucket)[entry->tenant] += sign * cost_of(disk, entry->size);
+    account->bytes += sign * cost_of(disk, entry->size);
     if (sign > 0 && is_above(disk, account))
         pthread_cond_signal(&disk->to_share);
 }
 
+/* Returns how much of the ring the held buckets would take after a compaction, or UINT64_MAX if they
+ * leave too few gaps for one. In a small ring, that includes the segments which rewriting needs. */
+uint64_t disk_used_if_compacted(const Disk *disk) {
+    uint64_t ring = ring_segments(disk) * disk->shape.segment_bytes, gaps = ring / GAP_PARTS;
+    uint64_t used = max((RESERVE + 2) * disk->shape.segment_bytes, gaps) - gaps;
+    for (const struct bucket *b = disk->buckets; b < disk->buckets + disk->shape.buckets; b++)
+        if (b->held && b->blocks)
+            used += b->blocks * cost_of(disk, b->bytes / b->blocks);
+    return used + gaps <= ring ? used : UINT64_MAX;
+}
+
+static bool keeps_blocks(const Disk *disk) {
+    return disk->now < disk->shares->keeps_until;
+}
+
 /* Returns true if writing `spare` more segments would evict one that has not yet been searched for
- * tenants' guaranteed blocks. */
+ * blocks to keep. */
 static bool is_due(const Disk *disk, uint64_t spare) {
     uint64_t first = max(serial_of(disk->shares->examined), disk->oldest), entries = disk->entries;
-    if (!is_on(disk) || first >= disk->writing)
+    if (!is_on(disk) || first >= disk->writing || !(disk->shares->slots || keeps_blocks(disk)))
         return false;
     for (uint64_t serial = disk->oldest; serial < first; serial++)
         entries -= segment_of(disk, serial)->count;
@@ -120,8 +144,7 @@ static uint64_t block_from(const Disk *disk, uint64_t position) {
     return min(position, next_position(disk));
 }
 
-/* Writes a tenant's guaranteed block again before its segment is evicted. `bytes` is the block as
- * read from there. */
+/* Writes a block again before its segment is evicted. `bytes` is the block as read from there. */
 static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uint64_t capacity) {
     const struct description *described = disk_parse_block(disk, bytes, capacity, position);
     if (described == NULL)
@@ -129,6 +152,7 @@ static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uin
     struct p2pkv_block block = disk_block_of(described, position);
     block.checksum = ((const struct block_head *)bytes)->checksum;
     while (disk_describe(disk, &block, disk->now) && block.size == described->size) {
+        block.moved = keeps_blocks(disk);
         if (disk_append_again(disk, &block)) {
             unlock(disk);
             p2pkv_disk_fill(disk, &block, bytes + value_offset(block.key_length));
@@ -146,8 +170,12 @@ static bool is_guaranteed(const Disk *disk, const struct entry *entry) {
      * guaranteed blocks and their padding fill the disk. Stop protecting them, or rewriting would
      * never end. */
     bool futile = disk->next - disk->shares->admitted_in > ring_segments(disk);
-    return entry->tenant && disk->buckets[entry->bucket].held && !entry->unverified && !futile &&
-           account->bytes <= share_bytes(disk, account->share.min_ppm);
+    return entry->tenant && !futile && account->bytes <= share_bytes(disk, account->share.min_ppm);
+}
+
+static bool must_stay(const Disk *disk, uint64_t serial, const struct entry *entry) {
+    return disk->buckets[entry->bucket].held && !entry->unverified &&
+           (is_guaranteed(disk, entry) || (keeps_blocks(disk) && serial < disk->shares->kept_before));
 }
 
 static void examine_segment(Disk *disk) {
@@ -158,7 +186,7 @@ static void examine_segment(Disk *disk) {
     for (uint32_t i = 0; serial >= disk->oldest && i < segment_of(disk, serial)->count; i++) {
         uint64_t position = first_position(serial) + i;
         const struct entry *entry = disk_live_entry(disk, position);
-        bool stays = entry && is_guaranteed(disk, entry) && !disk->closing;
+        bool stays = entry && must_stay(disk, serial, entry) && !disk->closing;
         uint64_t at = entry ? entry->line * LINE : 0;
         if (entry)
             disk_account(disk, position, entry, -1);
@@ -266,31 +294,52 @@ static void *sharer(void *argument) {
 
 /* -- calls */
 
-/* Creates the tenants' quota counters, and charges all existing blocks to them. This holds the
- * disk's lock, for about a second with some hundred million blocks. */
 static bool begin_sharing(Disk *disk) {
     if ((disk->shares = disk_need(disk, calloc(1, sizeof *disk->shares))) == NULL)
         return false;
     disk->shares->admitted_in = disk->next;
     for (uint32_t slot = 0; slot < P2PKV_TENANT_SLOTS; slot++)
         disk->shares->accounts[slot].share.max_ppm = MILLION;
+    disk_start(disk, sharer, "p2pkv-disk-fair", 1);
+    return true;
+}
+
+/* Charges all existing blocks to their tenants. This holds the disk's lock, for about a second with
+ * some hundred million blocks. */
+static void begin_accounting(Disk *disk) {
     for (uint64_t at = block_from(disk, 0); at < next_position(disk); at = block_from(disk, at + 1)) {
         const struct entry *entry = disk_live_entry(disk, at);
         if (entry)
             disk_account(disk, at, entry, 1);
     }
-    disk_start(disk, sharer, "p2pkv-disk-fair", 1);
-    return true;
+}
+
+void p2pkv_disk_keep_blocks(Disk *disk, uint64_t now) {
+    lock(disk);
+    disk->now = max(disk->now, now);
+    bool may_evict = is_on(disk) && disk_space_left(disk) < share_bytes(disk, MILLION / 2);
+    if (may_evict && disk_used_if_compacted(disk) != UINT64_MAX &&
+        (disk->shares != NULL || begin_sharing(disk))) {
+        if (!keeps_blocks(disk))
+            disk->shares->kept_before = disk->next;
+        disk->shares->keeps_until = disk->now + KEEP;
+    } else if (disk->shares != NULL) {
+        disk->shares->keeps_until = 0;
+    }
+    unlock(disk);
 }
 
 void p2pkv_disk_set_share(Disk *disk, uint32_t slot, struct p2pkv_disk_share share) {
     lock(disk);
     if (slot && slot < P2PKV_TENANT_SLOTS && (disk->shares != NULL || begin_sharing(disk))) {
         struct account *account = &disk->shares->accounts[slot];
+        bool is_first = !disk->shares->slots;
         disk->shares->must_erase |= account->share.max_ppm && !share.max_ppm;
         disk->shares->has_new_guarantees |= share.min_ppm > account->share.min_ppm;
         disk->shares->slots = max(disk->shares->slots, slot + 1);
         account->share = share;
+        if (is_first)
+            begin_accounting(disk);
         pthread_cond_signal(&disk->to_share);
     }
     unlock(disk);

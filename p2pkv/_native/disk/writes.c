@@ -119,7 +119,7 @@ bool disk_append_again(Disk *disk, struct p2pkv_block *block) {
         return false;
     /* Other tenants have made this rewrite necessary, so it is not charged to the write budget that
      * is reserved for the block's tenant. */
-    disk_charge(disk, 0, bytes + described, false);
+    disk_charge(disk, 0, bytes + described, block->moved);
     append(disk, block);
     disk->metrics.rewritten++;
     return true;
