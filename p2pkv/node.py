@@ -852,7 +852,8 @@ class Node:
         return Kind.NODE_STATS, self.stats(), ()
 
     def _on_usage(self, session: Session, body: wire.Empty, frames: Any, now: int) -> Response:
-        return Kind.USAGE_REPORT, usage.report_of(self._store), ()
+        rejected = *self._copier.rejected(), *self._replicas.lacking_pins()
+        return Kind.USAGE_REPORT, usage.report_of(self._store, rejected), ()
 
     def stats(self) -> wire.NodeStats:
         """Return this node's labels and metrics. A metric's name ends in its unit, and a counter's

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from random import Random
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
@@ -28,6 +28,7 @@ from p2pkv.placement.authority import Authority
 from p2pkv.placement.cluster_view import ClusterView, News
 from p2pkv.placement.planner import holders, registered
 from p2pkv.placement.records import NodeRecord
+from p2pkv.placement.room import Shortfall
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
@@ -224,7 +225,10 @@ class Draining:
         detector: FailureDetector,
         left_behind: LeftBehind,
         chance: Random,
+        announce: Callable[[], Awaitable[None]],
     ) -> None:
+        self._announce = announce
+        """Says what the drain will lose, before it starts."""
         self._left_behind = left_behind
         self._authority = authority
         self._cluster_view = cluster_view
@@ -285,12 +289,14 @@ class Draining:
 
     async def run(self) -> None:
         """Writes each requested state of ``draining`` to this node's record, until cancelled."""
-        self._running = True
+        self._running, is_announced = True, False
         try:
             while True:
                 await self._change_requested.wait()
                 self._change_requested.clear()
-                if wanted := self._wanted:
+                if (wanted := self._wanted) and not is_announced:
+                    await self._announce()
+                if is_announced := wanted:
                     await self._left_behind.backups.run(self._check_s)
                 try:
                     await self._authority.update_node(draining=wanted)
@@ -420,6 +426,16 @@ class Draining:
             if not gone and not there and (last is None or _takes(last)):
                 absent.add(member)
         return absent
+
+
+async def warn_of_pins(store: Store, forecast: Callable[[], Awaitable[Shortfall]]) -> None:
+    """Warns if the other nodes have no room for this node's hard pins."""
+    if store.stats().hard_pinned_bytes and (pinned_bytes := (await forecast()).pinned_bytes):
+        log.warning(
+            "the other nodes lack room for this drain: about %d bytes of hard-pinned values will "
+            "lose their pins, and may be evicted. Cancel the drain, and add a node or unpin values",
+            pinned_bytes,
+        )
 
 
 async def until_forgotten(sessions: Sessions, limit_ns: int) -> None:

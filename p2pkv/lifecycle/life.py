@@ -30,6 +30,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
@@ -45,7 +46,7 @@ from p2pkv.host.node_lock import HostLock
 from p2pkv.lifecycle import starting
 from p2pkv.lifecycle._dead_neighbours import forget_dead_neighbours
 from p2pkv.lifecycle.disk_failures import DiskFailureRecorder
-from p2pkv.lifecycle.draining import Draining
+from p2pkv.lifecycle.draining import Draining, warn_of_pins
 from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
 from p2pkv.lifecycle.exit_limits import EtcdBudget, until_stalled
 from p2pkv.lifecycle.final_shutdown import FinalShutdown
@@ -453,8 +454,9 @@ class Lifecycle:
             parts.sessions,
             parts.timer_coalescer.for_background(4),
         )
+        announce = partial(warn_of_pins, store, parts.planner.forecast_drain)
         self._draining = Draining(
-            authority, view, sessions, parts.liveness, parts.left_behind, Random()
+            authority, view, sessions, parts.liveness, parts.left_behind, Random(), announce
         )
         self._restarting = Restarting(
             config,

@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -65,7 +66,13 @@ class Leaving:
         backups = BackupCheck(store, Any, dict, beacon_s=0.1)
         left = self.left = LeftBehind(self.cluster_view, store, lambda _: False, backups)
         self.part = Draining(
-            authority, self.cluster_view, sessions, liveness, left, random.Random(1)
+            authority,
+            self.cluster_view,
+            sessions,
+            liveness,
+            left,
+            random.Random(1),
+            partial(asyncio.sleep, 0),
         )
         self.liveness = liveness
 
