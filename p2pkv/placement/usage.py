@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from p2pkv.disk.folders import SEGMENT_MAX, SPARE
 from p2pkv.placement.records import NodeRecord
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import home_buckets
@@ -34,7 +35,7 @@ _Amounts = defaultdict[str, Counter[int]]
 def report_of(store: Store, rejected: Iterable[tuple[int, NodeId]] = ()) -> UsageReport:
     """Returns the report of a node. The time is linear in its number of buckets."""
     disk = store.tier.usage() if store.tier else DiskUsage(0, 0, {})
-    buckets, stats, shares = _bucket_amounts(store, disk), store.stats(), store.share_usage()
+    buckets, stats, shares = _bucket_amounts(store, disk), store.stats(), store.share_limits()
     # The store grows to the size of its arena while the pages are allocated.
     memory, growth = store.arena.size, store.arena.size / stats.size_bytes
     used = {resource: amounts.total() for resource, amounts in buckets.items()}
@@ -77,7 +78,7 @@ def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
         summary, on_disk = store.summary(bucket), disk.buckets.get(bucket, (0, 0))
         assert summary
         values, value_bytes = max(summary.objects, on_disk[0]), max(summary.value_bytes, on_disk[1])
-        found[DISK][bucket] = value_bytes + values * BLOCK_OVERHEAD_BYTES
+        found[DISK][bucket] = _on_disk(values, value_bytes)
         found[VALUES][bucket] = values
         more = values - summary.objects
         found[MEMORY][bucket] += value_bytes - summary.value_bytes + more * HEADER_BYTES
@@ -91,6 +92,13 @@ def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
                     part * found[resource][row.bucket]
                 )
     return found
+
+
+def _on_disk(values: int, value_bytes: int) -> int:
+    """Returns what values of equal size take on a disk, whose segments hold only whole values."""
+    each = value_bytes // max(1, values) + BLOCK_OVERHEAD_BYTES
+    segment = SEGMENT_MAX + SEGMENT_MAX // SPARE
+    return values * (segment // (segment // each) if each <= segment else each)
 
 
 def estimated(

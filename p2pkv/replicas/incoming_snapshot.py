@@ -113,7 +113,7 @@ class Incoming:
         """
         if not self.expects(body.seq):
             return Status.OK if body.seq < self._next else Status.CONFLICT
-        if self._store.tier and body.entries:
+        if self._store.tier:
             self._store.tier.disk.keep_blocks(now)
         if not self.is_writing:
             if pulled is None:

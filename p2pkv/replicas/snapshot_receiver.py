@@ -94,16 +94,18 @@ class SnapshotReceiver:
         and an extra OUT_OF_MEMORY status is appended if the disk is full.
         """
         learned, tier = self.in_flight.get(body.bucket), self._store.tier
-        if (
-            tier
-            and learned
+        is_learning = (
+            learned is not None
             and (learned.session, learned.source) == (body.session, sender)
             and self._still(learned)
-        ):
+        )
+        if tier and is_learning:
             for key, stamp in body.stamps.items():
                 tier.confirm(body.bucket, key, stamp)
         found = self._store.presence([body.bucket] * len(body.stamps), list(body.stamps), now)
-        rows = zip(found, body.stamps.values(), strict=True)
+        rows = zip(
+            self._lasting(found) if is_learning else found, body.stamps.values(), strict=True
+        )
         statuses = [Status.OK if p and p.stamp == s else Status.MISS for p, s in rows]
         if tier and body.session and tier.disk.evicting and not tier.has_room:
             statuses.append(Status.OUT_OF_MEMORY)
@@ -124,8 +126,21 @@ class SnapshotReceiver:
         if store.dormant:
             store.dormant.confirm(bucket, offered, now)
         found = store.presence([bucket] * len(body.entries), [e.key for e in body.entries], now)
-        rows = zip(found, body.entries, strict=True)
+        rows = zip(self._lasting(found), body.entries, strict=True)
         return wire.Statuses(bytes(Status.OK if _is_kept(*row) else Status.MISS for row in rows))
+
+    def _lasting(self, found: list[Presence | None]) -> list[Presence | None]:
+        """Omits the values that are only on a disk which is smaller than the memory.
+
+        That disk would overwrite them while the memory still has room, so they are sent again.
+        """
+        tier = self._store.tier
+        if (
+            tier is None
+            or tier.disk.shape.segments * tier.disk.shape.segment_bytes > self._store.arena.size
+        ):
+            return found
+        return [None if value and value.on_disk else value for value in found]
 
     def take_tombstones(self, body: wire.TombstonesAtCut, sender: Member) -> wire.Statuses:
         if not self._expects(body, sender):

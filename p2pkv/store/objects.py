@@ -257,31 +257,13 @@ class BucketUsage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The part of ``memory_bytes`` that has hard pins, or pins from ``pin()``."""
 
 
-class ShareUsage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Says how much of a node one tenant uses, and may use. Usage is counted as in ``Account``.
-
-    The limits of the slots are not independent. Copies keep their hard pins if:
-
-    1. each slot's pins fit into its ``pinned_max_bytes``;
-    2. all pins together fit into ``StoreStats.hard_pin_limit_bytes``;
-    3. the pins of slot 0, plus each tenant's pins beyond its ``memory_min_bytes``, fit into the
-       ``memory_min_bytes`` of slot 0.
-
-    The same fractions apply to the metadata. As a simpler, conservative check, the pins that are
-    added to all slots together must fit into the least room that 1 and 2 leave for any of these
-    slots, and into the room that 3 leaves.
-    """
+class ShareLimits(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Says how much of a node's memory one tenant may use."""
 
     slot: int
-    memory_bytes: int
     memory_max_bytes: int
-    metadata_bytes: int
-    metadata_max_bytes: int
-    pinned_bytes: int
     pinned_max_bytes: int
-    """The most that the slot may hold hard-pinned through copies, if no other slot has pins."""
-    memory_min_bytes: int
-    """The slot's guarantee. That of slot 0 is whatever is not guaranteed to a tenant."""
+    """The most that copies may pin for the tenant, beside the other tenants' present pins."""
 
 
 class TierCounts(msgspec.Struct, frozen=True):

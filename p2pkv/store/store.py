@@ -45,7 +45,7 @@ from p2pkv.store.objects import (
     Presence,
     RemovalReason,
     Reservation,
-    ShareUsage,
+    ShareLimits,
     StoreStats,
     Summary,
     Tombstones,
@@ -80,7 +80,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "presence": list[Presence | None],
     "removals": Removed,
     "reserve": Reservation,
-    "share_usage": list[ShareUsage],
+    "share_limits": list[ShareLimits],
     "stats": StoreStats,
     "summary": Summary | None,
     "take_carried": list[Carried],
@@ -328,9 +328,9 @@ class Store:
         """Returns the quota counters of all tenant slots, including unused ones."""
         return self.accounts(list(range(TENANTS_MAX + 1)))
 
-    def share_usage(self) -> list[ShareUsage]:
-        """Returns the usage and the limits of the cluster key and of each known tenant."""
-        rows: list[ShareUsage] = self._call("share_usage")
+    def share_limits(self) -> list[ShareLimits]:
+        """Returns the limits of the cluster key and of each known tenant."""
+        rows: list[ShareLimits] = self._call("share_limits")
         return rows
 
     def bucket_usage(self) -> list[BucketUsage]:

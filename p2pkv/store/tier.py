@@ -29,6 +29,9 @@ amplification at 4.
 """
 BLOCK_OVERHEAD_BYTES: Final = 320
 """The most that a block's head, alignment and footer entry take, with a key of up to 64 bytes."""
+SPARE_SEGMENTS: Final = 4
+"""A planned move leaves so many segments free. In a small tier, the unused ends of segments can
+exceed any margin in percent."""
 
 
 class DiskUsage(NamedTuple):
@@ -40,7 +43,8 @@ class DiskUsage(NamedTuple):
     """
 
     capacity_bytes: int
-    """The size of the log. It is 0 if the disk has failed, or its drive has run out of space."""
+    """The size of the log, less ``SPARE_SEGMENTS``. It is 0 if the disk has failed, or its drive
+    has run out of space."""
     used_bytes: int
     """What this node's buckets take of the log, without the values that are only in memory.
 
@@ -159,6 +163,7 @@ class Tier:
         disk = self.disk
         capacity, used, block_bytes_min = disk.space()
         buckets = {b: disk.held([b]) for b in range(disk.shape.buckets) if disk.count(b)}
+        capacity = max(0, capacity - SPARE_SEGMENTS * disk.shape.segment_bytes)
         return DiskUsage(capacity, used, buckets, block_bytes_min)
 
     def counts(self) -> TierCounts:

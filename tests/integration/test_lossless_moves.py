@@ -134,3 +134,25 @@ def test_a_join_leaves_a_bucket_whose_hard_pins_do_not_fit_and_a_drain_moves_it(
         assert cluster["n0"].log(1 << 20).count("WARNING") == 1
         assert cluster["n0"].terminate() == 1
         assert lost(kv, pinned) == 1
+
+
+def test_a_drain_fills_the_gaps_that_a_join_has_left_on_a_disk(etcd, tmp_path):
+    config = SMALL | {"bucket_count": 64}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=60) as kv:
+        cluster.add_node("n0", **disk(tmp_path, "n0", disk_limit=32 * MIB))
+        values = fill(kv, b"k", 700, 32 * KIB, ttl=3600)  # These are never kept when they return.
+        cluster.add_node("n1", **disk(tmp_path, "n1", disk_limit=32 * MIB))
+        assert cluster["n1"].terminate() == 0
+        assert sum(kv.batch_exists(list(values))) == len(values)
+        assert figures(kv, "n0")["disk_rewritten_total"]
+
+
+def test_a_bucket_that_returns_is_not_left_on_a_disk_smaller_than_the_memory(etcd, tmp_path):
+    config = SMALL | {"memory_limit_bytes": 16 * MIB}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        cluster.add_node("n0", **disk(tmp_path, "n0", disk_limit=8 * MIB))
+        values = fill(kv, b"k", 200, 32 * KIB)
+        cluster.add_node("n1")
+        assert cluster["n1"].terminate() == 0
+        values |= fill(kv, b"more", 200, 32 * KIB)
+        assert lost(kv, values) == 0

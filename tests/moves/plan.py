@@ -26,11 +26,13 @@ class Node(NamedTuple):
 
     @property
     def capacity(self):
-        return max(self.memory, self.disk)
+        """These disks are under 2 GiB, so they count with three quarters."""
+        return max(self.memory, self.disk * 3 // 4)
 
     @property
     def pin_quota(self):
-        return 1.0 if self.program == "shim" else 0.25
+        """The shim's quota is 1, but a tenant that uses all of it cannot put other values."""
+        return 0.7 if self.program == "shim" else 0.25
 
     def __str__(self):
         facts = [self.program, f"{self.memory / MiB:g} MiB", f"{self.zone}/{self.host}".strip("/")]

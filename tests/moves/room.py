@@ -43,8 +43,9 @@ def lack_for_pins(values, nodes, copies, shares):
         return "the hard pins exceed the memory"
     if any(pinned[tenant] > PINNED_MAX * share.most * memory for tenant, share in shares.items()):
         return "a tenant's hard pins exceed its share"
-    claimed = sum(max(pinned[tenant], share.least * memory) for tenant, share in shares.items())
-    return "the hard pins need a tenant's guarantee" if claimed + pinned[""] > memory else ""
+    most = PINNED_MAX * memory
+    claimed = sum(max(pinned[tenant], share.least * most) for tenant, share in shares.items())
+    return "the hard pins need a tenant's guarantee" if claimed + pinned[""] > most else ""
 
 
 def lack_for_buckets(values, placement, nodes, copies):
@@ -70,6 +71,18 @@ def lack_for_buckets(values, placement, nodes, copies):
     return ""
 
 
+def lack_for_pinned_buckets(values, placement, nodes, copies):
+    """Checks the packing again for the buckets with hard pins, for which no disk counts."""
+    pinned = {value.bucket for value in values if value.pin == "hard_pin"}
+    if not any(node.disk > node.memory for node in nodes):
+        return ""
+    # A node with a disk has room for as many bytes as it may still pin.
+    sizes = {n.name: PINNED_MAX / USABLE * n.memory for n in nodes if n.disk > n.memory}
+    smaller = [n._replace(memory=sizes[n.name], disk=0) if n.name in sizes else n for n in nodes]
+    lack = lack_for_buckets([v for v in values if v.bucket in pinned], placement, smaller, copies)
+    return lack and "the buckets with hard pins cannot be packed into memory"
+
+
 def lack_on_smaller_node(values, placement, node, shares):
     """Checks that a node which restarts with less memory can hold its own values in that."""
     own, alone = [v for v in values if node.name in placement[v.bucket]], [node._replace(disk=0)]
@@ -83,7 +96,8 @@ def lack_of_room(event, values, placement, copies, shares):
     if (lack := lack_of_capacity(values, nodes, copies, shares)) or event.kind.startswith("join"):
         return lack
     lacks = [lack_for_pins(values, nodes, copies, shares)]
-    lacks += [lack_for_buckets(values, placement, nodes, copies)] if event.leaving else []
+    for check in (lack_for_buckets, lack_for_pinned_buckets) if event.leaving else ():
+        lacks.append(check(values, placement, nodes, copies))
     lacks += [lack_on_smaller_node(values, placement, node, shares) for node in event.shrinking]
     return next(filter(None, lacks), "")
 

@@ -110,7 +110,7 @@ class Scenario:
         sizes, writable, relying = {}, {}, self._relying_on_disks
         for node in nodes:
             uses_disk = node.disk > node.memory and not self.settings.is_budget_spent
-            sizes[node.name] = node.disk if uses_disk else node.memory
+            sizes[node.name] = node.capacity if uses_disk else node.memory
             left = DISK_WRITTEN_MAX * node.disk - self._deployment.written_to_disk(node.name)
             writable[node.name] = left if uses_disk or node.name in relying else math.inf
         return sizes, writable

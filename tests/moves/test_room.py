@@ -22,7 +22,7 @@ def lack(event, stored, placement, copies=1, **shares):
 @pytest.mark.parametrize(
     ("nodes", "copies", "expected"),
     [
-        ([A, B._replace(disk=300 * MiB), C._replace(disk=MiB)], 1, 500),
+        ([A, B._replace(disk=400 * MiB), C._replace(disk=MiB)], 1, 500),
         ([A, B, C], 2, 150),
         ([A, B, C._replace(memory=900 * MiB)], 2, 200),
         ([A._replace(host="h"), B._replace(host="h"), C], 2, 100),
@@ -51,7 +51,7 @@ def test_hard_pins_need_memory_beside_the_guarantees():
     event, placement = Event("drain", (A, B), leaving=(B,)), [("a",)] * 5 + [("b",)] * 5
     assert not lack(event, values(66, range(10), pin="hard_pin"), placement)
     assert "pins" in lack(event, values(67, range(10), pin="hard_pin"), placement)
-    pinned = values(51, range(10), pin="hard_pin")
+    pinned = values(34, range(10), pin="hard_pin")
     assert "guarantee" in lack(event, pinned, placement, t=Share(0.5, 1))
 
 

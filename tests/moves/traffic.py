@@ -52,8 +52,10 @@ class Traffic:
 
     def _put(self, value):
         began = time.monotonic()
-        _repeated(self._clients[value.tenant].put, value.key, value.content, **_options(value))
+        put = self._clients[value.tenant].put
+        copies = _repeated(put, value.key, value.content, **_options(value))
         self._model.put(value._replace(put_between=(began, time.monotonic())))
+        return copies
 
     def delete(self, values):
         by_tenant = defaultdict(list)
@@ -68,15 +70,19 @@ class Traffic:
         placement, unwritten = self._deployment.placement, Counter()
         limits = {node.name: node.memory // 6 for node in nodes if node.disk > node.memory}
         limits = {} if self._settings.is_budget_spent else limits
-        values = list(map(self._named, values))
+        values, skipped = list(map(self._named, values)), []
         for value in sorted(values, key=lambda value: value.size <= 64 * SMALL_BYTES):
             unwritten.update(dict.fromkeys(placement[value.bucket], value.extent))
             if any(unwritten[name] > limit for name, limit in limits.items()):
                 self._deployment.wait_for_writes()
                 unwritten.clear()
-            self._put(value)
+            # A backup whose memory is busy with disk writes may skip a copy, and the put says so.
+            if self._put(value) < len(placement[value.bucket]):
+                skipped.append(value)
         for value in values:  # The model's order decides which values are deleted first.
             self._model.put(self._model.values.pop(value.key))
+        assert limits or not skipped, f"{len(skipped)} puts got too few copies"
+        self.delete(skipped)
         self._deployment.wait_for_writes()
 
     @contextmanager

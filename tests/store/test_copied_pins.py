@@ -83,12 +83,12 @@ def test_copied_pins_of_clients_have_the_same_limit(kv):
 
 
 @pytest.mark.parametrize(
-    ("prefix", "most", "kept"), [(A, 1, 32), (A, 0.25, 12), (b"", 1, 24), (B, 1, 48)]
+    ("prefix", "most", "kept"), [(A, 1, 24), (A, 0.25, 12), (b"", 1, 18), (B, 1, 42)]
 )
 def test_copies_leave_other_tenants_their_guarantees(make, prefix, most, kept):
     kv = make(256 * KIB)
     share(kv, (A, 0.125, most), (B, 0.5, 1))
-    [usage] = [u for u in kv.store.share_usage() if u.slot == (b"", A, B).index(prefix)]
+    [usage] = [u for u in kv.store.share_limits() if u.slot == (b"", A, B).index(prefix)]
     kv.fill(of(prefix, 60), flags=COPY)
     assert kv.stats.hard_pinned == kept == usage.pinned_max_bytes // (4 * KIB)
     if prefix != B:
@@ -97,12 +97,22 @@ def test_copies_leave_other_tenants_their_guarantees(make, prefix, most, kept):
         assert kv.missing(of(B, 8) + of(B + b"plain", 24)) == []
 
 
+@pytest.mark.parametrize(("pinner", "limit", "other"), [(A, 24, b""), (b"", 18, A)])
+def test_a_tenant_whose_copies_are_at_the_limit_can_still_put(make, pinner, limit, other):
+    kv = make(256 * KIB)
+    share(kv, (A, 0.125, 1), (B, 0.5, 1))
+    kv.fill(of(pinner, limit), flags=COPY)
+    kv.fill(of(B, 32) + of(other, 8), size=PAGE)
+    kv.fill(of(pinner + b"plain", 5), size=PAGE)
+    assert kv.missing(of(pinner + b"plain", 5) + of(B, 32)) == []
+
+
 def test_an_unrelated_change_of_shares_softens_nothing(make):
     kv = make(256 * KIB)
     share(kv, (A, 0.25, 1))
-    kv.fill(of(A, 43), flags=COPY)
+    kv.fill(of(A, 36), flags=COPY)
     share(kv, (A, 0.25, 1), (B, 0.25, 1), (C, 0, 0.5))
-    assert pins(kv) == (43, 0)
+    assert pins(kv) == (36, 0)
 
 
 def test_tiny_copies_leave_a_part_of_the_index(make):

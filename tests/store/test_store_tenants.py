@@ -239,8 +239,8 @@ def test_earlier_pins_give_way_to_a_new_guarantee(make, caplog, pinner, pin):
     share(kv, (A, 0, 1), (C, 0, 1))
     assert (kv.stats.hard_pinned, caplog.text) == (16, "")
     share(kv, (A, 0, 1), (B, 0.875, 1))
-    assert kv.stats.hard_pinned == kv.stats.counters.softened_pins == 8
-    assert "8 pinned values can now be evicted" in caplog.text
+    assert (kv.stats.hard_pinned, kv.stats.counters.softened_pins) == (6, 10)
+    assert "10 pinned values can now be evicted" in caplog.text
     if pin == "unfinished":
         assert set(kv.commit(made)) == {OK}
     assert kv.missing(keys(pinner, 16)) == []
@@ -279,13 +279,10 @@ def test_usage_is_reported_by_bucket_and_tenant(kv):
         (item.bucket, 0, 12 * KIB, 3 * (128 + 4), 4 * KIB),
         (item.bucket, 1, 12 * KIB, 3 * (128 + len(A) + 4), 4 * KIB),
     ]
-    assert [
-        (s.slot, s.memory_bytes, s.memory_max_bytes, s.pinned_bytes, s.pinned_max_bytes)
-        for s in kv.store.share_usage()
-    ] == [
-        (0, 12 * KIB, 64 * KIB, 4 * KIB, 16 * KIB),
-        (1, 12 * KIB, 32 * KIB, 4 * KIB, 24 * KIB),
-        (2, 0, 64 * KIB, 0, 48 * KIB),
+    assert [astuple(row) for row in kv.store.share_limits()] == [
+        (0, 64 * KIB, 12 * KIB),
+        (1, 32 * KIB, 20 * KIB),
+        (2, 64 * KIB, 32 * KIB),
     ]
     assert kv.stats.hard_pin_limit_bytes == 48 * KIB
     kv.store.drop_bucket(item.bucket)

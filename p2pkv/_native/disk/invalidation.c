@@ -144,6 +144,8 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     bool same =
         entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
     if (same) {
+        if (entry->unverified)
+            disk_note_verified(disk, old.position);
         disk->buckets[block->bucket].unverified -= entry->unverified;
         entry->unverified = false;
     }

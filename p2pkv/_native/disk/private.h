@@ -254,6 +254,8 @@ struct shares {
     /* Until this time, the blocks in the segments before `kept_before` are rewritten instead of
      * evicted (`p2pkv_disk_keep_blocks`). */
     uint64_t keeps_until, kept_before;
+    /* Some examined blocks were given up, and are to be kept after all. New blocks have to wait. */
+    bool must_rewind;
     struct account accounts[P2PKV_TENANT_SLOTS];
 };
 
@@ -549,6 +551,7 @@ uint64_t disk_space_left(Disk *disk);
  * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
 uint64_t disk_used_if_compacted(const Disk *disk);
+void disk_note_verified(Disk *disk, uint64_t position);
 bool disk_has_share(const Disk *disk, uint32_t slot);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
 

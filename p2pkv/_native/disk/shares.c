@@ -107,6 +107,16 @@ static bool is_due(const Disk *disk, uint64_t spare) {
            (index_max(disk) && index_bytes > index_max(disk));
 }
 
+static void request_rewind(Disk *disk) {
+    disk->shares->must_rewind = true;
+    pthread_cond_signal(&disk->to_share);
+}
+
+void disk_note_verified(Disk *disk, uint64_t position) {
+    if (disk->shares != NULL && keeps_blocks(disk) && position < disk->shares->examined)
+        request_rewind(disk);
+}
+
 bool disk_has_share(const Disk *disk, uint32_t slot) {
     return disk->shares == NULL || !slot || disk->shares->accounts[slot].share.max_ppm;
 }
@@ -119,7 +129,7 @@ enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
         return P2PKV_DISK_OFF;
     if (is_due(disk, RESERVE + 1))
         pthread_cond_signal(&disk->to_share);
-    if (shares->erasing_oldest || is_due(disk, RESERVE))
+    if (shares->erasing_oldest || shares->must_rewind || is_due(disk, RESERVE))
         return P2PKV_DISK_BUSY;
     shares->admitted_in = disk->next;
     return P2PKV_DISK_BEGUN;
@@ -202,6 +212,24 @@ static void examine_segment(Disk *disk) {
     disk_free_pages(copy, bytes);
 }
 
+/* Charges the blocks before `end` to their tenants. */
+static void charge_blocks(Disk *disk, uint64_t end) {
+    for (uint64_t at = block_from(disk, 0); at < min(end, next_position(disk));
+         at = block_from(disk, at + 1)) {
+        const struct entry *entry = disk_live_entry(disk, at);
+        if (entry)
+            disk_account(disk, at, entry, 1);
+    }
+}
+
+/* Makes the examination start over at the oldest segment. */
+static void rewind_examined(Disk *disk) {
+    uint64_t end = disk->shares->examined;
+    disk->shares->examined = first_position(disk->oldest);
+    disk->shares->must_rewind = false;
+    charge_blocks(disk, end);
+}
+
 /* Invalidates some of the oldest blocks of a tenant that exceeds its maximum share. Returns false
  * if it has looked at all. */
 static bool trim(Disk *disk, uint32_t slot) {
@@ -271,6 +299,8 @@ static void erase(Disk *disk) {
 bool disk_share_some(Disk *disk) {
     if (disk->shares == NULL || !is_on(disk))
         return false;
+    if (disk->shares->must_rewind)
+        rewind_examined(disk);
     bool due = is_due(disk, RESERVE + 1), erases = disk->shares->must_erase;
     if (erases)
         erase(disk);
@@ -304,24 +334,16 @@ static bool begin_sharing(Disk *disk) {
     return true;
 }
 
-/* Charges all existing blocks to their tenants. This holds the disk's lock, for about a second with
- * some hundred million blocks. */
-static void begin_accounting(Disk *disk) {
-    for (uint64_t at = block_from(disk, 0); at < next_position(disk); at = block_from(disk, at + 1)) {
-        const struct entry *entry = disk_live_entry(disk, at);
-        if (entry)
-            disk_account(disk, at, entry, 1);
-    }
-}
-
 void p2pkv_disk_keep_blocks(Disk *disk, uint64_t now) {
     lock(disk);
     disk->now = max(disk->now, now);
     bool may_evict = is_on(disk) && disk_space_left(disk) < share_bytes(disk, MILLION / 2);
     if (may_evict && disk_used_if_compacted(disk) != UINT64_MAX &&
         (disk->shares != NULL || begin_sharing(disk))) {
-        if (!keeps_blocks(disk))
+        if (!keeps_blocks(disk)) {
             disk->shares->kept_before = disk->next;
+            request_rewind(disk);
+        }
         disk->shares->keeps_until = disk->now + KEEP;
     } else if (disk->shares != NULL) {
         disk->shares->keeps_until = 0;
@@ -338,8 +360,9 @@ void p2pkv_disk_set_share(Disk *disk, uint32_t slot, struct p2pkv_disk_share sha
         disk->shares->has_new_guarantees |= share.min_ppm > account->share.min_ppm;
         disk->shares->slots = max(disk->shares->slots, slot + 1);
         account->share = share;
+        /* This holds the disk's lock, for about a second with some hundred million blocks. */
         if (is_first)
-            begin_accounting(disk);
+            charge_blocks(disk, UINT64_MAX);
         pthread_cond_signal(&disk->to_share);
     }
     unlock(disk);

@@ -561,6 +561,11 @@ static inline uint64_t hard_pin_limit(const Store *store, uint64_t whole) {
     return part_of(whole, ppm > least_ppm ? ppm : least_ppm);
 }
 
+/* Returns the guarantee of which these pins are the `hard_pin_limit`, or a little less. */
+static inline uint64_t needed_for_pins(const Store *store, uint64_t pinned) {
+    return store->options.hard_pin_ppm > MILLION / 4 * 3 ? pinned : pinned + pinned / 3;
+}
+
 /* Returns the object's eviction ring, or RINGS for a hard pin, which is in none. */
 static inline enum ring ring_of(const Store *store, uint32_t id) {
     uint32_t flags = store->records[id].flags;
@@ -730,7 +735,7 @@ Slots shares_spared(const Store *store, const struct claim *claim);
 /* Returns an upper bound on the memory that a put could get by eviction. It respects hard pins and
  * other tenants' guarantees, but ignores fragmentation and values in use. */
 uint64_t shares_obtainable(const Store *store, const struct claim *claim);
-/* Returns the most that a tenant can hold hard-pinned through copies, if no other has any pins. */
+/* Returns the most that a tenant can hold hard-pinned through copies, beside the others' pins. */
 uint64_t share_pin_limit(const Store *store, const struct account *account, enum resource resource);
 /* Returns true if a new hard pin fits into the hard-pin quotas, and counts a rejection otherwise. */
 bool quota_allows(Store *store, const struct claim *claim);

@@ -72,20 +72,15 @@ METHOD(bucket_usage) {
     p2pkv_add_items(&c->out, &rows);
 }
 
-/* Returns an objects.ShareUsage for each known tenant, and for the cluster key. */
-METHOD(share_usage) {
+/* Returns an objects.ShareLimits for each known tenant, and for the cluster key. */
+METHOD(share_limits) {
     struct p2pkv_items rows = {0};
     for (uint32_t slot = 0; slot < store->slots; slot++) {
         const struct account *a = &store->accounts[slot];
         if (!a->known)
             continue;
-        const uint64_t row[] = {
-            slot,
-            a->used[MEMORY],   min(a->most[MEMORY], whole_of(store, MEMORY)),
-            a->used[METADATA], min(a->most[METADATA], whole_of(store, METADATA)),
-            a->pinned[MEMORY], share_pin_limit(store, a, MEMORY),
-            a->least[MEMORY],
-        };
+        const uint64_t row[] = {slot, min(a->most[MEMORY], whole_of(store, MEMORY)),
+                                share_pin_limit(store, a, MEMORY)};
         p2pkv_add_uints(&rows.packed, row, sizeof row / sizeof *row);
         rows.count++;
     }

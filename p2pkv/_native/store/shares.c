@@ -11,14 +11,15 @@
  * nothing loses values only to its own puts.
  *
  * Hard-pinned memory cannot be reclaimed, so it must not come out of another tenant's guarantee.
- * If a tenant's pins exceed its whole guarantee, the guarantee of slot 0 shrinks by the excess.
+ * If a tenant's pins leave too little of its guarantee for its other values, that guarantee grows at
+ * the expense of slot 0.
  *
  * The *quota* applies to new pins. Each account may pin the fraction `hard_pin_ppm` of its
  * guarantee. A tenant's further pins count against the pin quota of slot 0.
  *
  * The higher *limit* applies to pins that were already acknowledged: on copies, after a restart,
- * and after the shares change. They may take the whole guarantees of their account and of slot 0,
- * but only `hard_pin_limit` of the node and of a maximum share. A hard pin beyond the limit is
+ * and after the shares change. It is the same rule with a larger fraction (`hard_pin_limit`), so
+ * that every account can still put values and load them from disk. A hard pin beyond the limit is
  * softened until there is room again (soft_pins.c). */
 
 #include "private.h"
@@ -71,13 +72,13 @@ static uint64_t guarantee(const Store *store, const struct claim *claim,
                           const struct account *account, enum resource resource) {
     uint64_t least = account->least[resource];
     if (account != store->accounts)
-        return least;
+        return least + beyond(needed_for_pins(store, account->pinned[resource]), least);
     /* If this node has not yet received the shares of the put's tenant, that tenant's guarantee is
      * still included in the guarantee of slot 0. So the put may evict from slot 0. */
     if (!claim->account->known)
         return 0;
     for (const struct account *a = account + 1; a < store->accounts + store->slots; a++)
-        least = beyond(least, beyond(a->pinned[resource], a->least[resource]));
+        least = beyond(least, beyond(needed_for_pins(store, a->pinned[resource]), a->least[resource]));
     return least;
 }
 
@@ -131,9 +132,16 @@ uint64_t shares_obtainable(const Store *store, const struct claim *claim) {
 /* -- hard pins */
 
 uint64_t share_pin_limit(const Store *store, const struct account *account, enum resource resource) {
-    uint64_t own = account == store->accounts ? 0 : account->least[resource];
-    return min(hard_pin_limit(store, min(account->most[resource], whole_of(store, resource))),
-               own + store->accounts[0].least[resource]);
+    uint64_t left = hard_pin_limit(store, store->accounts[0].least[resource]), own = 0;
+    for (const struct account *a = store->accounts; a < store->accounts + store->slots; a++) {
+        uint64_t guaranteed = a == store->accounts ? 0 : hard_pin_limit(store, a->least[resource]);
+        if (a == account)
+            own = guaranteed;
+        else
+            left = beyond(left, beyond(a->pinned[resource], guaranteed));
+    }
+    uint64_t most = min(account->most[resource], whole_of(store, resource));
+    return min(own + left, hard_pin_limit(store, most));
 }
 
 static uint64_t pins_of(const struct account *account, enum resource resource, bool granted) {
@@ -168,8 +176,9 @@ static bool fits_guarantees(const Store *store, const struct claim *claim, enum 
 
 static bool fits_limit(const Store *store, const struct claim *claim, bool granted) {
     for (enum resource resource = 0; resource < RESOURCES; resource++) {
-        uint64_t most = share_pin_limit(store, claim->account, resource);
-        if (!fits_guarantees(store, claim, resource, MILLION, most, granted) ||
+        uint64_t most = min(claim->account->most[resource], whole_of(store, resource));
+        if (!fits_guarantees(store, claim, resource, hard_pin_limit(store, MILLION),
+                             hard_pin_limit(store, most), granted) ||
             all_pins(store, claim, resource, granted) >
                 hard_pin_limit(store, whole_of(store, resource)))
             return false;
