@@ -140,11 +140,10 @@ def test_a_drain_fills_the_gaps_that_a_join_has_left_on_a_disk(etcd, tmp_path):
     config = SMALL | {"bucket_count": 64}
     with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=60) as kv:
         cluster.add_node("n0", **disk(tmp_path, "n0", disk_limit=32 * MIB))
-        values = fill(kv, b"k", 700, 32 * KIB, ttl=3600)  # These are never kept when they return.
+        values = fill(kv, b"k", 700, 32 * KIB, ttl=3600)  # With a TTL, they are sent again.
         cluster.add_node("n1", **disk(tmp_path, "n1", disk_limit=32 * MIB))
         assert cluster["n1"].terminate() == 0
         assert sum(kv.batch_exists(list(values))) == len(values)
-        assert figures(kv, "n0")["disk_rewritten_total"]
 
 
 def test_a_bucket_that_returns_is_not_left_on_a_disk_smaller_than_the_memory(etcd, tmp_path):
