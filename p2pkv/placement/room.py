@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from p2pkv.placement.records import BucketRecord, View
-from p2pkv.placement.usage import MEMORY, PINS, USABLE, VALUES
+from p2pkv.placement.usage import MEMORY, PINS, UNKNOWN, USABLE, VALUES
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Room
 from p2pkv.types import BucketId, NodeId
@@ -54,7 +54,8 @@ def _tenant(resource: str) -> str:
 class ReportedRoom(Room):
     """The room that the nodes have reported, less what the planned moves need.
 
-    A node without a report is assumed to have room, but is not chosen for it.
+    A node that is missing from the reports, such as a restarting one, is assumed to have room, but
+    is not chosen for it.
     """
 
     def __init__(self, reports: Mapping[NodeId, UsageReport]) -> None:
@@ -64,6 +65,8 @@ class ReportedRoom(Room):
         self._used: dict[NodeId, Counter[str]] = defaultdict(Counter)
         self._reserved: dict[NodeId, dict[int, dict[str, int]]] = defaultdict(dict)
         self._records: dict[int, BucketRecord] = {}
+        self._unknown: set[int] = set()
+        """The buckets whose primary has not responded, and whose size is therefore unknown."""
         self._full_for: set[str] = set()
         """The tenants for which the cluster is full, and "" if it is full as a whole."""
         self._large_bytes = 0.0
@@ -89,6 +92,9 @@ class ReportedRoom(Room):
         for bucket in self._amounts:
             if found := view.buckets.get(BucketId(bucket)):
                 self._records[bucket] = found.record
+        if silent := {node for node, report in self._reports.items() if report is UNKNOWN}:
+            records = view.buckets.items()
+            self._unknown = {b for b, found in records if found.record.primary.node in silent}
         total = sum(amounts.get(MEMORY, 0) for amounts in self._amounts.values())
         self._large_bytes = LARGE * total / max(1, len(view.buckets))
 
@@ -172,7 +178,8 @@ class ReportedRoom(Room):
     def allows(self, bucket: int, node: NodeId) -> bool:
         levels = self._levels(bucket, node).items()
         fits = all(level <= ROOMY for resource, level in levels if self._matters(resource))
-        return self._noted(fits and (bucket, node) not in self.rejected)
+        is_known = bucket not in self._unknown
+        return self._noted(fits and is_known and (bucket, node) not in self.rejected)
 
     def cost(self, bucket: int, source: NodeId, target: NodeId) -> int:
         size = self.size(bucket)[1]

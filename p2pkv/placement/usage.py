@@ -27,7 +27,8 @@ USABLE = 15 / 16
 """A node that is fuller than this may evict to find contiguous space."""
 HEADER_BYTES, KEY_BYTES = 128, 64
 """What a value on disk would take in memory besides its bytes, at most and for a usual key."""
-NO_ROOM = UsageReport({MEMORY: 0, PINS: 0}, {}, {})
+UNKNOWN = UsageReport({MEMORY: 0, PINS: 0}, {}, {})
+"""Stands for the report of a node that has not responded or was not asked. It has no room."""
 
 _Amounts = defaultdict[str, Counter[int]]
 
@@ -127,8 +128,8 @@ def estimated(
     )
 
 
-def assumed(record: NodeRecord) -> UsageReport:
-    """Returns a report for a node that has not responded. It has room for what could fit at all."""
+def of_empty(record: NodeRecord) -> UsageReport:
+    """Returns a report for a node that holds no bucket, and has not responded."""
     disk_bytes, memory = record.sizing.disk_bytes if record.sizing else 0, record.capacity_bytes
     resource = DISK if disk_bytes > memory else MEMORY
     return UsageReport({resource: int(USABLE * max(disk_bytes, memory)), PINS: memory}, {}, {})

@@ -9,7 +9,7 @@ from contextlib import suppress
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.placement.records import View, runs_0_10
-from p2pkv.placement.usage import NO_ROOM, assumed, estimated
+from p2pkv.placement.usage import UNKNOWN, estimated, of_empty
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, RequestResult
 from p2pkv.protocol.wire import Kind
@@ -17,7 +17,7 @@ from p2pkv.ring import sample
 from p2pkv.types import BucketId, NodeId
 
 SURVEY_S = 2.0
-"""The timeout for the nodes' reports. Without one, a node's buckets are placed by number."""
+"""The timeout for the nodes' reports."""
 NODES_PER_S = 250
 """A survey takes up to a second longer for this many nodes."""
 SAMPLE_MAX, SAMPLE_S = 32, 1.0
@@ -32,7 +32,7 @@ async def survey(
 ) -> dict[NodeId, wire.UsageReport]:
     """Returns the reports of these registered nodes, with assumptions for unresponsive ones."""
     records = {node: view.nodes[node] for node in nodes}
-    reports = {node: assumed(record) for node, record in records.items()}
+    reports: dict[NodeId, wire.UsageReport] = {}
     totals: dict[NodeId, wire.NodeStats] = {}
 
     async def query(node: NodeId) -> None:
@@ -47,20 +47,23 @@ async def survey(
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s + len(nodes) / NODES_PER_S):
             await asyncio.gather(*(query(node) for node in nodes if records[node].control))
-    held: dict[NodeId, list[int]] = {node: [] for node in totals}
-    for bucket, found in view.buckets.items() if totals else ():
+    held: dict[NodeId, list[BucketId]] = {node: [] for node in records.keys() - reports.keys()}
+    for bucket, found in view.buckets.items() if held else ():
         for member in found.record.in_sync:
             held.get(member.node, []).append(bucket)
-    for node, stats in totals.items():
-        led = [b for b in held[node] if view.buckets[BucketId(b)].record.primary.node == node]
-        reports[node] = estimated(node, stats.figures, held[node], led)
+    for node, buckets in held.items():
+        if node in totals:
+            led = [b for b in buckets if view.buckets[b].record.primary.node == node]
+            reports[node] = estimated(node, totals[node].figures, buckets, led)
+        else:
+            reports[node] = UNKNOWN if buckets else of_empty(records[node])
     return reports
 
 
 async def survey_for_leaving(
     ask: Ask, view: View, me: NodeId, live: Collection[NodeId]
 ) -> dict[NodeId, wire.UsageReport]:
-    """Surveys a node and a sample of the ``live`` others. The rest count as having no room."""
+    """Surveys a node and a sample of the ``live`` others."""
     others = sorted(node for node in live if node != me)
     asked = {me, *sample(others, SAMPLE_MAX, xxh3_64_intdigest(me.encode()))} & view.nodes.keys()
-    return dict.fromkeys(others, NO_ROOM) | await survey(ask, view, asked, SAMPLE_S)
+    return dict.fromkeys(others, UNKNOWN) | await survey(ask, view, asked, SAMPLE_S)

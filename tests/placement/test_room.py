@@ -13,7 +13,7 @@ from p2pkv.placement.bucket_index import in_flight
 from p2pkv.placement.forecast import gets_a_bucket, shortfall_of_drain
 from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.placement.records import NodeSizing
-from p2pkv.placement.usage import MEMORY, PINS, USABLE, VALUES, estimated
+from p2pkv.placement.usage import MEMORY, PINS, UNKNOWN, USABLE, VALUES, estimated
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import home_buckets
 from p2pkv.types import Member
@@ -248,6 +248,21 @@ def test_moves_that_have_not_begun_are_replanned_when_their_target_fills_up():
     fleet.rest()
     assert waiting
     assert set(waiting).isdisjoint(fleet.held("n1"))
+
+
+def test_an_unresponsive_node_gives_no_bucket_to_a_new_node_and_gets_none_from_a_drain():
+    fleet = Fleet(3, 64)
+    fleet.spread(GIB)
+    exact, before = fleet.report, fleet.held("n1")
+    fleet.report = lambda name: UNKNOWN if name == "n1" else exact(name)
+    fleet.join("new")
+    fleet.rest()
+    fleet.drain("n0")
+    assert fleet.held("n1") == before
+    fleet.report = exact
+    fleet.join("last")
+    fleet.rest()
+    assert set(fleet.counts().values()) <= {15, 16, 17}
 
 
 def test_a_cluster_at_rest_is_not_surveyed():
