@@ -298,6 +298,12 @@ class Disk:
         """Returns the tenant's disk usage, as charged against its shares."""
         return int(lib.p2pkv_disk_tenant_bytes(self._disk, slot))
 
+    def tenant_bytes_in(self, bucket: int, slots: int) -> list[int]:
+        """Returns the bytes that a bucket's blocks are charged to each of the first tenants."""
+        charged = ffi.new("uint64_t[]", slots)
+        lib.p2pkv_disk_tenant_bytes_in(self._disk, self._checked(bucket), charged, slots)
+        return list(charged)
+
     def hold(self, bucket: int, held: bool) -> None:
         """Sets whether the node is a replica of the bucket. Tenant guarantees apply only then."""
         lib.p2pkv_disk_hold(self._disk, self._checked(bucket), held)

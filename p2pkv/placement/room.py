@@ -20,14 +20,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from p2pkv.placement.records import BucketRecord, View
-from p2pkv.placement.usage import MEMORY, PINS, UNKNOWN, USABLE, VALUES
+from p2pkv.placement.usage import MEMORY, PINS, UNKNOWN, USABLE, VALUES, of_empty
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Room
-from p2pkv.types import BucketId, NodeId
+from p2pkv.types import Member, NodeId
 
 ROOMY = 14 / 15
 """An optional move fills a node only up to this part of its limit, which is 7/8 of its capacity.
-The rest is for the writes since its report. A cluster that is fuller on average counts as full."""
+The rest is for the writes since its report."""
+FULL = 0.98
+"""A cluster is full above this part of its limits, which is 92 % of its capacity."""
 LARGE = 2
 """A bucket is *large* if it has over this many times the average size."""
 SIMILAR = 1 / 16
@@ -66,7 +68,7 @@ class ReportedRoom(Room):
         self._reserved: dict[NodeId, dict[int, dict[str, int]]] = defaultdict(dict)
         self._records: dict[int, BucketRecord] = {}
         self._unknown: set[int] = set()
-        """The buckets whose primary has not responded, and whose size is therefore unknown."""
+        """The buckets of unknown size, because their primary is unresponsive or restarting."""
         self._full_for: set[str] = set()
         """The tenants for which the cluster is full, and "" if it is full as a whole."""
         self._large_bytes = 0.0
@@ -88,13 +90,23 @@ class ReportedRoom(Room):
             for tenant, (limit, level) in _fill_by_tenant(report).items():
                 filled[tenant] += limit * level
                 capacity[tenant] += limit if node in takers else 0
-        self._full_for = {t for t in filled if filled[t] > ROOMY * capacity[t]}
-        for bucket in self._amounts:
-            if found := view.buckets.get(BucketId(bucket)):
-                self._records[bucket] = found.record
-        if silent := {node for node, report in self._reports.items() if report is UNKNOWN}:
-            records = view.buckets.items()
-            self._unknown = {b for b, found in records if found.record.primary.node in silent}
+        # A node without a report may be the one that has room.
+        for node, record in (view.restarts | view.nodes).items():
+            if node in takers and self._reports.get(node, UNKNOWN) is UNKNOWN:
+                capacity[""] += _fill_by_tenant(of_empty(record)).get("", (0, 0))[0]
+        self._full_for = {tenant for tenant in filled if filled[tenant] > FULL * capacity[tenant]}
+        sized = set[int]().union(*(r.buckets.get(MEMORY, ()) for r in self._reports.values()))
+        answered = {
+            Member(node, record.boot)
+            for node, record in view.nodes.items()
+            if self._reports.get(node, UNKNOWN) is not UNKNOWN
+        }
+        for bucket, found in list(view.buckets.items()):
+            record = self._records[bucket] = found.record
+            # In its first epoch, a bucket that its primary has not opened yet is empty.
+            if record.primary not in answered or (record.epoch > 1 and bucket not in sized):
+                self._unknown.add(bucket)
+            yield
         total = sum(amounts.get(MEMORY, 0) for amounts in self._amounts.values())
         self._large_bytes = LARGE * total / max(1, len(view.buckets))
 
@@ -187,10 +199,10 @@ class ReportedRoom(Room):
         return size if is_placed_for_room or self._level(bucket, target) > ROOMY else 0
 
     def may_lead(self, bucket: int, node: NodeId) -> bool:
-        record = self._records.get(bucket)
-        if record is None or record.primary.node == node:
+        record, amounts = self._records.get(bucket), self._amounts.get(bucket)
+        if not amounts or record is None or record.primary.node == node:
             return True
-        report, amounts = self._reports.get(node, _NO_REPORT), self._amounts[bucket]
+        report = self._reports.get(node, _NO_REPORT)
         limited = filter(self._matters, report.limits.keys() & amounts.keys())
         is_short = any(self._used[node][r] > report.limits[r] for r in limited)
         is_backup = any(member.node == node for member in record.in_sync)

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from p2pkv.disk.folders import SEGMENT_MAX, SPARE
-from p2pkv.placement.records import NodeRecord
+from p2pkv.placement.records import NodeRecord, Restart
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import home_buckets
 from p2pkv.store.objects import METADATA_BYTES
@@ -36,7 +36,8 @@ _Amounts = defaultdict[str, Counter[int]]
 def report_of(store: Store, rejected: Iterable[tuple[int, NodeId]] = ()) -> UsageReport:
     """Returns the report of a node. The time is linear in its number of buckets."""
     disk = store.tier.usage() if store.tier else DiskUsage(0, 0, {})
-    buckets, stats, shares = _bucket_amounts(store, disk), store.stats(), store.share_limits()
+    stats, shares = store.stats(), store.share_limits()
+    buckets = _bucket_amounts(store, disk, 1 + max(share.slot for share in shares))
     # The store grows to the size of its arena while the pages are allocated.
     memory, growth = store.arena.size, store.arena.size / stats.size_bytes
     used = {resource: amounts.total() for resource, amounts in buckets.items()}
@@ -57,15 +58,13 @@ def report_of(store: Store, rejected: Iterable[tuple[int, NodeId]] = ()) -> Usag
         if len(shares) > 1:
             limits[f"{PINS}/{share.slot}"] = int(growth * share.pinned_max_bytes)
     limits[PINS] = int(growth * stats.hard_pin_limit_bytes)
-    return UsageReport(
-        limits,
-        {resource: used.get(resource, 0) for resource in limits},
-        {resource: dict(+amounts) for resource, amounts in buckets.items()},
-        tuple(rejected),
-    )
+    listed = {resource: dict(+amounts) for resource, amounts in buckets.items()}
+    # A bucket whose values are still being recovered after a restart has no known size yet.
+    listed[MEMORY] = {b: size for b, size in buckets[MEMORY].items() if b not in store.backlog}
+    return UsageReport(limits, {r: used.get(r, 0) for r in limits}, listed, tuple(rejected))
 
 
-def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
+def _bucket_amounts(store: Store, disk: DiskUsage, slots: int) -> _Amounts:
     """Returns the amounts by resource and bucket. Most values in memory are on disk too."""
     found: _Amounts = defaultdict(Counter, {r: Counter() for r in (MEMORY, DISK)})
     rows = store.bucket_usage()
@@ -74,7 +73,6 @@ def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
         found[METADATA][row.bucket] += row.metadata_bytes
         found[PINS][row.bucket] += row.pinned_bytes
         found[f"{PINS}/{row.slot}"][row.bucket] = row.pinned_bytes
-    in_memory = found[MEMORY].copy()
     for bucket in store.buckets:
         summary, on_disk = store.summary(bucket), disk.buckets.get(bucket, (0, 0))
         assert summary
@@ -84,14 +82,16 @@ def _bucket_amounts(store: Store, disk: DiskUsage) -> _Amounts:
         more = values - summary.objects
         found[MEMORY][bucket] += value_bytes - summary.value_bytes + more * HEADER_BYTES
         found[METADATA][bucket] += more * (METADATA_BYTES + KEY_BYTES)
-    # A tenant is assumed to have the same part of a bucket on disk as in memory.
-    for row in rows:
-        if row.slot:
-            part = row.memory_bytes / in_memory[row.bucket]
-            for resource in (MEMORY, METADATA, DISK, VALUES):
-                found[f"{resource}/{row.slot}"][row.bucket] = int(
-                    part * found[resource][row.bucket]
-                )
+    of_tenants = {(row.bucket, row.slot): row.memory_bytes for row in rows if row.slot}
+    if store.tier and slots > 1:
+        for bucket in disk.buckets.keys() & store.buckets:
+            for slot, charged in enumerate(store.tier.disk.tenant_bytes_in(bucket, slots)):
+                if charged > of_tenants.get((bucket, slot), 0):
+                    of_tenants[bucket, slot] = charged
+    for (bucket, slot), size in of_tenants.items():
+        part = size / max(size, found[MEMORY][bucket])
+        for resource in (MEMORY, METADATA, DISK, VALUES):
+            found[f"{resource}/{slot}"][bucket] = int(part * found[resource][bucket])
     return found
 
 
@@ -128,8 +128,8 @@ def estimated(
     )
 
 
-def of_empty(record: NodeRecord) -> UsageReport:
-    """Returns a report for a node that holds no bucket, and has not responded."""
+def of_empty(record: NodeRecord | Restart) -> UsageReport:
+    """Returns the report that a node would send if it held nothing."""
     disk_bytes, memory = record.sizing.disk_bytes if record.sizing else 0, record.capacity_bytes
     resource = DISK if disk_bytes > memory else MEMORY
     return UsageReport({resource: int(USABLE * max(disk_bytes, memory)), PINS: memory}, {}, {})

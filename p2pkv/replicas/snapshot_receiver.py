@@ -91,7 +91,7 @@ class SnapshotReceiver:
         """Reports which of the offered key versions this node already has, as OK or MISS for each.
 
         During a snapshot, unverified disk blocks with a matching write stamp become valid again,
-        and an extra OUT_OF_MEMORY status is appended if the disk is full.
+        and an extra OUT_OF_MEMORY status is appended if the node's capacity is used up.
         """
         learned, tier = self.in_flight.get(body.bucket), self._store.tier
         is_learning = (
@@ -107,7 +107,7 @@ class SnapshotReceiver:
             self._lasting(found) if is_learning else found, body.stamps.values(), strict=True
         )
         statuses = [Status.OK if p and p.stamp == s else Status.MISS for p, s in rows]
-        if tier and body.session and tier.disk.evicting and not tier.has_room:
+        if body.session and self._is_full():
             statuses.append(Status.OUT_OF_MEMORY)
         return wire.Statuses(bytes(statuses))
 
@@ -129,16 +129,24 @@ class SnapshotReceiver:
         rows = zip(self._lasting(found), body.entries, strict=True)
         return wire.Statuses(bytes(Status.OK if _is_kept(*row) else Status.MISS for row in rows))
 
+    def _is_full(self) -> bool:
+        tier = self._store.tier
+        if tier is None or not tier.disk.evicting or tier.has_room:
+            return False
+        stats = self._store.stats()
+        return self._has_large_disk() or stats.free_bytes < stats.size_bytes // 16
+
+    def _has_large_disk(self) -> bool:
+        tier = self._store.tier
+        shape = tier.disk.shape if tier else None
+        return shape is not None and shape.segments * shape.segment_bytes > self._store.arena.size
+
     def _lasting(self, found: list[Presence | None]) -> list[Presence | None]:
         """Omits the values that are only on a disk which is smaller than the memory.
 
         That disk would overwrite them while the memory still has room, so they are sent again.
         """
-        tier = self._store.tier
-        if (
-            tier is None
-            or tier.disk.shape.segments * tier.disk.shape.segment_bytes > self._store.arena.size
-        ):
+        if self._has_large_disk():
             return found
         return [None if value and value.on_disk else value for value in found]
 

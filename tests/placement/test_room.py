@@ -5,6 +5,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from seeds import amount, new_seed
 from test_planner import Cluster
 
@@ -158,11 +159,11 @@ def test_a_node_with_too_high_a_weight_takes_only_what_fits_until_values_are_del
 
 
 def test_a_full_cluster_follows_the_weights():
-    fleet = Fleet(12)
-    fleet.spread(12 * GIB)
+    fleet = Fleet(16)
+    fleet.spread(16 * GIB)
     fleet.join("new", weight=2)
     fleet.rest()
-    assert len(fleet.held("new")) >= 0.9 * 256 * 2 / 14
+    assert len(fleet.held("new")) >= 0.9 * 256 * 2 / 18
 
 
 @pytest.mark.parametrize("others", [0, GIB], ids=["empty", "full"])
@@ -262,7 +263,21 @@ def test_an_unresponsive_node_gives_no_bucket_to_a_new_node_and_gets_none_from_a
     fleet.report = exact
     fleet.join("last")
     fleet.rest()
-    assert set(fleet.counts().values()) <= {15, 16, 17}
+    assert set(fleet.counts().values()) <= {14, 15, 16, 17}
+    assert len(fleet.held("n1")) < len(before)
+
+
+def test_buckets_that_are_recovered_after_a_restart_do_not_count_as_empty():
+    fleet = Fleet(1, 64)
+    fleet.spread(0.8 * GIB)
+    fleet.join("small", GIB // 8, weight=8)
+    fleet.rest()
+    exact, before = fleet.report, fleet.held("small")
+    for bucket in fleet.held("n0"):
+        fleet.put(bucket, epoch=2)
+    fleet.report = lambda name: replace(exact(name), buckets={}) if name == "n0" else exact(name)
+    fleet.rest(60)
+    assert fleet.held("small") == before
 
 
 def test_a_cluster_at_rest_is_not_surveyed():

@@ -396,6 +396,9 @@ P2PKV_EXPORT void p2pkv_disk_set_share(struct p2pkv_disk *disk, uint32_t slot,
                                        struct p2pkv_disk_share share);
 /* Returns the bytes with which the tenant's blocks count against its share of the disk. */
 P2PKV_EXPORT uint64_t p2pkv_disk_tenant_bytes(struct p2pkv_disk *disk, uint32_t slot);
+/* Sets the part of those bytes that is in one bucket, for each of the first `slots` tenants. */
+P2PKV_EXPORT void p2pkv_disk_tenant_bytes_in(struct p2pkv_disk *disk, uint32_t bucket,
+                                             uint64_t *bytes, uint32_t slots);
 /* Tells the disk whether the node holds the bucket. A tenant's guaranteed share protects only
  * blocks in such buckets. */
 P2PKV_EXPORT void p2pkv_disk_hold(struct p2pkv_disk *disk, uint32_t bucket, bool held);

@@ -376,6 +376,14 @@ uint64_t p2pkv_disk_tenant_bytes(Disk *disk, uint32_t slot) {
     return bytes;
 }
 
+void p2pkv_disk_tenant_bytes_in(Disk *disk, uint32_t bucket, uint64_t *bytes, uint32_t slots) {
+    lock(disk);
+    const uint64_t *charged = disk->buckets[bucket].tenant_bytes;
+    for (uint32_t slot = 0; slot < slots; slot++)
+        bytes[slot] = charged != NULL && slot < P2PKV_TENANT_SLOTS ? charged[slot] : 0;
+    unlock(disk);
+}
+
 void p2pkv_disk_hold(Disk *disk, uint32_t bucket, bool held) {
     lock(disk);
     disk->buckets[bucket].held = held;
