@@ -415,6 +415,10 @@ class Planner:
         now: int,
     ) -> Iterator[None]:
         """Applies new usage reports, and replans or requests the usage if that is due."""
+        asks = self._needs_usage and bool(view.buckets)
+        self.is_blind = asks and not self._surveyed >= set(members.values())
+        if self.is_blind and self.lacks_room:
+            self._retry_ns = 0  # The moves may have waited for this node's restart.
         is_changed = may_plan and self._is_plan_due(view, inputs, now)
         is_retry = self._retry_ns is not None and now - self._planned_ns >= self._retry_ns
         is_due = is_changed or (is_retry and may_plan and not self.pending)
@@ -422,8 +426,6 @@ class Planner:
         if reports is not None:
             yield from self._load_usage(view, inputs, reports)
             is_due |= may_plan and not self.pending and (yield from self._is_misplanned(view))
-        asks = self._needs_usage and bool(view.buckets)
-        self.is_blind = asks and not self._surveyed >= set(members.values())
         if (asks and is_due and reports is None) or (self.is_blind and self.astray and not is_due):
             self.wants_usage = True
             return

@@ -28,8 +28,9 @@ from p2pkv.types import Member, NodeId
 ROOMY = 14 / 15
 """An optional move fills a node only up to this part of its limit, which is 7/8 of its capacity.
 The rest is for the writes since its report."""
-FULL = 0.98
-"""A cluster is full above this part of its limits, which is 92 % of its capacity."""
+FULL, FREE_MIN = 0.96, 0.01
+"""A node is full above the first part of its limit, which is 90 % of its capacity. A cluster is
+full if its nodes together lack less than the second part for that."""
 LARGE = 2
 """A bucket is *large* if it has over this many times the average size."""
 SIMILAR = 1 / 16
@@ -56,8 +57,7 @@ def _tenant(resource: str) -> str:
 class ReportedRoom(Room):
     """The room that the nodes have reported, less what the planned moves need.
 
-    A node that is missing from the reports, such as a restarting one, is assumed to have room, but
-    is not chosen for it.
+    Without any reports, every move is allowed.
     """
 
     def __init__(self, reports: Mapping[NodeId, UsageReport]) -> None:
@@ -79,7 +79,6 @@ class ReportedRoom(Room):
 
     def load(self, view: View, takers: Collection[NodeId]) -> Iterator[None]:
         """Indexes the reports. It yields wherever the caller may pause it."""
-        filled, capacity = defaultdict[str, float](float), Counter[str]()
         for node, report in self._reports.items():
             self._used[node].update(report.used)
             for resource, amounts in report.buckets.items():
@@ -87,14 +86,7 @@ class ReportedRoom(Room):
                     if amount > self._amounts[bucket].get(resource, 0):
                         self._amounts[bucket][resource] = amount
                 yield
-            for tenant, (limit, level) in _fill_by_tenant(report).items():
-                filled[tenant] += limit * level
-                capacity[tenant] += limit if node in takers else 0
-        # A node without a report may be the one that has room.
-        for node, record in (view.restarts | view.nodes).items():
-            if node in takers and self._reports.get(node, UNKNOWN) is UNKNOWN:
-                capacity[""] += _fill_by_tenant(of_empty(record)).get("", (0, 0))[0]
-        self._full_for = {tenant for tenant in filled if filled[tenant] > FULL * capacity[tenant]}
+        self._full_for = self._find_full(view, takers)
         sized = set[int]().union(*(r.buckets.get(MEMORY, ()) for r in self._reports.values()))
         answered = {
             Member(node, record.boot)
@@ -109,6 +101,19 @@ class ReportedRoom(Room):
             yield
         total = sum(amounts.get(MEMORY, 0) for amounts in self._amounts.values())
         self._large_bytes = LARGE * total / max(1, len(view.buckets))
+
+    def _find_full(self, view: View, takers: Collection[NodeId]) -> set[str]:
+        """Returns the tenants for which hardly any node has room, and "" if that is so for all."""
+        free, capacity = defaultdict[str, float](float), Counter[str]()
+        for node, record in (view.restarts | view.nodes).items():
+            if node in takers:
+                # A node without a report may be the one that has room.
+                report = self._reports.get(node, UNKNOWN)
+                fills = _fill_by_tenant(of_empty(record) if report is UNKNOWN else report)
+                for tenant, (limit, level) in fills.items():
+                    free[tenant] += limit * max(0, FULL - level)
+                    capacity[tenant] += limit
+        return {tenant for tenant in capacity if free[tenant] < FREE_MIN * capacity[tenant]}
 
     # -- the plan's moves
 
@@ -190,7 +195,7 @@ class ReportedRoom(Room):
     def allows(self, bucket: int, node: NodeId) -> bool:
         levels = self._levels(bucket, node).items()
         fits = all(level <= ROOMY for resource, level in levels if self._matters(resource))
-        is_known = bucket not in self._unknown
+        is_known = bucket not in self._unknown and (node in self._reports or not self._reports)
         return self._noted(fits and is_known and (bucket, node) not in self.rejected)
 
     def cost(self, bucket: int, source: NodeId, target: NodeId) -> int:
@@ -235,13 +240,14 @@ class ReportedRoom(Room):
 
 
 def _fill_by_tenant(report: UsageReport) -> dict[str, tuple[int, float]]:
-    """Returns the node's capacity for each tenant, and the level of its scarcest resource."""
+    """Returns the node's capacity for each tenant, and the level of its scarcest resource.
+
+    The level counts only values, since reservations can take much of a small node.
+    """
     found: dict[str, tuple[int, float]] = {}
     for resource, limit in report.limits.items():
         if limit and not _is_pins(resource):
+            used = min(report.used.get(resource, 0), sum(report.buckets.get(resource, {}).values()))
             most, level = found.get(_tenant(resource), (0, 0.0))
-            found[_tenant(resource)] = (
-                max(most, limit),
-                max(level, report.used.get(resource, 0) / limit),
-            )
+            found[_tenant(resource)] = max(most, limit), max(level, used / limit)
     return found

@@ -163,6 +163,9 @@ def test_a_full_cluster_follows_the_weights():
     fleet.spread(16 * GIB)
     fleet.join("new", weight=2)
     fleet.rest()
+    assert fleet.fill("new") <= 7 / 8
+    fleet.sizes.update(dict.fromkeys(fleet.held("new"), GIB // 64))
+    fleet.rest(60)
     assert len(fleet.held("new")) >= 0.9 * 256 * 2 / 18
 
 

@@ -143,9 +143,8 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     struct entry *entry = disk_live_entry(disk, old.position);
     bool same =
         entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
+    same = same && !(entry->unverified && disk_cannot_keep(disk, old.position));
     if (same) {
-        if (entry->unverified)
-            disk_note_verified(disk, old.position);
         disk->buckets[block->bucket].unverified -= entry->unverified;
         entry->unverified = false;
     }

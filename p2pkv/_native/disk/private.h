@@ -551,7 +551,7 @@ uint64_t disk_space_left(Disk *disk);
  * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
 uint64_t disk_used_if_compacted(const Disk *disk);
-void disk_note_verified(Disk *disk, uint64_t position);
+bool disk_cannot_keep(const Disk *disk, uint64_t position);
 bool disk_has_share(const Disk *disk, uint32_t slot);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);
 

@@ -107,14 +107,11 @@ static bool is_due(const Disk *disk, uint64_t spare) {
            (index_max(disk) && index_bytes > index_max(disk));
 }
 
-static void request_rewind(Disk *disk) {
-    disk->shares->must_rewind = true;
-    pthread_cond_signal(&disk->to_share);
-}
-
-void disk_note_verified(Disk *disk, uint64_t position) {
-    if (disk->shares != NULL && keeps_blocks(disk) && position < disk->shares->examined)
-        request_rewind(disk);
+/* Returns true if a compaction is under way, and comes too late for this block. */
+bool disk_cannot_keep(const Disk *disk, uint64_t position) {
+    return disk->shares != NULL && keeps_blocks(disk) &&
+           (position < disk->shares->examined ||
+            disk->next + RESERVE > successor_of(disk, serial_of(position)));
 }
 
 bool disk_has_share(const Disk *disk, uint32_t slot) {
@@ -342,7 +339,8 @@ void p2pkv_disk_keep_blocks(Disk *disk, uint64_t now) {
         (disk->shares != NULL || begin_sharing(disk))) {
         if (!keeps_blocks(disk)) {
             disk->shares->kept_before = disk->next;
-            request_rewind(disk);
+            disk->shares->must_rewind = true;
+            pthread_cond_signal(&disk->to_share);
         }
         disk->shares->keeps_until = disk->now + KEEP;
     } else if (disk->shares != NULL) {
