@@ -98,6 +98,9 @@ class ReportedRoom(Room):
             # In its first epoch, a bucket that its primary has not opened yet is empty.
             if record.primary not in answered or (record.epoch > 1 and bucket not in sized):
                 self._unknown.add(bucket)
+                # A node that is still recovering its values is fuller than it reports.
+                if report := self._reports.get(record.primary.node):
+                    self._used[record.primary.node] |= Counter(report.limits)
             yield
         total = sum(amounts.get(MEMORY, 0) for amounts in self._amounts.values())
         self._large_bytes = LARGE * total / max(1, len(view.buckets))

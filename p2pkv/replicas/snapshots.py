@@ -429,13 +429,16 @@ class OutgoingSnapshot:
             return keys
         if self._store.tier:
             self._sent_keys.update(keys)
-        entries = [entry_of(item.key, item, now) for item in page]
+        kept = yield from self._kept([entry_of(item.key, item, now) for item in page], now)
+        return [key for key in keys if key not in kept]
+
+    def _kept(self, entries: list[Entry], now: int) -> Generator[Effect, Any, set[bytes]]:
+        """Offers values to a restarted learner, and returns the keys of those that it has."""
         offer = wire.OfferValues(self.bucket, self.session, self._seq, entries)
         request = Request(self.target, Kind.OFFER_VALUES, offer)
         [response] = yield Exchange.between_nodes((request,), now, ACK_TIMEOUT_NS)
         self._take_changes()
-        kept = _accepted(keys, response)
-        return [key for key in keys if key not in kept]
+        return _accepted([entry.key for entry in entries], response)
 
     def _send_tombstones(self, clock: Clock) -> Steps:
         """Sends the bucket's tombstones after the cutover. A failure is safe, and is ignored.
@@ -498,6 +501,15 @@ class OutgoingSnapshot:
         listing = disk.blocks([self.bucket], clock())
         while page := (yield Wait(partial(list, islice(listing, self._piece_keys)))):
             page = [b for b in page if b.key not in self._dirty and self._sent_keys.add(b.key)]
+            # A restarted learner may have them in memory, and then no room for a second copy.
+            if page and self._has_dormant():
+                now = clock()
+                entries = [
+                    Entry(b.key, b.size, _ttl_ms(b.expires_at, now), b.flags, stamp=b.stamp)
+                    for b in page
+                ]
+                kept = yield from self._kept(entries, now)
+                page = [block for block in page if block.key not in kept]
             before = self.dropped
             yield from self._send_blocks(clock, disk, page)
             if page and self.dropped - before >= len(page):

@@ -155,3 +155,16 @@ def test_a_bucket_that_returns_is_not_left_on_a_disk_smaller_than_the_memory(etc
         assert cluster["n1"].terminate() == 0
         values |= fill(kv, b"more", 200, 32 * KIB)
         assert lost(kv, values) == 0
+
+
+def test_a_restarted_backup_keeps_the_values_that_its_primary_has_only_on_disk(etcd, tmp_path):
+    config = SMALL | {"replication_factor": 2, "on_stop": "keep", "bucket_count": 1}
+    with Cluster(0, etcd=etcd, **config) as cluster, cluster.client(timeout=30) as kv:
+        cluster.add_node("n0", **disk(tmp_path, "n0"))
+        cluster.add_node("n1", wait=False, memory_limit_bytes=16 * MIB)
+        cluster.wait_copied()
+        values = fill(kv, b"k", 420, 32 * KIB, ttl=3600)
+        assert cluster["n1"].terminate() == 0
+        cluster["n1"].start()
+        cluster.wait_copied()
+        assert figures(kv, "n1")["objects"] == len(values)

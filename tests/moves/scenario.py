@@ -17,6 +17,8 @@ from moves.workload import Budget, Workload
 
 DISK_WRITTEN_MAX = 0.8
 """A disk is a log that also has keys and dead values, so the workload writes only this much."""
+WRAPPED_PART, OLDEST_PART = 7 / 8, 1 / 32
+"""Once the first part of a disk is written, it overwrites its oldest segment, the second part."""
 TRAFFIC_WRITTEN_MAX = 0.02
 DROPS = "objects_evicted_total", "disk_evicted_total", "disk_skipped_total", "copies_dropped_total"
 
@@ -41,6 +43,7 @@ class Scenario:
         self.settings, self.folder, self._plan = settings, folder, Plan(settings)
         self.failures, self.played, self.seconds = [], [], 0.0
         self._model, self._workload = Model(), Workload(settings, self._plan)
+        self._wrapped = set()
         self._on_disk = {}
         """The keys that were only on some node's disk at the last check, with those nodes."""
 
@@ -128,6 +131,9 @@ class Scenario:
         deployment, settings = self._deployment, self.settings
         # The traffic makes no bucket larger, so these values decide whether there is room.
         values, before = self._values, deployment.placement
+        deployment.metrics()
+        written = {node: deployment.written_to_disk(node.name) for node in event.before}
+        self._wrapped = {n.name for n in written if written[n] > WRAPPED_PART * n.disk > 0}
 
         def lack_in(placement):
             return room.lack_of_room(event, values, placement, settings.copies, settings.shares)
@@ -153,6 +159,7 @@ class Scenario:
         findings, copies = checks.inspect(deployment, self._model, event.after)
         damaged = {finding.value.key: finding.value for finding in findings}
         violations = [finding for finding in findings if not _is_allowed(finding, event, lack)]
+        violations = self._without_oldest_segments(violations, event)
         violations += [Finding("a read returned wrong bytes for", v) for v in traffic.wrong]
         if not lack:
             violations += [Finding(what, v) for what, v in traffic.failed if v.key not in damaged]
@@ -165,6 +172,20 @@ class Scenario:
             relying, placement = self._relying_on_disks, deployment.placement
             due = [v for v in due if v.is_read and relying.isdisjoint(placement[v.bucket])]
         self._report(f"after {stage}", checks.read(deployment, due, copies), before)
+
+    def _without_oldest_segments(self, findings, event):
+        """Omits what disks that had been written all the way round may lose to the next write."""
+        allowed = {node.name: OLDEST_PART * node.disk for node in event.before}
+        left = []
+        for finding in findings:
+            value = finding.value
+            holders = self._wrapped.intersection(self._on_disk.get(value.key, ()))
+            name = next((name for name in holders if allowed[name] >= value.extent), None)
+            if name and finding.what in (LOST, COPY_LOST):
+                allowed[name] -= value.extent
+            else:
+                left.append(finding)
+        return left
 
     def _report(self, stage, findings, before):
         if not findings:

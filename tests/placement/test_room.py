@@ -270,15 +270,17 @@ def test_an_unresponsive_node_gives_no_bucket_to_a_new_node_and_gets_none_from_a
     assert len(fleet.held("n1")) < len(before)
 
 
-def test_buckets_that_are_recovered_after_a_restart_do_not_count_as_empty():
+@pytest.mark.parametrize("restarted", ["n0", "small"])
+def test_buckets_that_are_recovered_after_a_restart_do_not_count_as_empty(restarted):
     fleet = Fleet(1, 64)
     fleet.spread(0.8 * GIB)
     fleet.join("small", GIB // 8, weight=8)
     fleet.rest()
     exact, before = fleet.report, fleet.held("small")
-    for bucket in fleet.held("n0"):
+    for bucket in fleet.held(restarted):
         fleet.put(bucket, epoch=2)
-    fleet.report = lambda name: replace(exact(name), buckets={}) if name == "n0" else exact(name)
+    empty = replace(exact(restarted), used={}, buckets={})
+    fleet.report = lambda name: empty if name == restarted else exact(name)
     fleet.rest(60)
     assert fleet.held("small") == before
 
