@@ -219,7 +219,7 @@ async def test_metrics_count_the_requests_and_have_unit_suffixes(etcd: EtcdClust
     counts |= {"buckets_backed_up", "buckets_served", "buckets_waiting", "buckets_copying"}
     counts |= {"index_slots", "index_objects", "index_refused_objects", "read_connections"}
     counts |= {"nodes_restarting", "ucx_workers", "rdma_routes_up", "rdma_routes_down"}
-    counts |= {"rdma_unavailable"}
+    counts |= {"rdma_unavailable", "buckets_lacking_pins", "hard_pins_softened"}
     counts |= {"ucx_clients", "copies_missing", "values_staged", "buckets_lacking_copies"}
     counts |= {"replication_factor", "hidden_from_clients", "hot_keys", "hot_copies"}
     counts |= {"load_unreported", "copies_found_missing", "copies_in_use_missing"}

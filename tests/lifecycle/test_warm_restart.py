@@ -274,7 +274,7 @@ def test_a_pin_beyond_a_smaller_limit_gets_its_place_among_scattered_values(star
 
 @pytest.mark.parametrize("tenants", [(), TEAMS])
 def test_hard_pins_beyond_the_quota_stay_hard(start, tenants):
-    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES // 2]]
+    keys = [TEAMS[0].prefix + key for key in KEYS[: PAGES * 3 // 8]]
     first = start().serve(1)
     first.fill(keys, flags=HARD_PIN | DECIDED)
     first.stop()
@@ -306,7 +306,7 @@ def test_hard_pins_that_take_another_tenants_guarantee_become_soft(start):
     second = start()
     second.store.set_tenants(Tenants(present=TEAMS))
     assert not second.serve(2).missing(keys)
-    assert second.stats.hard_pinned == PAGES // 2
+    assert second.stats.hard_pinned == PAGES * 3 // 8
 
 
 def test_dormant_pins_leave_the_limit_to_a_primarys_copies_but_not_the_quota_to_new_pins(start):
