@@ -159,6 +159,9 @@ class Scenario:
         findings, copies = checks.inspect(deployment, self._model, event.after)
         damaged = {finding.value.key: finding.value for finding in findings}
         violations = [finding for finding in findings if not _is_allowed(finding, event, lack)]
+        violations = [
+            f for f in violations if not (_lost_soft_pin(f) and f.value.key in self._on_disk)
+        ]
         violations = self._without_oldest_segments(violations, event)
         violations += [Finding("a read returned wrong bytes for", v) for v in traffic.wrong]
         if not lack:
@@ -214,4 +217,8 @@ def _is_allowed(finding, event, lack):
 def _is_soft_pin_on_disk(finding, event):
     """A value that a full node has evicted to its disk has no soft pin afterwards."""
     has_disks = any(node.disk > node.memory for node in event.before + event.after)
-    return has_disks and (finding.what, finding.value.pin) == (UNPINNED, "soft_pin")
+    return has_disks and _lost_soft_pin(finding)
+
+
+def _lost_soft_pin(finding):
+    return (finding.what, finding.value.pin) == (UNPINNED, "soft_pin")
