@@ -115,7 +115,7 @@ class ElectedPlanner:
         while True:
             await self._usage_wanted.wait()
             self._usage_wanted.clear()
-            if self._planner.wants_usage:
+            if self._planner.usage.is_wanted:
                 await self._survey()
                 self.wake()
 
@@ -123,7 +123,7 @@ class ElectedPlanner:
         planner, view = self._planner, self._cluster_view.view
         surveyed = registered(view)
         reports = await survey(self._ask, view, view.nodes.keys() - view.restarting, SURVEY_S)
-        planner.take_usage(reports, surveyed, clock.monotonic())
+        planner.usage.take(reports, surveyed, clock.monotonic())
 
     async def forecast_drain(self) -> Shortfall:
         """Returns the bytes of this node for which the other nodes have no room."""
@@ -162,10 +162,10 @@ class ElectedPlanner:
                 changes = planner.step(view, live, (), clock.monotonic(), untried)
                 with suppress(AuthorityUnavailable, Conflict):
                     await self._propose(moves_away(me, view, changes))
-                if planner.wants_usage:
+                if planner.usage.is_wanted:
                     surveyed, nodes = registered(view), [member.node for member in live]
                     reports = await survey_for_leaving(self._ask, view, me.node, nodes)
-                    planner.take_usage(reports, surveyed, clock.monotonic())
+                    planner.usage.take(reports, surveyed, clock.monotonic())
                     live = registered(view) - dead()
                 elif not planner.busy:
                     break
@@ -184,7 +184,7 @@ class ElectedPlanner:
 
     async def _balance(self, balancer: Balancer, cluster_id: str) -> None:
         reports, view = await self._authority.loads.reports(), self._cluster_view.view
-        if balancer.may_move(reports) and not self._planner.has_recent_usage(clock.monotonic()):
+        if balancer.may_move(reports) and not self._planner.usage.is_recent(clock.monotonic()):
             await self._survey()
             if view.planner == self._cluster_view.me:
                 await self._propose(self._changes())  # This step applies the usage.
@@ -231,11 +231,11 @@ class ElectedPlanner:
         lost = self._voting.lost(now)
         factors = self._balancer.factors_for(view) if self._balancer else None
         untried = self._link_monitor.untried
-        lacked_room = self._planner.lacks_room
+        lacked_room = self._planner.usage.lacks_room
         changes = self._planner.step(view, registered(view), lost, now, untried, factors)
-        if self._planner.wants_usage:
+        if self._planner.usage.is_wanted:
             self._usage_wanted.set()
-        if self._planner.lacks_room and not lacked_room:
+        if self._planner.usage.lacks_room and not lacked_room:
             log.info("some buckets stay where they are, until other nodes have room for them")
         return changes
 

@@ -34,7 +34,7 @@ async def _planned(view: View, reports: Reports) -> Planner:
     # The buckets are copied because the view may change while the plan pauses.
     view = replace(view, buckets=dict(view.buckets), history=EtcdHistory())
     planner = Planner(PlannerLimits(settle_s=0, rebuild_delay_s=0), clock.monotonic)
-    planner.take_usage(reports, registered(view), clock.monotonic())
+    planner.usage.take(reports, registered(view), clock.monotonic())
     while True:
         planner.step(view, registered(view), (), clock.monotonic())
         if not planner.busy:

@@ -12,8 +12,7 @@ absence causes no moves. Its copies are not rebuilt on other nodes, and buckets 
 primary are not recreated empty. If the plan assigns it a new copy, another node substitutes for it,
 if one is available.
 
-Buckets go only where they fit (``room.py``). So the planner requests the nodes' usage before it
-plans, and again while buckets move or wait for room.
+Buckets go only where they fit (``room.py``), so a plan waits for the nodes' usage reports.
 
 Each planning step examines only the buckets that need attention. Long computations are spread over
 several steps, because the planner's node must keep renewing its leases on the same event loop.
@@ -29,7 +28,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from p2pkv._renamed import keep_old_names
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Clock, seconds
+from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
 from p2pkv.placement._weights import specs
@@ -40,6 +39,7 @@ from p2pkv.placement.partition_avoidance import PartitionAvoidance
 from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
 from p2pkv.placement.room import ReportedRoom
+from p2pkv.placement.usage_schedule import UsageSchedule
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -51,10 +51,6 @@ RUSH, RUSH_SETTLES_MAX = 4, 30
 no more than ``RUSH_SETTLES_MAX`` times ``settle_s``."""
 ROUND_BUCKETS = 1024
 """If more buckets than this need the same action, they are spread over several planning rounds."""
-USAGE_NS, USAGE_PER_NODE_NS = 5 * SECOND_NS, 20 * MILLISECOND_NS
-"""Usage reports are outdated after the first time, or after the second per node if that is more."""
-RETRY_MAX_NS = 300 * SECOND_NS
-"""Moves that lacked room are planned again, at intervals that double up to this."""
 
 # -- the table as nodes and clients read it --------------------------------------------------------
 
@@ -141,7 +137,7 @@ class Planner:
     assignments in the bucket records. With a ``clock``, long computations are time-sliced; without
     one, each step runs to completion. If the node's own ``provisional`` is passed, the waits after
     an etcd data loss start when the node detected the loss, rather than at the election. With
-    ``needs_usage``, the caller must call ``take_usage`` whenever the planner ``wants_usage``.
+    ``needs_usage``, the caller must serve ``usage``.
     """
 
     def __init__(
@@ -166,18 +162,7 @@ class Planner:
         self.is_settled = False
         """Like ``at_rest``, but ignores the buckets that wait for restarting nodes."""
         self.room = ReportedRoom({})
-        self.wants_usage = False
-        self.is_blind = False
-        """True if the usage of a member is unknown, such as one that is back from a restart. No
-        move starts then."""
-        self._needs_usage = needs_usage
-        self._usage: Mapping[NodeId, UsageReport] | None = None
-        """The reports that have arrived since the last step."""
-        self._usage_ns = self._planned_ns = 0
-        self._surveyed: Set[Member] = frozenset()
-        """The members that were registered when the last reports were requested."""
-        self._retry_ns: int | None = None
-        """How long after the last plan its moves that lacked room are tried again, if any did."""
+        self.usage = UsageSchedule(needs_usage)
         self._clock = clock
         self._requested_moves: list[int] = []
         self._planning: Iterator[None] = iter(())
@@ -215,17 +200,6 @@ class Planner:
             and all(self.room.allows(bucket, node) for node in incoming)
             and self.room.may_lead(bucket, nodes[0])
         )
-
-    def take_usage(
-        self, reports: Mapping[NodeId, UsageReport], surveyed: Set[Member], now: int
-    ) -> None:
-        """Passes the nodes' usage to the next step. ``surveyed`` were registered at its request."""
-        self._usage, self._surveyed, self._usage_ns = reports, surveyed, now
-        self.wants_usage = False
-
-    def has_recent_usage(self, now: int) -> bool:
-        age_max_ns = max(USAGE_NS, USAGE_PER_NODE_NS * len(self._surveyed))
-        return bool(self._surveyed) and now - self._usage_ns < age_max_ns
 
     def wish(self, bucket: int, nodes: tuple[NodeId, ...]) -> bool:
         """Overrides the plan for one bucket with ``nodes``, primary first.
@@ -281,8 +255,9 @@ class Planner:
         awaited = of_any(self.bucket_index.assigned, restarting)
         awaited |= of_any(self.placement.held, restarting)
         moving = (self.astray | self.bucket_index.in_flight) - awaited
-        self.wants_usage |= self._needs_usage and bool(moving) and not self.has_recent_usage(now)
-        unplaced = changes or waits or moving or self.missing or self.wants_usage
+        if moving and not self.usage.is_recent(now):
+            self.usage.request()
+        unplaced = changes or waits or moving or self.missing or self.usage.is_wanted
         self.is_settled = not (unplaced or self.pending or expected or self.avoidance.ends)
         self.at_rest = self.is_settled and not restarting
         untried = untried - view.restarts.keys()  # They were reached before their restart.
@@ -292,11 +267,6 @@ class Planner:
     def pending(self) -> bool:
         """True while a change of the nodes waits for ``settle_s`` to pass."""
         return self._changed_ns is not None
-
-    @property
-    def lacks_room(self) -> bool:
-        """True if the nodes miss their shares, because some buckets do not fit elsewhere."""
-        return self._retry_ns is not None
 
     def queued(self, view: View) -> int:
         """Returns how many buckets have all their copies, and wait to be moved."""
@@ -415,26 +385,21 @@ class Planner:
         now: int,
     ) -> Iterator[None]:
         """Applies new usage reports, and replans or requests the usage if that is due."""
-        asks = self._needs_usage and bool(view.buckets)
-        self.is_blind = asks and not self._surveyed >= set(members.values())
-        if self.is_blind and self.lacks_room:
-            self._retry_ns = 0  # The moves may have waited for this node's restart.
+        usage = self.usage
+        usage.note_members(members.values() if view.buckets else ())
         is_changed = may_plan and self._is_plan_due(view, inputs, now)
-        is_retry = self._retry_ns is not None and now - self._planned_ns >= self._retry_ns
-        is_due = is_changed or (is_retry and may_plan and not self.pending)
-        reports, self._usage = self._usage, None
-        if reports is not None:
+        may_repeat = may_plan and not self.pending
+        is_due = is_changed or (may_repeat and usage.is_retry_due(now))
+        if (reports := usage.pop()) is not None:
             yield from self._load_usage(view, inputs, reports)
-            is_due |= may_plan and not self.pending and (yield from self._is_misplanned(view))
-        if (asks and is_due and reports is None) or (self.is_blind and self.astray and not is_due):
-            self.wants_usage = True
-            return
-        if is_due:
+            is_due |= may_repeat and (yield from self._is_misplanned(view))
+        if not is_due:
+            if usage.misses_member and self.astray:
+                usage.request()
+        elif reports is not None or not (view.buckets and usage.request()):
             yield from self._replan(view, inputs, factors)
-            last_ns = 0 if is_changed else self._retry_ns or 0
-            self._planned_ns, self._retry_ns = now, None
-            if self.room.has_refused and not self.placement.is_balanced:
-                self._retry_ns = min(RETRY_MAX_NS, max(USAGE_NS, 2 * last_ns))
+            lacks_room = self.room.has_refused and not self.placement.is_balanced
+            usage.note_plan(now, lacks_room=lacks_room, is_retry=not is_changed)
 
     def _load_usage(
         self, view: View, inputs: _Inputs, reports: Mapping[NodeId, UsageReport]
@@ -671,7 +636,7 @@ class _Round:
             return None
         if in_flight(record, record.assigned):
             assigned = self._redirected(bucket, record, wanted)
-        elif record.primary.node in self.newcomers or self.planner.is_blind:
+        elif record.primary.node in self.newcomers or self.planner.usage.misses_member:
             return None
         elif not _same(wanted, record.assigned) and self._affordable(record, wanted):
             assigned = wanted

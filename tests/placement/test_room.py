@@ -75,9 +75,9 @@ class Fleet(Cluster):
             assert self.now < 3600 * SECOND_NS, "the planner does not come to rest"
             changes = self.step(self.planner)
             self.starts.update(change.bucket for change in changes)
-            if self.planner.wants_usage:
+            if self.planner.usage.is_wanted:
                 self.surveys += 1
-                self.planner.take_usage(self.reports(), registered(self.view), self.now)
+                self.planner.usage.take(self.reports(), registered(self.view), self.now)
             records = {b: self.record(b) for b in self.view.buckets}
             moving = {b: r for b, r in records.items() if in_flight(r, r.assigned)}
             quiet = 0 if changes or moving else quiet + 1
@@ -149,13 +149,13 @@ def test_a_node_with_too_high_a_weight_takes_only_what_fits_until_values_are_del
     fleet.join("small", GIB // 8, weight=8)
     fleet.rest()
     assert 0.8 < fleet.fill("small") <= 7 / 8
-    assert (fleet.planner.lacks_room, fleet.planner.at_rest) == (True, True)
+    assert (fleet.planner.usage.lacks_room, fleet.planner.at_rest) == (True, True)
     fleet.surveys = 0
     fleet.rest(1200)
     assert 4 <= fleet.surveys <= 10
     fleet.sizes.clear()
     fleet.rest(301)
-    assert (len(fleet.held("small")) > 75, fleet.planner.lacks_room) == (True, False)
+    assert (len(fleet.held("small")) > 75, fleet.planner.usage.lacks_room) == (True, False)
 
 
 def test_a_full_cluster_follows_the_weights():
@@ -233,7 +233,7 @@ def test_load_balancing_may_move_a_bucket_only_to_where_it_fits():
     fleet = Fleet(3, 64)
     bucket = fleet.held("n0")[0]
     fleet.sizes.update({bucket: GIB // 4, fleet.held("n1")[0]: GIB * 3 // 4})
-    fleet.planner.take_usage(fleet.reports(), registered(fleet.view), fleet.now)
+    fleet.planner.usage.take(fleet.reports(), registered(fleet.view), fleet.now)
     fleet.rest()
     assert [fleet.planner.wish(bucket, (node,)) for node in ("n1", "n2")] == [False, True]
 
@@ -243,7 +243,7 @@ def test_moves_that_have_not_begun_are_replanned_when_their_target_fills_up():
     fleet.save_blocks(GIB // 2)
     fleet.set("n0", draining=True)
     fleet.step(fleet.planner)
-    fleet.planner.take_usage(fleet.reports(), registered(fleet.view), fleet.now)
+    fleet.planner.usage.take(fleet.reports(), registered(fleet.view), fleet.now)
     fleet.step(fleet.planner)
     waiting = [b for b in fleet.planner.astray if fleet.planner.target[b] == ("n1",)]
     waiting = [b for b in waiting if fleet.sizes[b] and fleet.record(b).assigned == ("n0",)]
