@@ -99,8 +99,8 @@ class ReportedRoom(Room):
             if record.primary not in answered or (record.epoch > 1 and bucket not in sized):
                 self._unknown.add(bucket)
                 # A node that is still recovering its values is fuller than it reports.
-                if report := self._reports.get(record.primary.node):
-                    self._used[record.primary.node] |= Counter(report.limits)
+                limits = self._reports.get(record.primary.node, _NO_REPORT).limits
+                self._used[record.primary.node] |= Counter(limits)
             yield
         total = sum(amounts.get(MEMORY, 0) for amounts in self._amounts.values())
         self._large_bytes = LARGE * total / max(1, len(view.buckets))
