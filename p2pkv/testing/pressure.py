@@ -33,9 +33,9 @@ PAUSE_S = 1.0
 """The pause between two portions of filler."""
 FILL_TIMEOUT_S = 60.0
 """The put timeout of the initial fill. It is long, since slow puts are harmless at that point."""
-PINNED_FRACTION_MAX = 0.25
-"""New pins stop at this fraction of a node's memory even if its quota is higher, so that the
-remaining nodes have room for all pins after a fault."""
+PINNED_FRACTION_MAX = 0.375
+"""All pins together take at most this fraction of the smallest node's memory. After a fault, one
+node may hold them all, and still needs room for the checked keys and the filler."""
 GENERATIONS_KEPT = 8
 """How many past generations of the workload's register keys are kept.
 
@@ -57,6 +57,7 @@ class Pressure:
         self._numbers = count()
         memory = [stats.figures["memory_limit_bytes"] for stats in kv.stats().values()]
         self._capacity_bytes = int(sum(memory)) // min(copies, len(memory))
+        self._pinned_bytes_max = PINNED_FRACTION_MAX * min(memory)
 
     def pin(self, primaries: Mapping[BucketId, Member], bucket_count: int) -> None:
         """Uses up the hard-pin quota of one primary after another. Raises P2PKVError.
@@ -64,16 +65,17 @@ class Pressure:
         The earlier nodes thus have to keep copies of the later nodes' pins beyond their quotas.
         """
         size, keys = len(FILLER_VALUE), (f"{PINNED}{number}" for number in count())
+        left = self._pinned_bytes_max
         for member in sorted(set(primaries.values())):
             node = self._kv.stats()[str(member)].figures
-            most = PINNED_FRACTION_MAX * node["memory_limit_bytes"]
-            room = min(node["hard_pin_quota_bytes"], most) - node["hard_pinned_bytes"]
+            room = max(0, min(left, node["hard_pin_quota_bytes"] - node["hard_pinned_bytes"]))
+            left -= room
             own = (
                 key
                 for key in keys
                 if primaries.get(ring.bucket_of(key.encode(), bucket_count)) == member
             )
-            for key in islice(own, max(0, int(room) // extent_bytes(size))):
+            for key in islice(own, int(room) // extent_bytes(size)):
                 self._recorded.put(key, "pinned", size, hard_pin=True)
 
     def fill(self) -> None:
