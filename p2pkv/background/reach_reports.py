@@ -107,7 +107,7 @@ class ReachReports:
         weight, sizing = self._record.weight, self._record.sizing
         if self.hidden:
             weight = hidden_weight(self._cluster_view.view, self._cluster_view.me.node, weight)
-            sizing = NodeSizing(is_automatic=False)
+            sizing = NodeSizing(is_automatic=False, is_hidden=True)
         try:
             await self._authority.update_node(weight=weight, sizing=sizing)
             self._published = True

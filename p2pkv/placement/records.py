@@ -71,6 +71,8 @@ class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
     is_automatic: bool
     """True if the operator has set no weight, so that the share follows the capacity."""
     disk_bytes: Annotated[int, Limit(ge=0)] = 0
+    is_hidden: bool = False
+    """True if clients cannot reach the node, so its buckets must move (``client_reach.py``)."""
     rule: int = 2
     """The newest rule for weights that the node knows (``_weights.py``). Release 0.10 has rule 1,
     and does not write this field."""

@@ -69,6 +69,8 @@ class ReportedRoom(Room):
         self._records: dict[int, BucketRecord] = {}
         self._unknown: set[int] = set()
         """The buckets of unknown size, because their primary is unresponsive or restarting."""
+        self._hidden: set[NodeId] = set()
+        """The nodes that clients cannot reach. Their values are of no use where they are."""
         self._full_for: set[str] = set()
         """The tenants for which the cluster is full, and "" if it is full as a whole."""
         self._large_bytes = 0.0
@@ -87,6 +89,7 @@ class ReportedRoom(Room):
                         self._amounts[bucket][resource] = amount
                 yield
         self._full_for = self._find_full(view, takers)
+        self._hidden = {n for n, r in view.nodes.items() if r.sizing and r.sizing.is_hidden}
         sized = set[int]().union(*(r.buckets.get(MEMORY, ()) for r in self._reports.values()))
         answered = {
             Member(node, record.boot)
@@ -196,6 +199,8 @@ class ReportedRoom(Room):
         return Shortfall(math.ceil(lost[True] * pinned), math.ceil(lost[False] * size))
 
     def allows(self, bucket: int, node: NodeId) -> bool:
+        if self._is_hidden(bucket):
+            return self._noted(not self.drops_pins(bucket, node))
         levels = self._levels(bucket, node).items()
         fits = all(level <= ROOMY for resource, level in levels if self._matters(resource))
         is_known = bucket not in self._unknown and (node in self._reports or not self._reports)
@@ -210,6 +215,8 @@ class ReportedRoom(Room):
         record, amounts = self._records.get(bucket), self._amounts.get(bucket)
         if not amounts or record is None or record.primary.node == node:
             return True
+        if record.primary.node in self._hidden:
+            return self._noted((bucket, node) not in self.rejected)
         report = self._reports.get(node, _NO_REPORT)
         limited = filter(self._matters, report.limits.keys() & amounts.keys())
         is_short = any(self._used[node][r] > report.limits[r] for r in limited)
@@ -218,6 +225,10 @@ class ReportedRoom(Room):
             values = report.buckets[VALUES].get(bucket, 0)
             is_short |= values < (1 - SIMILAR) * amounts.get(VALUES, 0)
         return self._noted(not is_short and (bucket, node) not in self.rejected)
+
+    def _is_hidden(self, bucket: int) -> bool:
+        record = self._records.get(bucket) if self._hidden else None
+        return record is not None and not self._hidden.isdisjoint(record.assigned)
 
     def _noted(self, is_allowed: bool) -> bool:
         self.has_refused |= not is_allowed

@@ -285,6 +285,16 @@ def test_buckets_that_are_recovered_after_a_restart_do_not_count_as_empty(restar
     assert fleet.held("small") == before
 
 
+def test_a_node_that_clients_cannot_reach_gives_its_buckets_to_full_nodes():
+    fleet = Fleet(3, 64)
+    fleet.spread(3 * GIB)
+    for bucket in fleet.held("n0"):
+        fleet.sizes[bucket] //= 2
+    fleet.set("n0", weight=0.04, sizing=NodeSizing(is_automatic=False, is_hidden=True))
+    fleet.rest()
+    assert len(fleet.held("n0")) <= 2
+
+
 def test_a_cluster_at_rest_is_not_surveyed():
     fleet = Fleet(3)
     fleet.spread(GIB)

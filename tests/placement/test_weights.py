@@ -267,6 +267,9 @@ def test_a_stored_record_has_no_field_that_0_9_would_reject():
     record = NodeRecord(boot=1, control=("c",), gossip=("g",), **node(8, disk=9))
     stored = msgspec.json.decode(record.encode())
     assert "sizing" not in stored
-    assert stored["gossip"] == ["g", '{"is_automatic":true,"disk_bytes":9,"rule":2}']
+    assert stored["gossip"] == [
+        "g",
+        '{"is_automatic":true,"disk_bytes":9,"is_hidden":false,"rule":2}',
+    ]
     assert NodeRecord.decode(record.encode()) == record
     assert NodeRecord.decode(record.encode().replace(rb",\"rule\":2", b"")).sizing.rule == 1
