@@ -24,6 +24,8 @@ BOUNDED = {
     "RoutingTable.backups",  # It includes the copies of moves in progress.
     "TrafficFlow.durations",  # By kind of request.
     "EventLog._of_bucket",  # BUCKET_EVENTS_MAX bounds it.
+    "UsageReport.buckets",  # These two have the last survey, by bucket and resource.
+    "ReportedRoom._amounts",
 }
 
 
