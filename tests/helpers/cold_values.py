@@ -43,7 +43,8 @@ def map_indexes(cluster: Cluster, cache: Cache) -> None:
 
     def are_mapped() -> bool:
         cache.client.batch_get(absent)
-        return not any(cache.host.has_in_memory(absent))
+        # Until the cache knows the local nodes, no key counts as local or as in memory.
+        return any(cache.host.has(absent)) and not any(cache.host.has_in_memory(absent))
 
     cluster.wait(are_mapped, "an index is not mapped")
 
