@@ -21,7 +21,7 @@ SURVEY_S = 2.0
 NODES_PER_S = 250
 """A survey takes up to a second longer for this many nodes."""
 SAMPLE_MAX, SAMPLE_S = 32, 1.0
-"""A node that leaves asks only so many others, and briefly, since hundreds may leave together."""
+"""The sample size and timeout of a leaving node's survey. Hundreds may leave together."""
 
 Ask = Callable[[str, Kind, wire.Body], Awaitable[RequestResult]]
 """Sends a request to an endpoint. It limits the number of concurrent requests."""

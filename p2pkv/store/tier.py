@@ -30,7 +30,7 @@ amplification at 4.
 BLOCK_OVERHEAD_BYTES: Final = 320
 """The most that a block's head, alignment and footer entry take, with a key of up to 64 bytes."""
 SPARE_SEGMENTS: Final = 4
-"""A planned move leaves so many segments free. In a small tier, the unused ends of segments can
+"""The number of segments that moves leave free. In a small tier, the unused ends of segments can
 exceed any margin in percent."""
 
 

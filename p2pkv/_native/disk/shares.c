@@ -107,7 +107,7 @@ static bool is_due(const Disk *disk, uint64_t spare) {
            (index_max(disk) && index_bytes > index_max(disk));
 }
 
-/* Returns true if a compaction is under way, and comes too late for this block. */
+/* Returns true if a compaction is in progress, but can no longer rewrite this block in time. */
 bool disk_cannot_keep(const Disk *disk, uint64_t position) {
     return disk->shares != NULL && keeps_blocks(disk) &&
            (position < disk->shares->examined ||
