@@ -16,6 +16,14 @@ caches. lib/traces.py describes the format, and two_caches.md the method. Shares
                              engine has died
     wrong                    the loaded blocks with a wrong byte, also in the first quarter
 
+With --usage, these shares divide the capacity of engine and node together, averaged over time:
+
+    useful                   blocks that a hit can use, or that a request is filling
+    twice_in_use             the node's copies of blocks that a request or a transfer holds
+    twice_free               its copies of the engine's other blocks, as after a write-back
+    unusable                 blocks after one that both caches lack
+    empty                    the rest, including the node's directory entries
+
 The exit code is 1 if a block was wrong.
 """
 
@@ -32,11 +40,13 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+from lib import block_usage
 from lib.earlier import package_of, variables_with
 from lib.playback import report
 from lib.playback.hosts import EngineFailed, Hosts, write_model
@@ -66,11 +76,20 @@ def longest_request(trace: Sequence[Turn], conditions: Conditions) -> int:
 
 
 def measure(
-    trace: Sequence[Turn], conditions: Conditions, model: Path, logs: Path, case: Case, arm: str
+    trace: Sequence[Turn],
+    conditions: Conditions,
+    model: Path,
+    logs: Path,
+    case: Case,
+    arm: str,
+    *,
+    counts_usage: bool,
 ) -> report.Row:
     began, turns = time.monotonic(), for_fleet(trace, case.hosts, case.moves)
     with ExitStack() as stack:
         hosts = Hosts(stack, case, arm, conditions, longest_request(trace, conditions), model, logs)
+        if counts_usage:
+            hosts.count_block_usage(case)
         counts = Player(turns, hosts.engines, conditions, case.engine_blocks).play()
         row = report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
         row["disk"] = hosts.disk_figures()
@@ -89,7 +108,8 @@ def rows_of(
         # A single job stays on this thread, where an interrupt reaches it.
         each = pool.map if args.jobs > 1 else map
         latest: dict[str, report.Row] = {}
-        for row in each(lambda run: measure(trace, conditions, model, logs, *run), runs):
+        one = partial(measure, trace, conditions, model, logs, counts_usage=args.usage)
+        for row in each(lambda run: one(*run), runs):
             latest[row["arm"]] = row
             if row["arm"] == P2PKV and not args.requests:
                 row |= report.verdict(row, args.trace.name.partition("_")[0], conditions, latest)
@@ -153,6 +173,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--short-outputs", action="store_true", help="outputs of 4 tokens, 4 requests at a time")
     add("--quick", action="store_true", help=f"one row, and {QUICK_REQUESTS} requests")
     add("--disks", action="store_true", help="one host without a disk, and with 4 and 30 TB")
+    add("--usage", action="store_true", help="account for the blocks of both caches")
     add("--requests", type=positive, help="replay only this many requests")
     add("--crowded", action="store_true", help="running requests hold 0.9 of an engine's cache")
     add(
@@ -209,11 +230,15 @@ def main(arguments: Sequence[str] = sys.argv[1:]) -> None:
     longest = longest_request(trace, conditions)
     if small := [case.engine_gb for case in args.row if case.engine_blocks <= longest]:
         parser.error(f"an engine of {small[0]} GB cannot hold the trace's {longest} blocks")
+    is_plain = all(case.hosts == 1 and not case.disk_tb for case in args.row)
+    if args.usage and not (is_plain and args.model == "full"):
+        parser.error("--usage: needs the model full, and rows with one host and no disk")
     if find_spec("vllm") is None:
         sys.exit(NO_VLLM.format(sys.executable))
     if args.commit:
         sys.exit(run_with(args.commit, arguments))
     columns, rows = report.COLUMNS + (report.AFTER_DEATH,) * bool(args.deaths), []
+    columns += block_usage.KINDS if args.usage else ()
     table = sys.stderr if args.json else sys.stdout
     try:
         Options.read(args.options or {}).cache_config()

@@ -44,6 +44,23 @@ class P2PKVTransfers:
         return counts
 
 
+class NoTransfers:
+    """Stands for the transfers of an engine without a connector."""
+
+    def __init__(self, scheduler: None, worker: None, saves: Link, loads: Link) -> None:
+        pass
+
+    @staticmethod
+    def planned_blocks(metadata: None) -> tuple[int, int]:
+        return 0, 0
+
+    def settle(self) -> None:
+        pass
+
+    def take_counts(self) -> Counter[str]:
+        return Counter()
+
+
 class PendingCopy:
     """A copy, with the interface of the CUDA event that would follow it."""
 

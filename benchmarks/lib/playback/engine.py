@@ -22,6 +22,7 @@ from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
 from vllm.v1.request import Request, RequestStatus
 
+from lib.block_usage import BlockUsage
 from lib.playback.scale import (
     ANSWER_TOKENS,
     BLOCK_BYTES,
@@ -51,6 +52,8 @@ REQUESTS_MAX = 1024
 """vLLM's own limit on running requests is this high, so that only memory limits them."""
 SAMPLE_STEPS = 7
 """The blocks of running requests are counted in one of so many steps, since that takes long."""
+USAGE_EVERY_S = 10.0
+"""The use of both caches is sampled at this interval of virtual time."""
 
 
 @cache
@@ -134,6 +137,11 @@ class Engine:
         self._lingering: dict[int, str] = {}
         """The requests of a crowded engine that only hold their blocks, by session and age."""
         self._published_ns = np.zeros(1, np.uint64)
+        self._usage: BlockUsage | None = None
+
+    def count_block_usage(self, store_blocks: int) -> None:
+        client = self._scheduler.connector._cache.client
+        self._usage = BlockUsage(self._scheduler, client, store_blocks)
 
     def publish_time(self, file: Path) -> None:
         """Keeps the virtual time in the first bytes of this file, for the node's disk."""
@@ -171,6 +179,8 @@ class Engine:
                 self._turns[name][1].append_output_token_ids([TOKEN] * BLOCK_TOKENS)
         self._worker.transfers.settle()
         self._counts["steps"] += 1
+        if self._usage and began_s // USAGE_EVERY_S < self._time.now_s // USAGE_EVERY_S:
+            self._counts.update(self._usage.sample())
         if self._time.steps % SAMPLE_STEPS == 0:
             seconds = self._time.now_s - began_s
             self._counts["sampled_s"] += seconds
@@ -202,6 +212,8 @@ class Engine:
             block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // BLOCK_TOKENS],
         )
         self._turns[name] = turn, request
+        if self._usage:
+            self._usage.note_prompt(hashes)
         if self._is_crowded:
             self._users.update(turn.blocks)
             self._make_room(turn.session)

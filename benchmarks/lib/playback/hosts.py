@@ -19,9 +19,10 @@ from lib.earlier import CURRENT, variables_with
 from lib.playback import disks
 from lib.playback.scale import (
     BLOCK_BYTES,
+    IDEAL,
     INCLUSIVE,
-    LAZY_OFFLOAD,
     LAZY_TUNED,
+    P2PKV,
     TUNED_BATCH_STEPS,
     Case,
     Conditions,
@@ -172,19 +173,24 @@ class Hosts:
         logs: Path,
     ) -> None:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        is_lazy = arm in (LAZY_OFFLOAD, LAZY_TUNED)
-        self._cluster = None if is_lazy else start_nodes(stack, case, folder)
+        self._cluster = start_nodes(stack, case, folder) if arm in (P2PKV, INCLUSIVE) else None
         options = (conditions.options or {}) | ({"late_saves": False} if arm == INCLUSIVE else {})
-        sizes = case.engine_blocks, longest, TUNED_BATCH_STEPS if arm == LAZY_TUNED else 1
+        blocks = case.engine_blocks + (case.store_blocks if arm == IDEAL else 0)
+        sizes = blocks, longest, TUNED_BATCH_STEPS if arm == LAZY_TUNED else 1
         self.engines = []
         for name in (f"n{number}" for number in range(case.hosts)):
             log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{arm}_{name}.log"
             transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
             transfer |= self._connector(case, options | {"host": name})
-            engine = EngineProcess(log, model, *sizes, transfer, conditions)
+            engine = EngineProcess(log, model, *sizes, None if arm == IDEAL else transfer, conditions)
             self.engines.append(stack.enter_context(closing(engine)))
-            if case.disk_tb and not is_lazy:
+            if case.disk_tb and self._cluster:
                 engine.call("publish_time", folder / name)
+
+    def count_block_usage(self, case: Case) -> None:
+        """Makes the engine sample the use of both caches. It needs one host, without a disk."""
+        if self._cluster is not None:
+            self.engines[0].call("count_block_usage", case.store_blocks)
 
     def _connector(self, case: Case, given: dict[str, Any]) -> dict[str, Any]:
         if (cluster := self._cluster) is None:

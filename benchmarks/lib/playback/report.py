@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from lib import block_usage
 from lib.playback.scale import (
     BLOCK_BYTES,
     INCLUSIVE,
@@ -78,6 +79,7 @@ def row_of(case: Case, counts: Counter[str], stored_blocks: int, seconds: float)
     }
     if counts["asked_after_death"]:
         row[AFTER_DEATH] = share(counts["found_after_death"], counts["asked_after_death"])
+    row |= block_usage.shares_of(counts)
     ours = (name for name in sorted(counts) if name.startswith("connector_"))
     row["connector"] = {
         name.removeprefix("connector_"): counts[name] for name in ours if "seconds" not in name

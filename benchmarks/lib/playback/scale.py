@@ -23,8 +23,8 @@ ENGINE_BLOCK_TOKENS = 16
 TUNED_BATCH_STEPS = 4
 """The tuned lazy offloading sets ``max_num_batched_tokens`` to this many steps, since that option
 also decides how far ahead of the evictions it saves."""
-ARMS = "p2pkv", "inclusive", "lazy_offload", "lazy_tuned"
-P2PKV, INCLUSIVE, LAZY_OFFLOAD, LAZY_TUNED = ARMS
+ARMS = "p2pkv", "inclusive", "lazy_offload", "lazy_tuned", "ideal"
+P2PKV, INCLUSIVE, LAZY_OFFLOAD, LAZY_TUNED, IDEAL = ARMS
 MODELS = "full", "window", "recurrent"
 
 

@@ -14,11 +14,11 @@ from unittest import mock
 
 import numpy as np
 import torch
-from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from lib.playback.connectors import LazyOffloadTransfers, P2PKVTransfers
+from lib.playback.connectors import LazyOffloadTransfers, NoTransfers, P2PKVTransfers
 from lib.playback.decoding import Decoding
 from lib.playback.scale import ANSWER_TOKENS, BLOCK_TOKENS, TOKEN_S, Conditions
 from lib.playback.timing import Link, VirtualTime
@@ -87,7 +87,7 @@ class PlaybackWorker(CPUWorker):
     def attach(self, scheduler: Any, time: VirtualTime, conditions: Conditions) -> None:
         """Prepares the steps, once the scheduler exists in this process."""
         self._scheduler, self._time, self._is_crowded = scheduler, time, conditions.is_crowded
-        self.connector = get_kv_transfer_group()
+        self.connector = get_kv_transfer_group() if has_kv_transfer_group() else None
         groups = scheduler.kv_cache_manager.coordinator.single_type_managers
         self._hash_tokens = min(group.block_size for group in groups)
         layers = self.vllm_config.compilation_config.static_forward_context.values()
@@ -122,6 +122,8 @@ class PlaybackWorker(CPUWorker):
         pool.get_new_blocks = allocate_and_note
 
     def _kind_of_transfers(self) -> Any:
+        if self.connector is None:
+            return NoTransfers
         is_ours = type(self.connector).__name__ == "P2PKVConnector"
         return P2PKVTransfers if is_ours else LazyOffloadTransfers
 
@@ -135,10 +137,20 @@ class PlaybackWorker(CPUWorker):
         self.transfers.settle()
         for name in step.preempted_req_ids or ():
             self.decoding.preempt(name, self._time.now_s)
-        connector.handle_preemptions(metadata)
+        if connector is not None:
+            connector.handle_preemptions(metadata)
         # Until that call, vLLM's offloading may still read the blocks that this step reuses.
         self._memory.spoil(self._allocated)
         self._allocated = []
+        if connector is None:
+            output = self._compute(step, starts_transfers=False)
+        else:
+            output = self._compute_and_transfer(step, saved, loaded)
+        self._time.steps += 1
+        return output
+
+    def _compute_and_transfer(self, step: Any, saved: int, loaded: int) -> ModelRunnerOutput:
+        connector, metadata = self.connector, step.kv_connector_metadata
         connector.bind_connector_metadata(metadata)
         connector.start_load_kv(None)
         self._loads.start(loaded)
@@ -157,7 +169,6 @@ class PlaybackWorker(CPUWorker):
             kv_connector_worker_meta=connector.build_connector_worker_meta(),
         )
         connector.clear_connector_metadata()
-        self._time.steps += 1
         return output
 
     def _compute(self, step: Any, *, starts_transfers: bool) -> ModelRunnerOutput:
