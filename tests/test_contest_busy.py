@@ -58,6 +58,34 @@ def test_requests_are_routed_to_two_engines_round_robin_or_by_prefix():
     assert first + second == prefixes_in(requests)
 
 
+def test_two_hosts_differs_from_two_engines_only_in_its_hosts():
+    one, two = (WORKLOADS[name].setup for name in ("two_engines", "two_hosts"))
+    assert requests_of("two_hosts") == requests_of("two_engines")
+    assert (one.has_hosts, two.has_hosts, two.has_turns) == (False, True, False)
+    assert two.memory_bytes == one.memory_bytes
+
+
+@pytest.mark.parametrize("workload", WORKLOADS)
+def test_the_ideal_has_no_store_and_all_the_memory_in_its_caches(workload, tmp_path):
+    setup = WORKLOADS[workload].setup
+    added = setup.engines * (setup.cache_tokens_of("ideal") - setup.cache_tokens_of("p2pkv"))
+    assert added * workloads.TOKEN_BYTES == setup.memory_bytes
+    assert setup.cache_tokens_of("p2pkv") == setup.cache_tokens
+    assert rivals.start(ExitStack(), "ideal", setup, tmp_path) == rivals.Rival()
+
+
+def test_the_ideal_is_compared_with_p2pkv_but_sets_no_target():
+    rows = [
+        row("turns_saturated", "p2pkv", tokens_per_s=60, prefill_tokens=190),
+        row("turns_saturated", "ideal", tokens_per_s=100, prefill_tokens=100),
+    ]
+    assert [(each["what"], *each["values"], each["met"]) for each in report.comparisons(rows)] == [
+        ("tokens_per_s over that of ideal", 0.6, None),
+        ("prefill_tokens over that of ideal", 1.9, None),
+    ]
+    assert "| turns_saturated | ideal |" in report.tables(rows)
+
+
 def test_arms_are_interleaved_and_an_arm_without_a_node_runs_once_for_all_faults():
     runs = workloads.runs(["slow_link", "pauses"], None, 2)
     pair = [("p2pkv", ["slow_link"]), ("none", ["slow_link", "pauses"]), ("p2pkv", ["pauses"])]

@@ -49,7 +49,8 @@ def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     output = subprocess.check_output([sys.executable, BENCHMARKS / "engines.py", *options])
     rows = {row["arm"]: row for row in json.loads(output.splitlines()[-1])["rows"]}
     outcomes = {arm: (row["reason"], row["failed"]) for arm, row in rows.items()}
-    assert outcomes == dict.fromkeys(["p2pkv", "offloading", "lazy_offload", "none"], (None, 0))
+    arms = "p2pkv", "offloading", "lazy_offload", "none", "ideal"
+    assert outcomes == dict.fromkeys(arms, (None, 0))
     assert len({tuple(row["requests_by_engine"]) for row in rows.values()}) == 1
     assert sum(rows["none"]["requests_by_engine"]) == rows["none"]["requests"]
     found = {arm: row["found_share"] for arm, row in rows.items()}
@@ -58,4 +59,5 @@ def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     # The offloading holds what the engine holds, and the lazy one holds what the engine has lost.
     assert found["offloading"] == pytest.approx(found["none"], abs=0.05)
     assert found["lazy_offload"] > found["offloading"] + 0.1
+    assert found["ideal"] > found["none"] + 0.1
     assert rows["p2pkv"]["metrics"]["p2pkv_loaded_blocks"] > 0

@@ -13,7 +13,9 @@ import tempfile
 from contextlib import ExitStack
 from typing import NamedTuple
 
+from lib.compare.processes import StoreFailed
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.testing import isolation
 from p2pkv.testing.isolation import SCRATCH
 
 CLONE_NEWNS = 0x20000
@@ -42,6 +44,8 @@ class Host(NamedTuple):
 
 def new_host(stack: ExitStack, name: str) -> Host:
     """Makes a host, whose shared memory the stack removes."""
+    if not isolation.inside():
+        raise StoreFailed(f"separate hosts need isolation: {isolation.why_not()}")
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=name, dir=SHM_DIRECTORY))
     os.mkdir(os.path.join(folder, os.path.relpath(SCRATCH, SHM_DIRECTORY)))
     return Host(name, folder)

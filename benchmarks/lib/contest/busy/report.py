@@ -19,6 +19,7 @@ from .steps import FORMULA, StepCounters
 from .workloads import (
     FAST_DISK,
     FILE_TIER,
+    IDEAL,
     LAZY_OFFLOAD,
     OFFLOADING,
     OUR_ARMS,
@@ -100,6 +101,10 @@ class Layout(NamedTuple):
 STALL = Comparison("stall_s", "less", "at most", 0.05, in_every_pair=True)
 NO_REGRESSION = Comparison("tokens_per_s", "over", "at least", 0.97, other_arm=EARLIER)
 """The bound allows for the noise between two runs."""
+TO_IDEAL = [
+    Comparison(name, "over", other_arm=IDEAL) for name in ("tokens_per_s", "prefill_tokens")
+]
+"""These have no bounds, since the ideal is a limit and not a rival."""
 COMPARISONS = {
     "prefixes": [
         Comparison("found_share", "less", "at least", -0.01),
@@ -119,6 +124,7 @@ COMPARISONS = {
     ],
     "two_engines": [Comparison("tokens_per_s", "over", "above", 1.0)],
     "two_engines_sticky": [Comparison("tokens_per_s", "over")],
+    "two_hosts": [Comparison("tokens_per_s", "over", "above", 1.0)],
     "turns": [
         Comparison("tokens_per_s", "over", "at least", 1.5),
         Comparison("tokens_per_s", "over", "above", 1.0, other_arm=LAZY_OFFLOAD),
@@ -152,6 +158,7 @@ for _name, _workload in WORKLOADS.items():
         COMPARISONS[_name] += [
             Comparison("tokens_per_s", "over", other_arm=arm) for arm in SHARING_RIVALS
         ]
+        COMPARISONS[_name] += TO_IDEAL
 DISK_COMPARISONS = {
     WORN_DISK: [Comparison("tokens_per_s", "over", "at least", 0.97, other_arm="p2pkv")],
     SLOW_DISK: [

@@ -9,16 +9,13 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lib.compare.processes import Servers, StoreFailed, free_port
-from p2pkv.testing import isolation
 
 FIRST_ENGINE_PORT = 8100
 """The router hashes the engines' URLs. With fixed ports, all arms divide the sessions alike."""
 
 
 def check_needs() -> None:
-    """Raises StoreFailed if engines cannot run on hosts behind a router here."""
-    if not isolation.inside():
-        raise StoreFailed(f"separate hosts need isolation: {isolation.why_not()}")
+    """Raises StoreFailed if the router cannot run here."""
     if find_spec("vllm_router") is None:
         raise StoreFailed("vllm-router is missing: scripts/test-engines --install vllm-on-cpu")
 

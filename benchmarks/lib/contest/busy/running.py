@@ -90,6 +90,7 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         hosts = []
         if setup.has_turns:
             router.check_needs()
+        if setup.has_hosts:
             hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
         nodes = (
             Nodes(stack, setup, logs, hosts, forks.package, run.arm)
@@ -100,7 +101,8 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         for number in range(setup.engines):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
             connection, log = _connection(rival, nodes, host), logs / f"vllm-{number}.log"
-            engines.append(Engine(stack, forks, connection, setup.cache_tokens, log, host, port))
+            cache_tokens = setup.cache_tokens_of(run.arm)
+            engines.append(Engine(stack, forks, connection, cache_tokens, log, host, port))
         if nodes:
             nodes.fill()
         if setup.has_slow_link:

@@ -29,13 +29,15 @@ DRIVE_BYTES_PER_S, DRIVE_BYTES_PER_DAY = round(_SCALE * 7e9), round(_SCALE * 3 *
 PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
 
 OFFLOADING, LAZY_OFFLOAD = "offloading", "lazy_offload"
+IDEAL = "ideal"
+"""This arm has no store, and each engine's own cache gets its part of the store's memory."""
 MOONCAKE, FILE_TIER, SLOW_FILE_TIER = "mooncake", "file_tier", "file_tier_slow"
 SHARING_RIVALS = (MOONCAKE, FILE_TIER, SLOW_FILE_TIER)
 """Engines share blocks through these stores. They run only if they are named."""
 DISK_ARMS = FAST_DISK, WORN_DISK, SLOW_DISK = "p2pkv_disk", "p2pkv_worn", "p2pkv_slow"
 """These nodes have a disk: a new one, one whose write budget is spent, or a single drive."""
 OUR_ARMS = ("p2pkv", EARLIER, *DISK_ARMS)
-ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv", *DISK_ARMS)
+ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv", *DISK_ARMS, IDEAL)
 PAIRS = 5
 
 
@@ -76,11 +78,23 @@ class Setup(NamedTuple):
     settling_turns: int = 160
     """Nearly every open conversation has a turn among these, so the opening no longer shows."""
     measured_turns: int = 200
+    shares_host: bool = True
+    """Otherwise each engine has a host of its own, as it always does with conversations."""
 
     @property
     def has_turns(self) -> bool:
-        """Returns True if the engines are on hosts of their own, and a router sends them turns."""
+        """Returns True if a router sends the engines turns of conversations."""
         return self.open_share > 0
+
+    @property
+    def has_hosts(self) -> bool:
+        """Returns True if the engines are on hosts of their own."""
+        return self.has_turns or not self.shares_host
+
+    def cache_tokens_of(self, arm: str) -> int:
+        """Returns the size of each engine's own cache in this arm."""
+        store_tokens = self.memory_bytes // self.engines // TOKEN_BYTES
+        return self.cache_tokens + (store_tokens if arm == IDEAL else 0)
 
 
 class Workload(NamedTuple):
@@ -125,9 +139,10 @@ WORKLOADS = {
     "pauses": Workload(BASELINE, Setup(has_pauses=True)),
     "two_engines": Workload(OFFLOADING, _TWO),
     "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
-    "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE)),
-    "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD,)),
-    "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED),
+    "two_hosts": Workload(OFFLOADING, _TWO._replace(shares_host=False)),
+    "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE, IDEAL)),
+    "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD, IDEAL)),
+    "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED, (IDEAL,)),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
 QUICK_WORKLOADS = [name for name in WORKLOADS if not name.startswith("turns_")]
