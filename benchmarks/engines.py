@@ -30,6 +30,9 @@ manual's first command, and mooncake. All have the same host memory. --quick run
 
     scripts/test-engines --install sglang-contest
     .venv-engines/layers/sglang-contest/bin/python benchmarks/engines.py --quick --rounds sglang
+
+Both rounds mark a run as CPU-bound if the machine's cores have limited it. --gpu-slowdown then lets
+the simulated GPU set the pace again.
 """
 
 from __future__ import annotations
@@ -75,6 +78,8 @@ ARMS_BY_ROUND = {name: each.ARMS for name, each in BUSY_ROUNDS.items()}
 ARMS_BY_ROUND[tight_memory.NAME] = ARMS_IN_TIGHT_MEMORY
 ALL_ARMS = list(dict.fromkeys(chain(ARMS, *ARMS_BY_ROUND.values())))
 ALL_ROUNDS = [*ROUNDS, first_token.NAME, tight_memory.NAME, *BUSY_ROUNDS]
+GPU_SLOWDOWN_MAX = 10
+"""With a much slower GPU, the timers of the engines and stores would decide the results."""
 
 
 def some_of(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -127,6 +132,13 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         f"(default: {sglang_workloads.PAIRS})",
     )
     add(
+        "--gpu-slowdown",
+        type=float,
+        default=1.0,
+        metavar="FACTOR",
+        help="in busy and sglang, makes the simulated GPU this many times slower in all arms",
+    )
+    add(
         "--sglang-options",
         type=manual.options_in,
         default={},
@@ -172,6 +184,10 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         needs = "needs --rounds busy or sglang"
         parser.error(f"--pairs {options.pairs}: must be 1 or more, and {needs}")
     options.pairs = options.pairs or (plan.PAIRS if plan and not options.quick else 1)
+    slowdown = options.gpu_slowdown
+    if not 1 <= slowdown <= GPU_SLOWDOWN_MAX or (slowdown > 1 and not plan):
+        needs = f"must be from 1 to {GPU_SLOWDOWN_MAX}, and needs --rounds busy or sglang"
+        parser.error(f"--gpu-slowdown {slowdown:g}: {needs}")
     if options.requests is not None and options.requests < 4:
         parser.error(f"--requests {options.requests}: must be 4 or more")
     if options.logs and options.logs.exists():
@@ -223,10 +239,13 @@ def run_busy(options: argparse.Namespace, folder: Path, say: Say) -> dict[str, A
         rows_of = partial(sglang_running.rows_of, options.sglang_options)
     plan = BUSY_ROUNDS[options.busy_round]
     runs = plan.runs(options.workloads, arms, options.pairs, bool(options.against))
+    runs = busy_workloads.slowed(runs, options.gpu_slowdown)
+    layout = layout.slowed(options.gpu_slowdown)
     rows = list(rows_of(runs, options.against, options.seed, folder, say))
     print(busy_report.tables(rows, layout))
     return {
         "sleep": layout.formula,
+        "gpu_slowdown": options.gpu_slowdown,
         "token_bytes": busy_workloads.TOKEN_BYTES,
         "comparisons": list(busy_report.comparisons(rows, layout)),
         "rows": rows,

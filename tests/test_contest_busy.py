@@ -1,6 +1,9 @@
 """The parts of the round ``busy`` of ``benchmarks/engines.py`` that need no engine."""
 
+import os
+import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,13 +13,15 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
 import engines
-from lib.contest.busy import environment, report, rivals, workloads
+from lib.contest.busy import cores, cpu_bound, environment, report, rivals, workloads
+from lib.contest.busy.cpu_bound import CoreTimes
 from lib.contest.busy.node import Nodes
+from lib.contest.busy.servers import mapped
 from lib.contest.busy.steps import StepCounters
 from lib.contest.busy.workloads import WORKLOADS, Request, Run, Setup
 
 import p2pkv
-from p2pkv.config import EtcdConfig
+from p2pkv.config import CacheConfig, EtcdConfig
 
 
 def requests_of(name, seed=0):
@@ -124,6 +129,113 @@ def test_the_median_queue_length_is_weighted_by_gpu_time():
     assert counters.waiting_median == 200
 
 
+def test_the_gpu_is_starved_only_while_requests_run_and_the_engine_wants_a_core():
+    counters = StepCounters()
+    assert counters.launch([1], idle_at=0, now=10, demand_s=5) == 10.025  # No request ran.
+    counters.step_ended([1], True, 10.025)
+    assert counters.launch([1], idle_at=11, now=10.5, demand_s=6) == 11.025  # The GPU had work.
+    assert counters.starved_s == 0
+    counters.launch([1], idle_at=11, now=11.25, demand_s=7)
+    assert counters.starved_s == 0.25
+    counters.launch([1], idle_at=12, now=20, demand_s=7.5)  # The engine slept for its store.
+    assert counters.starved_s == 0.75
+    counters.reset()
+    assert counters.starved_s == counters.busy_s == 0
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "starved_s", "idle_ticks", "is_marked"),
+    [(9.5, 0.5, 800, False), (3, 0.5, 800, False), (7, 3, 800, True), (10, 0, 100, True)],
+    ids=["busy GPU", "few clients", "slow engine", "exhausted cores"],
+)
+def test_a_run_is_cpu_bound_if_a_gpu_starves_or_the_cores_are_exhausted(
+    busy_s, starved_s, idle_ticks, is_marked
+):
+    result = {"output_lens": [1, 1], "start_times": [100, 100], "latencies": [5, 10]}
+    result |= {"itls": [[0.1], [0.1]], "ttfts": [1, 1]}
+    counters = [StepCounters(busy_s=10), StepCounters(busy_s=busy_s, starved_s=starved_s)]
+    # The cores are idle before and after the requests, which must not count.
+    ticks = [(90, 0, 0), (100, 2000, 2000), (110, 2000 + idle_ticks, 4000), (120, 4800, 6000)]
+    counts, core_times = Counter(engine_cpu_s=3, node_cpu_s=1), [CoreTimes(*t) for t in ticks]
+    figures = report.figures_of([[Request([0], 1)] * 2], [result], counters, counts, core_times)
+    assert figures["gpu_busy_share"] == pytest.approx((10 + busy_s) / 20)
+    assert figures["cores_idle_share"] == idle_ticks / 2000
+    assert (figures["cpu_bound"], figures["cpu_ms_per_request"]) == (is_marked, 2000)
+
+
+def test_the_report_marks_cpu_bound_runs_and_the_comparisons_that_use_them():
+    rows = [row("decode", arm, pair) for arm in ("p2pkv", "none") for pair in range(2)]
+    assert cpu_bound.RULE not in report.tables(rows)
+    rows[-1]["cpu_bound"] = True
+    assert {tuple(each["cpu_bound"]) for each in report.comparisons(rows)} == {(False, True)}
+    assert "pair 1, CPU-bound:" in report.line(rows[-1], report.BUSY)
+    text = report.tables(rows)
+    ours, theirs = text.splitlines()[2:4]
+    assert (ours.split("|")[-2], theirs.split("|")[-2]) == (" no ", " **1 of 2** ")
+    assert "| at least 0.99 | yes | **1 of 2** |" in text
+    assert cpu_bound.RULE in text
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not os.path.exists("/proc/self/schedstat"), reason="the kernel lacks schedstat")
+def test_a_shared_core_is_never_idle_and_waiting_for_it_counts_as_demand():
+    allowed, demand = os.sched_getaffinity(0), cores.CpuDemand()
+    os.sched_setaffinity(0, {min(allowed)})
+    other = subprocess.Popen(["sh", "-c", "while :; do :; done"])
+    try:
+        with cores.sampled() as samples:
+            demand_s, used_s = demand.seconds(), time.process_time()
+            while time.process_time() < used_s + 0.2:
+                pass
+            demand_s = demand.seconds() - demand_s
+    finally:
+        other.kill()
+        other.wait()
+        os.sched_setaffinity(0, allowed)
+    assert demand_s > 0.25
+    assert samples[-1].ticks > samples[0].ticks
+    assert cpu_bound.idle_share(samples, samples[0].at, samples[-1].at) < cpu_bound.IDLE_SHARE_MIN
+
+
+def test_a_slowdown_reaches_the_engine_and_is_no_stall(tmp_path):
+    counters = mapped(StepCounters, tmp_path / "counters", 3)
+    assert StepCounters.from_buffer_copy((tmp_path / "counters").read_bytes()).slowdown == 3
+    counters.reset()
+    counters.step_ended([1], True, 10.0)
+    ends_at = counters.launch([1000], idle_at=10, now=10, demand_s=0)
+    counters.step_ended([1000], True, ends_at)
+    assert ends_at == pytest.approx(10 + 3 * (0.025 + 0.07))
+    assert (counters.busy_s, counters.stall_s) == pytest.approx((3 * 0.12, 0))
+
+
+@pytest.mark.parametrize("name", ["busy", "sglang"])
+def test_a_slowdown_applies_to_all_arms_and_is_stated(name, tmp_path, monkeypatch, capsys):
+    def measured(runs, measure, *_):
+        figures = dict.fromkeys(measure.layout.shown, 1)
+        return [report.rows_of(run, figures, measure.layout)[0] for run in runs]
+
+    monkeypatch.setattr(engines.busy_running, "measured", measured)
+    words = ["--quick", f"--rounds={name}", "--workloads=prefixes", "--gpu-slowdown=2.5"]
+    result = engines.run_busy(engines.arguments(words), tmp_path, print)
+    assert [each["gpu_slowdown"] for each in (result, *result["rows"])] == [2.5] * 3
+    assert "multiplied by 2.5" in capsys.readouterr().out
+
+
+@pytest.mark.processes
+def test_a_slowdown_applies_to_the_slow_drives_and_the_timeouts_of_their_loads(tmp_path):
+    setup, usual = Setup(memory_bytes=16 << 20, gpu_slowdown=2), CacheConfig()
+    with ExitStack() as stack:
+        variables = rivals.start(stack, "file_tier_slow", setup, tmp_path).connection().environment
+        assert int(variables["DRIVE_READS"]) == round(workloads.DRIVE_BYTES_PER_S / 2)
+        nodes = Nodes(stack, setup, tmp_path, arm="p2pkv_slow")
+        assert nodes.connection().options["cache"] == {
+            "transfer_timeout_s": 2 * usual.transfer_timeout_s,
+            "transfer_bytes_per_s_min": usual.transfer_bytes_per_s_min // 2,
+        }
+        nodes.fill()
+        nodes.disks.checked_counts(nodes.disks.figures())  # This times a read.
+
+
 def test_an_earlier_commit_is_compared_with_the_rival_and_with_the_current_one():
     speeds = {"p2pkv": 150, "p2pkv-before": 120, "lazy_offload": 100}
     rows = [row("turns_queued", arm, tokens_per_s=speed) for arm, speed in speeds.items()]
@@ -148,7 +260,9 @@ def test_results_cover_both_engines_and_a_truncated_output_counts_as_failed():
         'vllm:num_preemptions_total{why="a"} 2.0\nvllm:num_preemptions_total{why="b"} 1.0\n'
         'vllm:p2pkv_lookups_total{engine="0"} 1e+06\nvllm:p2pkv_lookups_created{engine="0"} 5\n'
     )
-    figures = report.figures_of([[request], [request] * 2], results, counters, counts)
+    figures = report.figures_of(
+        [[request], [request] * 2], results, counters, counts, [CoreTimes(0, 0, 0)]
+    )
     wanted = {"failed": 1, "tokens_per_s": 50, "itl_p99_s": 0.5, "stall_s": 0.3, "preemptions": 3}
     assert {name: figures[name] for name in wanted} == wanted
     assert (figures["ttft_median_s"], figures["ttft_p99_s"]) == (0.4, 2.8)
@@ -167,6 +281,7 @@ def test_throughput_is_judged_by_the_median_pair_and_stalls_by_the_worst():
         "ttft_median_s over that of none": None,
         "itl_p99_s over that of none": False,
         "stall_s less that of none": False,
+        "cpu_ms_per_request less that of none": None,
     }
     assert "| 0.995 (0.900 to 1.000) | at least 0.99 | yes |" in report.tables(rows)
 
@@ -220,6 +335,9 @@ def test_the_quick_round_has_one_pair_of_all_workloads_but_the_variants_of_turns
         ("--rounds=busy --arms=lmcache", "lmcache takes no part in busy"),
         ("--rounds=busy --workloads=thinking", "thinking is no part of busy"),
         ("--rounds=busy --pairs=0", "must be 1 or more"),
+        ("--rounds=busy --gpu-slowdown=0.5", "must be from 1 to 10"),
+        ("--rounds=busy --gpu-slowdown=nan", "must be from 1 to 10"),
+        ("--gpu-slowdown=2", "needs --rounds busy or sglang"),
     ],
 )
 def test_arguments_that_do_not_fit_the_round_are_refused(words, said, capsys):

@@ -55,4 +55,8 @@ def test_the_rows_have_the_fields_of_the_round_busy_and_are_judged_by_their_boun
     assert rows[0].keys() >= {*report.FIELDS, "arm", "round", "workload", "pair", "memory_bytes"}
     assert rows[0]["memory_bytes"] == rows[1]["memory_bytes"]
     verdicts = {each["what"]: each["met"] for each in report.comparisons(rows, workloads.LAYOUT)}
-    assert verdicts == {"found_share": False, "tokens_per_s over that of hicache": True}
+    assert verdicts == {
+        "found_share": False,
+        "tokens_per_s over that of hicache": True,
+        "cpu_ms_per_request less that of hicache": None,
+    }

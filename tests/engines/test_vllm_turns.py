@@ -53,6 +53,7 @@ def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     assert outcomes == dict.fromkeys(arms, (None, 0))
     assert len({tuple(row["requests_by_engine"]) for row in rows.values()}) == 1
     assert sum(rows["none"]["requests_by_engine"]) == rows["none"]["requests"]
+    assert all(0 < row["gpu_busy_share"] <= 1 for row in rows.values())
     found = {arm: row["found_share"] for arm, row in rows.items()}
     # The system prompt alone is 0.12 of the tokens, so sticky routing has found conversations.
     assert found["none"] > 0.4

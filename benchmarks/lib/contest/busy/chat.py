@@ -50,7 +50,10 @@ def result_of(exchanges: Sequence[Exchange]) -> dict[str, list[Any]]:
 class Chat:
     """Keeps the history of each session."""
 
-    def __init__(self, url: str, system_prompt: list[int], clients: int) -> None:
+    def __init__(
+        self, url: str, system_prompt: list[int], clients: int, gpu_slowdown: float = 1.0
+    ) -> None:
+        self._timeout_s = ANSWER_TIMEOUT_S * gpu_slowdown
         self._url, self._system_prompt, self._clients = url, system_prompt, clients
         self._histories: dict[str, list[int]] = {}
 
@@ -119,7 +122,7 @@ class Chat:
             json.dumps(body).encode(),
             {"Content-Type": "application/json", SESSION_HEADER: session},
         )
-        with DIRECTLY.open(post, timeout=ANSWER_TIMEOUT_S) as response:
+        with DIRECTLY.open(post, timeout=self._timeout_s) as response:
             for line in response:
                 if not line.startswith(b"data: {"):
                     continue

@@ -13,7 +13,7 @@ from lib.slow_drives import slow_drives
 from p2pkv.testing.cluster import Cluster
 from p2pkv.testing.waiting import wait_for
 
-from .workloads import DRIVE_BYTES_PER_DAY, DRIVE_BYTES_PER_S, SLOW_DISK, WORN_DISK
+from .workloads import DRIVE_BYTES_PER_DAY, SLOW_DISK, WORN_DISK, Setup
 
 MEMORIES = 8
 """A disk is this many times as large as its node's memory, like 4 TB beside 512 GiB."""
@@ -22,8 +22,10 @@ PROBE_BYTES = 1 << 20
 
 
 class Disks:
-    def __init__(self, arm: str, cluster: Cluster, node_bytes: int) -> None:
+    def __init__(self, arm: str, cluster: Cluster, node_bytes: int, setup: Setup) -> None:
         self._arm, self._cluster, self._bytes = arm, cluster, MEMORIES * node_bytes
+        self._bytes_per_s = setup.drive_bytes_per_s
+        self._bytes_per_day = DRIVE_BYTES_PER_DAY / setup.gpu_slowdown
 
     def settings(self, stack: ExitStack, prefix: list[str]) -> dict[str, Any]:
         """Returns a node's further settings. Its ``prefix`` must end in the command ``env``."""
@@ -31,7 +33,7 @@ class Disks:
         fields = {"disk_path": [f"{folder}/drive"], "disk_limit": self._bytes}
         if self._arm == WORN_DISK:
             return fields | {"disk_writes_per_day": 4096 / self._bytes, "on_stop": "keep"}
-        variables = slow_drives(folder, reads=DRIVE_BYTES_PER_S) if self._arm == SLOW_DISK else {}
+        variables = slow_drives(folder, reads=self._bytes_per_s) if self._arm == SLOW_DISK else {}
         return fields | {"prefix": [*prefix, *map("=".join, variables.items())]}
 
     def prepare(self) -> None:
@@ -46,7 +48,7 @@ class Disks:
         # A disk records for how long its budget is spent, so that outlasts a change of the budget.
         for node in nodes:
             node.terminate(60)
-            node.start(disk_writes_per_day=DRIVE_BYTES_PER_DAY / self._bytes)
+            node.start(disk_writes_per_day=self._bytes_per_day / self._bytes)
             self._cluster.wait_settled()
 
     def figures(self) -> Counter[str]:
@@ -76,7 +78,7 @@ class Disks:
             rate = len(PROBES) * PROBE_BYTES / (time.monotonic() - began)
         if self.figures()["disk_loaded_total"] < loaded + len(PROBES):
             raise StoreFailed("the values that time a disk were not read from it")
-        if (rate <= DRIVE_BYTES_PER_S) != (self._arm == SLOW_DISK):
+        if (rate <= self._bytes_per_s) != (self._arm == SLOW_DISK):
             raise StoreFailed(
-                f"a disk reads {rate:,.0f} bytes/s, and a drive {DRIVE_BYTES_PER_S:,}"
+                f"a disk reads {rate:,.0f} bytes/s, and a drive {self._bytes_per_s:,}"
             )

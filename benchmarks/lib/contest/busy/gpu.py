@@ -18,6 +18,7 @@ from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu.kv_connector import _merge_transfer_results
 
 from . import steps
+from .cores import CpuDemand
 
 
 class PendingOutput(AsyncModelRunnerOutput):
@@ -52,6 +53,7 @@ class SimulatedGpu:
         """The token count of each request in the step that is being launched."""
         self._in_flight = 0
         self._idle_at = 0.0
+        self._demand = CpuDemand()
 
     def install(self) -> None:
         _keep_async_scheduling()
@@ -97,8 +99,8 @@ class SimulatedGpu:
             end = time.thread_time() + steps.PYTHON_S
             while time.thread_time() < end:
                 sum(range(1000))
-            starts_at = max(self._idle_at, time.perf_counter())
-            self._idle_at = starts_at + steps.sleep_s(steps.prefill_tokens(self._scheduled))
+            now, demand_s = time.perf_counter(), self._demand.seconds()
+            self._idle_at = self._counters.launch(self._scheduled, self._idle_at, now, demand_s)
 
     def _step_ended(self, scheduler: Any, scheduled: list[int]) -> None:
         self._in_flight -= bool(scheduled)

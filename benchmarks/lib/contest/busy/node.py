@@ -13,6 +13,7 @@ from typing import Any
 from lib.compare.processes import StoreFailed
 from lib.compare.servers import SHIPPED
 from lib.earlier import CURRENT, variables_for
+from p2pkv.config import CacheConfig
 from p2pkv.testing.cluster import Cluster, NodeProcess
 from p2pkv.testing.namespaces import Namespaces
 
@@ -26,6 +27,7 @@ from .workloads import (
     LINK_BYTES_PER_S,
     PAUSE_EVERY_S,
     PAUSE_S,
+    SLOW_DISK,
     TOKEN_BYTES,
     Setup,
 )
@@ -46,6 +48,15 @@ def _end(process: NodeProcess, log: Path) -> None:
     log.write_text(process.log(LOG_BYTES_MAX))
 
 
+def _slower_transfers(factor: float) -> dict[str, float]:
+    """Returns the settings under which transfers may take this many times as long."""
+    usual = CacheConfig()
+    return {
+        "transfer_timeout_s": usual.transfer_timeout_s * factor,
+        "transfer_bytes_per_s_min": round(usual.transfer_bytes_per_s_min / factor),
+    }
+
+
 class Nodes:
     """Runs a node on each of the ``hosts``, which divide the memory, or else a single node.
 
@@ -64,6 +75,9 @@ class Nodes:
     ) -> None:
         self._path = "tcp" if setup.has_slow_link or hosts else "auto"
         self._options: dict[str, Any] = {}
+        self._link_bytes_per_s = LINK_BYTES_PER_S / setup.gpu_slowdown
+        if setup.gpu_slowdown > 1 and (setup.has_slow_link or arm == SLOW_DISK):
+            self._options["cache"] = _slower_transfers(setup.gpu_slowdown)
         etcd_host, place = "127.0.0.1", {}
         if setup.has_slow_link:
             network = self._network = stack.enter_context(Namespaces())
@@ -78,7 +92,7 @@ class Nodes:
             own["prefix"] = [*own.get("prefix", ()), "env", *variables]
         self._node_bytes = setup.memory_bytes // len(places)
         cluster = Cluster(0, host=etcd_host, memory_limit_bytes=self._node_bytes, **SHIPPED)
-        self.disks = Disks(arm, cluster, self._node_bytes) if arm in DISK_ARMS else None
+        self.disks = Disks(arm, cluster, self._node_bytes, setup) if arm in DISK_ARMS else None
         for own in places if self.disks else ():
             own |= self.disks.settings(stack, own["prefix"])
         self._cluster = stack.enter_context(cluster)
@@ -120,7 +134,7 @@ class Nodes:
         values = {f"probe-{n}": bytes(VALUE_BYTES) for n in range(BATCH_VALUES)}
         with self._cluster.client(path=self._path, timeout=60.0) as kv:
             kv.batch_put(values)
-            rate = LINK_BYTES_PER_S * FRAME_BYTES / FRAME_PAYLOAD_BYTES
+            rate = self._link_bytes_per_s * FRAME_BYTES / FRAME_PAYLOAD_BYTES
             self._network.slow(OTHER_HOST, round(8 * rate), BURST_BYTES)
             began = time.monotonic()
             kv.batch_get(list(values))

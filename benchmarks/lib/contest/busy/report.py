@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..report import BASELINE, EARLIER, Row, percentile
-from . import NAME
+from . import NAME, cpu_bound
 from .steps import FORMULA, StepCounters
 from .workloads import (
     FAST_DISK,
@@ -42,6 +42,10 @@ SHOWN = {
     "stall_s": "{:.3f}",
     "engine_cpu_s": "{:.1f}",
     "node_cpu_s": "{:.1f}",
+    "cpu_ms_per_request": "{:.1f}",
+    "gpu_busy_share": "{:.2f}",
+    "gpu_starved_share": "{:.2f}",
+    "cores_idle_share": "{:.2f}",
     "seconds": "{:.1f}",
     "waiting_median": "{:.0f}",
     "preemptions": "{:.0f}",
@@ -50,6 +54,7 @@ SHOWN = {
 """The table has these figures, in these formats."""
 FIELDS = (
     *SHOWN,
+    "cpu_bound",
     "requests",
     "requests_by_engine",
     "itl_median_s",
@@ -97,10 +102,20 @@ class Layout(NamedTuple):
     shown: Mapping[str, str]
     formula: str
 
+    def slowed(self, gpu_slowdown: float) -> Layout:
+        if gpu_slowdown == 1:
+            return self
+        note = (
+            f"**Here the GPU's times are multiplied by {gpu_slowdown:g}.** That hides CPU time, so "
+            "compare cpu_ms_per_request too."
+        )
+        return self._replace(formula=f"{self.formula} {note}")
+
 
 STALL = Comparison("stall_s", "less", "at most", 0.05, in_every_pair=True)
 NO_REGRESSION = Comparison("tokens_per_s", "over", "at least", 0.97, other_arm=EARLIER)
 """The bound allows for the noise between two runs."""
+CPU_COSTS = [Comparison("cpu_ms_per_request", "less", other_arm=arm) for arm in ("", EARLIER)]
 TO_IDEAL = [
     Comparison(name, "over", other_arm=IDEAL) for name in ("tokens_per_s", "prefill_tokens")
 ]
@@ -174,7 +189,7 @@ DISK_COMPARISONS = {
 BUSY = Layout(
     NAME,
     {name: workload.rival for name, workload in WORKLOADS.items()},
-    {name: [*own, STALL, NO_REGRESSION] for name, own in COMPARISONS.items()},
+    {name: [*own, STALL, NO_REGRESSION, *CPU_COSTS] for name, own in COMPARISONS.items()},
     SHOWN,
     FORMULA,
 )
@@ -199,6 +214,7 @@ def figures_of(
     results: Sequence[Mapping[str, Any]],
     counters: Sequence[StepCounters],
     counts: Counter[str],
+    core_times: Sequence[cpu_bound.CoreTimes],
 ) -> Row:
     """Takes the requests and the result of each load generator, and each engine's step counters.
 
@@ -222,6 +238,8 @@ def figures_of(
     figures = {"requests": len(sent), "failed": len(sent) - len(answered)}
     if not answered:
         return figures | {"reason": f"every request has failed: {joined('errors')[0]}"}
+    starved_share = max(own.starved_s for own in counters) / seconds
+    idle_share = cpu_bound.idle_share(core_times, began, began + seconds)
     return figures | {
         "found_share": max(0.0, 1 - prefilled / sum(len(request.prompt) for request in sent)),
         "tokens_per_s": sum(len(prompt) + answer for prompt, answer in answered) / seconds,
@@ -233,6 +251,11 @@ def figures_of(
         "stall_at_s": stalled.stall_ended - began,
         "engine_cpu_s": counts["engine_cpu_s"],
         "node_cpu_s": counts["node_cpu_s"],
+        "cpu_ms_per_request": 1e3 * (counts["engine_cpu_s"] + counts["node_cpu_s"]) / len(sent),
+        "gpu_busy_share": statistics.fmean(own.busy_s for own in counters) / seconds,
+        "gpu_starved_share": starved_share,
+        "cores_idle_share": idle_share,
+        "cpu_bound": cpu_bound.is_cpu_bound(starved_share, idle_share),
         "seconds": seconds,
         "preemptions": round(counts["num_preemptions"]),
         "steps": sum(own.steps for own in counters),
@@ -246,15 +269,19 @@ def figures_of(
 def rows_of(run: Run, figures: Row, layout: Layout = BUSY) -> list[Row]:
     memory_bytes = 0 if run.arm == BASELINE else run.setup.memory_bytes
     first = {"arm": run.arm, "round": layout.round}
-    rest = {"pair": run.pair, "memory_bytes": memory_bytes}
+    rest = {"pair": run.pair, "memory_bytes": memory_bytes, "gpu_slowdown": run.setup.gpu_slowdown}
     rest |= dict.fromkeys([*FIELDS, *layout.shown]) | figures
     return [first | {"workload": name} | rest for name in run.workloads]
 
 
 def line(row: Row, layout: Layout) -> str:
     title = f"{row['workload']}, {row['arm']}, pair {row['pair']}"
+    if row["gpu_slowdown"] != 1:
+        title += f", GPU slowdown {row['gpu_slowdown']:g}"
     if row["reason"]:
         return f"{title} could not run: {row['reason']}"
+    if row["cpu_bound"]:
+        title += ", CPU-bound"
     figures = (f"{name} {form.format(row[name])}" for name, form in layout.shown.items())
     return f"{title}: {', '.join(figures)}"
 
@@ -280,8 +307,8 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
             if rival == arm:
                 continue
             theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
-            pairs = [(ours[pair][figure], theirs[pair][figure]) for pair in ours if pair in theirs]
-            if not (values := [RELATIONS[relation](*pair) for pair in pairs]):
+            pairs = [(ours[pair], theirs[pair]) for pair in ours if pair in theirs]
+            if not (values := [RELATIONS[relation](a[figure], b[figure]) for a, b in pairs]):
                 continue
             judged = values if in_every_pair else [statistics.median(values)]
             related = "" if relation == "itself" else f" {relation} that of {own_workload or rival}"
@@ -292,12 +319,17 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
                 "values": values,
                 "wanted": f"{bound} {limit:g}" if bound else "",
                 "met": all(BOUNDS[bound](value, limit) for value in judged) if bound else None,
+                "cpu_bound": [any(row["cpu_bound"] for row in pair) for pair in pairs],
             }
 
 
 def _spread(values: Sequence[float], form: str) -> str:
     median, low, high = (form.format(of(values)) for of in (statistics.median, min, max))
     return median if low == high else f"{median} ({low} to {high})"
+
+
+def _how_many(marks: Sequence[bool]) -> str:
+    return f"**{sum(marks)} of {len(marks)}**" if any(marks) else "no"
 
 
 def _markdown(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
@@ -308,7 +340,11 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
     """Returns the figures and the comparisons as Markdown, and names the runs that went wrong."""
     shown = layout.shown
     figures = [
-        [*names, *(_spread([row[n] for row in own.values()], form) for n, form in shown.items())]
+        [
+            *names,
+            *(_spread([row[name] for row in own.values()], form) for name, form in shown.items()),
+            _how_many([bool(row["cpu_bound"]) for row in own.values()]),
+        ]
         for names, own in _grouped(rows, layout).items()
     ]
     verdicts = {True: "yes", False: "NO", None: ""}
@@ -318,14 +354,20 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
             _spread(each["values"], "{:.3f}"),
             each["wanted"],
             verdicts[each["met"]],
+            _how_many(each["cpu_bound"]),
         ]
         for each in comparisons(rows, layout)
     ]
     parts = [
-        _markdown(["workload", "arm", *shown], figures),
-        _markdown(["workload", "arm", "comparison", "value", "wanted", "met"], compared),
+        _markdown(["workload", "arm", *shown, "CPU-bound"], figures),
+        _markdown(
+            ["workload", "arm", "comparison", "value", "wanted", "met", "CPU-bound"], compared
+        ),
         f"A figure is the median of the pairs, with their range. {layout.formula}",
     ]
+    if any(row["cpu_bound"] for row in rows):
+        advice = "Its times describe this machine. Repeat it with a larger --gpu-slowdown."
+        parts.append(f"{cpu_bound.RULE} {advice}")
     for (workload, arm), own in _grouped(rows, layout).items():
         if sizes := [row["file_bytes"] / 2**30 for row in own.values() if row.get("file_bytes")]:
             files = f"{_spread(sizes, '{:.2f}')} GiB of files"

@@ -19,7 +19,6 @@ from ..arms import (
     offloading_connection,
 )
 from .workloads import (
-    DRIVE_BYTES_PER_S,
     FILE_TIER,
     LAZY_OFFLOAD,
     MOONCAKE,
@@ -64,7 +63,7 @@ def start(stack: ExitStack, arm: str, setup: Setup, logs: Path) -> Rival:
         folder = Path(stack.enter_context(files))
         connection = partial(file_tier_connection, own_bytes, folder, **answers)
         rival = Rival(connection, own_bytes, folder=folder)
-        return rival if arm == FILE_TIER else _with_slow_drives(rival, folder / "was-slowed")
+        return rival if arm == FILE_TIER else _with_slow_drives(rival, setup, folder / "was-slowed")
     if arm == MOONCAKE:
         store = Mooncake(stack, logs, own_bytes)
         connection = partial(store.connection, save_decode_cache=setup.has_turns)
@@ -72,13 +71,13 @@ def start(stack: ExitStack, arm: str, setup: Setup, logs: Path) -> Rival:
     return Rival()
 
 
-def _with_slow_drives(file_tier: Rival, proof: Path) -> Rival:
+def _with_slow_drives(file_tier: Rival, setup: Setup, proof: Path) -> Rival:
     def check() -> None:
         if not proof.exists():
             raise StoreFailed("the file tier's reads have not passed through the slow drive")
 
     # vLLM rejects options that it does not know.
-    variables = {"DRIVE_READS": str(DRIVE_BYTES_PER_S), "DRIVE_PROOF": str(proof)}
+    variables = {"DRIVE_READS": str(setup.drive_bytes_per_s), "DRIVE_PROOF": str(proof)}
     usual = file_tier.connection()
     slow = usual._replace(environment=(usual.environment or {}) | variables)
     return file_tier._replace(connection=lambda: slow, check=check)

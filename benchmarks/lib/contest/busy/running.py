@@ -21,7 +21,7 @@ from p2pkv.errors import P2PKVError
 from ..arms import Connection
 from ..report import EARLIER, Row
 from ..running import Say
-from . import report, rivals, router, turns, workloads
+from . import cores, report, rivals, router, turns, workloads
 from .chat import Chat, result_of
 from .hosts import Host, new_host
 from .node import Nodes
@@ -101,8 +101,8 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         for number in range(setup.engines):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
             connection, log = _connection(rival, nodes, host), logs / f"vllm-{number}.log"
-            cache_tokens = setup.cache_tokens_of(run.arm)
-            engines.append(Engine(stack, forks, connection, cache_tokens, log, host, port))
+            gpu = setup.cache_tokens_of(run.arm), setup.gpu_slowdown
+            engines.append(Engine(stack, forks, connection, *gpu, log, host, port))
         if nodes:
             nodes.fill()
         if setup.has_slow_link:
@@ -139,7 +139,7 @@ def _connection(rival: rivals.Rival, nodes: Nodes | None, host: Host | None) -> 
 
 def _check_sharing(saver: Engine, loader: Engine) -> None:
     """A store that is set up wrongly would otherwise pass for one that finds little."""
-    deadline = time.monotonic() + PREPARE_TIMEOUT_S
+    deadline = time.monotonic() + PREPARE_TIMEOUT_S * saver.counters.slowdown
     while (now := time.monotonic()) < deadline:
         prompt = random_tokens(f"shared {now}", WARM_UP_TOKENS + 1)
         saver.ask(prompt, answer_tokens=16)  # The store saves the prompt during the answer.
@@ -163,8 +163,8 @@ def _prepare(run: Run, rival: rivals.Rival, engine: Engine) -> None:
 def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, logs: Path) -> None:
     """Has another engine compute the prefixes, until it finds them all in the store."""
     with ExitStack() as stack:
-        connection = nodes.connection(cache=PATIENT)
-        engine = Engine(stack, forks, connection, setup.cache_tokens, logs / "vllm-storing.log")
+        connection, log = nodes.connection(cache=PATIENT), logs / "vllm-storing.log"
+        engine = Engine(stack, forks, connection, setup.cache_tokens, setup.gpu_slowdown, log)
         engine.wait_until_up()
         _warm_up(engine, until_it_saves=True)
         stack.enter_context(engine.without_sleep())
@@ -179,7 +179,7 @@ def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, lo
 
 def _warm_up(engine: Engine, until_it_saves: bool) -> None:
     """Sends a first request. The connector saves only once it has read the model's weights."""
-    deadline = time.monotonic() + PREPARE_TIMEOUT_S
+    deadline = time.monotonic() + PREPARE_TIMEOUT_S * engine.counters.slowdown
     while (now := time.monotonic()) < deadline:
         engine.ask(random_tokens(f"warm-up {now}", WARM_UP_TOKENS), answer_tokens=16)
         if not until_it_saves or engine.metrics().get("p2pkv_saved_blocks"):
@@ -193,8 +193,8 @@ def _send_at_once(
     result, urls = logs / "bench.json", [engine.url for engine in engines]
     with ExitStack() as stack:
         load = forks.fork(stack, "bench", logs / "bench.log", str(result), urls, setup, seed)
-        failure = "the load generator did not finish"
-        load.wait_for(lambda: load.has_ended and result.exists(), failure, RUN_TIMEOUT_S)
+        failure, timeout_s = "the load generator did not finish", RUN_TIMEOUT_S * setup.gpu_slowdown
+        load.wait_for(lambda: load.has_ended and result.exists(), failure, timeout_s)
     return workloads.requests_of(setup, seed), json.loads(result.read_text())
 
 
@@ -203,7 +203,7 @@ def _begin_conversations(
 ) -> Callable[[], Sent]:
     """Plays the turns that are not measured. Returns the function that plays the others."""
     url = router.start_router(stack, [engine.url for engine in engines], setup.is_sticky, logs)
-    chat = Chat(url, turns.system_prompt(setup, seed), turns.clients_of(setup))
+    chat = Chat(url, turns.system_prompt(setup, seed), turns.clients_of(setup), setup.gpu_slowdown)
     plan = turns.plan_of(setup, seed)
     for exchange in chat.play([*plan.opening, *plan.settling]):
         if exchange.error:
@@ -229,7 +229,8 @@ def _measure(engines: Sequence[Engine], store_pids: Sequence[int], load: Callabl
     for engine in engines:
         engine.counters.reset()
     answered_before, before = answered(), totals()
-    requests, results = load()
+    with cores.sampled() as core_times:
+        requests, results = load()
     counters = [engine.counters for engine in engines]
-    figures = report.figures_of(requests, results, counters, totals() - before)
+    figures = report.figures_of(requests, results, counters, totals() - before, core_times)
     return figures | {"requests_by_engine": list(map(operator.sub, answered(), answered_before))}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import mmap
 import os
@@ -33,10 +32,11 @@ POLL_S = 0.05
 C = TypeVar("C", bound=StepCounters)
 
 
-def mapped(kind: type[C], path: Path) -> C:
+def mapped(kind: type[C], path: Path, gpu_slowdown: float) -> C:
     """Returns counters that lie in a new file, which an engine then maps too."""
     with path.open("w+b") as file:
-        file.truncate(ctypes.sizeof(kind))
+        file.write(kind(gpu_slowdown))
+        file.flush()
         return kind.from_buffer(mmap.mmap(file.fileno(), 0))
 
 
@@ -120,6 +120,7 @@ class Engine:
         forks: ForkServer,
         connection: Connection,
         cache_tokens: int,
+        gpu_slowdown: float,
         log: Path,
         host: Host | None = None,
         port: int = 0,
@@ -129,7 +130,7 @@ class Engine:
         wait_for(lambda: not connects(self._port), f"port {self._port} is free")
         self.url = f"http://127.0.0.1:{self._port}"
         counters_file = log.with_suffix(".counters")
-        self.counters = mapped(StepCounters, counters_file)
+        self.counters = mapped(StepCounters, counters_file, gpu_slowdown)
         arguments = [
             forks.model,
             f"--served-model-name={MODEL}",
@@ -162,7 +163,7 @@ class Engine:
             json.dumps(body).encode(),
             {"Content-Type": "application/json"},
         )
-        with DIRECTLY.open(request, timeout=ANSWER_TIMEOUT_S) as response:
+        with DIRECTLY.open(request, timeout=ANSWER_TIMEOUT_S * self.counters.slowdown) as response:
             response.read()
 
     def metrics(self) -> dict[str, float]:

@@ -6,6 +6,7 @@ import ctypes
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import accumulate
+from typing import Any
 
 PYTHON_S = 0.005
 """Each step spends this much CPU time in Python, so that a store's threads compete with it."""
@@ -40,10 +41,14 @@ class StepCounters(ctypes.Structure):
 
     _fields_ = (
         ("pid", ctypes.c_int64),
+        ("slowdown", ctypes.c_double),
         ("skips_sleep", ctypes.c_bool),
         ("overlaps", ctypes.c_bool),
         ("steps", ctypes.c_int64),
         ("prefill_tokens", ctypes.c_int64),
+        ("busy_s", ctypes.c_double),
+        ("starved_s", ctypes.c_double),
+        ("demand_s", ctypes.c_double),  # This is the value at the last launch.
         ("stall_s", ctypes.c_double),
         ("stall_ended", ctypes.c_double),
         ("waiting_since", ctypes.c_double),  # This is 0 while no request runs.
@@ -52,15 +57,23 @@ class StepCounters(ctypes.Structure):
         ("seconds_by_waiting", ctypes.c_double * (WAITING_MAX + 1)),
     )
 
+    def __init__(self, slowdown: float = 1.0, **fields: Any) -> None:
+        super().__init__(slowdown=slowdown, **fields)
+
+    def gpu_s(self, scheduled: list[int]) -> float:
+        """Returns how long this engine's GPU takes for a step."""
+        return self.slowdown * sleep_s(prefill_tokens(scheduled)) if scheduled else 0.0
+
     def reset(self) -> None:
         self.steps = self.prefill_tokens = 0
+        self.busy_s = self.starved_s = 0.0
         self.stall_s = self.stall_ended = self.waiting_since = 0.0
         self.sampled_s = self.held_s = 0.0
         self.seconds_by_waiting = ()
 
     def sample(self, scheduled: list[int], share: float) -> None:
         """Notes the fraction of the cache that requests hold in a step."""
-        seconds = sleep_s(prefill_tokens(scheduled))
+        seconds = self.gpu_s(scheduled)
         self.sampled_s += seconds
         self.held_s += seconds * share
 
@@ -74,20 +87,32 @@ class StepCounters(ctypes.Structure):
         seconds = list(accumulate(self.seconds_by_waiting))
         return bisect_left(seconds, seconds[-1] / 2)
 
+    def launch(self, scheduled: list[int], idle_at: float, now: float, demand_s: float) -> float:
+        """Returns when a step ends, if the GPU has work until ``idle_at``.
+
+        ``demand_s`` is the engine's ``CpuDemand``. A GPU that was idle while requests ran was
+        starved, but for no longer than that has grown: an engine may also sleep for its store.
+        """
+        if self.waiting_since and now > idle_at:
+            self.starved_s += min(now - idle_at, demand_s - self.demand_s)
+        self.demand_s = demand_s
+        return max(idle_at, now) + self.gpu_s(scheduled)
+
     def step_ended(
         self, scheduled: list[int], has_running: bool, now: float, waiting: int = 0
     ) -> None:
         """Counts a step whose output the engine has processed."""
         if has_running and not scheduled:
             return  # The GPU may already run the next step, whose end shows if this was a stall.
-        prefilled = prefill_tokens(scheduled)
-        stall_s = now - self.waiting_since - (sleep_s(prefilled) if scheduled else 0.0)
+        gpu_s = self.gpu_s(scheduled)
+        stall_s = now - self.waiting_since - gpu_s
         if self.waiting_since and stall_s > self.stall_s:
             self.stall_s, self.stall_ended = stall_s, now
         if scheduled:
             self.steps += 1
-            self.prefill_tokens += prefilled
-            self.seconds_by_waiting[min(waiting, WAITING_MAX)] += sleep_s(prefilled)
+            self.prefill_tokens += prefill_tokens(scheduled)
+            self.busy_s += gpu_s
+            self.seconds_by_waiting[min(waiting, WAITING_MAX)] += gpu_s
             self.waiting_since = now
         if not has_running:
             self.waiting_since = 0.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from ..report import BASELINE, EARLIER
@@ -80,6 +80,12 @@ class Setup(NamedTuple):
     measured_turns: int = 200
     shares_host: bool = True
     """Otherwise each engine has a host of its own, as it always does with conversations."""
+    gpu_slowdown: float = 1.0
+    """The GPU is this many times slower, as are the links and drives that are scaled to it."""
+
+    @property
+    def drive_bytes_per_s(self) -> int:
+        return round(DRIVE_BYTES_PER_S / self.gpu_slowdown)
 
     @property
     def has_turns(self) -> bool:
@@ -175,6 +181,11 @@ def runs(
     for pair in range(pairs):
         for arm, setup in reversed(shared) if pair % 2 else shared:
             yield Run(arm, setup, pair, shared[arm, setup])
+
+
+def slowed(runs: Iterable[Run], gpu_slowdown: float) -> list[Run]:
+    """Gives the runs of either round a slower GPU."""
+    return [run._replace(setup=run.setup._replace(gpu_slowdown=gpu_slowdown)) for run in runs]
 
 
 def random_tokens(seed: str, count: int) -> list[int]:

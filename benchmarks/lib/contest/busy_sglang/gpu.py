@@ -22,7 +22,7 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost as HostPool
 from sglang.srt.models.llama import LlamaModel
 
-from ..busy import steps
+from ..busy.cores import CpuDemand
 from .counters import Counters
 
 
@@ -37,6 +37,8 @@ class StandIn:
         self._batch: Any = None
         self._in_flight: deque[tuple[float, list[int]]] = deque()
         """The end time of each launched step, and the token count of each of its requests."""
+        self._idle_at = 0.0
+        self._demand = CpuDemand()
         self._reported_steps = -1
 
     def install(self) -> None:
@@ -90,10 +92,9 @@ class StandIn:
             rows = zip(step.req_pool_indices, step.extend_prefix_lens_cpu, strict=True)
             for request, (row, cached) in zip(self._batch.reqs, rows, strict=True):
                 self._check(self._scheduler.req_to_token_pool.req_to_token[row, :cached], request)
-        scheduled = self._scheduled()
-        starts_at = max(time.monotonic(), self._in_flight[-1][0] if self._in_flight else 0.0)
-        ends_at = starts_at + steps.sleep_s(steps.prefill_tokens(scheduled))
-        self._in_flight.append((ends_at, scheduled))
+        scheduled, now, demand_s = self._scheduled(), time.monotonic(), self._demand.seconds()
+        self._idle_at = self._counters.launch(scheduled, self._idle_at, now, demand_s)
+        self._in_flight.append((self._idle_at, scheduled))
 
     def _check(self, slots: Any, request: Any) -> None:
         if len(slots):

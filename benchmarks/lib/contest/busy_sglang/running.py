@@ -12,8 +12,9 @@ from pathlib import Path
 from lib.compare.processes import cpu_seconds, free_port
 from lib.earlier import ROOT
 
-from ..busy import report
+from ..busy import cores, report
 from ..busy import running as busy_running
+from ..busy.cpu_bound import CoreTimes
 from ..busy.running import RUN_TIMEOUT_S
 from ..busy.servers import ForkServer, mapped
 from ..busy.workloads import OUR_ARMS, Request, Run
@@ -58,11 +59,18 @@ def rows_of(
 class Engine:
     """One server, which is started at once and ended by the stack."""
 
-    def __init__(self, stack: ExitStack, forks: ForkServer, options: Options, log: Path) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        forks: ForkServer,
+        options: Options,
+        log: Path,
+        gpu_slowdown: float = 1.0,
+    ) -> None:
         port, self._log, self._metrics = free_port(), log, log.with_suffix(".json")
         self.url = f"http://127.0.0.1:{port}"
         counters_file = log.with_suffix(".counters")
-        self.counters = mapped(Counters, counters_file)
+        self.counters = mapped(Counters, counters_file, gpu_slowdown)
         words = manual.words_of(ON_A_CPU | options | {"model_path": forks.model, "port": port})
         log.touch()
         self._fork = forks.fork(stack, "serve", log, str(counters_file), str(self._metrics), words)
@@ -90,7 +98,9 @@ def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Pat
     with ExitStack() as stack:
         store = arms.start(stack, run.arm, run.setup, more, logs, forks.package)
         engines = [
-            Engine(stack, forks, store.options, logs / f"sglang-{number}.log")
+            Engine(
+                stack, forks, store.options, logs / f"sglang-{number}.log", run.setup.gpu_slowdown
+            )
             for number in range(run.setup.engines)
         ]
         for engine in engines:
@@ -103,11 +113,12 @@ def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Pat
         before = _totals(engines, store.pids)
         result, urls = logs / "bench.json", [engine.url for engine in engines]
         arguments = str(result), urls, forks.model, run.setup, seed
-        load = forks.fork(stack, "bench", logs / "bench.log", *arguments)
-        failure = "the clients did not finish"
-        load.wait_for(lambda: load.has_ended and result.exists(), failure, RUN_TIMEOUT_S)
+        failure, timeout_s = "the clients did not finish", RUN_TIMEOUT_S * run.setup.gpu_slowdown
+        with cores.sampled() as core_times:
+            load = forks.fork(stack, "bench", logs / "bench.log", *arguments)
+            load.wait_for(lambda: load.has_ended and result.exists(), failure, timeout_s)
         counts = _totals(engines, store.pids) - before
-        return _figures(json.loads(result.read_text()), engines, counts)
+        return _figures(json.loads(result.read_text()), engines, counts, core_times)
 
 
 def _totals(engines: Sequence[Engine], store: Sequence[int]) -> Counter[str]:
@@ -119,10 +130,12 @@ def _totals(engines: Sequence[Engine], store: Sequence[int]) -> Counter[str]:
     return counts
 
 
-def _figures(result: Row, engines: Sequence[Engine], counts: Counter[str]) -> Row:
+def _figures(
+    result: Row, engines: Sequence[Engine], counts: Counter[str], core_times: Sequence[CoreTimes]
+) -> Row:
     requests = [Request(range(prompt), answer) for prompt, answer in result["sizes"]]
     counters = [engine.counters for engine in engines]
-    figures = report.figures_of([requests], [result], counters, counts)
+    figures = report.figures_of([requests], [result], counters, counts, core_times)
     if "reason" in figures:
         return figures
     prefetches = {name: count for name, count in counts.items() if name.startswith("prefetch_")}

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from ..busy.report import NO_REGRESSION, SHOWN, Comparison, Layout
+from ..busy.report import CPU_COSTS, NO_REGRESSION, SHOWN, Comparison, Layout
 from ..busy.steps import SLEEP_FORMULA
 from ..busy.workloads import TOKEN_BYTES, Run
 from ..report import EARLIER
@@ -53,6 +53,8 @@ class Setup(NamedTuple):
     system_tokens: int = 0
     first_tokens: int = 448
     answer_tokens: tuple[int, int] = (16, 48)
+    gpu_slowdown: float = 1.0
+    """The GPU is this many times slower."""
 
     @property
     def memory_bytes(self) -> int:
@@ -97,7 +99,7 @@ _OVER_OTHERS = [
 LAYOUT = Layout(
     NAME,
     dict.fromkeys(WORKLOADS, HICACHE),
-    {name: [*own, *_OVER_OTHERS, NO_REGRESSION] for name, own in COMPARISONS.items()},
+    {name: [*own, *_OVER_OTHERS, NO_REGRESSION, *CPU_COSTS] for name, own in COMPARISONS.items()},
     {"requests_per_s": "{:.1f}", **SHOWN, "wrong_pages": "{:.0f}"},
     SLEEP_FORMULA,
 )
