@@ -36,13 +36,18 @@ event. Only tokens from the store count, and not those of an engine's own cache:
     after_local     the fraction of those tokens that came from the engine's host
     served_after_s  in place of these after a power cut: the time from when etcd and most nodes are
                     up until every bucket responds
+    timeouts        the requests whose lookup timed out, wholly or in part. An event can cause that
+    control_timeouts
+                    the same in the run without the event. With any, the machine was too busy, and
+                    the row is rejected: it has no ratios
     failed          the requests that an engine has not served within 10 s. An engine that an
                     event has stopped gets no requests
     wrong           the loaded blocks with a wrong byte
     slowest_s       the longest time from when a request was due to its response. An engine serves
                     one at a time, so more than a few seconds mean that the machine was too busy
 
-The exit code is 1 if a request has failed, a block was wrong, or an event has not ended.
+The exit code is 1 if a request has failed, a block was wrong, an event has not ended, or a row is
+rejected.
 """
 
 from __future__ import annotations
@@ -243,12 +248,12 @@ def rows_of_events(trace: Trace, args: argparse.Namespace) -> list[dict[str, Any
     shape = Shape(node_blocks, event_rows.longest_prompt(trace), BLOCK_BYTES)
     setting = event_rows.Setting(trace, args.engines, shape, args.logs)
     ratios = "others_found", "all_found", "after_found", "after_local"
-    fields = *ratios, "served_after_s", "failed", "wrong"
-    print(f"{'arm':8}{'event':15}", *(f"{name:>14}" for name in fields), flush=True)
+    fields = *ratios, "served_after_s", "timeouts", "control_timeouts", "failed", "wrong"
+    print(f"{'arm':8}{'event':15}", *fields, flush=True)
     rows = []
     jobs = min(max(1, args.jobs), len(os.sched_getaffinity(0)))  # A fleet needs most of a core.
     for row in event_rows.measure(setting, cases, jobs):
-        cells = (f"{'-' if row.get(name) is None else row[name]:>14}" for name in fields)
+        cells = (f"{'-' if row.get(name) is None else row[name]:>{len(name)}}" for name in fields)
         print(f"{row['arm']:8}{row['event']:15}", *cells, row["trouble"], flush=True)
         rows.append(row)
     return rows

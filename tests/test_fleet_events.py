@@ -5,18 +5,23 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 
 import pytest
+from clusters import Cluster
 
 BENCHMARKS = Path(__file__).parent.parent / "benchmarks"
 sys.path.insert(0, str(BENCHMARKS))
 
 from leaks.fleet_soak import complaints  # noqa: E402
 from lib.events import growth, rows, scores  # noqa: E402
+from lib.events.engine import EngineProcess, Shape  # noqa: E402
 from lib.events.real_engine import are_alike  # noqa: E402
+from lib.events.timeouts import LookupTimeouts  # noqa: E402
 from lib.fleet_traffic import SYSTEM_PROMPT, OwnCache, endless  # noqa: E402
+from modelless import ArrayPages, ModellessEngine  # noqa: E402
 
 
 def outcome(number, loaded=10, **changes):
@@ -78,6 +83,40 @@ def test_a_row_has_the_failures_of_its_control():
     assert (row["failed"], row["wrong"], row["trouble"]) == (1, 3, "the engine has ended")
 
 
+def test_timeouts_are_counted_and_only_those_of_the_control_reject_a_row():
+    fine = rows.Run(CONTROL, 1, 5, 0, None, "")
+    slow = fine._replace(outcomes=[*CONTROL, outcome(12, timed_out=True)])
+    kept, rejected = (
+        rows.row_of("host", "kill", slow, fine),
+        rows.row_of("host", "kill", fine, slow),
+    )
+    fields = "timeouts", "control_timeouts", "others_found", "trouble"
+    assert [kept[name] for name in fields] == [1, 0, 1.0, ""]
+    assert [rejected[name] for name in fields] == [0, 1, None, rows.REJECTION]
+    assert "timeline" in kept.keys() - rejected.keys()
+
+
+@pytest.mark.processes
+def test_a_paused_node_causes_a_timeout_and_a_miss_does_not(tmp_path):
+    with Cluster(1) as cluster:
+        options = {"etcd_endpoints": cluster.etcd.endpoints, "cluster": cluster.name, "path": "tcp"}
+        with closing(ModellessEngine(ArrayPages(8, 8192), **options)) as patient:
+            timeouts = LookupTimeouts(patient.cache)
+            assert patient.serve(SYSTEM_PROMPT).saved
+            assert patient.serve(SYSTEM_PROMPT).loaded
+            assert not timeouts.take()
+        engine, (node,) = EngineProcess(Shape(0, 8, 8192), tmp_path / "log", **options), cluster
+        engine.start()
+        try:
+            engine.wait_started()
+            cluster.wait(lambda: engine.serve(SYSTEM_PROMPT).loaded, "the engine hits")
+            node.pause()
+            assert engine.serve(SYSTEM_PROMPT).timed_out
+        finally:
+            node.resume()
+            engine.stop()
+
+
 @pytest.mark.processes
 def test_a_rolling_restart_is_drawn(tmp_path):
     pytest.importorskip("matplotlib")
@@ -86,6 +125,8 @@ def test_a_rolling_restart_is_drawn(tmp_path):
     run = rows.Run(CONTROL, 1, 5, 0, None, "")
     (file,) = plot.write([rows.row_of("host", "restart", run, run)], tmp_path)
     assert file.read_bytes().startswith(b"\x89PNG")
+    starved = run._replace(outcomes=[outcome(0, timed_out=True)])
+    assert not plot.write([rows.row_of("host", "restart", run, starved)], tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -137,6 +178,9 @@ def run(script, *arguments):
 def test_the_other_hosts_hit_while_the_system_prompts_node_is_dead(trace):
     arguments = "--events", "kill", "--arms", "host", "--memory", "100", "--json"
     done = run("fleet.py", "--trace", trace, *arguments)
+    if done.stderr.strip().endswith(rows.REJECTION):
+        assert done.returncode == 1
+        pytest.skip("lookups timed out without an event, so the machine is too busy")
     assert done.returncode == 0, done.stderr
     (row,) = json.loads(done.stdout.splitlines()[-1])["rows"]
     assert row["others_found"] > 0.5

@@ -217,9 +217,14 @@ def placements(rows: Sequence[Row]) -> Any:
     return figure
 
 
+def restarts_in(rows: Sequence[Row]) -> list[Row]:
+    """A rejected row has no timeline."""
+    return [row for row in rows if row["event"] == "restart" and "timeline" in row]
+
+
 def rolling_restart(rows: Sequence[Row]) -> Any:
     """Draws a panel for each arm, with its hits beside those of the run without a restart."""
-    rows = [row for row in rows if row["event"] == "restart"]
+    rows = restarts_in(rows)
     figure, (panels,) = pyplot.subplots(1, len(rows), figsize=(12, 3.4), sharey=True, squeeze=False)
     for row, axes in zip(rows, panels, strict=True):
         steps = row["timeline"][:-1]  # The last one is cut short.
@@ -249,7 +254,7 @@ EVENT_PLOTS = {"fleet-restart": rolling_restart}
 
 def plots_of(rows: Sequence[Row]) -> dict[str, Any]:
     if "event" in rows[0]:
-        return EVENT_PLOTS if any(row["event"] == "restart" for row in rows) else {}
+        return EVENT_PLOTS if restarts_in(rows) else {}
     if "router" in rows[0]:
         return FLEET_PLOTS
     if "arm" in rows[0]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from modelless import ModellessEngine
 
+from lib.events.timeouts import LookupTimeouts
 from lib.events.warm import ResidentPages, fill_searches, grow_interned_strings, return_large_tables
 from lib.fleet_traffic import SYSTEM_PROMPT, OwnCache
 from p2pkv.adapters.vllm.options import Options
@@ -32,7 +33,7 @@ class Shape(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """All are numbers of blocks."""
+    """The counts are blocks."""
 
     own: int = 0
     loaded: int = 0
@@ -40,6 +41,8 @@ class Answer(NamedTuple):
     """So many of the loaded ones came from the engine's host."""
     saved: int = 0
     wrong: int = 0
+    timed_out: bool = False
+    """True if the request's lookup has timed out, wholly or in part."""
 
 
 class EngineFailed(Exception):
@@ -115,6 +118,7 @@ def _main(pipe: Connection, shape: Shape, log: Path, options: dict[str, Any]) ->
     fill_searches()
     pages = ResidentPages(shape.longest_prompt + 1, shape.block_bytes, shape.shards)
     engine, cached = ModellessEngine(pages, **SHIPPED, **options), OwnCache(shape.node_blocks)
+    timeouts = LookupTimeouts(engine.cache)
     grow_interned_strings()
     pipe.send(None)
     while True:
@@ -126,6 +130,8 @@ def _main(pipe: Connection, shape: Shape, log: Path, options: dict[str, Any]) ->
             pipe.send(engine.nodes(engine.serve(SYSTEM_PROMPT, saves=False).loaded))
             continue
         own = cached.prefix(names)
+        timeouts.take()  # An earlier timeout is not this request's.
         loaded, saved, wrong = engine.serve(names, own)
         cached.add(names)
-        pipe.send(Answer(own, len(loaded), sum(engine.cache.host.has(loaded)), len(saved), wrong))
+        local = sum(engine.cache.host.has(loaded))
+        pipe.send(Answer(own, len(loaded), local, len(saved), wrong, timeouts.take()))

@@ -28,6 +28,7 @@ FILL = 0.16
 BEFORE_S = 10.0
 AFTER_S = 40.0
 CONTROL = "control"
+REJECTION = "rejected, since lookups timed out in the control: free the machine, or lower --jobs"
 
 _setting_up: Any = None
 """Fleets start and fill one at a time, so that those which run by the clock keep a core."""
@@ -48,6 +49,10 @@ class Run(NamedTuple):
     served_after_s: float | None
     trouble: str
     """Says why the event did not end, if it did not."""
+
+    @property
+    def timeouts(self) -> int:
+        return sum(outcome.timed_out for outcome in self.outcomes)
 
 
 def longest_prompt(trace: Trace) -> int:
@@ -118,24 +123,33 @@ def _least_memory_used(hosts: Hosts) -> float:
 
 
 def row_of(arm: str, event: str, result: Run, control: Run | None) -> dict[str, Any]:
-    """The failures and wrong blocks of the control count for each row that relies on it."""
+    """The failures and wrong blocks of the control count for each row that relies on it.
+
+    Nothing happens to a control, so its timeouts mean that the machine was too busy. They reject
+    the row, which then has no ratios and no timeline.
+    """
     runs = [result, control] if control else [result]
     failures = [outcome.failure for run in runs for outcome in run.outcomes if outcome.failure]
     row: dict[str, Any] = {"arm": arm, "event": event}
+    rejection = ""
     if control:
-        row |= scores.ratios(result.outcomes, control.outcomes, result.began, result.ended)
+        ratios = scores.ratios(result.outcomes, control.outcomes, result.began, result.ended)
+        if control.timeouts:
+            ratios, rejection = dict.fromkeys(ratios), REJECTION
+        row |= ratios | {"control_timeouts": control.timeouts}
     else:
         row["served_after_s"] = result.served_after_s and round(result.served_after_s, 1)
     row |= {
+        "timeouts": result.timeouts,
         "failed": len(failures),
         "wrong": sum(run.wrong for run in runs),
-        "trouble": result.trouble or next(iter(failures), ""),
+        "trouble": result.trouble or next(iter(failures), rejection),
         "requests": len(result.outcomes),
         "slowest_s": round(max((outcome.took_s for outcome in result.outcomes), default=0), 2),
         "began_s": round(result.began, 1),
         "ended_s": round(result.ended, 1),
     }
-    if control:
+    if control and not rejection:
         row["timeline"] = scores.timeline(result.outcomes, control.outcomes)
     return row
 

@@ -34,6 +34,7 @@ class Outcome(NamedTuple):
     local: int
     saved: int
     wrong: int
+    timed_out: bool = False
     failure: str = ""
 
 
