@@ -10,6 +10,7 @@ from untimed import FOREVER_S
 
 from p2pkv.adapters.sglang import launches
 from p2pkv.adapters.sglang.forecast import EvictionForecast
+from p2pkv.adapters.sglang.used_pages import SPANS_MAX, UsedPages
 
 POOL = 1000
 
@@ -38,14 +39,14 @@ def test_radix_nodes_are_written_back_in_release_order_and_tail_first():
 
 def test_more_is_written_back_when_running_or_waiting_requests_need_more_tokens():
     forecast = turned_over()
-    assert forecast.take_due(POOL - 100, 0) == [0]
-    assert forecast.take_due(POOL - 100, 200) == [1, 2]
+    assert forecast.take_due(POOL - 150, 0) == [0]
+    assert forecast.take_due(POOL - 150, 200) == [1, 2]
 
 
 def test_a_reused_radix_node_is_written_back_last():
     forecast = turned_over()
     assert forecast.held([0])
-    assert forecast.take_due(POOL - 100, 100) == [1]
+    assert forecast.take_due(POOL - 150, 100) == [1]
     forecast.released([(0, 100)], is_owed=True)
     assert forecast.take_due(POOL, POOL) == [2, 3, 4, 5, 6, 7, 0]
 
@@ -53,7 +54,7 @@ def test_a_reused_radix_node_is_written_back_last():
 def test_a_saturated_engine_writes_a_request_back_at_its_end():
     forecast = exclusive()
     forecast.released([("ended", 100)], is_owed=False)
-    assert forecast.take_due(200, 0) == ["ended"]
+    assert forecast.take_due(150, 0) == ["ended"]
 
 
 def test_inclusive_caching_only_completes_write_backs_left_from_exclusive_caching():
@@ -68,6 +69,31 @@ def test_inclusive_caching_only_completes_write_backs_left_from_exclusive_cachin
 
 def test_a_flush_takes_the_newest_nodes_that_fit_and_the_oldest_of_them_first():
     assert turned_over().take_newest(350) == [5, 6, 7]
+
+
+def test_a_shared_prefix_that_is_saved_in_batches_for_two_pools_is_not_redundant():
+    used = UsedPages()
+    for ahead, pages in [("", "ab"), ("ab", "cd"), ("abcd", "e")]:
+        used.add(list(ahead), list(pages))
+        used.add([], ["other"])
+        used.add(list(ahead), list(pages))
+    spans = used.take(forks={"d"}, due=())
+    assert spans == [([], ["other"], 0), ([], list("abcde"), 4)]
+    assert used.take(forks=(), due=()) == []
+
+
+def test_pages_whose_write_back_is_due_do_not_become_redundant():
+    used = UsedPages()
+    used.add([], ["system", "due"])
+    used.add([], ["system", "running"])
+    assert used.take(forks={"system"}, due={"system", "due"}) == [([], ["system", "running"], 1)]
+
+
+def test_only_the_newest_spans_wait_for_a_write_back():
+    used = UsedPages()
+    for number in range(SPANS_MAX + 1):
+        used.add([], [str(number)])
+    assert [span.pages for span in used.take((), ())] == [[str(n + 1)] for n in range(SPANS_MAX)]
 
 
 @pytest.mark.parametrize("release", ["run_batch", "an idle step"])

@@ -374,6 +374,82 @@ def test_exclusive_caching_adds_the_stores_capacity_to_the_gpus(
     assert share >= 0.8 if late_saves else share <= 0.3, found
 
 
+@pytest.fixture
+def exclusive(etcd, model, tmp_path):
+    """Yields a node that holds nine documents, and starts an engine whose pool holds eight."""
+
+    def start(**arguments):
+        arguments = as_in_the_manual(cluster) | arguments | {"always_exclusive": True}
+        engine = stack.enter_context(closing(Engine(model, tmp_path / "log", **arguments)))
+        until_it_saves(engine, cluster)
+        with cluster.client() as kv:
+            kv.delete_range("")
+        return engine
+
+    with ExitStack() as stack:
+        cluster = stack.enter_context(Cluster(1, etcd=etcd, memory_limit_bytes=9 * TOKENS * 1024))
+        yield cluster, start
+
+
+def save_in_turn(engine, cluster, prompts):
+    for count, prompt in enumerate(prompts, 1):
+        engine.ask_all([prompt])
+        wait_for(lambda n=count: len(stored(cluster)) >= n * TOKENS // PAGE, "no save", 120.0)
+
+
+def test_only_the_pages_that_are_evicted_next_are_written_back(exclusive):
+    """Neither the locks of starting requests nor those of copies bring an eviction closer."""
+    (cluster, start), prompts = exclusive, questions(range(8))
+    engine = start()
+    save_in_turn(engine, cluster, prompts[:6])
+    with cluster.client() as kv:
+        kv.delete_range("")
+    assert [found for _, found in engine.ask_all(prompts[3:6], new_tokens=PAGE)] == [TOKENS] * 3
+    engine.flush()
+    assert len(stored(cluster)) == 3, "only the outputs are saved"
+
+    with cluster.client() as kv:
+        kv.delete_range("")
+        save_in_turn(engine, cluster, prompts[:7])
+        kv.delete_range("")
+    engine.ask_all(prompts[7:])
+    engine.flush()
+    assert len(stored(cluster)) == 2 * TOKENS // PAGE, "only the oldest and the newest are saved"
+    assert engine.ask(prompts[0]).loaded == TOKENS
+
+
+def test_a_write_back_does_not_evict_the_start_of_its_own_prompt(exclusive):
+    (cluster, start), prompts = exclusive, questions(range(9))
+    engine = start()
+    save_in_turn(engine, cluster, prompts[:8])
+    with cluster.client(path="tcp") as kv:  # A reservation would leave free memory behind.
+
+        def figure(name):
+            (node,) = kv.stats().values()
+            return node.figures[name]
+
+        wait_for(lambda: figure("memory_redundant_bytes"), "nothing becomes redundant", 120.0)
+        for number in range(9 * TOKENS // PAGE):  # This evicts the end of the second document.
+            if figure("redundant_evicted_bytes_total") < 5 * PAGE * 1024:
+                kv.put(f"other-{number}", bytes(PAGE * 1024))
+        assert 5 * PAGE * 1024 <= figure("redundant_evicted_bytes_total") < TOKENS * 1024
+    engine.ask_all(prompts[8:])
+    engine.flush()
+    assert engine.ask(prompts[1]).loaded == TOKENS
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_write_backs_replace_loaded_pages_however_quickly_requests_follow(exclusive, ranks):
+    prompts, found, right = questions(range(13)), [], {}
+    engine = exclusive[1](tp_size=ranks, hicache_ratio=0.5)
+    for prompt in prompts * 3:
+        ((tokens, hit),) = engine.ask_all([prompt])
+        assert tokens == right.setdefault(str(prompt), tokens)
+        found.append(hit)
+    assert sum(found) >= 0.9 * 2 * len(prompts) * TOKENS, found
+    assert "Traceback" not in engine.log
+
+
 @pytest.mark.parametrize("writes_per_day", [0, 1e-6], ids=["fast", "exhausted"])
 def test_a_disk_leaves_exclusive_caching_on(etcd, model, tmp_path, writes_per_day):
     disk = {"disk_path": str(tmp_path / "disk"), "disk_limit": 256 << 20}

@@ -20,7 +20,13 @@ from collections.abc import Hashable, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from p2pkv.adapters.exclusive.policy import AHEAD
+MARGIN = 0.1
+"""Write-backs run ahead of the next requests' needs by this fraction of the GPU's pool.
+
+These pages take memory in both caches. But no request waits for a write-back, and one that hits in
+SGLang's own cache starts without notice. It may lock pages that were written back, so that the next
+ones are evicted instead.
+"""
 
 
 class _Node(NamedTuple):
@@ -64,7 +70,7 @@ class EvictionForecast:
         number that the next requests will allocate. In a saturated engine, tree nodes are thus due
         as soon as they are released.
         """
-        ahead, due = int(AHEAD * self._pool), []
+        ahead, due = int(MARGIN * self._pool), []
         while self._nodes and unheld - self._tokens < ahead + wanted:
             name, node = self._nodes.popitem(last=False)
             self._tokens -= node.tokens

@@ -17,7 +17,7 @@ class RecentPages:
         self._lock = threading.Lock()
         self._pages: OrderedDict[str, None] = OrderedDict()
 
-    def __contains__(self, page: str) -> bool:
+    def __contains__(self, page: object) -> bool:
         return page in self._pages
 
     def add(self, pages: Iterable[str]) -> None:

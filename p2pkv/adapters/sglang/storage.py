@@ -360,10 +360,6 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
             for pool, job, keep, there in zip(pools, jobs, kept, results, strict=True):
                 if pool:
                     pool.pages.loaded(job.indices, keep, there)
-                if pool and job.name == KV:
-                    self._eviction_order.loaded(
-                        view, pool.span(job.pages[: hits.leading(there)], job.ahead)
-                    )
             count(sum(map(sum, results)), sum(map(size_of, compress(targets, whole))))
         return results
 
@@ -434,6 +430,7 @@ class P2PKVStorage(HiCacheStorage):  # type: ignore[misc]
         for span in placed:
             for page in (*span.ahead[-1:], *span.pages[-1:]):
                 self._locator.offers.withdraw(page)
+        self._eviction_order.before_save(view, placed)
         with self._counters.writing() as count:
             stored, wrote = self._put_missing(spans, values, checks)
             results = self._by_page(pools, jobs, stored)

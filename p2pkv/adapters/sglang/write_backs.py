@@ -10,8 +10,8 @@ A write-back cannot store a wrong page: SGLang itself copies the pages, from rad
 it locks during the copy, and the backend treats them like any other save.
 
 All ranks must copy the same tree nodes, but each has its own policy and its own view of the store.
-So they vote, and all write back while any of them uses exclusive caching. This module wraps four
-public methods of the radix cache.
+So they vote, and all write back while any of them uses exclusive caching. This module wraps public
+methods of the scheduler, the radix cache and its buffer pipeline.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from p2pkv.adapters.sglang.draining import largest_of_ranks
 from p2pkv.adapters.sglang.forecast import EvictionForecast
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
-from p2pkv.adapters.sglang.wrapping import follow
+from p2pkv.adapters.sglang.used_pages import UsedPages, UsedSpan
+from p2pkv.adapters.sglang.wrapping import follow, precede
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -63,7 +64,7 @@ class PageWriteBacks:
         """The first page of each pending write-back batch, by which ``is_late`` recognizes it."""
         self._forks = RecentPages()
         """Prompts diverge after these pages."""
-        self._stride = 1
+        self._stride, self._unheld = 1, 0
         self.end()
 
     def begin(self, disabled_by: str) -> None:
@@ -73,6 +74,7 @@ class PageWriteBacks:
     def end(self, why: str = "it needs --hicache-host-memory-mode buffer_only") -> None:
         self._forecast: EvictionForecast | None = None
         self._policy, self.pool_tokens = Policy(1, 1, why), 0
+        self._used = UsedPages()
 
     def _begin(self, disabled_by: str) -> None:
         cache = self._scheduler.tree_cache
@@ -93,6 +95,9 @@ class PageWriteBacks:
             follow(cache, "on_release", partial(self._on_event, self._released))
             follow(cache, "reset", partial(self._on_event, self._forget))
             follow(cache, "check_hicache_events", lambda _: self._guarded(self._step))
+            pipeline = cache.buffer_pipeline
+            precede(pipeline, "flush_pending_writes", lambda _: self._guarded(self._count_unheld))
+            precede(self._scheduler, "run_batch", lambda a: self._guarded(lambda: self._run(a[0])))
         self.pool_tokens = self._scheduler.max_total_num_tokens
         self._stride = max(1, NAME_TOKENS // cache.page_size)
         self._policy = Policy(self.pool_tokens, self._stride * cache.page_size)
@@ -119,10 +124,14 @@ class PageWriteBacks:
             self._late.discard(pages[0])
         return is_late
 
-    def shared_pages(self, pages: Sequence[str]) -> int:
-        """Returns the length in pages of the prefix shared with other prompts, such as a system
-        prompt."""
-        return next((at for at in range(len(pages), 0, -1) if pages[at - 1] in self._forks), 0)
+    def note_used(self, ahead: Sequence[str], pages: Sequence[str]) -> None:
+        """Notes pages that the GPU has, and that will be written back."""
+        self._used.add(ahead, pages)
+
+    def take_used(self) -> list[UsedSpan]:
+        """Returns the noted pages that may be marked as redundant now, and forgets all."""
+        spans = self._used.take(self._forks, self._late)
+        return spans if self.is_exclusive else []
 
     # -- for the scheduler
 
@@ -150,12 +159,36 @@ class PageWriteBacks:
         (path,) = self._scheduler.tree_cache.tree_core.collect_path_info([request.last_node])
         return list(path)
 
-    def _held(self, forecast: EvictionForecast, request: Any) -> None:
+    def _run(self, batch: Any) -> None:
+        if self._forecast is not None and batch.forward_mode.is_extend():
+            for request in batch.reqs:
+                # With overlap scheduling, a batch may contain a request that was just released.
+                if not (getattr(request, "p2pkv_is_running", False) or request.finished()):
+                    self._started(self._forecast, request)
+
+    def _started(self, forecast: EvictionForecast, request: Any) -> None:
+        """Notes that a request has locked its cached prefix.
+
+        Loaded pages must not become redundant earlier: another rank may still be reading them, and
+        a request that never runs has no write-back.
+        """
+        request.p2pkv_is_running = True
+        path = self._hold(forecast, request)
+        if self.is_exclusive and (pages := self._pages_of(path)):
+            for page in pages:  # Its write-back is obsolete, or SGLang has dropped it.
+                self._late.discard(page)
+            self._used.add((), pages)
+
+    def _hold(self, forecast: EvictionForecast, request: Any) -> Sequence[Any]:
         path, tree = self._path_of(request), self._scheduler.tree_cache.tree_core
         if forecast.held(node.node_id for node in path):
             request.p2pkv_owes_save = True
         if forks := [node.node_id for node in path if node.num_children > 1]:
             self._forks.add(tree.get_hash_values(forks[-1])[-1:])
+        return path
+
+    def _held(self, forecast: EvictionForecast, request: Any) -> None:
+        path = self._hold(forecast, request)
         # The tree has the prompt's pages only after the last chunk of its prefill.
         tokens = (path[-1].path_end if path else 0) + self._scheduler.tree_cache.page_size
         if tokens >= len(request.origin_input_ids) and not hasattr(request, "p2pkv_reported"):
@@ -188,6 +221,7 @@ class PageWriteBacks:
         self._policy.admitted(self._names_of(pages[:usable]), hit)
 
     def _released(self, forecast: EvictionForecast, request: Any) -> None:
+        request.p2pkv_is_running = False  # A retracted request starts again.
         path = self._path_of(request)
         sizes = [(node.node_id, node.path_end - node.path_start) for node in path]
         forecast.released(sizes, is_owed=hasattr(request, "p2pkv_owes_save"))
@@ -196,6 +230,16 @@ class PageWriteBacks:
     def _forget(self, _: EvictionForecast) -> None:
         self._forecast = EvictionForecast(self.pool_tokens)
         self._policy.reset()
+        self._used = UsedPages()
+
+    def _count_unheld(self) -> None:
+        """Counts the free and evictable tokens before SGLang starts this step's copies.
+
+        A copy locks its tree node and all ancestors, usually until the next step. If those counted
+        as held, each write-back would make further ones due.
+        """
+        cache = self._scheduler.tree_cache
+        self._unheld = cache.token_to_kv_pool_allocator.available_size() + cache.evictable_size()
 
     def _step(self) -> None:
         if (forecast := self._forecast) is None:
@@ -208,8 +252,10 @@ class PageWriteBacks:
                 self.end("an error has occurred on some rank")
                 return
             forecast.is_exclusive = bool(is_wanted)
-        unheld = cache.token_to_kv_pool_allocator.available_size() + cache.evictable_size()
-        self._write_back(forecast.take_due(unheld, self._wanted()))
+        if due := forecast.take_due(self._unheld, self._wanted()):
+            self._write_back(due)
+            # Copy now, so that the tree nodes are unlocked again when the next step evicts.
+            cache.buffer_pipeline.flush_pending_writes()
 
     def _write_back(self, nodes: Iterable[Hashable]) -> None:
         cache = self._scheduler.tree_cache
