@@ -32,6 +32,8 @@ These are per measured request:
     messages       requests to the nodes
     saved_mib, loaded_mib
 
+With --usage, p2pkv's rows also divide the capacity of engine and node, as in two_caches.py.
+
 The last line is JSON, with a row for each "WORKLOAD ARM". A row is empty if one of its runs has
 failed, and the exit code is then 2. Otherwise it is 1 if a block was wrong.
 """
@@ -102,6 +104,7 @@ def make_parser() -> argparse.ArgumentParser:
     seeds.add_argument("--seeds", type=seeds_of, metavar="0,1", help="report their means")
     add("--operations", action="store_true", help="divide gil_ms among p2pkv's operations")
     add("--calls", action="store_true", help="count calls, which makes the times meaningless")
+    add("--usage", action="store_true", help="account for the blocks, which distorts the costs")
     add("--requests", type=positive, help="measure this many requests")
     add("--jobs", type=positive, default=1, help="concurrent runs; above 1, times vary more")
     add("--logs", type=Path, help="a folder for the output of engines and nodes")
@@ -112,7 +115,7 @@ def runs_of(args: argparse.Namespace) -> list[Run]:
     """The arms take turns, so that a change of the machine's speed affects them alike."""
     workloads, arms = dict.fromkeys(args.workloads), dict.fromkeys(args.arms)
     return [
-        Run(workload, arm, seed, args.requests, args.operations, args.calls)
+        Run(workload, arm, seed, args.requests, args.operations, args.calls, args.usage)
         for workload, seed, arm in product(workloads, args.seeds or [args.seed or 0], arms)
     ]
 

@@ -75,11 +75,12 @@ def shares_of(counts: Mapping[str, float]) -> dict[str, float]:
 class BlockUsage:
     """Samples vLLM's ``scheduler`` and the nodes of ``client``, which hold ``store_blocks``."""
 
-    def __init__(self, scheduler: Any, client: Client | None, store_blocks: int) -> None:
+    def __init__(self, scheduler: Any, client: Client, store_blocks: int) -> None:
         self._scheduler, self._client, self._store_blocks = scheduler, client, store_blocks
         self._parents: dict[bytes, bytes] = {}
 
     def note_prompt(self, hashes: Sequence[bytes]) -> None:
+        """Call it with all hashes of each request, before or when it finishes."""
         self._parents.update((block, parent) for parent, block in pairwise(hashes))
 
     def sample(self) -> Counter[str]:
@@ -90,9 +91,10 @@ class BlockUsage:
         (tables,) = (group.req_to_blocks for group in manager.coordinator.single_type_managers)
         for name, table in tables.items():
             request = self._scheduler.requests[name]
+            self.note_prompt(request.block_hashes)
             hashes.update(zip((b.block_id for b in table), request.block_hashes, strict=False))
         in_use = [hashes.get(block.block_id) for block in blocks if block.ref_cnt]
         free = [hashes[b.block_id] for b in blocks if not b.ref_cnt and b.block_id in hashes]
-        keys = self._client.scan_keys("kv:") if self._client else ()
+        keys = self._client.scan_keys("kv:")
         stored = {bytes.fromhex(key.rpartition(b".")[2].decode()) for key, _ in keys}
         return count_kinds(in_use, free, stored, self._parents, len(blocks) + self._store_blocks)

@@ -102,6 +102,17 @@ def test_a_saturated_engine_uses_exclusive_caching_unless_its_link_is_slow(
         assert ours["found_share"] > inclusive["found_share"] + 0.3
 
 
+def test_exclusive_caching_comes_close_to_an_ideal_cache_of_both_sizes(trace):
+    code, rows = play(trace, "--row=1,30,32,0", "--arms=ideal,inclusive,p2pkv", "--usage")
+    ideal, inclusive, ours = rows
+    assert code == 0
+    assert ideal["found_share"] == pytest.approx(reusable_share(), abs=0.001)
+    assert "useful" not in ideal
+    assert inclusive["twice_in_use"] + inclusive["twice_free"] > 0.3
+    assert ours["useful"] > inclusive["useful"] + 0.1
+    assert ours["found_share"] > ideal["found_share"] - 0.15
+
+
 def test_a_disk_uses_its_small_budget_for_whole_prompts_under_exclusive_caching(trace):
     code, (row,) = play(trace, "--row=1,20,24,0,1")
     disk, budget_blocks = row["disk"], row["virtual_s"] * 3e12 / 86400 / (160 << 20)

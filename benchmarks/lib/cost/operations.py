@@ -50,7 +50,7 @@ OPERATIONS = {
     "write-back: select": [
         "vllm.scheduler.write_backs:WriteBacks.step",
         "vllm.scheduler.write_backs:WriteBacks.must_wait",
-        "vllm.scheduler.write_backs:WriteBacks.start_kept",
+        "vllm.scheduler.write_backs:WriteBacks.keep",
         "vllm.scheduler.eviction_order:EvictionOrder._prepare_write_back",
         "vllm.scheduler.write_back_selection:WriteBackSelector.add",
         "vllm.scheduler.write_back_selection:WriteBackSelector.give_back",

@@ -5,14 +5,15 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
 from typing import Any
 
+from lib.block_usage import BlockUsage
 from lib.contest.busy import turns
 from lib.contest.busy.turns import Turn
-from lib.contest.busy.workloads import random_tokens
+from lib.contest.busy.workloads import BLOCK_TOKENS, TOKEN_BYTES, random_tokens
 from lib.cost import blocks, connectors
 from lib.cost.arms import LAZY_OFFLOAD
 from lib.cost.engine import TOKEN, Engine
@@ -27,6 +28,8 @@ from lib.playback.timing import VirtualTime
 ANSWER_TIMEOUT_S = 120.0
 """An engine that finishes no request in this real time hangs."""
 WARMING_TOKENS, WARMING_PAUSE_S = 320, 0.1
+USAGE_STEPS = 40
+"""The use of both caches is sampled in one of so many steps, since that lists all keys."""
 
 
 class Clients:
@@ -36,6 +39,7 @@ class Clients:
         self._engine, self._counts, self._clients = engine, counts, turns.clients_of(run.setup)
         self._system = turns.system_prompt(run.setup, run.seed)
         self._histories: dict[str, list[int]] = {}
+        self.finished: Callable[[Any], None] = lambda request: None
 
     def play(self, planned: Iterable[Turn]) -> None:
         """Returns when all turns are answered, and the engine is idle."""
@@ -45,7 +49,8 @@ class Clients:
             self._send(waiting, running)
             self._engine.step()
             for session in [name for name, request in running.items() if request.is_finished()]:
-                self._counts["preemptions"] += running.pop(session).num_preemptions
+                self.finished(request := running.pop(session))
+                self._counts["preemptions"] += request.num_preemptions
                 deadline = time.monotonic() + ANSWER_TIMEOUT_S
             if time.monotonic() > deadline:
                 raise TimeoutError(f"the engine hangs with {len(running)} unanswered requests")
@@ -74,12 +79,21 @@ def _store_of(
     return connectors.NoStore()
 
 
-def _sample(engine: Engine, counts: Counter[str]) -> None:
-    if counts["steps"] % blocks.SAMPLE_STEPS == 0:
+def _usage_of(run: Run, engine: Engine, clients: Clients) -> BlockUsage:
+    store_blocks = run.setup.memory_bytes // (BLOCK_TOKENS * TOKEN_BYTES)
+    usage = BlockUsage(engine.scheduler, engine.worker._cache.client, store_blocks)
+    clients.finished = lambda request: usage.note_prompt(request.block_hashes)
+    return usage
+
+
+def _sample(run: Run, engine: Engine, usage: BlockUsage | None, counts: Counter[str]) -> None:
+    if run.times_operations and counts["steps"] % blocks.SAMPLE_STEPS == 0:
         probed = counts["probed"]  # The sample's own lookups do not count.
         for name, number in blocks.sample_blocks(engine.scheduler, engine.worker).items():
             counts[COUNTER + name] += number
         counts["probed"] = probed
+    if usage and counts["steps"] % USAGE_STEPS == 0:
+        counts.update(usage.sample())
 
 
 def play(run: Run, model: str, nodes: Address | None) -> Counter[str]:
@@ -89,6 +103,7 @@ def play(run: Run, model: str, nodes: Address | None) -> Counter[str]:
     llm = start_llm(model, run.cache_tokens, store.connection.transfer_config())
     engine = Engine(llm, store, meter, virtual, run.setup.conversations.system_tokens)
     clients = Clients(engine, run, counts)
+    usage = _usage_of(run, engine, clients) if nodes and run.counts_usage else None
 
     def send(planned: Iterable[Turn]) -> None:
         clients.play(planned)
@@ -106,8 +121,8 @@ def play(run: Run, model: str, nodes: Address | None) -> Counter[str]:
     gc.enable()
     send([*plan.opening, *plan.settling])
 
-    if nodes and run.times_operations:
-        engine.after_step = partial(_sample, engine, counts)
+    if nodes:
+        engine.after_step = partial(_sample, run, engine, usage, counts)
     earlier = Counter(wrong=counts["wrong"])
     of_nodes = counts_of(nodes) if nodes else Counter[str]()
     meter.start(run.counts_calls)

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from lib import block_usage
 from lib.cost.arms import LAZY_OFFLOAD
 from lib.cost.workloads import WORKLOADS, Run
 
@@ -53,6 +54,7 @@ def row_of(counts: Counter[str]) -> Row:
         "steps": counts["steps"],
         "preemptions": counts["preemptions"],
         "reference_us": round(reference_us, 2),
+        **block_usage.shares_of(counts),
         "parts": {
             "ms": part(OPERATION_NS, ms),
             "calls": part(OPERATION_CALLS),
@@ -82,7 +84,8 @@ def _means(rows: Sequence[Row]) -> Row:
         if isinstance(first, dict):
             means[name] = _means([row[name] for row in rows])
         else:
-            means[name] = round(sum(row.get(name, 0) for row in rows) / len(rows), 2)
+            digits = 4 if name in block_usage.KINDS else 2
+            means[name] = round(sum(row.get(name, 0) for row in rows) / len(rows), digits)
     return means
 
 

@@ -49,6 +49,7 @@ class Run(NamedTuple):
     """This many requests are measured, instead of the workload's number."""
     times_operations: bool = False
     counts_calls: bool = False
+    counts_usage: bool = False
 
     @property
     def title(self) -> str:

@@ -182,7 +182,9 @@ class Hosts:
             log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{arm}_{name}.log"
             transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
             transfer |= self._connector(case, options | {"host": name})
-            engine = EngineProcess(log, model, *sizes, None if arm == IDEAL else transfer, conditions)
+            engine = EngineProcess(
+                log, model, *sizes, None if arm == IDEAL else transfer, conditions
+            )
             self.engines.append(stack.enter_context(closing(engine)))
             if case.disk_tb and self._cluster:
                 engine.call("publish_time", folder / name)
