@@ -302,3 +302,20 @@ def test_the_history_of_a_large_cache_is_bounded_and_accurate():
     assert not list(seen.reuses(seen.sample(names(0, 1000))))
     *_, last = seen.reuses(seen.sample(names(70, 1000)))
     assert last.distance == pytest.approx(30_000, rel=0.1)
+
+
+def test_the_history_skips_a_prefix_that_other_requests_hold():
+    known = History(CACHE * PROMPT, BLOCK)
+    assert known.sample(names(0), 5) == known.sample(names(0))[4:]
+    assert known.sample(names(0), 100) == known.sample(names(0))[-1:]
+
+
+def test_a_prefix_that_was_always_in_use_is_known_as_shared_when_a_request_runs_alone():
+    policy = Host().policy
+    prompts = [names("system", 4) + names(number, 4) for number in range(10 * CACHE)]
+    for prompt in prompts[:-1]:
+        policy.admitted(prompt, None, in_use=4)
+        assert policy.shared_tokens(prompt, in_use=4) == 4 * BLOCK
+        policy.finished(prompt, PROMPT, in_use=4)
+    policy.admitted(prompts[-1], None)
+    assert policy.shared_tokens(prompts[-1]) == 4 * BLOCK

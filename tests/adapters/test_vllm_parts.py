@@ -976,13 +976,14 @@ def test_a_request_is_looked_up_once_more_if_the_engine_evicts_its_blocks() -> N
 def test_a_hits_local_prefix_is_loaded_even_if_remote_loads_are_slow(
     local: str, loaded: int
 ) -> None:
-    bench = Bench(stored=4)
+    """Each letter stands for a run of two blocks."""
+    bench = Bench(stored=8)
     bench.store.host.has = lambda keys: [kind == "l" for kind in local]
     for _ in range(3):
-        bench.scheduling.pace.computed(4, 1.0)
-        bench.scheduling.pace.loaded(4, 32, 3.0, 0)
-    assert hashes(bench.admit(request(4 * BLOCK + 1)).loads) == chain(loaded)
-    assert bench.scheduling.take_skipped()[0]["slower"] == 4 - loaded
+        bench.scheduling.pace.computed(8, 1.0)
+        bench.scheduling.pace.loaded(8, 64, 3.0, 0)
+    assert hashes(bench.admit(request(8 * BLOCK + 1)).loads) == chain(2 * loaded)
+    assert bench.scheduling.take_skipped()[0]["slower"] == 8 - 2 * loaded
 
 
 def test_a_save_carries_the_measured_compute_time_as_its_cost() -> None:

@@ -1,4 +1,4 @@
-"""A write-back stores no wrong block: the steps of the proof in ``write_back_selection.py``."""
+"""What exclusive caching saves and when, and the proof in ``write_back_selection.py``."""
 
 from itertools import count
 from types import SimpleNamespace
@@ -22,56 +22,68 @@ from vllmside import (
 )
 
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
+from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.clock import SECOND_NS
 from p2pkv.protocol.wire import Touching
 
 WINDOW = LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda end: max(0, end - 2 * BLOCK + 1))
 HYBRID = LayerGroups([FULL, WINDOW], BLOCK)
+STATES = LayerGroups([FULL, LayerGroup(1, LayerKind.RECURRENT, BLOCK, lambda end: end - 1)], BLOCK)
 
 
-class AlwaysExclusive(Policy):
+class FixedPolicy(Policy):
     state = State.EXCLUSIVE
 
 
 class Engine:
     """Runs one request. Its blocks are numbered from 0, one group of layers after the other."""
 
-    def __init__(self, layers=PLAIN, ranks=1, blocks=4):
+    def __init__(self, layers=PLAIN, ranks=1, blocks=4, *, before=lambda engine: None, **options):
         self.pool, self.layers, self.ranks = Pool(200), layers, ranks
         for number, block in enumerate(self.pool.blocks):
             vars(block).update(block_id=number, block_hash=None, prev_free_block=None)
-        self.next_evicted = []
-        queue = SimpleNamespace(iter_blocks_after=lambda _: iter(self.next_evicted))
-        self.pool.free_block_queue = queue
+        self.next_evicted, self.store = [], Store()
+        self.pool.free_block_queue = mock.Mock(num_free_blocks=0)
+        self.pool.free_block_queue.iter_blocks_after = lambda _: iter(self.next_evicted)
         toucher = mock.Mock(engine=1, capacity=1, store=StoreState.FULL)
-        caching = Caching(toucher, AlwaysExclusive(200 * BLOCK, BLOCK), mock.Mock())
-        lookups = Lookups(Store(), 0.0, Tally())
+        self.policy = FixedPolicy(200 * BLOCK, BLOCK)
         self.scheduler = scheduling_of(
-            lookups, Options(), self.pool, layers, ranks, caching=caching
+            Lookups(self.store, 0.0, Tally()),
+            Options(**options),
+            self.pool,
+            layers,
+            ranks,
+            caching=Caching(toucher, self.policy, mock.Mock()),
         )
         self.request, self.unused, self.saves = request(blocks * BLOCK + 1), count(), []
+        before(self)
         self.admit()
         self.step(self.request.num_tokens)
 
-    def admit(self):
-        self.tables, self.request.num_computed_tokens = [], 0
-        self.scheduler.matched(self.request, 0, 0)
-        for group in self.layers.groups:
-            self.tables.append(table := [])
-            for start in range(0, self.request.num_tokens, group.block_tokens):
+    def admit(self, own=0):
+        """The request gets new blocks, except for the first ``own`` that it had before."""
+        kept = [table[:own] for table in self.tables] if own else [[] for _ in self.layers.groups]
+        self.tables, self.request.num_computed_tokens = kept, own * BLOCK
+        self.scheduler.matched(self.request, own * BLOCK, 0)
+        for group, table in zip(self.layers.groups, self.tables, strict=True):
+            self.pool.touch(self.pool.blocks[block] for block in table)
+            for start in range(own * BLOCK, self.request.num_tokens, group.block_tokens):
                 self.pool.touch([block := self.pool.blocks[next(self.unused)]])
                 block.block_hash, block.block_hash_num_tokens = object(), start + group.block_tokens
                 table.append(block.block_id)
         self.scheduler.allocated(self.request, self.tables, 0)
 
     def step(self, tokens=0):
-        plan = self.scheduler.plan({"r": tokens} if tokens else {}, lambda _: self.tables, None, [])
+        scheduled = {self.request.request_id: tokens} if tokens else {}
+        plan = self.scheduler.plan(scheduled, lambda _: self.tables, None, [])
         self.request.num_computed_tokens += tokens
         self.saves += plan.saves
         return plan
@@ -85,39 +97,207 @@ class Engine:
         self.scheduler.finished(self.request)
         self.pool.free_blocks(self.pool.blocks[block] for table in self.tables for block in table)
 
+    def write_back(self, blocks):
+        """Makes these blocks the next to be evicted, and completes their write-back."""
+        self.next_evicted = [self.pool.blocks[block] for block in blocks]
+        [save] = self.step().saves
+        assert save.is_late
+        self.next_evicted = []
+        self.report()
+        return save
+
     def reuse(self, block):
         self.pool.blocks[block].block_hash = object()
+
+    @property
+    def saved(self):
+        return sorted(block for save in self.saves for block in save.blocks)
 
     def flushed(self):
         return sorted(block for plan in self.scheduler.flush() for block in plan.saves[0].blocks)
 
 
-@pytest.mark.parametrize("fails", [False, True])
-@pytest.mark.parametrize("finishes_first", [False, True])
-def test_a_request_is_written_back_unless_its_save_fails(finishes_first, fails):
+def inclusive(engine):
+    engine.policy.state = State.NO_MISSES
+
+
+def for_others(engine):
+    engine.scheduler.queued(engine.request, is_for_others=True)
+
+
+@pytest.mark.parametrize("layers", [PLAIN, STATES], ids=["full", "recurrent"])
+def test_new_blocks_are_saved_only_by_their_write_back(layers):
+    engine = Engine(layers)
+    engine.finish()
+    engine.step()
+    assert not engine.saves
+    assert engine.write_back([3, 2, 1, 0]).runs[0].hashes == chain(4)
+    assert not any(engine.scheduler.take_skipped())
+    assert not engine.flushed()
+
+
+def test_only_a_blocks_first_write_back_counts_as_a_miss():
     engine = Engine()
+    engine.finish()
+    assert engine.write_back([3, 2]).ageing.unsaved == {2, 3}
+    engine.request = request(5 * BLOCK + 1)
+    engine.admit(own=4)
+    engine.step(BLOCK + 1)
+    engine.finish()
+    assert engine.write_back([5, 3, 2, 1, 0]).ageing.unsaved == {0, 1, 5}
+
+
+@pytest.mark.parametrize("before", [inclusive, for_others])
+def test_new_blocks_are_saved_immediately_if_they_are_not_redundant(before):
+    assert Engine(before=before).saved == [0, 1, 2, 3]
+
+
+def test_a_window_is_saved_immediately_and_so_is_the_output_that_only_the_store_can_serve():
+    engine = Engine(HYBRID, before=lambda engine: setattr(engine.request, "num_prompt_tokens", 9))
+    engine.finish()
+    engine.step()
+    assert [block for block in engine.saved if block < 5] == [2, 3]
+    assert {7, 8} <= set(engine.saved)
+    assert {0, 1} <= set(engine.flushed())
+
+
+@pytest.mark.parametrize(("is_running", "saved"), [(True, [0, 1]), (False, [])])
+def test_a_prefix_is_saved_when_a_second_request_runs_with_it(is_running, saved):
+    engine = Engine()
+    if not is_running:
+        engine.finish()
+    engine.request = request(4 * BLOCK + 1, request_id="second")
+    engine.admit(own=2)
+    engine.step(2 * BLOCK + 1)
+    assert engine.saved == saved
+
+
+def test_deferred_blocks_are_written_back_after_exclusive_caching_has_ended():
+    engine = Engine()
+    inclusive(engine)
+    engine.finish()
+    assert engine.write_back([3, 2, 1, 0]).blocks == [0, 1, 2, 3]
+
+
+def test_deferred_blocks_are_announced_to_routers_when_their_request_finishes():
+    engine = Engine(events_medium="CPU")
+    assert not engine.scheduler.take_stored()
+    engine.finish()
+    [stored] = engine.scheduler.take_stored()
+    assert (stored.start, len(stored.keys)) == (0, 4)
+
+
+@pytest.fixture
+def offers():
+    """The prompts that are offered to disks with a write backlog."""
+    with (
+        mock.patch.object(DiskAdmissionSender, "are_wanted", True),
+        mock.patch("p2pkv.adapters.vllm.request_blocks.RequestBlocks.offer") as offer,
+    ):
+        yield lambda: [len(call.args[0]) for call in offer.call_args_list]
+
+
+def test_a_prompt_is_offered_to_the_disks_after_its_write_back(offers):
+    engine = Engine(blocks=6)
+    engine.finish()
+    engine.step()
+    assert not offers()
+    engine.write_back(range(5, -1, -1))
+    assert offers() == [6]
+
+
+def test_the_next_turn_replaces_a_conversations_offer(offers):
+    engine = Engine(blocks=6)
+    engine.finish()
+    engine.request = request(12 * BLOCK + 1)
+    engine.admit(own=5)
+    engine.step(7 * BLOCK + 1)
+    engine.finish()
+    engine.write_back([5])  # Only the first turn has this block.
+    assert not offers()
+    engine.write_back(engine.tables[0][11::-1])
+    assert offers() == [12]
+
+
+def test_the_offers_of_many_questions_about_one_document_are_bounded(offers):
+    engine = Engine(blocks=40)
+    for _ in range(25):
+        engine.finish()
+        engine.request = request(39 * BLOCK + 20)
+        engine.admit(own=39)
+        engine.step(20)
+    sizes = [size for size, _ in engine.scheduler._disk_admission._deferred.values()]
+    assert 700 < sum(sizes) <= 4 * 200
+
+
+def test_a_waiting_request_finds_the_blocks_that_were_written_back_after_its_lookup():
+    engine, turn = Engine(), request(4 * BLOCK + 1, request_id="next")
+    engine.finish()
+    assert engine.scheduler.matched(turn, 0, 0) == 0
+    keys = engine.scheduler._keys.of(FULL, chain(4), 0, 4)
+    engine.store.values.update(dict.fromkeys(keys, b""))
+    engine.write_back([3, 2, 1, 0])
+    assert engine.scheduler.matched(turn, 0, 0) == 4 * BLOCK
+
+
+def test_the_write_back_of_another_conversation_repeats_no_lookup():
+    engine, turn = Engine(), request(4 * BLOCK + 1, request_id="other")
+    turn.block_hashes = chain(4, seed=1)
+    engine.finish()
+    engine.scheduler.matched(turn, 0, 0)
+    asked = engine.store.asked
+    engine.write_back([3, 2, 1, 0])
+    engine.scheduler.matched(turn, 0, 0)
+    assert engine.store.asked == asked
+
+
+def test_a_lookup_is_repeated_if_the_write_backs_since_then_are_forgotten():
+    written = WrittenBlocks(4)
+    for seed in range(5):
+        written.add(chain(2, seed))
+    other = chain(2, seed=9)
+    assert [written.has_any(other, since) for since in (2, 3, 5)] == [True, False, False]
+    assert [written.has_any(chain(2, 3), since) for since in (3, 4)] == [True, False]
+
+
+def test_a_write_back_is_not_charged_for_the_step_before_it_is_sent():
+    engine = Engine()
+    engine.pool.touch(engine.pool.blocks[5:])  # A full cache writes back at a request's end.
+    engine.step()
+    engine.finish()
+    with mock.patch.object(engine.policy, "write_back_failed") as failed:
+        for second, is_slow in enumerate([False, False, True], 1):
+            engine.scheduler.time_prefills({}, second * SECOND_NS)
+            engine.step()
+            assert failed.called == is_slow
+
+
+@pytest.mark.parametrize("finishes_first", [False, True])
+def test_a_failed_save_of_a_window_does_not_lose_the_deferred_blocks(finishes_first):
+    engine = Engine(HYBRID)
     if finishes_first:
         engine.finish()
-    engine.report(fails)
+    engine.report(fails=True)
     if not finishes_first:
         engine.finish()
-    assert engine.flushed() == ([] if fails else [0, 1, 2, 3])
+    assert engine.flushed() == [0, 1, 2, 3, 7, 8]
 
 
-@pytest.mark.parametrize("event", ["its save fails", "the cache is reset", "its id is reused"])
+@pytest.mark.parametrize("event", ["it fails", "the cache is reset", "its id is reused"])
 def test_blocks_that_are_pinned_for_a_write_back_are_released_if(event):
     engine = Engine()
-    engine.pool.touch(others := engine.pool.blocks[10:])  # A full cache makes it pin them.
+    engine.pool.touch(others := engine.pool.blocks[5:])  # A full cache makes it pin them.
     engine.finish()
-    assert engine.pool.held[:4] == [2] * 4, "the save and the write-back hold them"
+    assert engine.pool.held[:4] == [1] * 4
     engine.pool.free_blocks(others)
+    engine.step()
     if event == "the cache is reset":
         engine.scheduler.forget_cached()
     elif event == "its id is reused":
         engine.admit()
         engine.step(engine.request.num_tokens)
         engine.finish()
-    engine.report(fails=event == "its save fails")
+    engine.report(fails=event == "it fails")
     assert not engine.step().saves
     assert not any(engine.pool.held)
     assert not engine.scheduler.busy
@@ -176,10 +356,14 @@ def test_nothing_is_written_back_under_a_later_fingerprint(stage):
     engine = Engine(HYBRID)
     if stage == "write-back planned":
         engine.reuse(7)  # A request that has lost its window is written back immediately.
-    engine.finish()
-    engine.step()
+    else:
+        engine.finish()
+        engine.step()
     if stage != "saving":
         engine.report()
+    if stage == "write-back planned":
+        engine.finish()
+        assert any(engine.pool.held)
     engine.scheduler.move_to(replace(FINGERPRINT, model="other"))
     engine.report()
     assert not engine.step().saves
@@ -202,3 +386,23 @@ def test_a_worker_reads_a_block_only_after_the_queued_steps(is_flush):
         worker.start_early_saves(plan)
     assert worker.flush(FOREVER_S)
     assert list(store.values.values()) == [b"computed"]
+
+
+@pytest.mark.parametrize("is_flush", [False, True])
+def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_flush):
+    store, tally = Store(), Tally()
+    memory = Memory({block: b"%8d" % block for block in range(4)})
+    check = SimpleNamespace(leading=lambda blocks, _: [*blocks, 1].index(1))
+    with mock.patch("p2pkv.adapters.vllm.worker.saves.SaveToucher") as toucher:
+        worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), tally, check=check)
+    runs = runs_of(chain(2), [0, 1], 0, 2, 64) + runs_of(chain(2, seed=1), [2, 3], 0, 2, 64)
+    toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
+    save = Transfer(1, "", runs, is_computed=True, ageing=Ageing(Touching.SAVED_LATE, 1, {}))
+    if is_flush:
+        assert worker.write_back_now(StepPlan(FINGERPRINT, [], [save]), FOREVER_S)
+    else:
+        worker.start_early_saves(StepPlan(FINGERPRINT, [], [save]))
+        assert worker.flush(FOREVER_S)
+        assert not worker.take_saved().failed
+    assert sorted(map(int, store.values.values())) == [0, 2, 3]
+    assert tally.take()["nonfinite_blocks"] == 1

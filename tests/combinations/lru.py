@@ -8,8 +8,8 @@ from lib.playback.scale import BLOCK_BYTES
 from combinations.settings import TENANT_SHARE
 from p2pkv.store.objects import extent_bytes
 
-WRITE_BACK_SHARE = 0.15
-"""docs/exclusive-caching.md says that this share of an engine's cache is also in the node."""
+WRITE_BACK_SHARE = 0.03
+"""docs/exclusive-caching.md says that this share of an engine's cache is always in the node too."""
 MARGIN = 0.2
 """The hit rate may be this far below the model's. The README says how it was chosen."""
 

@@ -32,6 +32,9 @@ from vllm_forks import (
 )
 from vllm_traffic import differences, held_blocks, random_tokens, serve
 
+from p2pkv.commands import survey
+from p2pkv.store.miss_ratio_curve import PRESENT
+
 pytestmark = pytest.mark.timeout(1800)
 
 BLOCKS = 128
@@ -179,6 +182,27 @@ def test_outputs_stay_correct_through_preemptions_aborts_a_sleep_an_update_and_a
         goes_on_rightly(of_new)
         assert engine.do(clear_own_caches)
         assert engine.log().count(FLUSHED) == 1
+
+
+def missed_blocks(cluster):
+    """Returns the misses in the node's miss ratio curve, from which ``p2pkv advise`` estimates."""
+    with cluster.client() as kv:
+        (node,) = survey.observe(kv.config).nodes.values()
+    curve = node.report.curve
+    return (curve.asked - curve.found[PRESENT]) / BLOCK_BYTES
+
+
+def test_a_new_block_is_saved_once_and_only_that_save_counts_as_a_miss(etcd, old, right):
+    prompts, blocks = prompts_of(1), PROMPTS * PROMPT_BLOCKS
+    with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
+        settle(engine, right)
+        before, missed_before = engine.do(counters), missed_blocks(cluster)
+        for prompt in prompts * 3:
+            engine.do(serve, [prompt])
+        seen = engine.do(counters) - before
+        assert seen["exclusive"] == 3 * PROMPTS
+        assert seen["saved_blocks"] == seen["late_saved_blocks"] > 2 * blocks
+        assert missed_blocks(cluster) - missed_before == pytest.approx(blocks, rel=0.2)
 
 
 def test_a_tenant_reaches_the_full_hit_rate_with_exclusive_caching(etcd, old, right, tmp_path):
@@ -420,13 +444,20 @@ def test_a_prefill_engine_writes_nothing_back(etcd, old):
 def serve_saturated(llm, prompts, seed):
     """Returns the answers, and the number of write-backs that began at the end of a request."""
     write_backs = core_of(llm).scheduler.connector._scheduler.ageing.write_backs
-    with mock.patch.object(write_backs, "start_kept", wraps=write_backs.start_kept) as spy:
-        return serve(llm, prompts, seed), spy.call_count
+    keep, kept = write_backs.keep, []
+
+    def keep_and_count(*arguments, **keywords):
+        before = len(write_backs._in_flight)
+        keep(*arguments, **keywords)
+        kept.append(len(write_backs._in_flight) - before)
+
+    with mock.patch.object(write_backs, "keep", keep_and_count):
+        return serve(llm, prompts, seed), sum(kept)
 
 
 @pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
 def test_a_saturated_engine_writes_requests_back_when_they_end(etcd, old, right, arguments):
-    arguments = ENGINE | arguments | {"max_num_seqs": 12}  # These hold 0.84 of the cache.
+    arguments = ENGINE | arguments | {"max_num_seqs": 14}  # These hold 0.98 of the cache.
     with tight_store(etcd) as cluster, Engine(old, connector(cluster), **arguments) as engine:
         settle(engine, right)
         assert state(engine) == "exclusive"

@@ -1,6 +1,8 @@
 """Sweeps over vLLM's real block pool, without an engine."""
 
 import random
+from functools import partial
+from itertools import count
 
 import pytest
 from vllmside import BLOCK, FULL, PLAIN, Request, request
@@ -12,7 +14,12 @@ from p2pkv.adapters.vllm.metadata import Ageing, Run
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.scheduler.write_back_selection import STEP_BLOCKS_MAX, WriteBackSelector
+from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
+from p2pkv.adapters.vllm.scheduler.write_back_selection import (
+    STEP_BLOCKS_MAX,
+    WriteBackSelector,
+    runs_of,
+)
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
 from p2pkv.protocol.wire import Touching
 
@@ -25,7 +32,7 @@ class Cache:
 
         self.pool, self.chance = BlockPool(blocks + 1, True, 16), random.Random(0)
         self.late, self.held = WriteBackSelector(self.pool), HeldBlocks(self.pool, 1, 0.25)
-        self.contents = {}
+        self.contents, self.jobs = {}, count(1)
 
     def compute(self, count):
         blocks = self.pool.get_new_blocks(count)
@@ -38,32 +45,41 @@ class Cache:
     def finish(self, blocks, *, may_be_saved=True, companions=()):
         ids = [block.block_id for block in blocks]
         runs = [Run(b"", [self.contents[block] for block in ids], ids)] * may_be_saved
-        self.late.add(runs, self.late.hashes_of(runs), is_redundant=True, companions=companions)
+        self.late.add(runs, is_redundant=True, companions=companions)
         self.pool.free_blocks(reversed(blocks))
 
-    def sweep(self, room):
-        runs = self.late.sweep(0, room, only_redundant=False)
-        if runs:
-            self.held.take(1, list(self.late.swept), whole=False, free=self.late.give_back)
-        return runs
+    def demand(self, **more):
+        return Demand(self.held.pool_size, writing=self.held.count, **more)
+
+    def sweep(self, room, **demand):
+        """Returns the job and the selection of a new write-back."""
+        write_back = self.late.sweep(self.demand(**demand), room, only_redundant=False)
+        free = partial(self.late.give_back, write_back)
+        self.held.take(job := next(self.jobs), list(write_back.selection), whole=False, free=free)
+        return job, write_back.selection
 
     def queue(self):
         return [block.block_id for block in self.pool.free_block_queue.get_all_free_blocks()]
 
 
-def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it():
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_a_sweep_of_a_large_cache_is_bounded_and_the_next_one_continues_it(overlaps):
     cache, swept = Cache(50_000), []
-    for _ in range(50):
-        cache.finish(cache.compute(1000))
+    for number in range(500):
+        cache.finish(cache.compute(100), may_be_saved=number % 5 > 0)
     order = cache.queue()
-    while cache.late.is_due:
-        cache.sweep(room=50_000)
-        assert 0 < cache.held.count <= STEP_BLOCKS_MAX
-        swept += reversed(cache.late.swept)
-        cache.held.done(1)
+    while cache.late.is_due(cache.demand(waiting=7000)):
+        job, selection = cache.sweep(room=50_000, waiting=7000)
+        assert 0 < len(selection) <= STEP_BLOCKS_MAX
+        swept += reversed(selection)
+        if not overlaps:
+            cache.held.done(job)
+    assert (len(cache.held.jobs) > 2) == overlaps
+    cache.held.release_all()
     assert len(swept) > 2 * STEP_BLOCKS_MAX
-    assert swept == order[: len(swept)]
+    assert swept == [block for at, block in enumerate(order) if at % 500 >= 100][: len(swept)]
     assert cache.queue() == order
+    assert not cache.late.would_lose(cache.demand(waiting=7000))
 
 
 @pytest.mark.parametrize("is_hybrid", [False, True])
@@ -71,13 +87,21 @@ def test_a_hybrid_models_conversation_is_written_back_whole_before_its_end_is_ev
     cache, swept = Cache(1000), 0
     for blocks in [cache.compute(size) for size in (600, 400)]:
         cache.finish(blocks, companions=["its window"] * is_hybrid)
-    while cache.late.is_due:
-        assert cache.late.would_lose(1, set())
-        cache.sweep(room=200)
-        swept += len(cache.late.swept)
-        cache.held.done(1)
-    assert swept == (600 if is_hybrid else 150)
-    assert not cache.late.would_lose(1, set())
+    while cache.late.is_due(cache.demand()):
+        assert cache.late.would_lose(cache.demand(waiting=1))
+        job, selection = cache.sweep(room=200)
+        swept += len(selection)
+        cache.held.done(job)
+    assert swept == (600 if is_hybrid else 30)
+    assert not cache.late.would_lose(cache.demand(waiting=1))
+
+
+def test_a_sweep_does_not_write_back_more_for_a_hit_that_is_far_from_eviction():
+    cache = Cache(1000)
+    for blocks in [cache.compute(size) for size in (600, 400)]:
+        cache.finish(blocks)
+    _, selection = cache.sweep(1000, waiting=100, reused={block.block_id for block in blocks})
+    assert len(selection) == 120
 
 
 def write_backs_of(cache, layers=PLAIN):
@@ -117,6 +141,44 @@ def test_an_idle_engine_delays_a_long_prompt_only_if_a_write_back_starts(blocks,
     assert write_backs.must_wait(with_status("WAITING", blocks), (), 1) == waits
     write_backs.step(0, is_prefill=False)
     assert len(saving.planned) == waits
+
+
+@pytest.mark.parametrize(("is_alone", "loading"), [(False, 300), (False, 0), (True, 300)])
+def test_a_long_prompts_write_back_waits_for_a_load_unless_the_engine_is_idle(is_alone, loading):
+    cache = Cache(1000)
+    write_backs, saving = write_backs_of(cache)
+    cache.finish(cache.compute(1000))
+    other = with_status("WAITING_FOR_REMOTE_KVS" if is_alone else "RUNNING", 0)
+    write_backs.admitted(other)
+    write_backs.load_started(other, loading)
+
+    def step():
+        assert write_backs.must_wait(with_status("WAITING", 150), (), 2)
+        write_backs.step(0, is_prefill=False)
+        return saving.write_back_blocks
+
+    assert step() == (20 if loading and not is_alone else 170)
+    write_backs.load_ended(other)
+    assert step() == 170
+
+
+def test_a_cancelled_write_back_is_repeated_for_the_blocks_that_vllm_has_not_evicted():
+    cache = Cache(100)
+    write_backs, saving = write_backs_of(cache)
+    cache.finish(blocks := cache.compute(20))
+    others = cache.compute(80)
+    assert write_backs.must_wait(with_status("WAITING", 19), (), 1)
+    assert saving.write_back_blocks == 20
+    write_backs.admitted(with_status("RUNNING", 2, computed=0))
+    write_backs.step(0, is_prefill=False)
+    _, [cancelled] = saving.of_step()
+    cache.held.done(cancelled)
+    write_backs.collect_ended()
+    cache.compute(2)
+    cache.finish(others, may_be_saved=False)
+    assert write_backs.must_wait(with_status("WAITING", 19), (), 2)
+    write_backs.step(0, is_prefill=False)
+    assert saving.planned[0].blocks == [block.block_id for block in blocks[:18]]
 
 
 def with_windows(groups=6, window=20, step=10):
@@ -172,7 +234,7 @@ def test_a_flush_leaves_out_the_older_copy_of_a_block():
         cache.chance.seed(seed)
         cache.finish(blocks := cache.compute(4))
         prompts.append([block.block_id for block in blocks])
-    assert list(dict(cache.late.newest_first())) == prompts[2] + prompts[1]
+    assert list(cache.late.newest_first()) == prompts[2] + prompts[1]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -189,12 +251,14 @@ def test_sweeps_amid_hits_and_evictions_use_the_correct_hashes_and_leak_no_block
             cache.finish(hit)
         elif event < 0.61:
             cache.late.forget()
-        elif in_flight:
-            for run in in_flight:
+        elif in_flight and event < 0.85:
+            job, selection = in_flight.pop(chance.randrange(len(in_flight)))
+            for run in runs_of(selection):
                 assert [cache.contents[block] for block in run.blocks] == run.hashes
-            written, in_flight = written + cache.held.count, []
-            cache.held.done(1)
-            assert sorted(cache.queue()) == list(range(1, 201))
-        else:
-            in_flight = cache.sweep(room=chance.randint(1, 30))
+            written += len(selection)
+            cache.held.done(job)
+            held = {block for _, selection in in_flight for block in selection}
+            assert sorted([*cache.queue(), *held]) == list(range(1, 201))
+        elif len(in_flight) < 4:
+            in_flight.append(cache.sweep(room=chance.randint(1, 30), waiting=60))
     assert written > 1000

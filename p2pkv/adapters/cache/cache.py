@@ -571,7 +571,8 @@ class Cache:
     def _note_stored(self, keys: Sequence[Key], outcomes: Sequence[Any], ttl: float | None) -> None:
         """Adds the outcomes of puts to the metrics, and to the history for ``why_miss``."""
         self._misses.stored(keys, outcomes, 0 if ttl is None else _ns(ttl))
-        failed = sum([isinstance(outcome, P2PKVError) for outcome in outcomes])
+        kinds = list(map(type, outcomes))
+        failed = sum(kinds.count(kind) for kind in set(kinds) if issubclass(kind, P2PKVError))
         self.usage.count(keys, saved=len(keys) - failed - outcomes.count(0), dropped=failed)
 
     def _dropped(self, keys: Sequence[Key], why: str) -> None:

@@ -2,8 +2,9 @@
 
 With *inclusive* caching, the GPU and the store both keep the most recent blocks, so a store that is
 not much larger than the GPU's cache adds few hits. With *exclusive* caching, the engine marks
-stored blocks that its GPU also has as *redundant*, and the store evicts those first. Before the
-engine evicts such a block from the GPU, it saves the block again (a *write-back*).
+stored blocks that its GPU also has as *redundant*, and the store evicts those first. vLLM does not
+even save its new blocks. Before the engine evicts a block from the GPU, it saves it (a
+*write-back*).
 
 ``policy.py`` chooses between the two modes, from the reuse distances that ``history.py`` measures.
 ``reporting.py`` logs and counts that choice. The adapters of vLLM and SGLang report events to the

@@ -60,9 +60,14 @@ class History:
         successors mean that prompts diverge after the block.
         """
 
-    def sample(self, names: Sequence[bytes]) -> Samples:
+    def sample(self, names: Sequence[bytes], skipped: int = 0) -> Samples:
+        """Of the first ``skipped`` blocks, this returns only the last sample, by which
+        ``shared_tokens`` later recognizes that prompts diverge there."""
         size, one_in = self._block_tokens, self._one_in
-        return [(at * size, name) for at, name in enumerate(names, 1) if not crc32(name) % one_in]
+        earlier = range(min(skipped, len(names)) - 1, -1, -1)
+        start = next((at for at in earlier if not crc32(names[at]) % one_in), skipped)
+        rest = enumerate(names[start:], start + 1)
+        return [(at * size, name) for at, name in rest if not crc32(name) % one_in]
 
     def reuses(self, samples: Samples) -> Iterator[Reuse]:
         """Yields the reuse distance of each sampled block that was cached after its last use."""

@@ -1,7 +1,7 @@
 """Decides whether an engine uses exclusive or inclusive caching. Does no I/O.
 
 With *inclusive* caching, the store duplicates the blocks in the engine's GPU cache. With
-*exclusive* caching, the store evicts those duplicates first, and the engine saves a block again (a
+*exclusive* caching, the store evicts those duplicates first, and the engine saves a block (a
 *write-back*) before evicting it. The two capacities then add up, at the cost of more writes.
 
 While caching is inclusive, the policy learns the *horizon*: the reuse distance (tokens used between
@@ -57,11 +57,6 @@ BACKOFF_MIN, BACKOFF_MAX = 2, 256
 """After a failed or slow write-back, exclusive caching pauses until the engine has admitted this
 multiple of its cache size in prompt tokens. Repeated failures double the pause.
 """
-AHEAD = 0.15
-"""Write-backs run ahead of the engine's evictions by this fraction of its cache. The margin is
-needed because a load can evict many blocks in one step, and one lost block makes the rest of its
-prompt useless.
-"""
 SLOW_PREFILL_SHARE, SLOW_MIN_S = 0.25, 1.5
 """A write-back is slow if it exceeds both this fraction of its blocks' prefill time and
 ``SLOW_MIN_S`` seconds.
@@ -113,8 +108,9 @@ def is_slow(elapsed_s: float, prefill_s: float) -> bool:
 class Policy:
     """One engine's choice between exclusive and inclusive caching.
 
-    In all methods, ``names`` is a prompt's block hashes, one per ``block_tokens`` tokens. Events
-    must come from one thread. Other threads may read the state.
+    In all methods, ``names`` is a prompt's block hashes, one per ``block_tokens`` tokens. Other
+    requests hold the first ``in_use`` of those blocks, and the last to finish reports their use.
+    Events must come from one thread. Other threads may read the state.
     """
 
     def __init__(self, cache_tokens: int, block_tokens: int, disabled_by: str = "") -> None:
@@ -174,11 +170,11 @@ class Policy:
         """Misses are charged to the last trial until this many more tokens have been loaded or
         computed, which is enough to replace the store's contents."""
 
-    def admitted(self, names: Sequence[bytes], hit: Hit | None) -> None:
+    def admitted(self, names: Sequence[bytes], hit: Hit | None, in_use: int = 0) -> None:
         """Reports that a request starts, or resumes. ``hit`` is None if its lookup failed."""
         if not self.may_become_exclusive:
             return
-        tokens, samples = len(names) * self._block_tokens, self._history.sample(names)
+        tokens, samples = len(names) * self._block_tokens, self._history.sample(names, in_use)
         self._demand -= GAIN_MIN * tokens
         self._backoff_left -= tokens
         self._horizon_age += tokens
@@ -196,15 +192,16 @@ class Policy:
             self._trial_left = REACH * self._cache
         self._history.use(samples, hit.found if hit else 0, self._stored)
 
-    def shared_tokens(self, names: Sequence[bytes]) -> int:
+    def shared_tokens(self, names: Sequence[bytes], in_use: int = 0) -> int:
         """Returns the prefix that an admitted prompt may share with other cached conversations."""
-        samples, tokens = self._history.sample(names), len(names) * self._block_tokens
-        return self._history.shared_tokens(samples, tokens, self._horizon + self._cache)
+        samples, tokens = self._history.sample(names, in_use), len(names) * self._block_tokens
+        diverged = self._history.shared_tokens(samples, tokens, self._horizon + self._cache)
+        return max(diverged, in_use * self._block_tokens)
 
-    def finished(self, names: Sequence[bytes], stored_tokens: int) -> None:
+    def finished(self, names: Sequence[bytes], stored_tokens: int, in_use: int = 0) -> None:
         """Reports that a request has finished or was preempted, with ``stored_tokens`` cached."""
         if self.may_become_exclusive:
-            self._history.use(self._history.sample(names), stored_tokens, self._stored)
+            self._history.use(self._history.sample(names, in_use), stored_tokens, self._stored)
 
     def write_back_failed(self) -> None:
         """Reports a write-back that failed or is slow."""

@@ -320,9 +320,10 @@ class SearchPlan:
             for run in runs:
                 overlaps = blocks.start < run.stop and run.start < blocks.stop
                 if overlaps and home not in self._hits.get(run, ()):
-                    named = filter(blocks.__contains__, self._missing[run])
-                    some = [at for at in named if home not in self.named_homes(at)]
-                    yield from self._new(run, some, home)
+                    some = set(self._missing[run]).intersection(blocks)
+                    for lead in self._leads.get(run, ()):
+                        some -= set(range(lead.start, lead.stop) if home in lead.homes else ())
+                    yield from self._new(run, sorted(some), home)
 
     def _place_before(self) -> _Place | None:
         key, table = self.search.key_before, self._own.table

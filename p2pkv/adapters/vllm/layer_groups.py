@@ -122,6 +122,8 @@ class LayerGroups:
         self.blocks_per_block = sum(self.block_tokens // group.block_tokens for group in full)
         """The approximate number of engine blocks that each further block of the sequence uses."""
         self.recurrent = any(group.kind is LayerKind.RECURRENT for group in groups)
+        self.state_blocks = 2 * sum(group.kind is LayerKind.RECURRENT for group in groups)
+        """The blocks for a request's recurrent states: the current ones, and a checkpoint."""
         self.draft_windows = [group for group in groups if group.kind is LayerKind.DRAFT_WINDOW]
         self.windows = [g for g in groups if g.kind is LayerKind.LOCAL] + self.draft_windows
         self.plain = len(groups) == 1 and groups[0].kind is LayerKind.FULL and not has_scratch

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from itertools import chain
 from typing import NamedTuple
 
@@ -44,6 +44,8 @@ class Ageing(NamedTuple):
     newer: Sequence[Run] = ()
     """One block from each earlier batch of the final write-back (flush). If the store has evicted
     any of them, it is full and the flush stops."""
+    unsaved: Set[int] = frozenset()
+    """A write-back is the first save of these blocks, so the nodes count them as misses."""
 
 
 class Transfer(NamedTuple):

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import inspect
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.vllm.internals import EngineCoreAccess, is_running, window_managers
@@ -250,20 +250,21 @@ def wrap_allocate_slots(manager: Any, must_wait: Callable[[Any, Iterable[Any]], 
     manager.allocate_slots = hooked
 
 
-def move_free_block(pool: Any, block: Any, before: Any) -> None:
-    """Moves a free block so that vLLM evicts it right after the one ``before``, or first if that is
-    None. vLLM itself adds blocks only at the two ends of its queue."""
+def move_free_blocks(pool: Any, blocks: Sequence[Any], before: Any) -> None:
+    """Moves free blocks so that vLLM evicts them right after the one ``before``, or first if that
+    is None. vLLM itself adds blocks only at the two ends of its queue."""
     queue = pool.free_block_queue
-    queue.remove(block)
+    for block in blocks:
+        queue.remove(block)
     before = before or queue.fake_free_list_head
-    block.prev_free_block, block.next_free_block = before, before.next_free_block
-    block.next_free_block.prev_free_block = block
-    before.next_free_block = block
-    queue.num_free_blocks += 1
+    after = before.next_free_block
+    for earlier, later in pairwise([before, *blocks, after]):
+        earlier.next_free_block, later.prev_free_block = later, earlier
+    queue.num_free_blocks += len(blocks)
     # Maintain ``_cached_head``, before which vLLM 0.36 inserts superseded recurrent states.
     first_cached = getattr(queue, "_cached_head", False)
-    if first_cached is None or first_cached is block.next_free_block:
-        queue._cached_head = block
+    if blocks and (first_cached is None or first_cached is after):
+        queue._cached_head = blocks[0]
 
 
 # -- the core of one engine

@@ -305,8 +305,11 @@ class RequestBlocks:
         """Returns whether each of the first group's blocks for a load of tokens ``start:end`` is on
         this host."""
         group = self._layers.groups[0]
-        keys = self.keys(group, hashes, self._layers.needed(group, start, end).names)
-        return self.are_local(keys[:: self._keys.shards(group)])
+        chain, known = self._keys.chain(group, hashes), self._locations[group.number]
+        spans = list(self._placer.spans(chain, known, self._layers.needed(group, start, end).names))
+        keys = [chain.keys(part[0], part[0] + 1, home)[0] for part, home in spans]
+        pairs = zip(spans, self.are_local(keys), strict=True)
+        return [is_local for (part, _), is_local in pairs for _ in part]
 
     def runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
         """Returns a plan's runs for blocks at the locations where they were found or saved."""
@@ -348,14 +351,16 @@ class RequestBlocks:
         group = self._layers.groups[0]
         return (tokens + group.block_tokens) // self._layers.name_tokens(group) - 1
 
-    def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
-        """Chooses where blocks are saved, and returns a plan's runs for them."""
-        chain, names = self._keys.chain(group, hashes), list(blocks)
-        self._placer.place(
-            chain, self._locations[group.number], names, has_gaps=self._has_gaps(group)
-        )
+    def choose_homes(self, group: LayerGroup, hashes: Sequence[bytes], names: list[int]) -> None:
+        """Chooses where blocks are saved, and queues their directory entries."""
+        chain, known = self._keys.chain(group, hashes), self._locations[group.number]
+        self._placer.place(chain, known, names, has_gaps=self._has_gaps(group))
         if not self._placer.by_host:
             self.note_saved(group, dict.fromkeys(names, HASHED))
+
+    def place(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:
+        """Works like ``choose_homes``, and returns a plan's runs for the blocks."""
+        self.choose_homes(group, hashes, list(blocks))
         return self.runs(group, hashes, blocks)
 
 

@@ -42,7 +42,7 @@ COUNTS = {
     "save_seconds": "Time spent saving blocks",
     "save_failed_blocks": "Blocks that the store rejected, or that were dropped before saving",
     "late_saved_blocks": "Saved blocks that were written back for exclusive caching",
-    "late_dropped_blocks": "Redundant blocks that vLLM evicted before they could be written back",
+    "late_dropped_blocks": "Blocks that vLLM evicted before they could be written back",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "entries_failed": "Directory entries that were rejected or dropped",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",

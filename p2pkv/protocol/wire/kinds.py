@@ -192,8 +192,8 @@ class Touching(IntEnum):
     SHARED = 2
     """This works like USED, and says that another engine needs the blocks too."""
     SAVED_LATE = 3
-    """Like USED, for blocks that were written back. The miss ratio curve does not count their put
-    as a miss."""
+    """Like USED, for blocks that a write-back has saved again. The miss ratio curve does not
+    count their put as a miss."""
     BEFORE = 4
     """The blocks keep their eviction position. They only serve as the anchor for positioning the
     prompt's following blocks."""

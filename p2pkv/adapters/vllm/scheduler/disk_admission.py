@@ -6,7 +6,7 @@ and only for blocks that are placed by host (the option ``placement``).
 
 A prompt is offered as soon as it is saved, since the node may evict it from memory before a long
 output finishes. Unless the prompt is declined, the offer is repeated whenever a batch of output
-blocks has been saved.
+blocks has been saved. Under exclusive caching, the prompt is offered after its write-back instead.
 """
 
 from __future__ import annotations
@@ -18,9 +18,13 @@ from functools import partial
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.save_planning import TEMPLATE_TOKENS
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState, Tables
 
 WAITING_MAX = 4096
+DEFERRED_CACHES = 4
+"""Deferred offers list at most this multiple of vLLM's blocks. They can exceed its cache,
+since each lists its whole prompt, including a shared prefix."""
 
 
 class RequestDiskAdmission:
@@ -43,31 +47,63 @@ class RequestDiskAdmission:
         self._waiting: deque[tuple[int, Callable[[], None]]] = deque(maxlen=WAITING_MAX)
         """(job, offer) pairs. An offer is sent once all saves up to that job number have finished,
         since other requests may be saving some of its blocks."""
+        self._deferred: dict[int, tuple[int, Callable[[], None]]] = {}
+        """The offers that wait for a write-back, each with the number of its blocks."""
+        self._deferred_room = DEFERRED_CACHES * held_blocks.pool_size
 
     def add(self, tracked: RequestState, *, has_ended: bool = False) -> None:
         """Queues a disk admission request for the blocks saved so far, including in-flight saves.
 
         Nothing is queued until the saves cover the whole prompt, or the request has finished.
         """
+        prompt = tracked.request.num_prompt_tokens // self._layers.block_tokens
+        is_due = not tracked.deferred and (has_ended or tracked.saved >= prompt)
+        if is_due and (offer := self._offer_of(tracked)):
+            self._waiting.append((max(self._held_blocks.jobs, default=0), offer))
+            self.send_due()
+
+    def defer(self, tracked: RequestState, tables: Tables) -> int | None:
+        """Keeps the offer of a finishing request whose blocks only a write-back will save.
+
+        Returns a number for ``written_back``, or None if there is no offer. The number is that of a
+        block near the prompt's end, so that a conversation's next turn replaces the offer.
+        """
+        layers, deferred, group = self._layers, self._deferred, self._layers.groups[0]
+        table = tables[group.number]
+        for block in deferred.keys() & table if deferred else ():
+            self._deferred_room += deferred.pop(block)[0]
+        reused_tokens = tracked.request.num_prompt_tokens - TEMPLATE_TOKENS
+        at = min(reused_tokens, tracked.saved * layers.block_tokens) // group.block_tokens - 1
+        if not (tracked.deferred and 0 <= at < len(table) <= self._deferred_room):
+            return None
+        if not (offer := self._offer_of(tracked)):
+            return None
+        deferred[table[at]] = len(table), offer
+        self._deferred_room -= len(table)
+        return table[at]
+
+    def written_back(self, offers: Iterable[int]) -> None:
+        """Sends deferred offers. A node declines them until it has the whole prompt."""
+        for _, offer in filter(None, map(self._deferred.get, offers)):
+            offer()
+
+    def _offer_of(self, tracked: RequestState) -> Callable[[], None] | None:
+        """Returns a callable that offers what the request has saved, unless that needs no offer."""
         request, layers, blocks = tracked.request, self._layers, tracked.lookups.blocks
         if blocks is None or not blocks.wants_offers or tracked.origin is None or tracked.has_gap:
-            return
-        if not has_ended and tracked.saved < request.num_prompt_tokens // layers.block_tokens:
-            return
+            return None
         tokens = tracked.saved * layers.block_tokens
         last = max(tokens, tracked.last_state)
         # The end of a request may add windows to blocks that were offered already.
         if not last or (last <= tracked.offered_tokens and layers.plain):
-            return
+            return None
         hashes = list(self._names.of(request)[: last // layers.hash_tokens])
         if len(hashes) * layers.hash_tokens < last:
-            return
+            return None
         tracked.offered_tokens = last
         ends = [min(end, tokens) for end in self._window_ends(tracked)]
         ends += [tokens, tracked.last_state]
-        offer = partial(blocks.offer, hashes, tokens, ends, tracked.has_returned)
-        self._waiting.append((max(self._held_blocks.jobs, default=0), offer))
-        self.send_due()
+        return partial(blocks.offer, hashes, tokens, ends, tracked.has_returned)
 
     def send_due(self) -> None:
         """Sends the offers whose saves have finished."""

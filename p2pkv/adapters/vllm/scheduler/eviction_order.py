@@ -3,9 +3,9 @@
 The order is set by recency updates (*touches*), and depends on the mode that ``adapters.exclusive``
 has chosen. With *inclusive* caching, the store duplicates the GPU's blocks. A prompt is touched
 when its request finishes, so that all its blocks age from then on. With *exclusive* caching, a
-request's full-attention blocks are marked as *redundant* as soon as it runs, so that the store
-evicts them first. Blocks that other engines need are not marked. ``write_backs.py`` saves the
-marked blocks again before vLLM evicts them.
+request's stored full-attention blocks are marked as *redundant* as soon as it runs, so that the
+store evicts them first, and its new ones are not saved. Blocks that other engines need are exempt.
+``write_backs.py`` saves the others before vLLM evicts them.
 
 A hybrid model has sliding-window or recurrent layers besides full attention. It can use
 full-attention blocks only together with a *checkpoint*: the windows or states at the prompt's end.
@@ -19,7 +19,6 @@ conversation then needs the prefix from the store.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
@@ -36,7 +35,7 @@ from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import CachedBlock, RequestState, State, Tables, held
-from p2pkv.adapters.vllm.scheduler.write_back_selection import WriteBackSelector
+from p2pkv.adapters.vllm.scheduler.write_back_selection import Selection, WriteBackSelector
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
 from p2pkv.protocol.wire import Touching
 
@@ -62,15 +61,6 @@ class Caching(NamedTuple):
     reporter: StateReporter
 
 
-@dataclass
-class _Ended:
-    """A request that has finished, while its last saves are in flight."""
-
-    actions: list[Callable[[], None]] = field(default_factory=list)
-    kept: int | None = None
-    """The job that pins the request's blocks for a write-back, if any."""
-
-
 class EvictionOrder:
     def __init__(self, parts: Parts, caching: Caching) -> None:
         self._layers, self._names, self._planner = parts.layers, parts.names, parts.planner
@@ -93,14 +83,14 @@ class EvictionOrder:
             parts.pace,
             late,
         )
-        self._ended: dict[str, _Ended] = {}
+        self._ended: dict[str, Callable[[], None]] = {}
+        """Sends the recency update of each finished request whose last saves are in flight."""
         self._was_reset = False
         """True until the step after a reset, whose preemptions say nothing about capacity."""
 
     def forget(self) -> None:
         """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
-        for name in list(self._ended):
-            self._abandon(name)
+        self._ended.clear()
         self._write_back_selector.forget()
         self.write_backs.forget()
         self.policy.reset()
@@ -126,18 +116,30 @@ class EvictionOrder:
         foreign = found.blocks.foreign_tokens(own) if found else 0
         if is_new and found:
             tracked.foreign_prefix = found.blocks.end_of_run(foreign)
-        names, hit = self._block_names(tracked), None
+        names, hit, own_blocks = self._block_names(tracked), None, own // self._block
         if found and found.complete:
             hit = Hit(own, max(own, min(found.full_prefix, found.disk.memory_prefix)), foreign)
         elif own >= len(names) * self._block:
             hit = Hit(own, own)
         self.policy.store = self._toucher.store
-        self.policy.admitted(names, None if tracked.is_for_others else hit)
+        in_use = self._used_by_others(tables, own_blocks) if self.policy.may_become_exclusive else 0
+        self.policy.admitted(names, None if tracked.is_for_others else hit, in_use)
         if is_new:
             self._reporter.count_request(self.policy)
         if is_new and self._has_checkpoints:
-            tracked.inclusive_blocks = self.policy.shared_tokens(names) // self._block
+            tracked.inclusive_blocks = self.policy.shared_tokens(names, in_use) // self._block
         self.write_backs.admitted(tracked)
+
+    def load_started(self, tracked: RequestState, found: Found, start: int, end: int) -> None:
+        """Reports the load of a request's tokens ``start:end``.
+
+        Write-backs may wait for it only if it reads local memory, since it then is quick, and makes
+        room in their node.
+        """
+        is_in_memory = end <= found.disk.memory_prefix
+        if self._may_be_redundant(tracked) and is_in_memory and all(found.local_blocks(start, end)):
+            blocks = self._layers.blocks(end - start) * self._layers.blocks_per_block
+            self.write_backs.load_started(tracked, blocks)
 
     def preempted(self, tracked: RequestState) -> None:
         """Reports a preempted request's saved blocks to the policy. They are not written back, so
@@ -174,39 +176,31 @@ class EvictionOrder:
 
     def begins(self, tracked: RequestState, tables_of: TablesOf) -> None:
         """Handles a request's first step after admission. Under exclusive caching, this marks its
-        stored blocks as redundant, unless other engines need them."""
-        tracked.has_run = True
-        is_private = not (tracked.foreign_prefix or tracked.is_for_others)
-        if not (self.policy.is_exclusive and is_private and tracked.origin is not None):
+        stored blocks as redundant, and defers the saves of the others, unless other requests or
+        engines need them."""
+        tracked.has_run, tracked.deferred = True, range(0)
+        if not (self._may_be_redundant(tracked) and tracked.origin is not None):
             return
         if not (tables := tables_of(tracked.request.request_id)):
             return
         tracked.is_redundant, stop = True, self._planner.savable_blocks(tracked)
-        self._planner.leave_unsaved(tracked, tables, stop, self._write_back_selector.home_of)
+        start = max(tracked.inclusive_blocks, self._used_by_others(tables, stop))
+        self._planner.defer(tracked, tables, start, self._write_back_selector.homes_of)
         if shared := min(stop, tracked.inclusive_blocks):
             self._touch(tracked, 0, shared, Touching.USED)()
-        start = max(shared, self._used_by_others(tables, stop))
-        self._touch(tracked, start, stop, Touching.REDUNDANT)()
+        if start < stop:
+            self._touch(tracked, start, stop, Touching.REDUNDANT)()
+
+    def _may_be_redundant(self, tracked: RequestState) -> bool:
+        return self.policy.is_exclusive and not (tracked.foreign_prefix or tracked.is_for_others)
 
     def of_save(self, tracked: RequestState, start: int) -> Ageing | None:
         """Returns the recency update for a save that begins at block ``start``, or None for
         none."""
-        layers, request, engine = self._layers, tracked.request, self._toucher.engine
-        is_redundant = tracked.is_redundant and self.policy.is_exclusive
-        if layers.names_are_blocks:
-            before = self._blocks_of(tracked).run_before(self._names.of(request), start)
-            how = Touching.REDUNDANT if is_redundant else Touching.USED
-            return Ageing(how, engine, self._shards, before)
-        # Output blocks are not redundant with sliding windows: vLLM keeps no window at an output's
-        # end, so only the store can serve a hit there.
-        is_output = tracked.saved * self._block > request.num_prompt_tokens
-        is_shared = (
-            start * layers.name_tokens(layers.groups[0]) < tracked.inclusive_blocks * self._block
-        )
-        if not is_redundant or is_shared or (is_output and layers.windows):
+        if not self._layers.names_are_blocks:
             return None
-        shards = {group.number: self._shards[group.number] for group in layers.full}
-        return Ageing(Touching.REDUNDANT, engine, shards)
+        before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), start)
+        return Ageing(Touching.USED, self._toucher.engine, self._shards, before)
 
     def _note_states(self, tracked: RequestState, states: Iterable[State]) -> None:
         """Records the latest recurrent states of a prompt as its checkpoint."""
@@ -233,38 +227,49 @@ class EvictionOrder:
     def _is_cached(self, each: CachedBlock) -> bool:
         return each.cached_as is self._pool.blocks[each.block].block_hash is not None
 
-    def ends(self, tracked: RequestState, tables: Tables) -> None:
-        """Schedules a finished request's recency update and write-back, to run after its saves.
+    def ends(self, tracked: RequestState, tables: Tables, offer: int | None) -> int:
+        """Prepares a finished request's write-back, and schedules its recency update to run after
+        its saves. Returns how many of its blocks are saved, or will be.
 
         Call it after the request's last save is planned, and before vLLM frees its blocks.
         """
         self.write_backs.released(tracked)
         stop = min(self._planner.savable_blocks(tracked), tracked.saved, tracked.computed)
-        if tracked.has_gap or not stop:
-            return
-        self._abandon(tracked.request.request_id)  # A client may reuse an id.
-        ended = self._ended[tracked.request.request_id] = _Ended()
+        if not stop or (tracked.has_gap and not tracked.is_redundant):
+            return 0
+        homes_of = self._write_back_selector.homes_of
+        unsaved = self._planner.place_deferred(tracked, tables, stop, homes_of)
         if not (tracked.is_redundant and self.policy.is_exclusive):
             start = self._used_by_others(tables, tracked.shared_blocks)
-            ended.actions.append(self._touch(tracked, start, stop, Touching.USED))
+            self._ended[tracked.request.request_id] = self._touch(
+                tracked, start, stop, Touching.USED
+            )
+            self._send_touches()
         if tracked.is_redundant or (self.policy.may_become_exclusive and not tracked.is_for_others):
-            self.policy.finished(self._block_names(tracked), stop * self._block)
-            self._prepare_write_back(tracked, tables, stop, ended)
-        self.saves_ended()
+            in_use = self._used_by_others(tables, stop)
+            self.policy.finished(self._block_names(tracked), stop * self._block, in_use)
+            self._prepare_write_back(tracked, tables, stop * self._block, offer, unsaved)
+        return stop
 
     def _prepare_write_back(
-        self, tracked: RequestState, tables: Tables, stop: int, ended: _Ended
+        self,
+        tracked: RequestState,
+        tables: Tables,
+        tokens: int,
+        offer: int | None,
+        unsaved: list[int],
     ) -> None:
-        late, places, tokens = (
-            self._write_back_selector,
-            self._blocks_of(tracked),
-            stop * self._block,
-        )
-        names, runs = self._names.of(tracked.request), self._candidate_runs(tracked, tables, tokens)
+        late, names = self._write_back_selector, self._names.of(tracked.request)
+        runs = self._candidate_runs(tracked, tables, tokens)
         ends = [*self._planner.window_ends(tracked), tracked.last_state, tokens]
-        companions = places.checkpoint_spans(names, ends)
-        add = partial(late.add, is_redundant=tracked.is_redundant, companions=companions)
-        ended.actions.append(partial(add, runs, late.hashes_of(runs)))
+        companions = self._blocks_of(tracked).checkpoint_spans(names, ends)
+        late.add(
+            runs,
+            is_redundant=tracked.is_redundant,
+            companions=companions,
+            offer=offer,
+            unsaved=unsaved,
+        )
         if not tracked.is_redundant:
             return
         checkpoint = [b for b in chain(*tracked.checkpoint.values()) if b.cached_as is not None]
@@ -274,9 +279,9 @@ class EvictionOrder:
         if companions:
             self._toucher.submit(lambda: [companions])
         if self.policy.trusts_write_backs:
-            blocks = self._held_blocks.unshared(chain.from_iterable(run.blocks for run in runs))
-            is_urgent = len(cached) < len(checkpoint)
-            ended.kept = self.write_backs.keep(blocks, is_urgent=is_urgent)
+            blocks = chain.from_iterable(run.blocks for run in runs)
+            own = partial(self._held_blocks.unshared, blocks)
+            self.write_backs.keep(own, is_urgent=len(cached) < len(checkpoint))
 
     def _candidate_runs(self, tracked: RequestState, tables: Tables, tokens: int) -> list[Run]:
         """Returns the request's found or saved full blocks among its first ``tokens``."""
@@ -323,26 +328,22 @@ class EvictionOrder:
         describe = partial(blocks.to_touch, hashes, start, tracked.shared_blocks, shared, how)
         return partial(self._toucher.submit, describe)
 
-    def _abandon(self, request: str) -> None:
-        if (ended := self._ended.pop(request, None)) and ended.kept:
-            self._held_blocks.release(ended.kept)
-
     def saves_failed(self, jobs: Collection[int], requests: Iterable[str]) -> None:
-        """Handles failed save ``jobs``, and drops the deferred actions of their ``requests``."""
+        """Handles failed save ``jobs``, and drops the recency updates of their ``requests``."""
         for name in requests:
-            self._abandon(name)
+            self._ended.pop(name, None)
         self.write_backs.failed(jobs)
 
-    def saves_ended(self) -> None:
-        """Runs the deferred actions of finished requests whose saves have completed."""
-        self.write_backs.collect_ended()
+    def saves_ended(self) -> Selection:
+        """Handles completed saves, and returns the blocks whose write-back has ended."""
+        self._send_touches()
+        return self.write_backs.collect_ended()
+
+    def _send_touches(self) -> None:
+        """Sends the recency updates of the finished requests whose saves have completed."""
         saving = self._in_flight_saves.requests if self._ended else ()
         for name in [name for name in self._ended if name not in saving]:
-            ended = self._ended.pop(name)
-            for action in ended.actions:
-                action()
-            if ended.kept:
-                self.write_backs.start_kept(ended.kept)
+            self._ended.pop(name)()
 
     # -- the engine
 
@@ -362,8 +363,6 @@ class EvictionOrder:
 
     def flush(self) -> Iterator[Transfer]:
         """Yields the write-backs of an engine that is about to give up its cache."""
-        for name, ended in list(self._ended.items()):  # No further step will report their saves.
-            for action in ended.actions:
-                action()
-            self._abandon(name)
+        while self._ended:  # No further step will report their saves.
+            self._ended.pop(next(iter(self._ended)))()
         return self.write_backs.flush(int(self._toucher.capacity * self._held_blocks.pool_size))

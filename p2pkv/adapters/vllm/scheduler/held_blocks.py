@@ -8,6 +8,7 @@ Does no I/O.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -119,11 +120,13 @@ class HeldBlocks:
     def used_by_others(self, table: Sequence[int]) -> int:
         """Returns how many leading blocks of a request's block table other requests also use.
 
-        A reference from an in-flight save does not count, since the save may be this request's.
+        A reference from an in-flight save does not count, since the save may be this request's. One
+        from a write-back does, so the result can be too high.
         """
         pool, saving = self.pool.blocks, self._whole
-        users = (pool[block].ref_cnt - (block in saving) for block in table)
-        return next((at for at, count in enumerate(users) if count < 2), len(table))
+        return bisect_left(
+            table, True, key=lambda block: pool[block].ref_cnt - (block in saving) < 2
+        )
 
     def unshared(self, blocks: Iterable[int]) -> list[int]:
         """Returns those of a request's blocks that no other request holds."""

@@ -81,6 +81,8 @@ class Found:
     blocks: RequestBlocks
     asked_at: int
     disk: DiskDecision = field(default_factory=DiskDecision)
+    write_backs: int = 0
+    """``WrittenBlocks.count`` before the lookup began."""
     own_tokens_min: int = 0
     """If the engine's cache has fewer tokens, a new lookup may find more on disk."""
     tokens: int = 0
@@ -112,8 +114,16 @@ class Found:
     outcomes: list[Any] = field(default_factory=list)
     """For the metrics, this has True for each block of the hit, and False or the error for each
     later one."""
-    are_local: tuple[tuple[int, int], list[bool]] | None = None
-    """Caches ``RequestBlocks.local_blocks``, which a waiting request needs in every step."""
+    _are_local: tuple[tuple[int, int], list[bool]] | None = None
+
+    def local_blocks(self, start: int, end: int) -> list[bool]:
+        """Caches ``RequestBlocks.local_blocks``, which a waiting request needs in every step."""
+        if self._are_local is None or self._are_local[0] != (start, end):
+            self._are_local = (
+                (start, end),
+                self.blocks.local_blocks(self.question.hashes, start, end),
+            )
+        return self._are_local[1]
 
     def measure(self, there: Presence) -> None:
         """Works out the lengths of the hit from the blocks that are there."""

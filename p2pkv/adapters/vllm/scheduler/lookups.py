@@ -28,6 +28,7 @@ from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.disk_hits import prefetch_hit
 from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery, RequestLookups
+from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
@@ -38,6 +39,8 @@ TOKENS_MAX = 16384
 INLINE_KEYS_MAX = 1 << 16
 """The engine's threads look up about this many keys per step, which covers one prompt of 131,072
 tokens with eight shards. Further lookups read the indexes in the background."""
+WRITTEN_MAX = 1 << 15
+"""A lookup is repeated if more blocks than these have been written back since."""
 LAUNCH_S = 0.015
 """The approximate time for which the engine needs the GIL to launch a step. Non-urgent lookups are
 delayed this long, so that they run while the engine waits for the step."""
@@ -64,6 +67,7 @@ class Lookups:
         self._launch_s = launch_s
         self._tally = tally
         self._placer = placer or Placer(cache, by_host=False)
+        self.written = WrittenBlocks(WRITTEN_MAX)
         self._ended = threading.Condition()
         self._running: set[Found] = set()
         self._of_step: set[Found] = set()
@@ -101,7 +105,7 @@ class Lookups:
         for _ in range(2):  # The in-flight lookup may turn out to be outdated.
             last = self._last(record)
             is_stale = last and last.is_stale(now, question.within_s) and not record.has_waited
-            if last and last.holds_for(question) and not is_stale:
+            if last and not is_stale and self._holds(last, question):
                 return last
             if record.in_flight is None:
                 if not self.may_ask(free_tokens):
@@ -115,10 +119,19 @@ class Lookups:
             record.last, record.has_waited = None, True
             if not self._wait_for(record):
                 break
-        if (last := self._last(record)) and last.holds_for(question):
+        if (last := self._last(record)) and self._holds(last, question):
             return last
         self._deferred_tokens += max(1, question.tokens_max - question.own_tokens)
         return None
+
+    def _holds(self, found: Found, question: LookupQuery) -> bool:
+        """Returns True unless the question has changed, or a write-back may extend the hit."""
+        if not found.holds_for(question):
+            return False
+        if found.write_backs == self.written.count:
+            return True
+        hit = max(found.tokens, question.own_tokens) // question.layers.hash_tokens
+        return not self.written.has_any(question.hashes[hit:], found.write_backs)
 
     def renew(self, record: RequestLookups, now: int) -> None:
         """Repeats a request's lookup before its result is stale."""
@@ -132,7 +145,8 @@ class Lookups:
         """Starts a request's lookup. Without ``is_due``, nothing waits for it yet, so it has a low
         priority and takes none of the caller's time."""
         blocks = RequestBlocks(self._placer, question.keys)
-        found = Found(question._replace(hashes=list(question.hashes)), blocks, now, record.disk)
+        query = question._replace(hashes=list(question.hashes))
+        found = Found(query, blocks, now, record.disk, self.written.count)
         record.in_flight, record.blocks = found, record.blocks or blocks
         self._of_step.add(found)
         began = time.perf_counter()

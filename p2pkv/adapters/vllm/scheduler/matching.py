@@ -137,10 +137,7 @@ class Matcher:
         blocks = self._layers.blocks(more)
 
         def are_local() -> list[bool]:
-            span = own, own + more
-            if found.are_local is None or found.are_local[0] != span:
-                found.are_local = span, found.blocks.local_blocks(found.question.hashes, *span)
-            local = found.are_local[1]
+            local = found.local_blocks(own, own + more)
             if self._layers.plain:
                 return local
             # A hybrid model cannot use a prefix of a hit, so only the local fraction matters.

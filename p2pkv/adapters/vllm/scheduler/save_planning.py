@@ -10,11 +10,15 @@ Prompt blocks are saved in the step that computes them. Output blocks are batche
 fixed cost equals that of dozens of blocks. They wait until ``RUN_BLOCKS`` of them have accumulated,
 or until the request finishes or is at risk of preemption. The request holds them in the
 meantime.
+
+Under exclusive caching, the store would evict a new full-attention block almost immediately. Its
+save is therefore *deferred* to its write-back, and the request only chooses its home.
 """
 
 from __future__ import annotations
 
 import sys
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -37,6 +41,8 @@ TEMPLATE_TOKENS = 16
 
 TablesOf = Callable[[str], Tables | None]
 """Returns a request's block tables. vLLM copies them on each call, so call it only when needed."""
+HomesOf = Callable[[Iterable[int]], Mapping[int, int]]
+"""Returns the home of each of these blocks of vLLM that is a candidate for a write-back."""
 
 
 class InStore(NamedTuple):
@@ -131,31 +137,63 @@ class SavePlanner:
         """Returns how many of the request's blocks are computed, and allowed in the store."""
         return min(tracked.request.num_computed_tokens, self._savable(tracked)[1]) // self._block
 
-    def leave_unsaved(
-        self, tracked: RequestState, tables: Tables, stop: int, home_of: Callable[[int], int | None]
-    ) -> None:
-        """Skips saving the blocks before ``stop`` that vLLM has cached and will write back anyway.
-
-        ``home_of`` returns a block's write-back location, or None if no write-back is planned.
-        """
-        if not tracked.there:
+    def defer(self, tracked: RequestState, tables: Tables, start: int, homes_of: HomesOf) -> None:
+        """Leaves the full-attention blocks from ``start`` on to their write-back. So it does with
+        earlier ones that are candidates already, unless they are never redundant."""
+        # vLLM keeps no sliding window at an output's end, so only the store can serve a hit there.
+        prompt = tracked.request.num_prompt_tokens // self._block
+        tracked.deferred = range(start, prompt if self._windows else sys.maxsize)
+        first = max(tracked.saved, tracked.inclusive_blocks)
+        if not (tracked.there and first < start):
             return
-        rows, first_lacking = [list(row) for row in tracked.there], stop
-        start = max(tracked.saved, tracked.inclusive_blocks)
+        rows, lacking = [list(row) for row in tracked.there], list[int]()
         for group, row in zip(self._layers.full, rows, strict=False):
-            own = self._layers.needed(group, start * self._block, stop * self._block)
-            homes: dict[int, int] = {}
-            for at, block in held(own, tables[group.number], self._held_blocks.null_block).items():
-                if at < len(row) and row[at]:
-                    continue
-                if at < len(row) and (home := home_of(block)) is not None:
-                    row[at], homes[at] = True, home
-                else:
-                    first_lacking = min(first_lacking, at)
-            self._blocks_of(tracked).note_saved(group, homes)
+            homes, others = self._homes_of_unsaved(tracked, tables, group, first, start, homes_of)
+            for at in filter(range(len(row)).__contains__, homes):
+                row[at] = True
+            lacking += others
         tracked.there = rows
         if self._layers.names_are_blocks:
-            tracked.saved = max(tracked.saved, first_lacking)
+            tracked.saved = min(lacking, default=start)
+
+    def place_deferred(
+        self, tracked: RequestState, tables: Tables, stop: int, homes_of: HomesOf
+    ) -> list[int]:
+        """Gives homes and directory entries to a finishing request's deferred blocks before
+        ``stop``. Other engines recognize a conversation that has moved to them by its entries.
+
+        Returns the ids of the blocks that no earlier request has had.
+        """
+        request, unsaved = tracked.request, list[int]()
+        start, stop = tracked.deferred.start, min(stop, tracked.deferred.stop)
+        for group in self._layers.full if start < stop else ():
+            _, blocks = self._homes_of_unsaved(tracked, tables, group, start, stop, homes_of)
+            new, unsaved = list(blocks), [*unsaved, *blocks.values()]
+            chain, step = self._names.savable(request), self._layers.name_tokens(group)
+            # Each part gets an entry at its end, since the next prompt may leave the output out.
+            output = bisect_left(new, request.num_prompt_tokens // step)
+            for part in new[:output], new[output:]:
+                self._blocks_of(tracked).choose_homes(group, chain, part)
+        return unsaved
+
+    def _homes_of_unsaved(
+        self,
+        tracked: RequestState,
+        tables: Tables,
+        group: LayerGroup,
+        start: int,
+        stop: int,
+        homes_of: HomesOf,
+    ) -> tuple[list[int], Held]:
+        """Gives the blocks ``start:stop`` that the store lacks the homes that earlier requests have
+        chosen. Returns the names that got one, and the other blocks."""
+        needed = self._layers.needed(group, start * self._block, stop * self._block)
+        blocks = held(needed, tables[group.number], self._held_blocks.null_block)
+        blocks = self._unsaved(tracked, group, blocks)
+        by_block = homes_of(blocks.values())
+        homes = {at: by_block[block] for at, block in blocks.items() if block in by_block}
+        self._blocks_of(tracked).note_saved(group, homes)
+        return list(homes), {at: block for at, block in blocks.items() if at not in homes}
 
     def window_ends(self, tracked: RequestState) -> list[int]:
         """Returns the token positions at which to save sliding windows, because a later prompt may
@@ -208,7 +246,7 @@ class SavePlanner:
             return
         chain, savable = self._savable(tracked)
         full = min(tracked.computed, savable // self._block)
-        if full <= start:
+        if full <= start or self._skips_deferred(tracked, full):
             return
         # The last output token is never computed.
         last = min(limit, request.num_prompt_tokens + request.max_tokens - 1) // self._block
@@ -228,6 +266,13 @@ class SavePlanner:
         stop = self._within_room(tracked, full)
         if stop > start and (tables := tables_of(request.request_id)):
             self._save(tracked, chain, tables, stop, is_last=stop == last)
+
+    def _skips_deferred(self, tracked: RequestState, full: int) -> bool:
+        """Advances to block ``full`` and returns True, if nothing on the way is saved now."""
+        if self._windows or tracked.saved not in tracked.deferred:
+            return False
+        tracked.saved = tracked.considered = full
+        return True
 
     def _within_room(self, tracked: RequestState, full: int) -> int:
         """Returns how far, up to block ``full``, the request can be saved within the limit on
@@ -285,6 +330,8 @@ class SavePlanner:
         full = min(tracked.computed, min(request.num_computed_tokens, savable) // self._block)
         if not full or full < tracked.saved or (full == tracked.saved and not self._windows):
             return
+        if self._skips_deferred(tracked, full):
+            return
         if kept := self._held_blocks.kept_window(request.request_id):
             tables = whole = [list(table) for table in tables]
             for (number, place), block in kept.items():
@@ -315,6 +362,9 @@ class SavePlanner:
                 continue
             useful = self._layers.useful(group, start * self._block, stop * self._block, ends)
             blocks = self._unsaved(tracked, group, held(useful, tables[group.number], null))
+            if tracked.deferred and group.kind is LayerKind.FULL:
+                each = self._block // self._layers.name_tokens(group)
+                blocks = {at: b for at, b in blocks.items() if at // each not in tracked.deferred}
             if window := last_windows.get(group.number):
                 blocks = dict(sorted({**window, **blocks}.items()))
             # A block that is held is being saved for another request with the same prefix.

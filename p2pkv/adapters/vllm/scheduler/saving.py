@@ -5,7 +5,7 @@ save backlog while the engine is short of blocks. Saves are then limited to hold
 ``SLOW_SHARE`` of the engine's cache. Like TCP's congestion window, the limit grows again with each
 completed save.
 
-Write-backs, which save a conversation again before vLLM evicts it, are exempt. A whole conversation
+Write-backs, which save a conversation before vLLM evicts it, are exempt. A whole conversation
 takes long to save even on a fast link, so ``write_backs.py`` instead compares a write-back's
 duration with the time to recompute the held blocks.
 """

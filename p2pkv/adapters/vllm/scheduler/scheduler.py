@@ -47,6 +47,7 @@ from p2pkv.adapters.vllm.scheduler.tracking import (
     held,
 )
 from p2pkv.adapters.vllm.scheduler.waiting import WaitingRequests
+from p2pkv.adapters.vllm.scheduler.write_back_selection import names_of, offers_of
 
 LOAD_MIN_S = 0.25
 """The minimum load deadline, which is about TCP's retransmission timeout."""
@@ -380,6 +381,8 @@ class ConnectorScheduler:
                 tracked.saved = found.saved_tokens // self._block
         if external_tokens:
             self._load(tracked, tables, start, start + external_tokens)
+            if self.ageing and found:
+                self.ageing.load_started(tracked, found, start, start + external_tokens)
 
     def _load(self, tracked: RequestState, tables: Tables, start: int, end: int) -> None:
         """Plans the load of tokens ``start:end``.
@@ -544,8 +547,9 @@ class ConnectorScheduler:
         for note in self._in_flight_saves.ended(saves, is_behind=is_behind):
             self._note_stored(note)
         self._disk_admission.send_due()
-        if saves and self.ageing:
-            self.ageing.saves_ended()
+        if saves and self.ageing and (written := self.ageing.saves_ended()):
+            self._lookups.written.add(names_of(written))
+            self._disk_admission.written_back(offers_of(written))
         failed = set(failed)
         if failed:
             for tracked in self._tracked.values():
@@ -562,6 +566,8 @@ class ConnectorScheduler:
         for tracked in map(self._tracked.get, requests):
             if tracked:
                 tracked.foreign_blocks = []
+                if self.ageing:
+                    self.ageing.write_backs.load_ended(tracked)
         self._loads.reported(requests)
 
     @staticmethod
@@ -601,10 +607,14 @@ class ConnectorScheduler:
     def save_last_window(self, request: VllmRequest, tables: Tables) -> None:
         """Saves a request's remaining blocks and last sliding windows. Call it before
         ``finished``."""
-        if tracked := self._allocated(request.request_id):
-            self._planner.save_rest(tracked, tables)
-            if self.ageing:
-                self.ageing.ends(tracked, tables)
+        if not (tracked := self._allocated(request.request_id)):
+            return
+        self._planner.save_rest(tracked, tables)
+        if self.ageing:
+            stop = self.ageing.ends(tracked, tables, self._disk_admission.defer(tracked, tables))
+            if tracked.deferred:  # Its write-back no longer has the tokens that an event needs.
+                start = tracked.deferred.start
+                self._note_stored(InStore(request, self._blocks_of(tracked), start, stop))
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns the proof that lets a decode engine save this prompt's blocks, or None."""

@@ -76,7 +76,7 @@ class RequestState:
     ``saved``, ``considered``, ``postponed`` and ``computed`` are block positions in the request.
 
     A save begins at ``saved``, ends no later than ``computed``, and advances ``saved`` to its end.
-    Admission initializes ``saved``, ``SavePlanner.leave_unsaved`` may advance it, and a failed load
+    Admission initializes ``saved``, ``SavePlanner.defer`` may advance it, and a failed load
     lowers it. So it may exceed ``computed``, which is 0 while the request waits for blocks.
 
     Blocks ``saved:considered`` are output blocks that are being batched. Blocks ``saved:postponed``
@@ -138,7 +138,7 @@ class RequestState:
     saves_output: bool = True
     """False if only the blocks of its prompt are saved."""
     saved: int = 0
-    """Blocks from the start that are in the store, or on their way to it."""
+    """Blocks from the start that are in the store, on their way to it, or ``deferred``."""
     computed: int = 0
     """The number of blocks scheduled for computation since the last admission. It includes draft
     tokens, which may be rejected, so only blocks that also have a hash are final."""
@@ -166,6 +166,8 @@ class RequestState:
     """True once a step has computed some of it, since it last got its blocks."""
     is_redundant: bool = False
     """True if the blocks that the request started with were marked as redundant in the store."""
+    deferred: range = range(0)
+    """The full-attention blocks at these positions are saved only by their write-back."""
     inclusive_blocks: int = 0
     """The length of the prefix that is never redundant, since other conversations need it."""
     checkpoint: dict[int, list[CachedBlock]] = field(default_factory=dict)

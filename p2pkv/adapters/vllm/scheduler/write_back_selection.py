@@ -1,30 +1,31 @@
-"""Selects the blocks that are saved again (written back) before vLLM evicts them.
+"""Selects the blocks that are saved (written back) before vLLM evicts them.
 
-Under exclusive caching, blocks that vLLM still has are marked as *redundant* in the store, which
-evicts them first. They must therefore be written back before vLLM drops them. ``write_backs.py``
-decides when that happens.
+Under exclusive caching, the store may lack the blocks that vLLM has: new ones are not saved, and
+loaded ones are marked as *redundant*, so that the store evicts them first. They must therefore be
+written back before vLLM drops them. ``write_backs.py`` decides when that happens.
 
-The blocks of a finished request become *candidates*. A candidate is *dirty* if it was marked as
-redundant in the store and has not been written back since. Candidates are selected for a write-back
-in three ways:
+The blocks of a finished request become *candidates*. A candidate is *dirty* if its request ran
+under exclusive caching, and it has not been written back since. Candidates are selected for a
+write-back in three ways:
 
-* A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. Its
-  blocks return to their queue positions afterwards. With a hybrid model, it always continues to
-  the start of a conversation. Once vLLM has evicted the end, it cannot use the rest, for which it
-  has no window or state. So the store must have all of it by then.
-* If vLLM might evict a finishing request's blocks before a sweep reaches them, they are held until
-  they are written back (``WriteBacks.keep``).
+* A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. With a
+  hybrid model, it continues to the start of a conversation. Once vLLM has evicted the end, it
+  cannot use the rest, for which it has no window or state. So the store must have all of it by
+  then.
+* If vLLM might evict a finishing request's blocks before a sweep reaches them, they are written
+  back immediately (``WriteBacks.keep``).
 * A *flush* runs before the engine stops or sleeps, if any candidate is dirty. It takes the
   candidates newest first, up to the store's estimated capacity.
 
+In the first two cases, the blocks leave the queue while they are written, and return just before
+the cursor. Several such write-backs may be in flight.
+
 The following steps show that a write-back never stores a wrong block under a key:
 
-1. A block becomes a candidate only through a request that has finished without a failed save. At
-   its end, that request was allowed to save the block (``SavePlanner.savable_blocks``). The
-   candidate keeps the key under which the block was saved or found. The worker checks the block for
-   NaNs again. As an exception, a flush also takes requests whose last saves the workers have not
-   reported yet. Their blocks are checked and written from the prompt's start, and the flush stops
-   at the first failure.
+1. A block becomes a candidate only through a request that has finished, and was allowed to save it
+   at its end (``SavePlanner.savable_blocks``). The candidate keeps the key that the request found
+   or chose for the block. The worker checks each block for NaNs. It may write a conversation's end
+   before it finds one in the start, but a NaN spreads to every block that is computed from it.
 2. Candidates are full blocks of full attention or of a sliding window. This excludes recurrent
    states (vLLM moves them between blocks), partial blocks (vLLM fills them later), and the windows
    of a draft model for speculative decoding.
@@ -50,20 +51,17 @@ The following steps show that a write-back never stores a wrong block under a ke
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from itertools import filterfalse, groupby, islice, takewhile
+from operator import itemgetter
 from typing import Any
 
-from p2pkv.adapters.exclusive.policy import AHEAD
 from p2pkv.adapters.vllm import patches
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
 from p2pkv.protocol.wire import TouchSpan
 
-HEADROOM_PARTS = 3
-"""Sweeps keep the cursor ``WriteBackSelector.ahead`` blocks ahead of vLLM's evictions. The next
-sweep is due when 1/HEADROOM_PARTS of that lead is used up. Running requests may use up as much
-again while its write-back is in flight."""
 STEP_BLOCKS_MAX = 2048
 """A scheduler step examines at most this many free blocks, which takes a few milliseconds."""
 
@@ -76,6 +74,8 @@ class _Place:
     """The run without its blocks."""
     companions: Sequence[TouchSpan]
     """The stored windows and states of the run's conversation, which must age with it."""
+    offer: int | None
+    """Identifies the conversation's disk admission request; see ``RequestDiskAdmission.defer``."""
 
 
 Candidate = tuple[Any, bytes, _Place]
@@ -84,37 +84,52 @@ Selection = dict[int, Candidate]
 """The candidates of one write-back by block id. The store evicts the last one first."""
 
 
+@dataclass
+class WriteBack:
+    selection: Selection
+    order: Sequence[int]
+    """Those blocks, and any that the cursor has passed with them, in vLLM's eviction order."""
+    is_cancelled: bool = False
+
+
 def runs_of(selection: Selection) -> list[Run]:
-    runs = []
-    for place, alike in groupby(selection, lambda block: selection[block][2]):
-        blocks = list(alike)
-        runs.append(place.run._replace(hashes=[selection[b][1] for b in blocks], blocks=blocks))
+    runs, blocks, names, start = [], list(selection), list(names_of(selection)), 0
+    for place, alike in groupby(map(itemgetter(2), selection.values())):
+        part = slice(start, start := start + len(list(alike)))
+        runs.append(place.run._replace(hashes=names[part], blocks=blocks[part]))
     return runs
 
 
+def names_of(selection: Selection) -> Iterator[bytes]:
+    return map(itemgetter(1), selection.values())
+
+
+def _places_of(selection: Selection) -> Iterable[_Place]:
+    return dict.fromkeys(map(itemgetter(2), selection.values()))
+
+
+def offers_of(selection: Selection) -> set[int]:
+    return {place.offer for place in _places_of(selection) if place.offer is not None}
+
+
 def companions_of(selection: Selection) -> list[TouchSpan]:
-    places = dict.fromkeys(place for _, _, place in selection.values())
-    distinct = {id(place.companions): place.companions for place in places}
+    distinct = {id(place.companions): place.companions for place in _places_of(selection)}
     return [span for spans in distinct.values() for span in spans]
 
 
 class WriteBackSelector:
-    """Tracks the write-back candidates in vLLM's block ``pool``. One sweep runs at a time."""
+    """Tracks the write-back candidates in vLLM's block ``pool``."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
-        self.ahead = max(1, int(AHEAD * len(pool.blocks)))
-        self._headroom = self.ahead // HEADROOM_PARTS
         self._candidates: dict[int, Candidate] = {}
         """The candidates by block id, oldest first. They stay after a write-back, for a flush."""
         self._unwritten: set[int] = set()
         self._dirty: set[int] = set()
+        self._unsaved: set[int] = set()
+        """The dirty blocks that have never been saved since they were computed."""
         self._passed: OrderedDict[int, Any] = OrderedDict()
         """The hash objects of the blocks before the cursor, which need no write-back."""
-        self._passing: dict[int, Any] = {}
-        """The same for the blocks that the sweep in flight has passed or holds."""
-        self.swept: Selection = {}
-        """The candidates that this sweep holds."""
         self._budget = STEP_BLOCKS_MAX
         self._dropped = 0
 
@@ -124,39 +139,32 @@ class WriteBackSelector:
     def has_dirty(self) -> bool:
         return bool(self._dirty)
 
-    def hashes_of(self, runs: Iterable[Run]) -> list[list[Any]]:
-        """Returns the hash objects of blocks that a request still holds."""
-        pool = self._pool.blocks
-        return [[pool[block].block_hash for block in run.blocks] for run in runs]
-
     def add(
         self,
         runs: Sequence[Run],
-        hashes: Sequence[list[Any]],
         *,
         is_redundant: bool,
         companions: Sequence[TouchSpan] = (),
+        offer: int | None = None,
+        unsaved: Iterable[int] = (),
     ) -> None:
-        """Registers a finished request's blocks as write-back candidates.
+        """Registers the blocks of a finishing request, which still holds them, as candidates.
 
-        ``hashes`` is the result of ``hashes_of`` when it finished. Blocks that vLLM has evicted
-        since then are skipped.
+        The request has computed the ``unsaved`` ones, and deferred their saves.
         """
         candidates, pool, added = self._candidates, self._pool.blocks, []
-        for run, of_run in zip(reversed(runs), reversed(hashes), strict=True):
-            place = _Place(run._replace(hashes=[], blocks=[]), companions)
-            rows = zip(run.blocks[::-1], of_run[::-1], run.hashes[::-1], strict=True)
-            for block, cached_as, name in rows:
-                if cached_as is pool[block].block_hash is not None:
+        for run in reversed(runs):
+            place = _Place(run._replace(hashes=[], blocks=[]), companions, offer)
+            for block, name in zip(run.blocks[::-1], run.hashes[::-1], strict=True):
+                if (cached_as := pool[block].block_hash) is not None:
                     if (former := candidates.pop(block, None)) and former[0] is not cached_as:
                         self._drop(block)
                     candidates[block] = cached_as, name, place
                     added.append(block)
         self._unwritten.update(added)
         self._dirty.update(added if is_redundant else ())
-        # In a short queue, the cursor may have passed the blocks before they became candidates.
-        if not (self._passed.keys().isdisjoint(added) and self._passing.keys().isdisjoint(added)):
-            self.rewind()
+        self._unsaved.update(self._dirty.intersection(unsaved))
+        self.note_taken(added)
 
     def _valid(self, block: int) -> Candidate | None:
         candidate = self._candidates.get(block)
@@ -167,43 +175,42 @@ class WriteBackSelector:
         self._dropped += block in self._dirty
         self._unwritten.discard(block)
         self._dirty.discard(block)
+        self._unsaved.discard(block)
 
     def dirty_prefix(self, blocks: Sequence[int]) -> int:
         """Returns how many leading blocks are dirty candidates."""
         count = len(list(takewhile(self._dirty.__contains__, blocks)))
         return count if count and self._valid(blocks[count - 1]) else 0
 
-    def home_of(self, block: int) -> int | None:
-        """Returns the home under which a block is written back, or None if it is not a
-        candidate."""
-        candidate = self._valid(block)
-        return candidate[2].run.home if candidate else None
+    def _all_valid(self, blocks: Iterable[int]) -> Selection:
+        """Works like ``_valid`` for many blocks."""
+        get, pool = self._candidates.get, self._pool.blocks
+        return {b: found for b in blocks if (found := get(b)) and found[0] is pool[b].block_hash}
 
-    def _distinct(self, blocks: Iterable[int]) -> Iterator[tuple[int, Candidate]]:
-        """Yields the valid candidates among ``blocks``, one per store key.
+    def homes_of(self, blocks: Iterable[int]) -> dict[int, int]:
+        """Returns the home under which each candidate among these blocks is written back."""
+        return {block: found[2].run.home for block, found in self._all_valid(blocks).items()}
+
+    def select(self, blocks: Iterable[int]) -> Selection:
+        """Returns the candidates among these blocks, but only the first for each store key.
 
         vLLM can cache the same content twice, if identical prompts ran concurrently or it
         recomputed the blocks after a missing one.
         """
-        seen: set[tuple[int, bytes]] = set()
-        for block in blocks:
-            found = self._valid(block)
-            if found and (key := (found[2].run.group, found[1])) not in seen:
-                seen.add(key)
-                yield block, found
+        valid = self._all_valid(blocks)
+        if len(set(names_of(valid))) == len(valid):
+            return valid
+        firsts = {(c[2].run.group, c[1]): block for block, c in reversed(valid.items())}
+        return {block: valid[block] for block in filter(set(firsts.values()).__contains__, valid)}
 
-    def select(self, blocks: Iterable[int]) -> Selection:
-        """Returns the candidates among these blocks."""
-        return dict(self._distinct(blocks))
+    def newest_first(self) -> Selection:
+        return self.select(reversed(self._candidates))
 
-    def newest_first(self) -> Iterator[tuple[int, Candidate]]:
-        return self._distinct(reversed(self._candidates))
-
-    def mark_written(self, selection: Selection) -> None:
-        """Marks blocks as written back, unless a later request has registered them again."""
-        written = [block for block, c in selection.items() if self._candidates.get(block) is c]
-        self._unwritten.difference_update(written)
-        self._dirty.difference_update(written)
+    def take_unsaved(self, selection: Selection) -> set[int]:
+        """Returns the blocks that this write-back is the first to save."""
+        unsaved = self._unsaved.intersection(selection)
+        self._unsaved -= unsaved
+        return unsaved
 
     def note_reused(self, blocks: Iterable[int]) -> None:
         """Drops the dirty candidates among ``blocks`` that vLLM has evicted and reallocated."""
@@ -217,7 +224,7 @@ class WriteBackSelector:
         return dropped
 
     def forget(self) -> None:
-        self._candidates, self._unwritten, self._dirty = {}, set(), set()
+        self._candidates, self._unwritten, self._dirty, self._unsaved = {}, set(), set(), set()
         self.rewind()
 
     # -- the cursor
@@ -225,14 +232,12 @@ class WriteBackSelector:
     def rewind(self) -> None:
         """Moves the cursor to the front of the queue."""
         self._passed.clear()
-        self._passing.clear()
 
-    def note_taken(self, blocks: Sequence[int]) -> None:
-        """Forgets that the sweep has passed these blocks, since a cache hit or similar use may have
-        taken them out of the free queue."""
-        for known in (self._passed, self._passing):
-            for block in known.keys() & blocks if known else ():
-                del known[block]
+    def note_taken(self, blocks: Iterable[int]) -> None:
+        """Forgets that the cursor has passed these blocks, since a cache hit or similar use may
+        have taken them out of the free queue."""
+        for block in self._passed.keys() & blocks if self._passed else ():
+            del self._passed[block]
 
     def _is_queued(self, block: int, cached_as: Any) -> bool:
         state = self._pool.blocks[block]
@@ -247,17 +252,14 @@ class WriteBackSelector:
             passed.popitem()
         return self._pool.blocks[next(reversed(passed))] if passed else None
 
-    def _after_cursor(self, reach: int) -> Iterator[Any]:
-        """Yields the free blocks after the cursor, up to queue position ``reach`` and within the
-        step's budget."""
+    def _after_cursor(self, count: int) -> Iterator[Any]:
+        """Yields up to ``count`` free blocks after the cursor."""
         blocks = self._pool.free_block_queue.iter_blocks_after(self._cursor())
-        for block in islice(blocks, max(0, min(self._budget, reach - len(self._passed)))):
-            self._budget -= 1
-            yield block
+        return islice(blocks, max(0, count))
 
     def end_step(self) -> None:
         self._budget = STEP_BLOCKS_MAX
-        if self._cursor() and not self.swept:
+        if self._cursor():
             first = next(self._pool.free_block_queue.iter_blocks_after(None)).block_id
             if first in self._dirty and first not in self._passed and self._valid(first):
                 self.rewind()  # Another connector has reordered the queue.
@@ -275,27 +277,34 @@ class WriteBackSelector:
         """Returns the block after the cursor, if that is in the middle of a conversation."""
         if (cursor := self._cursor()) is None:
             return None
-        following = islice(self._pool.free_block_queue.iter_blocks_after(cursor), 1)
-        numbers = (block.block_id for block in following)
+        numbers = (block.block_id for block in self._after_cursor(1))
         return next((block for block in numbers if self._continues(cursor.block_id, block)), None)
 
-    @property
-    def is_due(self) -> bool:
+    def _margin(self, reused: Set[int]) -> int:
+        """Returns how many blocks vLLM can evict before the cursor, if a hit takes ``reused``."""
         self._cursor()
-        lead = min(self.ahead - self._headroom, self._pool.get_num_free_blocks())
-        return len(self._passed) < lead or self._unfinished() is not None
+        return len(self._passed) - len(self._passed.keys() & reused)
 
-    def would_lose(self, count: int, reused: set[int]) -> bool:
-        """Returns True if allocating ``count`` blocks may make vLLM evict a dirty one, or the end
-        of a hybrid model's conversation that has some. A cache hit first takes the ``reused``
-        blocks out of the free queue."""
-        reach = count + self._headroom
-        following = (block.block_id for block in self._after_cursor(reach + len(reused)))
-        self._cursor()
-        clean = len(self._passed) - len(self._passed.keys() & reused)
-        blocks = islice(filterfalse(reused.__contains__, following), max(0, reach - clean))
-        if any(block in self._dirty and self._valid(block) for block in blocks):
-            return True
+    def is_due(self, demand: Demand) -> bool:
+        margin, passed = self._margin(demand.reused) + demand.writing, len(self._passed)
+        if margin < demand.margin - demand.headroom:
+            return bool(passed < self._pool.get_num_free_blocks())
+        return passed + demand.writing < demand.margin_max and self._unfinished() is not None
+
+    def would_lose(self, demand: Demand) -> bool:
+        """Returns True if admitting the next request may make vLLM evict a dirty block, or the end
+        of a hybrid model's conversation that has some."""
+        count, reused = demand.waiting + demand.prefills, demand.reused
+        reach, clean = count + demand.headroom, self._margin(reused)
+        lacking, dirty = reach - clean, self._dirty
+        for block in self._after_cursor(self._budget if lacking > 0 else 0):
+            self._budget -= 1
+            if (number := block.block_id) in reused:
+                continue
+            if number in dirty and self._valid(number):
+                return True
+            if not (lacking := lacking - 1):
+                break
         if self._budget <= 0 and clean < count:
             return True
         if (rest := self._unfinished()) is None:
@@ -304,46 +313,56 @@ class WriteBackSelector:
         return self._continues(next(evicted, None), rest)
 
     def sweep(
-        self, wanted: int, room: int, *, only_redundant: bool, is_idle: bool = False
-    ) -> list[Run]:
-        """Advances the cursor, and returns the runs of at most ``room`` blocks to write back.
+        self, demand: Demand, room: int, *, only_redundant: bool, is_idle: bool = False
+    ) -> WriteBack:
+        """Advances the cursor, and selects at most ``room`` of the blocks that it passes.
 
         The caller holds them immediately, and releases them with ``give_back``. If the engine
         ``is_idle``, a long search delays no request, so the cursor may pass any number of blocks.
         """
-        self._budget = len(self._pool.blocks) if is_idle else STEP_BLOCKS_MAX
         room, due, passing = min(room, STEP_BLOCKS_MAX), list[int](), dict[int, Any]()
-        eligible = self._dirty if only_redundant else self._unwritten
+        eligible, reused = self._dirty if only_redundant else self._unwritten, demand.reused
         last = cursor.block_id if (cursor := self._cursor()) else None
-        reach = max(self.ahead, wanted + 2 * self._headroom) - len(self._passed)
-        for block in self._after_cursor(len(self._pool.blocks)):
+        wanted = demand.margin - self._margin(reused) - demand.writing
+        allowed = demand.margin_max - len(self._passed) - demand.writing
+        for block in self._after_cursor(demand.pool if is_idle else STEP_BLOCKS_MAX):
             number = block.block_id
-            if len(passing) >= reach and not self._continues(last, number):
+            if wanted <= 0 and not (len(passing) < allowed and self._continues(last, number)):
                 break
             if number in eligible:
                 if len(due) >= room:
                     break
                 due.append(number)
+            wanted -= number not in reused
             last, passing[number] = number, block.block_hash
-        self.note_reused(due)
-        self.swept = self.select(reversed(due))
-        self._dirty.difference_update(due - self.swept.keys())  # These are duplicates.
-        (self._passing if self.swept else self._passed).update(passing)
-        return runs_of(self.swept)
+        selection = self.select(reversed(due))
+        self.note_reused(others := list(filterfalse(selection.__contains__, due)))
+        self._dirty.difference_update(others)  # The rest are duplicates.
+        self._passed.update({b: passing[b] for b in filterfalse(selection.__contains__, passing)})
+        return WriteBack(selection, list(passing))
 
-    def give_back(self, blocks: list[Any]) -> None:
-        """Returns the sweep's blocks to their former free-queue positions, even after a failure."""
-        swept, passing, before = self.swept, self._passing, self._cursor()
-        self.swept, self._passing = {}, {}
+    def give_back(self, write_back: WriteBack, blocks: list[Any]) -> None:
+        """Frees a write-back's blocks, and moves them before the cursor.
+
+        They are not tried again after a failure, but they are after a cancellation: the requests
+        that caused it may need only a few of them.
+        """
+        selection, passed, pool = write_back.selection, self._passed, self._pool.blocks
         self._pool.free_blocks(blocks)
-        # After a rewind, the blocks go to the front of the queue.
-        for number, cached_as in passing.items() or ((b, swept[b][0]) for b in reversed(swept)):
-            if not self._is_queued(number, cached_as):
-                continue
-            if number in swept:
-                if self._candidates.get(number) is not swept[number]:
-                    continue  # A request has used the block since, so it keeps its new position.
-                patches.move_free_block(self._pool, self._pool.blocks[number], before)
-            before = self._pool.blocks[number]
-            self._passed[number] = cached_as
-        self.mark_written(swept)
+        # If a request has used a block since, the block keeps its new position.
+        own = {b: c[0] for b, c in selection.items() if self._candidates.get(b) is c}
+        moved = {
+            number: cached_as
+            for number in write_back.order
+            if (cached_as := own.get(number) or passed.get(number)) is not None
+            and pool[number].block_hash is cached_as
+            and pool[number].prev_free_block is not None
+        }
+        self.note_taken(moved)
+        patches.move_free_blocks(self._pool, [pool[number] for number in moved], self._cursor())
+        if write_back.is_cancelled:
+            self.rewind()
+            return
+        passed.update(moved)
+        self._unwritten.difference_update(own)
+        self._dirty.difference_update(own)

@@ -1,16 +1,17 @@
-"""Starts, limits and cancels write-backs, which save blocks again before vLLM evicts them.
+"""Starts, limits and cancels write-backs, which save blocks before vLLM evicts them.
 
-Write-backs are needed under exclusive caching, where the store first evicts the blocks that vLLM
-also has. ``write_back_selection.py`` selects the blocks. A write-back pins its blocks in vLLM's
-cache, so it may use only blocks that requests can spare. A write-back may delay the admission of a
-waiting request, and so of those behind it, but a running request never waits for one.
-``WriteBacks.must_wait`` has the rule that ends every such delay.
+Write-backs are needed under exclusive caching, where the store may lack the blocks that vLLM has.
+``write_back_margin.py`` decides how many are due, and ``write_back_selection.py`` selects them. A
+write-back pins its blocks in vLLM's cache, so it may use only blocks that requests can spare. It
+may delay the admission of a waiting request, and so of those behind it, but a running request never
+waits for one. ``WriteBacks.must_wait`` has the rule that ends every such delay.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -22,9 +23,11 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
 from p2pkv.adapters.vllm.scheduler.write_back_selection import (
     STEP_BLOCKS_MAX,
     Selection,
+    WriteBack,
     WriteBackSelector,
     companions_of,
     runs_of,
@@ -49,12 +52,11 @@ class _Need(NamedTuple):
 
 @dataclass
 class _InFlight:
-    selection: Selection
+    write_back: WriteBack
     prefill_s: float
     """The time to recompute all blocks that saves had pinned at its start, including its own."""
     elapsed_s: float = 0.0
     """Its time in flight, without prefill steps: the engine loses nothing during such steps."""
-    is_cancelled: bool = False
 
 
 class WriteBacks:
@@ -75,11 +77,13 @@ class WriteBacks:
         self._eviction_position = ageing
         self._running: set[RequestState] = set()
         """The requests that hold blocks, including those that wait for their loads."""
-        self._in_flight: dict[int, _InFlight] = {}
         self._prefilling: set[RequestState] = set()
         """Those of them that may still have prompt blocks to allocate."""
-        self._wanted = 0
-        """The requests that wait in this step need about this many blocks."""
+        self._in_flight: dict[int, _InFlight] = {}
+        self._waiting = self._none_waiting = Demand(self._held_blocks.pool_size)
+        """What the request that waits in this step needs."""
+        self._loading: dict[RequestState, int] = {}
+        """The blocks that become redundant when each load in flight has finished."""
         self._kept = 0
         """The blocks pinned for the write-backs of requests that finished in this step."""
         self._was_exclusive = False
@@ -90,6 +94,7 @@ class WriteBacks:
         return self._layers.blocks(tokens) * self._layers.blocks_per_block
 
     def admitted(self, tracked: RequestState) -> None:
+        self._waiting = self._none_waiting
         self._running.add(tracked)
         self._prefilling.add(tracked)
 
@@ -97,6 +102,13 @@ class WriteBacks:
         """Notes that a request has finished, was preempted, or has lost its whole load."""
         self._running.discard(tracked)
         self._prefilling.discard(tracked)
+        self._loading.pop(tracked, None)
+
+    def load_started(self, tracked: RequestState, blocks: int) -> None:
+        self._loading[tracked] = blocks
+
+    def load_ended(self, tracked: RequestState) -> None:
+        self._loading.pop(tracked, None)
 
     @property
     def _need(self) -> _Need:
@@ -131,45 +143,38 @@ class WriteBacks:
         return min(self._spare + self._need.outputs // 4 + freed, self._allowed)
 
     def _transfer(self, job: int, selection: Selection, newer: Sequence[Run] = ()) -> Transfer:
-        before, companions = newer[-1] if newer else None, companions_of(selection)
         eviction_position = self._eviction_position._replace(
-            before=before, companions=companions, newer=tuple(newer)
+            before=newer[-1] if newer else None,
+            companions=companions_of(selection),
+            newer=tuple(newer),
+            unsaved=self._write_back_selector.take_unsaved(selection),
         )
         return Transfer(job, "", runs_of(selection), is_computed=True, ageing=eviction_position)
 
-    def _start(self, job: int, selection: Selection) -> None:
+    def _start(self, write_back: WriteBack) -> None:
+        selection = write_back.selection
+        free = partial(self._write_back_selector.give_back, write_back)
+        job = self._in_flight_saves.hold_for_write_back(list(selection), free)
         blocks = self._held_blocks.count / self._layers.blocks_per_block
-        self._in_flight[job] = _InFlight(selection, blocks * (self._cost_model.cost_s(0) or 0))
+        self._in_flight[job] = _InFlight(write_back, blocks * (self._cost_model.cost_s(0) or 0))
         self._in_flight_saves.start_write_back(self._transfer(job, selection))
 
     # -- at the end of a request
 
-    def keep(self, blocks: Sequence[int], *, is_urgent: bool) -> int | None:
-        """Pins a finished request's blocks if vLLM might evict them before a sweep writes them
-        back.
+    def keep(self, blocks: Callable[[], Sequence[int]], *, is_urgent: bool) -> None:
+        """Writes back a finishing request's ``blocks`` if running requests might evict them before
+        a sweep does so.
 
-        Returns the job number for ``start_kept``, or None if nothing was pinned. If the limit on
-        pinned blocks does not allow all of them, only the leading blocks are pinned.
+        If the limit on pinned blocks does not allow all of them, it takes only the leading ones.
         """
-        if self._kept >= STEP_BLOCKS_MAX or not (
-            is_urgent or self._spare < self._write_back_selector.ahead
-        ):
-            return None
-        if not (kept := list(blocks[: max(0, self._room(len(blocks)))])):
-            return None
-        self._kept += len(kept)
-        return self._in_flight_saves.hold_for_write_back(kept)
-
-    def start_kept(self, job: int) -> None:
-        """Starts the write-back of the blocks that ``keep`` has pinned.
-
-        The request's ordinary saves must have finished, since they would mark the blocks as
-        redundant again.
-        """
-        if selection := self._write_back_selector.select(self._held_blocks.blocks_of(job)):
-            self._start(job, selection)
-        else:
-            self._held_blocks.release(job)
+        demand = self._demand
+        is_at_risk = is_urgent or self._spare + demand.writing < demand.headroom
+        if self._kept >= STEP_BLOCKS_MAX or not is_at_risk:
+            return
+        own = blocks()
+        if selection := self._write_back_selector.select(own[: max(0, self._room(len(own)))]):
+            self._kept += len(selection)
+            self._start(WriteBack(selection, list(reversed(selection))))
 
     # -- in each step
 
@@ -183,39 +188,54 @@ class WriteBacks:
         ``hit`` has the blocks that the request reuses from vLLM's prefix cache, and ``requests`` is
         the number of unfinished requests.
         """
-        return self._gains_by_waiting(tracked, hit, requests) and (
+        return self._gains_by_waiting(tracked, hit, requests - len(self._running)) and (
             self._in_flight_saves.write_back_blocks > 0
             or any(internals.is_running(each.request) for each in self._running)
-            or self._sweep(is_idle=True)
+            or self._sweep(self._demand._replace(loading=0), is_idle=True)
         )
 
-    def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], requests: int) -> bool:
+    def _gains_by_waiting(self, tracked: RequestState, hit: Iterable[Any], queued: int) -> bool:
         """Returns True if write-backs pin so many blocks that admitting the request would make vLLM
-        preempt another, or if it would evict dirty blocks and write-backs are not too slow."""
+        preempt another, or if it would evict dirty blocks and write-backs are not too slow.
+
+        Also notes the request's demand for the step's sweep, even if vLLM has no room for it yet.
+        """
         late, tokens = self._write_back_selector, tracked.request.num_tokens
+        if not (self._in_flight or late.has_dirty):
+            return False
         layers, hit_tokens = self._layers, tracked.hit_tokens
         own = (tracked.own_blocks or 0) * layers.block_tokens
         blocks = self._blocks(tokens - own)
-        if not (self._in_flight or late.has_dirty) or blocks > self._held_blocks.free:
-            return False
+        fits = blocks <= self._held_blocks.free
         # The hit's windows stay cached when the request moves past them, so it cannot reuse them.
-        blocks += layers.window_blocks(tokens - hit_tokens)
+        blocks += layers.window_blocks(tokens - hit_tokens) + layers.state_blocks
         blocks += sum(len(layers.needed(g, own, hit_tokens).positions) for g in layers.windows)
         # The rest of the hit, such as a system prompt that is in use, takes no free block.
-        reused = {block.block_id for block in hit if block.prev_free_block is not None}
-        taken, output = blocks + len(reused), OUTPUT_BLOCKS * self._layers.blocks_per_block
-        if self._in_flight_saves.write_back_blocks and self._spare < taken + output:
+        reused = {b.block_id for b in hit if b.prev_free_block is not None} if fits else set()
+        self._waiting = self._none_waiting._replace(waiting=blocks, reused=reused, queued=queued)
+        if not fits:
+            return False
+        taken = blocks + len(reused) + OUTPUT_BLOCKS * layers.blocks_per_block
+        if self._in_flight_saves.write_back_blocks and self._spare < taken:
             return True
         if not self._policy.trusts_write_backs:
             return False
         # Room for a write-back appears when requests finish, but only if no new one takes it.
         if not self._in_flight and self._allowed <= 0:
             return False
-        if not late.would_lose(blocks + self._need.prefills, reused):
-            return False
-        # Assume that the requests behind it are alike, so that one sweep serves several of them.
-        self._wanted = max(taken, min(taken * (requests - len(self._running)), late.ahead))
-        return True
+        return late.would_lose(self._demand)
+
+    @property
+    def _demand(self) -> Demand:
+        need, may_wait = self._need, self._policy.trusts_write_backs
+        return (self._waiting if may_wait else self._none_waiting)._replace(
+            # A write-back takes fewer steps than half a block has tokens.
+            outputs=need.outputs // 2 + self._layers.state_blocks,
+            prefills=need.prefills,
+            writing=self._in_flight_saves.write_back_blocks,
+            loading=sum(self._loading.values()),
+            may_wait=may_wait,
+        )
 
     def step(self, now: int, *, is_prefill: bool) -> None:
         """Starts a sweep if one is due, and cancels write-backs whose blocks requests need."""
@@ -225,33 +245,32 @@ class WriteBacks:
         if is_exclusive and not self._was_exclusive:
             late.rewind()  # Earlier sweeps skipped the candidates that were not dirty.
         self._was_exclusive = is_exclusive
-        is_active = (is_exclusive or late.has_dirty) and not late.swept
-        is_due = is_active and bool(self._wanted or late.is_due)
-        for job, write_back in self._in_flight.items():
-            self._watch(job, write_back, step_s)
-        if is_due:
-            self._sweep()
-        self._wanted = self._kept = 0
+        unsent = {save.job for save in self._in_flight_saves.planned}
+        for job, in_flight in self._in_flight.items():
+            self._watch(job, in_flight, 0 if job in unsent else step_s)
+        if (is_exclusive or late.has_dirty) and late.is_due(demand := self._demand):
+            self._sweep(demand)
+        self._waiting, self._kept = self._none_waiting, 0
         late.end_step()
 
-    def _sweep(self, *, is_idle: bool = False) -> bool:
+    def _sweep(self, demand: Demand, *, is_idle: bool = False) -> bool:
         """Advances the cursor, and returns True if that has started a write-back."""
         late, policy = self._write_back_selector, self._policy
         if (room := self._room()) <= 0:
             return False
         # While write-backs may be slow, half of the free blocks are left to new requests.
         room = room if policy.trusts_write_backs else room // 2
-        wanted = self._wanted + self._need.prefills
-        if not late.sweep(wanted, room, only_redundant=not policy.is_exclusive, is_idle=is_idle):
-            return False
-        self._start(
-            self._in_flight_saves.hold_for_write_back(list(late.swept), late.give_back), late.swept
+        write_back = late.sweep(
+            demand, room, only_redundant=not policy.is_exclusive, is_idle=is_idle
         )
-        return True
+        if write_back.selection:
+            self._start(write_back)
+        return bool(write_back.selection)
 
-    def _watch(self, job: int, write_back: _InFlight, step_s: float) -> None:
-        write_back.elapsed_s += step_s
-        if is_slow(write_back.elapsed_s, write_back.prefill_s):
+    def _watch(self, job: int, in_flight: _InFlight, step_s: float) -> None:
+        write_back = in_flight.write_back
+        in_flight.elapsed_s += step_s
+        if is_slow(in_flight.elapsed_s, in_flight.prefill_s):
             self._policy.write_back_failed()
         # Cancel only below half of the reserve, since requests are expected to use some of it.
         if self._held_blocks.free < sum(self._need) // 2 and not write_back.is_cancelled:
@@ -260,15 +279,20 @@ class WriteBacks:
 
     def failed(self, jobs: Collection[int]) -> None:
         """Reports failed write-backs among ``jobs`` to the policy, except cancelled ones."""
-        if any(not self._in_flight[job].is_cancelled for job in self._in_flight.keys() & jobs):
+        own = (self._in_flight[job].write_back for job in self._in_flight.keys() & jobs)
+        if not all(write_back.is_cancelled for write_back in own):
             self._policy.write_back_failed()
 
-    def collect_ended(self) -> None:
+    def collect_ended(self) -> Selection:
+        """Forgets the write-backs that have ended, and returns their blocks."""
+        ended: Selection = {}
         for job in self._in_flight.keys() - self._held_blocks.jobs:
-            self._write_back_selector.mark_written(self._in_flight.pop(job).selection)
+            ended |= self._in_flight.pop(job).write_back.selection
+        return ended
 
     def forget(self) -> None:
         self._in_flight.clear()
+        self._loading.clear()
 
     # -- before a stop or a sleep
 
@@ -280,7 +304,7 @@ class WriteBacks:
         write-back before the scheduler continues, since the blocks are not pinned.
         """
         late, newer = self._write_back_selector, list[Run]()
-        blocks = islice(late.newest_first(), capacity if late.has_dirty else 0)
+        blocks = islice(late.newest_first().items() if late.has_dirty else (), capacity)
         size = max(1, min(STEP_BLOCKS_MAX, capacity // FLUSH_BATCHES_MIN))
         while selection := dict(islice(blocks, size)):
             yield (save := self._transfer(self._in_flight_saves.job(), selection, newer))

@@ -8,7 +8,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, pairwise, zip_longest
 from typing import Any
@@ -114,14 +114,14 @@ class Saver:
         return QueuedSave(keys, own, blocks, marker, time.perf_counter(), planned.is_late)
 
     def write_back_now(self, keys: WorkerKeys, planned: Transfer, timeout_s: float) -> bool:
-        """Runs a write-back on this thread, and returns True if all its blocks are stored."""
+        """Runs a write-back on this thread, and returns True if it has succeeded."""
         save, stored = self._own_part(keys, planned, self._batcher.largest.now()), set[int]()
         save.deadline = save.ready_at + timeout_s
         if save.blocks and self._toucher.has_newer(keys, planned, timeout_s):
             with self._batcher.beside_engine():
                 self._wait_for_engine(save)
                 self._save_late(save, stored)
-        return stored.issuperset(save.transfer.blocks)
+        return not _has_failed(save, _reasons(save, set(save.transfer.blocks) - stored))
 
     def cancel(self, jobs: Sequence[int]) -> None:
         """Cancels these saves immediately if they are queued, and otherwise after their current
@@ -176,10 +176,7 @@ class Saver:
         finally:
             for save in saves:
                 blocks = self._batcher.blocks(save.transfer.runs)
-                otherwise = NotSaved.TOO_SLOW if save.is_cancelled else NotSaved.ERROR
-                self._save_ended(
-                    save, [save.failures.get(b, otherwise) for b in {*blocks} - stored]
-                )
+                self._save_ended(save, _reasons(save, {*blocks} - stored))
 
     def _with_following(self, first: QueuedSave) -> list[QueuedSave]:
         """Returns ``first`` and the following saves of its step that can be coalesced into one
@@ -242,8 +239,8 @@ class Saver:
         runs = _runs_of(saves)
         for number, blocks, names in self._batcher.by_part(saves[0].keys, runs, loads=False):
             good = self._leading_finite(number, blocks)
-            if good < len(blocks) and len(saves) > 1:
-                for save in saves:  # Retry separately, so that a NaN affects only its own request.
+            if good < len(blocks) and len(parts := _separately(saves)) > 1:
+                for save in parts:  # A NaN must affect only its own request.
                     self._save([save], stored)
                 return
             if bad := len(blocks) - good:
@@ -399,8 +396,18 @@ class Saver:
             self._in_flight.pop(job, None)
             self._saved.is_behind |= not save.is_write_back and self._is_late(save)
             self._saved.counts[job] += 1
-            if failed:
+            if _has_failed(save, failed):
                 self._saved.failed.add(job)
+
+
+def _reasons(save: QueuedSave, unstored: Iterable[int]) -> list[NotSaved]:
+    otherwise = NotSaved.TOO_SLOW if save.is_cancelled else NotSaved.ERROR
+    return [save.failures.get(block, otherwise) for block in unstored]
+
+
+def _has_failed(save: QueuedSave, reasons: Sequence[NotSaved]) -> bool:
+    """A NaN does not fail a write-back, since that would turn exclusive caching off."""
+    return any(not (save.is_write_back and reason is NotSaved.NONFINITE) for reason in reasons)
 
 
 def _names_and_blocks(save: QueuedSave) -> set[bytes | int]:
@@ -408,6 +415,13 @@ def _names_and_blocks(save: QueuedSave) -> set[bytes | int]:
     may, must not be coalesced into one put."""
     names = [name for run in save.transfer.runs for name in run.hashes]
     return {*names, *save.transfer.blocks}
+
+
+def _separately(saves: Sequence[QueuedSave]) -> Sequence[QueuedSave]:
+    """Splits a write-back into its runs, since they may be of different conversations."""
+    if not (save := saves[0]).is_write_back:
+        return saves
+    return [replace(save, transfer=save.transfer._replace(runs=[r])) for r in save.transfer.runs]
 
 
 def _runs_of(saves: Sequence[QueuedSave]) -> list[Run]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
-from itertools import compress
+from itertools import compress, groupby
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, heads_of
@@ -119,9 +119,11 @@ def _spans(keys: WorkerKeys, save: Transfer, blocks: Container[int]) -> Iterator
                 yield from _anchor(keys, eviction_position, before)
                 yield from eviction_position.companions
         shards = keys.of_shards(eviction_position.shards[run.group])
-        yield from spans_of(
-            shards, run.first, _some(run, picked).hashes, run.home, eviction_position.how
-        )
+        some, stop = _some(run, picked), 0
+        for is_miss, alike in groupby(some.blocks, eviction_position.unsaved.__contains__):
+            start, stop = stop, stop + len(list(alike))
+            how = Touching.USED if is_miss else eviction_position.how
+            yield from spans_of(shards, run.first, some.hashes[start:stop], run.home, how)
 
 
 def _anchor(keys: WorkerKeys, eviction_position: Ageing, before: Run | None) -> Iterator[TouchSpan]:
