@@ -528,8 +528,12 @@ class Cluster:
         return "\n".join(node.log() for node in self)
 
 
-def unsettled(view: View, names: Iterable[str]) -> str:
-    """Returns why the buckets are not settled on these nodes, or "" if they are."""
+def unsettled(view: View, names: Iterable[str], *, needs_shares: bool = True) -> str:
+    """Returns why the buckets are not settled on these nodes, or "" if they are.
+
+    Without ``needs_shares``, a node may have less than its share, as it does if the buckets do not
+    fit.
+    """
     if view.meta is None:
         return "the cluster does not exist"
     wanted = set(names)
@@ -549,7 +553,7 @@ def unsettled(view: View, names: Iterable[str]) -> str:
         nodes = {node: derived[node] for node in nodes}
     parts = target_copies(nodes, view.meta.bucket_count, 1)
     short = any(counts[node] < int(0.8 * part) for node, part in parts.items())
-    if moving or short or counts.keys() - wanted:
+    if moving or (short and needs_shares) or counts.keys() - wanted:
         return f"{moving} buckets are to move; owners: {dict(counts)}; wanted: {sorted(wanted)}"
     return ""
 

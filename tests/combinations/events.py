@@ -78,8 +78,12 @@ class Events:
     def _recovery(self):
         nodes = self._nodes
         yield from until(lambda: all(node.serves for node in nodes), "the nodes serve")
-        names = [node.name for node in nodes]
-        yield from until(lambda: not unsettled(self._cluster.view(), names), "no bucket moves")
+        names, settings = [node.name for node in nodes], self._deployment.settings
+        # A smaller backup is full before its primary is, and then has no room to take over.
+        fits = not (settings.sizes == "unequal" and settings.copies > 1)
+        yield from until(
+            lambda: not unsettled(self._cluster.view(), names, needs_shares=fits), "no bucket moves"
+        )
         return True
 
     def pause(self):
