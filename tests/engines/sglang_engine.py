@@ -17,6 +17,7 @@ import os
 import re
 import secrets
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -24,6 +25,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 from unittest import mock
 
+import patch_scanner
 from clusters import Cluster
 from containers import item_counts
 from sglang_failed_loads import HeldLoads
@@ -422,14 +424,18 @@ def deliver_shutdown_to_first_rank_only() -> None:
     precede(Scheduler, "process_input_requests", drop)
 
 
-def report_item_counts(test: Connection) -> None:
-    """Makes the scheduler respond to each message with the sizes of the adapter's containers."""
+def adapter_item_counts() -> Any:
+    modules = ((each, str(type(each).__module__)) for each in gc.get_objects())
+    return item_counts([each for each, name in modules if name.startswith("p2pkv.")])
+
+
+def report(test: Connection, inspect: Callable[[], Any]) -> None:
+    """Makes the scheduler respond to each message with the result of ``inspect``."""
     from sglang.srt.managers.scheduler import Scheduler
 
     def respond(_: Any) -> None:
         if test.poll() and test.recv():
-            modules = ((each, str(type(each).__module__)) for each in gc.get_objects())
-            test.send(item_counts([each for each, name in modules if name.startswith("p2pkv.")]))
+            test.send(inspect())
 
     precede(Scheduler, "process_input_requests", respond)
 
@@ -466,7 +472,9 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     if test := arguments.pop("held_loads", None):
         HeldLoads(test)
     if test := arguments.pop("item_counts", None):
-        report_item_counts(test)
+        report(test, adapter_item_counts)
+    if test := arguments.pop("patches", None):
+        report(test, lambda: patch_scanner.made("sglang"))
     if arguments.pop("shutdown_on_first_rank", False):
         deliver_shutdown_to_first_rank_only()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import patch_scanner
 import pytest
 import tiny_model
 from clusters import Cluster
@@ -574,3 +575,17 @@ def test_no_table_grows_with_requests_aborts_loras_or_weight_updates(start, clus
     growing = grown(before, counts(), ROUNDS - 1)
     assert len(before) > 50
     assert not (others := {n: growing[n] for n in growing.keys() - BOUNDED}), str(others)
+
+
+def test_the_manual_lists_exactly_the_patches_that_an_engine_gets(start, cluster):
+    ours, theirs = multiprocessing.Pipe()
+    engine = start(patches=theirs)
+    until_it_saves(engine, cluster)
+    ours.send(True)
+    assert ours.poll(120)
+    of_the_tests = "Scheduler.event_loop_", "Scheduler.process_input_requests"
+    # Whether a request is still referenced depends on timing.
+    made = {patch for patch in ours.recv() if not patch.startswith(("Req.", *of_the_tests))}
+    engines = ("the plugin", "the backend", "`buffer_only`", "exclusive caching")
+    listed = patch_scanner.listed("sglang-patches.md", engines)
+    assert {patch.replace("LlamaForCausalLM.", "model.") for patch in made} == listed
