@@ -17,6 +17,28 @@ members are those that the etcd record lists as having all committed writes. A m
 removed from that list is *eligible* if fewer than ``min_in_sync`` members remain: it still has all
 committed writes, and may be promoted.
 
+A replica has one of seven roles (``Role``), of which the last four are a primary's::
+
+    from         to           when                                                    see
+    -----------  -----------  ------------------------------------------------------  ------------
+    ABSENT       LEARNER      it has received a whole snapshot                        learned
+    LEARNER      BACKUP       the record lists it as in sync                          adopt
+    LEARNER or   RECONCILING  the record names it as primary, after a handover or     _lead
+    BACKUP                    after a backup's ``promote``
+    ABSENT       GRACE        it is the only member of a new or reset bucket          _lead
+    RECONCILING  GRACE        all followers have confirmed the epoch, and the log of  _unconfirmed
+                              the earlier epochs is committed
+    GRACE        ACTIVE       the leases that this node granted have expired, or the  activate
+                              previous primary has stepped down
+    ACTIVE       HANDING      a member that should lead the bucket has caught up      _converge
+    HANDING      ACTIVE       a member fails, or etcd rejects the handover            _hand_to
+    any primary  BACKUP       the record names another primary, and keeps this node   _follow
+    any          ABSENT       the record drops this node, or resets the bucket        _invalidate
+
+A new primary passes through RECONCILING and GRACE within one call if it has nothing to wait for.
+Only ACTIVE serves clients. A replica stays ABSENT while it receives its snapshot, and BACKUP
+includes the eligible members.
+
 ``Replica`` has six sections: applying the etcd record, the follower role, the primary role, changes
 to the ack set, promotion, and recovery after etcd has lost data.
 
