@@ -312,20 +312,20 @@ class Node:
         self._cluster_view.begin()
         self._clients = EmbeddedClients()
         return NodeParts(
-            self._cluster_view,
-            self._replicas,
-            self._sessions,
-            self._handlers,
-            self._driver,
-            self.liveness,
-            self._fencing,
-            self._timer_coalescer,
-            self._left_behind,
-            self._copier,
-            self._planner,
-            self.stats,
-            self._start_parts,
-            partial(self._close_parts, self._clients),
+            cluster_view=self._cluster_view,
+            replicas=self._replicas,
+            sessions=self._sessions,
+            handlers=self._handlers,
+            driver=self._driver,
+            liveness=self.liveness,
+            fencing=self._fencing,
+            timer_coalescer=self._timer_coalescer,
+            left_behind=self._left_behind,
+            copier=self._copier,
+            planner=self._planner,
+            stats=self.stats,
+            start=self._start_parts,
+            close=partial(self._close_parts, self._clients),
         )
 
     def _compose_membership(self, member: Member) -> None:
@@ -333,15 +333,31 @@ class Node:
         config, gossip = self.config, self._listeners.gossip
         endpoint, is_newest = self._listeners.gossip_endpoint, self._cluster_view.is_newest
         self._fencing = Fencing(config, member)
-        swim = Swim(config.swim, member, endpoint, self._random, clock.monotonic(), is_newest)
+        swim = Swim(
+            config=config.swim,
+            me=member,
+            address=endpoint,
+            rng=self._random,
+            now=clock.monotonic(),
+            may_live=is_newest,
+        )
         self.liveness = FailureDetector(swim, gossip, self._digest, gossip.is_refused_by)
         self.liveness.subscribe(self._on_member)
         self._heartbeats = Heartbeats(
-            self._contact_ns, self._fencing, self.liveness, gossip, config.heartbeat_s, is_newest
+            contact_ns=self._contact_ns,
+            fencing=self._fencing,
+            detector=self.liveness,
+            gossip=gossip,
+            every_s=config.heartbeat_s,
+            is_newest=is_newest,
         )
         view = self._cluster_view.view
         self._tenant_gossip = TenantGossip(
-            member, gossip, self.liveness, lambda: view.tenants, self._on_tenants_from_peer
+            me=member,
+            gossip=gossip,
+            detector=self.liveness,
+            current=lambda: view.tenants,
+            adopt=self._on_tenants_from_peer,
         )
 
     def _compose_writing(self, member: Member, meta: Meta) -> None:
@@ -400,12 +416,12 @@ class Node:
         """Create the request handlers, and the driver for this node's requests to other nodes."""
         config, listeners = self.config, self._listeners
         self._handlers = Handlers(
-            self._journal,
-            self._sessions,
-            config.limits,
-            meta.bucket_count,
-            self._may_serve,
-            {Kind.STATS: self._on_stats, Kind.USAGE_BY_BUCKET: self._on_usage},
+            journal=self._journal,
+            sessions=self._sessions,
+            limits=config.limits,
+            bucket_count=meta.bucket_count,
+            may_serve=self._may_serve,
+            extra={Kind.STATS: self._on_stats, Kind.USAGE_BY_BUCKET: self._on_usage},
             arriving=ARRIVING.get(config.checksums, Checksums.NONE),
             view_quota_bytes=config.view_quota_bytes,
             quarantine_ns=clock.seconds(config.ucx_quarantine_s),
@@ -415,20 +431,20 @@ class Node:
         call_soon = asyncio.get_running_loop().call_soon
         self._handlers.large_puts = LargePuts(self._handlers.core, call_soon, clock.monotonic)
         self._frontend = Frontend(
-            config,
-            self._handlers,
-            self._sessions,
-            self._cluster_view,
-            listeners.server,
-            self._welcome(member, arena),
+            config=config,
+            handlers=self._handlers,
+            sessions=self._sessions,
+            cluster_view=self._cluster_view,
+            server=listeners.server,
+            welcome=self._welcome(member, arena),
         )
         self._router = Router()
         self._driver = AsyncDriver(
-            self._client_config(TIMEOUT_S),
-            self._router,
-            listeners.context,
-            member,
-            "off" if self._fabric is None else config.ucx,
+            config=self._client_config(TIMEOUT_S),
+            router=self._router,
+            context=listeners.context,
+            member=member,
+            ucx="off" if self._fabric is None else config.ucx,
         )
         self._load = Load(self._store, listeners.data, self._driver)
 
@@ -440,7 +456,11 @@ class Node:
         )
         data, slow_ns = self._listeners.data, clock.seconds(config.slow_s)
         self._pulls = data.pulls = Pulls(
-            self._store, driver, self._snapshot_receiver, data.is_pulling, slow_ns
+            store=self._store,
+            driver=driver,
+            learning=self._snapshot_receiver,
+            is_pulling=data.is_pulling,
+            slow_ns=slow_ns,
         )
         pulling = PullingPeers(driver, None if self._fabric is None else self._welcome_of)
         copied, random = self._journal.copied, self._random
@@ -451,43 +471,55 @@ class Node:
         left = LeftBehind(self._cluster_view, self._store, self._has_disk, backups)
         self._left_behind = left
         self._copier = Copier(
-            config,
-            self._store,
-            replicas,
-            driver,
-            random,
-            copied,
-            self._has_disk,
-            left.note,
-            pulling,
-            self._abilities_of,
-            left.has_time_for_disk,
-            left.may_stay,
+            config=config,
+            store=self._store,
+            replicas=replicas,
+            driver=driver,
+            random=random,
+            copied=copied,
+            has_disk=self._has_disk,
+            left_behind=left.note,
+            pulling=pulling,
+            abilities=self._abilities_of,
+            has_time_for_disk=left.has_time_for_disk,
+            may_stay=left.may_stay,
         )
         timeouts = LinkTimeouts.within(slow_ns, clock.seconds(config.beacon_s))
         self._link_monitor = LinkMonitor(
             replicas, timeouts, self._listeners.data.remote_client_ns, clock.monotonic()
         )
-        self._link_prober = LinkProber(member, self._link_monitor, driver, authority, self._random)
+        self._link_prober = LinkProber(
+            me=member,
+            link_monitor=self._link_monitor,
+            driver=driver,
+            authority=authority,
+            rng=self._random,
+        )
         self._replicator: Replicator = Replicator(
-            config,
-            replicas,
-            self._snapshot_receiver,
-            self._cluster_view,
-            driver,
-            self._listeners.data,
-            self._listeners.control_messages,
-            self._copier,
-            self._link_prober,
-            authority,
-            self._random,
-            self._timer_coalescer,
-            self._publish_serving_deadlines,
-            self._quorum_leases,
-            pulling,
+            config=config,
+            replicas=replicas,
+            learning=self._snapshot_receiver,
+            cluster_view=self._cluster_view,
+            driver=driver,
+            threads=self._listeners.data,
+            sockets=self._listeners.control_messages,
+            copier=self._copier,
+            link_prober=self._link_prober,
+            authority=authority,
+            random=self._random,
+            timer_coalescer=self._timer_coalescer,
+            on_granted=self._publish_serving_deadlines,
+            quorum_leases=self._quorum_leases,
+            pulling=pulling,
         )
         write_again = self._anti_entropy.write_again
-        self._pin_check = PinCheck(self._journal, driver, write_again, config.beacon_s, random)
+        self._pin_check = PinCheck(
+            journal=self._journal,
+            driver=driver,
+            write_again=write_again,
+            beacon_s=config.beacon_s,
+            random=random,
+        )
         self._recency_sync = RecencySync(self._journal, self._anti_entropy, driver)
         self._touches = Touches(
             self._store,
@@ -503,45 +535,58 @@ class Node:
             rebuild_delay_s=self.config.rebuild_delay_s, reset_after_s=self.config.reset_after_s
         )
         self._voting = Voting(
-            authority, view, self._fencing, self.config.heartbeat_s, self._provisional
+            authority=authority,
+            cluster_view=view,
+            fencing=self._fencing,
+            every_s=self.config.heartbeat_s,
+            provisional=self._provisional,
         )
         self._planner = ElectedPlanner(
-            authority,
-            view,
-            self._voting,
-            self._provisional,
-            self._link_monitor,
-            limits,
-            self.config.balance_every_s,
-            Poller(self._driver, SURVEY_S).ask,
+            authority=authority,
+            cluster_view=view,
+            voting=self._voting,
+            provisional=self._provisional,
+            link_monitor=self._link_monitor,
+            limits=limits,
+            balance_every_s=self.config.balance_every_s,
+            ask=Poller(self._driver, SURVEY_S).ask,
         )
         self._reporter = LoadReporter(
-            self.config, self._store, self._listeners.data, view, authority.loads, self._random
+            config=self.config,
+            store=self._store,
+            data=self._listeners.data,
+            cluster_view=view,
+            board=authority.loads,
+            chance=self._random,
         )
         self._metadata_restore = MetadataRestore(
             authority, view, self._resources.renewed, self._random
         )
         self._reach_reports = ReachReports(
-            authority, view, self._driver, self._listeners, self._handlers.requests
+            authority=authority,
+            cluster_view=view,
+            driver=self._driver,
+            listeners=self._listeners,
+            requests=self._handlers.requests,
         )
 
     def _compose_hot_copies(self) -> None:
         self._hot_holder = HotHolder(
-            self._store,
-            self._router,
-            self._driver,
-            self._reporter.ratio,
-            self._pulls.connect if self._fabric is not None else lambda _: None,
+            store=self._store,
+            router=self._router,
+            driver=self._driver,
+            load=self._reporter.ratio,
+            prepare=self._pulls.connect if self._fabric is not None else lambda _: None,
         )
         self._hot_primary = HotPrimary(
-            self.config,
-            self._replicas,
-            self._cluster_view,
-            self._router,
-            self._driver,
-            self._reporter,
-            self._contact_ns,
-            self._random,
+            config=self.config,
+            replicas=self._replicas,
+            cluster_view=self._cluster_view,
+            router=self._router,
+            driver=self._driver,
+            reporter=self._reporter,
+            contact_ns=self._contact_ns,
+            chance=self._random,
         )
 
     def _route_requests(self) -> None:
