@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS, TIER_COUNTS
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
-from p2pkv.protocol._vllm_usage import COMMON
+from p2pkv.protocol.vllm_usage import COMMON
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
 

@@ -30,7 +30,7 @@ ORDER_WITHIN = {
     "adapters.cache": """
         backlog | bounds | history | hits | outcomes | cost_model | sizes | usage
         < job_pool | misses | probing | savings < load_pool < guarded_calls < cache
-        < _disk_prefetcher
+        < disk_prefetcher
     """,
     "adapters.events": "ledger < watching",
     "adapters.exclusive": "history < policy < reporting",
@@ -53,6 +53,11 @@ ORDER_WITHIN = {
     """,
 }
 """The same for the parts of these packages. A package's ``__init__.py`` may import all of them."""
+
+NOT_MODULES = {"send_all", "recv_all", "bytes", "error", "describe", "shutdown", "close", "seeds"}
+NOT_MODULES |= {"why_miss", "harmless_settings", "kv_hints", "kv_load_failure_policy", "lmcache"}
+NOT_MODULES |= {"mooncake", "delete_range", "disk_writes_per_day"}
+"""The functions, options and programs that the packages' docstrings name."""
 
 IMPURE = {"asyncio", "os", "random", "selectors", "socket", "ssl", "subprocess", "threading"}
 IMPURE |= {"time", "uvloop", "zmq", "grpc", "multiprocessing", "concurrent", "secrets", "signal"}
@@ -166,6 +171,29 @@ def test_public_class_names_are_unique(trees):
         if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
     ]
     assert {name for name in names if names.count(name) > 1} - shared == set()
+
+
+def test_internal_modules_have_no_leading_underscore(trees):
+    """docs/api.md makes every module internal that it does not list."""
+    generated_or_built = {"_native", "_native._build", "etcd._etcd_pb2"}
+    private = {name for name in trees if re.search(r"(^|\.)_[a-z]\w*$", name)}
+    assert private == {"_renamed", "_version", *generated_or_built}
+
+
+def test_a_docstring_lists_only_modules_that_its_package_has(trees):
+    """A list is a table with two columns, numbered steps, or names in a package's running text."""
+    docstrings = {name: ast.get_docstring(tree) or "" for name, tree in trees.items()}
+    missing, checked = [], 0
+    for name, text in docstrings.items():
+        folder = PACKAGE / name.removesuffix(".life").replace(".", "/")
+        if folder.is_dir():
+            present = {entry.stem for entry in folder.iterdir()}
+            listed = re.findall(r"^    ([a-z_]+) +[a-z]", text, re.MULTILINE)
+            listed += re.findall(r"``([a-z][a-z_]*)(?:\.py)?``", text)
+            missing += [f"{name}: {each}" for each in set(listed) - present - NOT_MODULES]
+            checked += len(listed)
+    assert not missing
+    assert checked > 150
 
 
 def test_imports_are_absolute(trees):

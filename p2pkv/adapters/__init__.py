@@ -26,7 +26,7 @@ They also share these modules:
     finite       finds NaNs and infinities in blocks before they are saved
     reasons      why a block is not loaded or not saved
     logs         sends p2pkv's log records to the engine's log
-    notices      rate-limits each kind of warning to one per minute
+    failure_log  rate-limits each kind of warning to one per minute
 
 ``watching.py`` re-exports the public class ``Watcher`` from ``events/``. ``gpu_checks/`` has the
 checks of ``p2pkv doctor --gpu``, which use vLLM's adapter. ``tests/test_layering.py`` defines the

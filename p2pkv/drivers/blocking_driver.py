@@ -17,10 +17,10 @@ from weakref import WeakSet
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers._removals import removals_max
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
 from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.delete_queue import removals_max
 from p2pkv.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
 from p2pkv.drivers.idle_connections import LINK_DESCRIPTORS, surplus
 from p2pkv.drivers.pool import Checkout, Pool
@@ -235,7 +235,7 @@ class SocketDriver:
 
     @contextmanager
     def removing(self, timeout: float | None) -> Iterator[float | None]:
-        """Wait until a removal may take a channel (``_removals.py``), and yield the time left."""
+        """Wait until a removal may take a channel (``delete_queue``), and yield the time left."""
         self._require_open()
         permits = self._removal_permits
         try:

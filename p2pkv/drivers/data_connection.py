@@ -22,8 +22,8 @@ from p2pkv._native.library import ffi, lib
 from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
 from p2pkv.config import Limits
-from p2pkv.drivers._removals import REMOVALS
 from p2pkv.drivers.calls import LATE, Call
+from p2pkv.drivers.delete_queue import REMOVALS
 from p2pkv.drivers.transfers import Transfers
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError, ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt

@@ -19,9 +19,9 @@ from typing import Protocol
 
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers._removals import REMOVALS, RemovalQueue, removals_max
 from p2pkv.drivers.calls import CLOSED, LATE, Call
 from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.drivers.delete_queue import REMOVALS, RemovalQueue, removals_max
 from p2pkv.drivers.idle_connections import PeerUse
 from p2pkv.drivers.rdma_transfers import RdmaTransfers
 from p2pkv.drivers.transfers import SharedTransfers, Transfers
@@ -66,7 +66,7 @@ class NodePeer:
 
     ``waiting`` has the calls that await a response on the control link, and ``backlog`` those that
     wait for flow-control credit or for a transport. A removal that exceeds its share of the credit
-    moves from the front of the backlog to a queue of its own (``_removals.py``), so it neither
+    moves from the front of the backlog to a queue of its own (``delete_queue.py``), so it neither
     overtakes a CANCEL nor delays the calls behind it.
     """
 

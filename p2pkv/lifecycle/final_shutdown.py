@@ -11,7 +11,7 @@ from collections.abc import Awaitable
 
 from p2pkv import clock
 from p2pkv.errors import P2PKVError
-from p2pkv.host._thread_jobs import to_the_end
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.lifecycle.exit_limits import EtcdBudget
 from p2pkv.lifecycle.parts import NodeParts
 from p2pkv.lifecycle.rollback_detection import RollbackDetector

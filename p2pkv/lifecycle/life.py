@@ -19,7 +19,7 @@ exit of a program that embeds a node. These modules of the package implement the
     rollback_detection  lets the next process detect that etcd has lost data
     disk_failures       records a disk failure in etcd
     late_rejoin         reclaims the buckets that were reset while the node was down
-    _dead_neighbours    forgets the nodes that have died on this host
+    dead_neighbours     forgets the nodes that have died on this host
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from p2pkv.config.config_sources import located
 from p2pkv.disk.blocks import Disk
 from p2pkv.errors import AuthorityUnavailable, ClosedClient, ConfigError, Conflict
 from p2pkv.etcd.term_files import TermFiles, can_move, take_over_advice
-from p2pkv.host._thread_jobs import outlast, start_job, to_the_end
 from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
+from p2pkv.host.thread_jobs import outlast, start_job, to_the_end
 from p2pkv.lifecycle import starting
-from p2pkv.lifecycle._dead_neighbours import forget_dead_neighbours
+from p2pkv.lifecycle.dead_neighbours import forget_dead_neighbours
 from p2pkv.lifecycle.disk_failures import DiskFailureRecorder
 from p2pkv.lifecycle.draining import Draining, warn_of_pins
 from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover

@@ -22,7 +22,7 @@ from p2pkv.disk.folders import DiskTrustRecords
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch
 from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles
 from p2pkv.etcd.terms import Term
-from p2pkv.host._thread_jobs import to_the_end
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.lifecycle.metadata_backup import LocalCopy
 from p2pkv.placement.authority import Authority
 from p2pkv.placement.local_metadata import HeldBucket, homecomings

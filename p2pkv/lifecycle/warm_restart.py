@@ -31,7 +31,7 @@ from p2pkv import clock
 from p2pkv.config import NodeConfig
 from p2pkv.disk.folders import DiskTrustRecords
 from p2pkv.errors import ConfigError
-from p2pkv.host._thread_jobs import to_the_end
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.lifecycle.other_clusters import etcd_addresses, why_to_free
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of

@@ -104,7 +104,7 @@ Proof that a lost member is fenced
 Proof of death on the same host
     A higher boot number lets the planner reset a member's buckets without any voter. So only
     someone who knows that the member's process has ended may write one. Besides the node's next
-    process and an operator, a node N on the same host may (``lifecycle/_dead_neighbours.py``):
+    process and an operator, a node N on the same host may (``lifecycle/dead_neighbours.py``):
 
     1. X locks a file before it registers as boot b, and then links that file under a name with b
        (``host/node_lock.py``). X gives up the lock only by exiting, after it has stopped serving,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from p2pkv.protocol._vllm_usage import SERIES
+from p2pkv.protocol.vllm_usage import SERIES
 
 PREFIX = "p2pkv_"
 

@@ -19,11 +19,11 @@ from p2pkv.monitoring import transports
 from p2pkv.monitoring.formatting import LISTED_MAX, OTHER_KEY, counted, duration, listed, size
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.reports import NodeResponse
-from p2pkv.placement._weights import specs
 from p2pkv.placement.links import Links
 from p2pkv.placement.planner import copies
 from p2pkv.placement.provisional import provisional_base
 from p2pkv.placement.records import View
+from p2pkv.placement.weights import specs
 from p2pkv.protocol import tenant_metrics
 from p2pkv.ring import target_copies
 from p2pkv.types import NodeId

@@ -21,7 +21,6 @@ from p2pkv.lifecycle.parts import Resources
 from p2pkv.membership import members
 from p2pkv.membership.timer_coalescing import Pause
 from p2pkv.monitoring import logs
-from p2pkv.monitoring._vllm_counters import VllmCounters
 from p2pkv.monitoring.engines import Engines
 from p2pkv.monitoring.etcd_alarms import EtcdAlarms
 from p2pkv.monitoring.event_log import EventLog, News
@@ -31,6 +30,7 @@ from p2pkv.monitoring.polling import Poller
 from p2pkv.monitoring.prometheus import Scrape
 from p2pkv.monitoring.reports import HOT_COPY, KeyTrace, NodeReport
 from p2pkv.monitoring.transports import BYTES_BY
+from p2pkv.monitoring.vllm_counters import VllmCounters
 from p2pkv.placement.planner import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE

@@ -14,11 +14,11 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from p2pkv.monitoring._vllm_counters import VllmSnapshot
 from p2pkv.monitoring.catalog import METRICS, PREFIX, scalar_type
 from p2pkv.monitoring.reports import EngineUsage
+from p2pkv.monitoring.vllm_counters import VllmSnapshot
 from p2pkv.protocol import tenant_metrics
-from p2pkv.protocol._vllm_usage import SERIES
+from p2pkv.protocol.vllm_usage import SERIES
 from p2pkv.protocol.wire import NodeStats
 from p2pkv.server.traffic import Flows
 from p2pkv.store.objects import Counters, RemovalReason

@@ -26,10 +26,10 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from p2pkv.placement._weights import specs
 from p2pkv.placement.loads import ENOUGH, LOAD_MIN, OVER, YOUNG_S, LoadReport, MoveCandidate
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.records import View
+from p2pkv.placement.weights import specs
 from p2pkv.types import BUCKETS_MAX, BucketId, Member, NodeId
 
 TRAFFIC, MEMORY = GOALS = 0, 1

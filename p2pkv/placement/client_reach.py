@@ -19,8 +19,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.placement._weights import specs
 from p2pkv.placement.records import NodeSizing, View
+from p2pkv.placement.weights import specs
 from p2pkv.types import NodeId
 
 REPORT_LASTS_NS = 300 * SECOND_NS

@@ -31,7 +31,6 @@ from p2pkv._renamed import keep_old_names
 from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.config import NodeConfig, default
 from p2pkv.errors import InvalidArgument
-from p2pkv.placement._weights import specs
 from p2pkv.placement.bucket_index import BucketIndex, in_flight, of_any
 from p2pkv.placement.bucket_index import copies as copies
 from p2pkv.placement.histories import counts, next_epoch
@@ -40,6 +39,7 @@ from p2pkv.placement.provisional import Provisional
 from p2pkv.placement.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
 from p2pkv.placement.room import ReportedRoom
 from p2pkv.placement.usage_schedule import UsageSchedule
+from p2pkv.placement.weights import specs
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Factors, NodeSpec, Placement, sample
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

@@ -74,7 +74,7 @@ class NodeSizing(msgspec.Struct, frozen=True, kw_only=True):
     is_hidden: bool = False
     """True if clients cannot reach the node, so its buckets must move (``client_reach.py``)."""
     rule: int = 2
-    """The newest rule for weights that the node knows (``_weights.py``). Release 0.10 has rule 1,
+    """The newest rule for weights that the node knows (``weights.py``). Release 0.10 has rule 1,
     and does not write this field."""
 
     @classmethod

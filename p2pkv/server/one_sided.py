@@ -16,8 +16,8 @@ from typing import Final
 from p2pkv.clock import monotonic
 from p2pkv.config import MiB
 from p2pkv.errors import ConfigError, Conflict, OutOfMemory, P2PKVError, ProtocolError
-from p2pkv.host._thread_jobs import to_the_end
 from p2pkv.host.free_memory import headroom
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind, Status

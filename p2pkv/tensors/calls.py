@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
-from p2pkv.host._thread_jobs import to_the_end
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.operations.arguments import Key, encode_parts, key_list, listed, pairs_of, put_options
 from p2pkv.operations.batches import Make
 from p2pkv.operations.calls import Operations

@@ -40,9 +40,9 @@ from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build, replace
 from p2pkv.errors import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.placement._weights import specs
 from p2pkv.placement.authority import EtcdAuthority, discover
 from p2pkv.placement.records import View
+from p2pkv.placement.weights import specs
 from p2pkv.protocol import tenants
 from p2pkv.ring import NodeSpec, target_copies
 from p2pkv.store.arena import remove_stale

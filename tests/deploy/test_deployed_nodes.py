@@ -23,7 +23,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from p2pkv import Client
 from p2pkv.config import ClientConfig, load
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol._vllm_usage import to_report
+from p2pkv.protocol.vllm_usage import to_report
 from p2pkv.protocol.wire import Usage
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.cluster_key import Key, render

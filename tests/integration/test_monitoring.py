@@ -24,7 +24,7 @@ from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.cli import app
 from p2pkv.monitoring import catalog, prometheus
-from p2pkv.protocol._vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
+from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
 from p2pkv.protocol.wire import USAGE, Usage
 
 pytestmark = pytest.mark.slow

@@ -246,7 +246,7 @@ def test_a_host_program_never_initializes_cuda(cluster, monkeypatch, is_loaded):
 def test_node_memory_beyond_the_registration_limit_is_staged(
     cluster, gpu, monkeypatch, given, limit
 ):
-    monkeypatch.setattr("p2pkv.tensors._page_tables.REGISTERED_BYTES_MIN", 1 << 20)
+    monkeypatch.setattr("p2pkv.tensors.page_tables.REGISTERED_BYTES_MIN", 1 << 20)
     with store_of(cluster, mooncake_gpu_registered_bytes_max=given) as store:
         store.remove_all()
         source, target = KvCache(store, gpu), KvCache(store, gpu)

@@ -27,7 +27,7 @@ from p2pkv.config import MiB, local
 from p2pkv.disk.folders import RECEIPT
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.host.node_lock import HostLock
-from p2pkv.lifecycle import _dead_neighbours, life, rollback_detection, starting
+from p2pkv.lifecycle import dead_neighbours, life, rollback_detection, starting
 from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.read_leases import grace_ns
 from p2pkv.node import Node
@@ -363,9 +363,9 @@ async def test_a_dead_local_node_is_forgotten_only_after_its_hot_copy_leases(
     metadata.callback(lock.release)
     (unlocked := tmp_path / ".p2pkv.c.b.lock").touch()
     os.link(unlocked, f"{unlocked}.1")
-    monkeypatch.setattr(_dead_neighbours, "remove_stale", lambda: None)  # It sweeps /dev/shm.
-    sleeps = skip_sleeps(monkeypatch, _dead_neighbours, metadata.read)
-    job = _dead_neighbours.forget_dead_neighbours(a.authority, a.view, lock, asyncio.sleep)
+    monkeypatch.setattr(dead_neighbours, "remove_stale", lambda: None)  # It sweeps /dev/shm.
+    sleeps = skip_sleeps(monkeypatch, dead_neighbours, metadata.read)
+    job = dead_neighbours.forget_dead_neighbours(a.authority, a.view, lock, asyncio.sleep)
     await metadata.spawn(job)
     await until(lambda: a.view.boots.get("b") == 2)
     assert slept_ns(sleeps, "b", boot=1) >= grace_ns(HOT_LEASE_NS)
@@ -389,11 +389,11 @@ async def test_a_dead_local_node_is_forgotten_after_an_etcd_outage_with_one_warn
     metadata.callback(lock.release)
     (unlocked := tmp_path / ".p2pkv.c.b.lock").touch()
     os.link(unlocked, f"{unlocked}.1")
-    monkeypatch.setattr(_dead_neighbours, "remove_stale", lambda: None)
-    skip_sleeps(monkeypatch, _dead_neighbours, metadata.read)
+    monkeypatch.setattr(dead_neighbours, "remove_stale", lambda: None)
+    skip_sleeps(monkeypatch, dead_neighbours, metadata.read)
     authority = SimpleNamespace(forget_boot=forget_boot)
     with pytest.raises(StopAsyncIteration):
-        await _dead_neighbours.forget_dead_neighbours(authority, a.view, lock, pause)
+        await dead_neighbours.forget_dead_neighbours(authority, a.view, lock, pause)
     assert (await metadata.read()).boots["b"] == 2
     assert len(set(pauses[:3])) == 3, "the retries have jitter"
     assert [r.levelname for r in caplog.records if "etcd is down" in r.message] == ["WARNING"]
@@ -412,10 +412,10 @@ async def test_a_local_node_that_starts_and_dies_between_two_checks_is_forgotten
 
     lock = HostLock.acquire("c", "a", tmp_path)
     metadata.callback(lock.release)
-    monkeypatch.setattr(_dead_neighbours, "remove_stale", lambda: None)
-    skip_sleeps(monkeypatch, _dead_neighbours, metadata.read)
+    monkeypatch.setattr(dead_neighbours, "remove_stale", lambda: None)
+    skip_sleeps(monkeypatch, dead_neighbours, metadata.read)
     with pytest.raises(StopAsyncIteration, match="2"):
-        await _dead_neighbours.forget_dead_neighbours(a.authority, a.view, lock, pause)
+        await dead_neighbours.forget_dead_neighbours(a.authority, a.view, lock, pause)
 
 
 async def test_a_crashed_primary_registers_again_only_after_its_hot_copy_leases(

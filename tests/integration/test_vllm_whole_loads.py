@@ -239,7 +239,7 @@ def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> No
 def test_the_gpu_reserve_holds_buffers_in_torch_and_page_tables_outside_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.tensors._page_tables.REGISTERED_BYTES_MIN", 1)
+    monkeypatch.setattr("p2pkv.tensors.page_tables.REGISTERED_BYTES_MIN", 1)
     monkeypatch.setattr(reserve, "_registered_bytes_max", 0)
     where = {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
     extra = where | {"connect_timeout_s": 60}

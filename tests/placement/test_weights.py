@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec import UNSET
 from test_planner import Cluster
 
-from p2pkv.placement._weights import specs
 from p2pkv.placement.client_reach import hidden_weight
 from p2pkv.placement.planner import Planner, PlannerLimits
 from p2pkv.placement.records import NodeRecord, NodeSizing, Restart
+from p2pkv.placement.weights import specs
 from p2pkv.ring import Placement, plan, target_copies
 
 FAST = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4096, moves_per_node=4096)

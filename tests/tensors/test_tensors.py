@@ -36,7 +36,7 @@ from p2pkv.errors import (
     P2PKVError,
     TensorMismatch,
 )
-from p2pkv.host._thread_jobs import to_the_end
+from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol.buffers import address_of
 from p2pkv.tensors import arrays, cuda, dlpack, staging
 from p2pkv.tensors.header import ITEMSIZES, PREFIX, TensorHeader, decode

@@ -18,7 +18,7 @@ from p2pkv import __version__
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.placement.directory import DirectoryEntry
 from p2pkv.adapters.placement.touches import Toucher
-from p2pkv.protocol._vllm_usage import NONFINITE_IN, SERIES
+from p2pkv.protocol.vllm_usage import NONFINITE_IN, SERIES
 from p2pkv.protocol.wire import USAGE, Touching, TouchSpan
 
 PREVIOUS = os.environ.get("P2PKV_TEST_PREVIOUS", "")

@@ -9,7 +9,8 @@ Start with the class ``Cache``, in ``cache.py``. A call passes through these mod
 3. ``guarded_calls`` skips the keys of nodes whose circuit breaker is open. ``probing`` maintains
    the breakers, and probes failed nodes until they recover.
 4. The client runs the call, and ``outcomes`` converts its errors into per-key results.
-5. After a lookup, ``pace`` decides whether loading the hits is faster than computing them.
+5. After a lookup, ``cost_model`` decides whether loading the hits is faster than computing them.
+   For hits on disk, ``disk_prefetcher`` lets the nodes decide.
 
 The other modules collect statistics, and never change the result of a lookup, load or save:
 

@@ -14,7 +14,7 @@ from p2pkv.adapters.keys import PLACED, BlockKeys, Fingerprint
 from p2pkv.client import Client
 from p2pkv.errors import P2PKVError
 from p2pkv.operations.arguments import Key
-from p2pkv.protocol._vllm_usage import REPORT_NAMES_MAX
+from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX
 from p2pkv.protocol.wire import Usage
 
 EVERY_S = 2.0

@@ -22,9 +22,9 @@ from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError
 from p2pkv.operations.piece_tables import PieceTable
 from p2pkv.operations.registered_memory import DevicePool
 from p2pkv.tensors import arrays, cuda
-from p2pkv.tensors._page_tables import registration_limit
 from p2pkv.tensors.device_buffers import COPY_STREAM, of_parts
 from p2pkv.tensors.header import TensorHeader
+from p2pkv.tensors.page_tables import registration_limit
 from p2pkv.tensors.registrar import ArenaRegistrar
 from p2pkv.tensors.staging import Uploads, keep_stages
 

@@ -4,9 +4,9 @@
 ``NodeSurvey``, ``CircuitBreakers`` and ``ThisHost``, which all ``Placer`` objects of that cache
 share.
 
-    survey       polls the nodes for reports on a background thread, and updates the other modules
-    health       the circuit breakers: which nodes are healthy, read-only or unavailable
-    hosts        which nodes are local, that is, on the engine's host
-    neighbours   which remote nodes are polled
-    node_choice  which node new blocks are saved on, by memory use and load
+    survey           polls the nodes on a background thread, and updates the other modules
+    circuit_breaker  which nodes are healthy, read-only or unavailable
+    hosts            which nodes are local, that is, on the engine's host
+    neighbours       which remote nodes are polled
+    node_choice      which node new blocks are saved on, by memory use and load
 """

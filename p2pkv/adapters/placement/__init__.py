@@ -14,6 +14,7 @@ writer records the home in a small value, a *directory entry*.
     local_index    looks blocks up in the local nodes' shared indexes
     remote_search  decides whether a lookup needs more than those indexes
     recent         caches recent lookup results
+    home_choice    decides where a chain's new blocks are saved
     homes          computes the home that maps a run to a chosen node
     disk_admission asks nodes whose disks cannot keep up to write a saved prompt to disk
     touches        sends recency updates to the nodes, and tracks the local nodes' memory state

@@ -10,15 +10,15 @@ Configure SGLang to load ``P2PKVStorage``:
 SGLang calls a KV cache block a *page*. The modules ``identity`` and ``ranks`` build the page keys,
 ``pages`` locates pages in host memory, and ``engine`` tracks the weights. ``lookups`` finds hits,
 ``locator`` tracks which hosts hold the pages, and ``page_checks`` detects NaNs. ``requests`` and
-``media`` add per-request inputs to the page hashes. ``ageing`` sends recency updates for whole
-prompts, and ``offers`` asks nodes to write prompts to disk.
+``media`` add per-request inputs to the page hashes. ``eviction_order`` sends recency updates for
+whole prompts, and ``disk_admission`` asks nodes to write prompts to disk.
 
 ``internals`` wraps the parts of SGLang outside its storage interface. Further modules hook into
 those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefixes again that the
-store may have lost, ``late_saves`` writes pages back before the GPU evicts them, ``positions``
-verifies the prefixes of saves, ``draining`` completes transfers before a flush, and ``launches``
-avoids GIL contention with the scheduler. ``loading`` is the plugin that SGLang calls before it
-loads a model. Importing this package does not import SGLang.
+store may have lost, ``write_backs`` saves pages before the GPU evicts them, ``positions`` verifies
+the prefixes of saves, ``draining`` completes transfers before a flush, and ``launches`` avoids GIL
+contention with the scheduler. ``loading`` is the plugin that SGLang calls before it loads a model.
+docs/sglang-patches.md lists every patch. Importing this package does not import SGLang.
 """
 
 from __future__ import annotations

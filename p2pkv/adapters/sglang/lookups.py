@@ -14,8 +14,8 @@ from itertools import chain, islice
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache._disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.cost_model import budget_of_part
+from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded

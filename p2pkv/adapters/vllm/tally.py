@@ -1,6 +1,6 @@
 """Thread-safe counters of scheduler and worker activity, for vLLM's metrics and the nodes'.
 
-A new counter or label value must also be listed in ``protocol/_vllm_usage.py``.
+A new counter or label value must also be listed in ``protocol/vllm_usage.py``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from p2pkv.adapters.exclusive.policy import State
 from p2pkv.adapters.exclusive.reporting import METRIC, METRIC_HELP
 from p2pkv.adapters.hints import retention
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
-from p2pkv.protocol._vllm_usage import to_report
+from p2pkv.protocol.vllm_usage import to_report
 
 RDMA_COUNTS = {
     "rdma_direct_bytes": "Bytes that workers moved by RDMA straight to or from their memory",

@@ -54,9 +54,9 @@ from p2pkv.config import (
 )
 from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
-from p2pkv.placement._weights import specs
 from p2pkv.placement.forecast import gets_a_bucket
 from p2pkv.placement.records import View
+from p2pkv.placement.weights import specs
 from p2pkv.transport import cluster_key
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta as Limit
 
-from p2pkv.protocol import _vllm_usage
+from p2pkv.protocol import vllm_usage
 from p2pkv.protocol.wire.fields import Body, Bucket, Count, Key, Keys, Name, Size, Sizes
 from p2pkv.types import Member, NodeId
 
@@ -63,8 +63,8 @@ class Usage(Body, frozen=True):
 
     fingerprint: Name
     model: Name
-    counts: Annotated[dict[Name, Size], Limit(max_length=_vllm_usage.REPORT_NAMES_MAX)]
-    """Holds the counters that USAGE and ``_vllm_usage`` name. The node ignores other names."""
+    counts: Annotated[dict[Name, Size], Limit(max_length=vllm_usage.REPORT_NAMES_MAX)]
+    """Holds the counters that USAGE and ``vllm_usage`` name. The node ignores other names."""
 
 
 class UsageReport(Body, frozen=True):

@@ -6,8 +6,8 @@ as missing, and so is saved or written back to memory as if the node had no disk
 
 from __future__ import annotations
 
-from p2pkv.adapters.cache._disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.cost_model import budget_of_part
+from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.clock import SECOND_NS

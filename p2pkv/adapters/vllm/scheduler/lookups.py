@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache._disk_prefetcher import DiskPrefetcher
+from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.placement.lookup import NotAwaited
 from p2pkv.adapters.placement.placer import Placer

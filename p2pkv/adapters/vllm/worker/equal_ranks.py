@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.worker import _sparse_attention
+from p2pkv.adapters.vllm.worker import sparse_attention
 
 BACKENDS_BY_HEAD = ("CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN")
 """The attention backends whose cache tensor can be split by KV head along its head dimension."""
@@ -29,7 +29,7 @@ def projected_heads(engine: Any, model: Any) -> dict[str, int]:
         return {}
     ranks = engine.parallel_config.tensor_parallel_size
     names = {id(layer): name for name, layer in internals.model_layers(engine).items()}
-    return _sparse_attention.heads(model, names, ranks) | {
+    return sparse_attention.heads(model, names, ranks) | {
         names[id(layer)]: qkv.num_kv_heads * ranks // qkv.num_kv_head_replicas
         for layer, qkv in internals.attention_projections(model)
         if id(layer) in names
@@ -75,14 +75,14 @@ def has_plain_heads(engine: Any, name: str, spec: Any) -> bool:
 
 def _is_known_format(engine: Any, name: str, spec: Any, heads: Mapping[str, int]) -> bool:
     """Returns True if ranks with the same KV head of a layer are known to cache the same bytes."""
-    if has_plain_heads(engine, name, spec) or _sparse_attention.includes(engine, name):
+    if has_plain_heads(engine, name, spec) or sparse_attention.includes(engine, name):
         return True
     # FlashInfer's NVFP4 format depends only on the head and the checkpoint's scales. It is accepted
     # only beside sparse layers, so that other models keep their fingerprints and stored blocks.
     return (
         internals.backend_name(engine, name) == "FLASHINFER"
         and spec.kv_quant_mode.name == "NVFP4"
-        and any(_sparse_attention.includes(engine, other) for other in heads)
+        and any(sparse_attention.includes(engine, other) for other in heads)
     )
 
 

@@ -19,7 +19,7 @@ from p2pkv.adapters.vllm.identity.naming import BlockNaming
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.vllm.metadata import LOG, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.worker import _sparse_attention, equal_ranks, shards
+from p2pkv.adapters.vllm.worker import equal_ranks, shards, sparse_attention
 from p2pkv.adapters.vllm.worker.batches import GroupMemory
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages, distinct_layers, pages_by_head, pages_of
@@ -164,7 +164,7 @@ class WorkerMemory:
             {
                 n: count
                 for n, count in known.items()
-                if not _sparse_attention.includes(self._engine, n)
+                if not sparse_attention.includes(self._engine, n)
             }
             for known in ({}, *heads, self._heads)
         )

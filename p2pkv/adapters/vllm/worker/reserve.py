@@ -16,7 +16,7 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.vllm import configured
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.tensors._page_tables import REGISTERED_BYTES_MIN, registration_limit
+from p2pkv.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
 
 if TYPE_CHECKING:
     from p2pkv.adapters.vllm.options import Options

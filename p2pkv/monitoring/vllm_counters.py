@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.protocol._vllm_usage import NONFINITE_IN, SERIES
 from p2pkv.protocol.tenant_metrics import CLUSTER_KEY
+from p2pkv.protocol.vllm_usage import NONFINITE_IN, SERIES
 from p2pkv.protocol.wire import Usage
 
 T = TypeVar("T")

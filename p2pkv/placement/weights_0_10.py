@@ -1,6 +1,6 @@
 """The automatic weights that a planner of release 0.10 derives. Does no I/O.
 
-They apply while a node runs that release (``_weights.py``), since buckets would otherwise move back
+They apply while a node runs that release (``weights.py``), since buckets would otherwise move back
 and forth whenever the planner changes. Delete this module with the support for such clusters.
 """
 

@@ -16,7 +16,7 @@ from statistics import median
 
 from msgspec.structs import replace
 
-from p2pkv.placement import _weights_0_10
+from p2pkv.placement import weights_0_10
 from p2pkv.placement.records import NodeRecord, NodeSize, Restart, View, runs_0_10
 from p2pkv.ring import NodeSpec, target_copies
 from p2pkv.types import NodeId
@@ -48,7 +48,7 @@ def specs(view: View, present: Container[NodeId] | None = None) -> dict[NodeId, 
         for node, record in records.items()
         if found[node].weight and (sizing := record.sizing)
     }
-    derived = (_weights_0_10.derived if any(map(runs_0_10, electable)) else _derived)(sizes)
+    derived = (weights_0_10.derived if any(map(runs_0_10, electable)) else _derived)(sizes)
     mean = fsum(derived.get(node, found[node].weight) for node in sizes) / max(1, len(sizes))
     for node, weight in derived.items():
         found[node] = replace(found[node], weight=weight, rounds_down=weight < SMALL * mean)
