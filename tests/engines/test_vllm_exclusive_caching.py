@@ -30,7 +30,7 @@ from vllm_forks import (
     stored_blocks,
     update,
 )
-from vllm_traffic import differences, held_blocks, random_tokens, serve
+from vllm_traffic import TOKENS, differences, held_blocks, random_tokens, serve
 
 from p2pkv.commands import survey
 from p2pkv.store.miss_ratio_curve import PRESENT
@@ -65,9 +65,9 @@ def prompts_of(seed):
     return [random_tokens(chance, PROMPT_BLOCKS * BLOCK + 3) for _ in range(PROMPTS)]
 
 
-def right_answers(model, prompts):
+def right_answers(model, prompts, tokens=TOKENS):
     with Engine(model, enable_prefix_caching=False, max_num_seqs=PROMPTS) as plain:
-        return plain.do(serve, prompts).answers
+        return plain.do(serve, prompts, None, tokens).answers
 
 
 @pytest.fixture(scope="module")
@@ -186,8 +186,7 @@ def test_outputs_stay_correct_through_preemptions_aborts_a_sleep_an_update_and_a
 
 def missed_blocks(cluster):
     """Returns the misses in the node's miss ratio curve, from which ``p2pkv advise`` estimates."""
-    with cluster.client() as kv:
-        (node,) = survey.observe(kv.config).nodes.values()
+    (node,) = survey.observe(cluster.client_config()).nodes.values()
     curve = node.report.curve
     return (curve.asked - curve.found[PRESENT]) / BLOCK_BYTES
 
@@ -441,6 +440,10 @@ def test_a_prefill_engine_writes_nothing_back(etcd, old):
 # -- a saturated engine
 
 
+LONG_OUTPUT = 2 * BLOCK - 4
+"""With shorter outputs, requests would end before the next ones have filled the cache."""
+
+
 def serve_saturated(llm, prompts, seed):
     """Returns the answers, and the number of write-backs that began at the end of a request."""
     write_backs = core_of(llm).scheduler.connector._scheduler.ageing.write_backs
@@ -452,18 +455,19 @@ def serve_saturated(llm, prompts, seed):
         kept.append(len(write_backs._in_flight) - before)
 
     with mock.patch.object(write_backs, "keep", keep_and_count):
-        return serve(llm, prompts, seed), sum(kept)
+        return serve(llm, prompts, seed, LONG_OUTPUT), sum(kept)
 
 
 @pytest.mark.parametrize("arguments", [{}, TWO_RANKS], ids=["one_rank", "two_ranks"])
 def test_a_saturated_engine_writes_requests_back_when_they_end(etcd, old, right, arguments):
-    arguments = ENGINE | arguments | {"max_num_seqs": 14}  # These hold 0.98 of the cache.
+    arguments = ENGINE | arguments | {"max_num_seqs": 14}  # These would hold the whole cache.
+    right_long = right_answers(old, prompts_of(0), LONG_OUTPUT)
     with tight_store(etcd) as cluster, Engine(old, connector(cluster), **arguments) as engine:
         settle(engine, right)
         assert state(engine) == "exclusive"
         for seed in (None, 1, 2):
             served, at_the_end = engine.do(serve_saturated, prompts_of(0) * 2, seed)
-            assert differences(served.answers, right * 2, 0.01) == []
+            assert differences(served.answers, right_long * 2, 0.01) == []
             assert served.held_blocks == 0
             if seed is None:
                 assert at_the_end > 0
