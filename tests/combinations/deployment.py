@@ -12,6 +12,7 @@ from lib.playback.scale import BLOCK_BYTES
 from lib.slow_drives import slow_drives
 
 from combinations.settings import TENANT_SHARE
+from p2pkv.testing.cluster import unsettled
 
 PATIENCE_S = 120.0
 """Nothing in a correct run takes this long, however busy the machine is."""
@@ -117,6 +118,11 @@ class Deployment:
             (self._folder / f"{node.name}.log").write_text(node.log(1 << 20))
             node.end()
         self.cluster.stop(check=False)
+
+    def is_settled(self, nodes):
+        # A smaller backup is full before its primary is, and then has no room to take over.
+        fits = not (self.settings.sizes == "unequal" and self.settings.copies > 1)
+        return not unsettled(self.cluster.view(), [n.name for n in nodes], needs_shares=fits)
 
     def metric(self, name):
         """Returns the sum of a metric over the nodes."""

@@ -18,7 +18,6 @@ from combinations.deployment import PATIENCE_S
 from combinations.hits import stored_blocks
 from combinations.settings import EXCLUSIVE
 from p2pkv import P2PKVError
-from p2pkv.testing.cluster import unsettled
 
 POLL_S = 0.03
 """While an event waits for the clock, the engines pause this long between turns, to save CPU."""
@@ -78,12 +77,7 @@ class Events:
     def _recovery(self):
         nodes = self._nodes
         yield from until(lambda: all(node.serves for node in nodes), "the nodes serve")
-        names, settings = [node.name for node in nodes], self._deployment.settings
-        # A smaller backup is full before its primary is, and then has no room to take over.
-        fits = not (settings.sizes == "unequal" and settings.copies > 1)
-        yield from until(
-            lambda: not unsettled(self._cluster.view(), names, needs_shares=fits), "no bucket moves"
-        )
+        yield from until(lambda: self._deployment.is_settled(nodes), "no bucket moves")
         return True
 
     def pause(self):

@@ -66,7 +66,8 @@ class Scenario:
         ]
         _serve(deployment, traffic, [stack.enter_context(closing(lane.run())) for lane in lanes])
         self.counts = sum(deployment.call_all("counts"), Counter())
-        deployment.cluster.wait_settled()
+        running = [node for node in deployment.cluster if node.running]
+        deployment.cluster.wait(lambda: deployment.is_settled(running), "no bucket moves")
         deployment.cluster.wait_copied()
         wait_for(lambda: not deployment.metric("fenced"), "no node is fenced")
         deployment.call_all("wait_patiently")
