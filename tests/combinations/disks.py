@@ -3,6 +3,7 @@
 import resource
 import time
 from contextlib import ExitStack
+from statistics import fmean
 
 from combinations.deployment import Deployment
 from combinations.settings import CHANCES, FEATURES, Settings, draw
@@ -11,6 +12,8 @@ from p2pkv.testing.waiting import wait_for
 
 STATES = "fast", "slow", "exhausted", "failed"
 LOSS_MAX = 0.01
+SAMPLES_MAX = 4
+"""Two runs without a disk can differ by more than LOSS_MAX, so a mean of several decides then."""
 SLOW_READS = 100_000
 """The slow disk reads at a quarter of the prefill rate."""
 AT_ONCE, WARM_UP_TURNS, TURNS = 3, 120, 330
@@ -91,10 +94,19 @@ def hit_rate(settings, folder):
 
 def compare(seed, folder, pool):
     """Prints a seed's hit rates, and returns True if no disk has lowered them."""
-    began, states = time.monotonic(), ("none", *STATES)
-    rates = [*pool.map(lambda s: hit_rate(settings_of(seed, s), folder / f"{seed}-{s}"), states)]
-    has_passed = min(rates) >= rates[0] - LOSS_MAX
-    shown = ", ".join(f"{state} {rate:.1%}" for state, rate in zip(states, rates, strict=True))
+    began, samples = time.monotonic(), {state: [] for state in ("none", *STATES)}
+
+    def sample(state):
+        own = samples[state]
+        own.append(hit_rate(settings_of(seed, state), folder / f"{seed}-{state}-{len(own)}"))
+
+    short = STATES
+    while short and len(samples["none"]) < SAMPLES_MAX:
+        list(pool.map(sample, ("none", *short)))
+        rates = {state: fmean(own) for state, own in samples.items()}
+        short = [state for state in STATES if rates[state] < rates["none"] - LOSS_MAX]
+    has_passed = not short
+    shown = ", ".join(f"{state} {rate:.1%}" for state, rate in rates.items())
     verdict = "passed" if has_passed else "FAILED"
     print(f"seed {seed} {verdict} in {time.monotonic() - began:.0f} s: {shown}")
     print(f"    settings: {' '.join(settings_of(seed, 'any').choices)}", flush=True)
