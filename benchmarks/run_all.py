@@ -24,24 +24,31 @@ CONTEST_PYTHON = HERE.parent / ".venv-engines/layers/contest/bin/python"
 CONVERSATION, AGENTIC = (
     f"--trace {{traces}}/{name}_trace.jsonl.xz" for name in ("conversation", "agentic")
 )
-STORES = "p2pkv-auto,p2pkv-tcp,redis,memcached-pylibmc,mooncake-shm,mooncake-tcp"
+STORES = "p2pkv-auto,p2pkv-tcp,mooncake-shm,mooncake-tcp"
 BUSY = "engines.py --json --pairs 3 --rounds busy --workloads"
+SGLANG = "engines.py --json --pairs 3 --rounds sglang --workloads"
+REPLAY = f"two_caches.py {AGENTIC} --requests 2000 --json"
+ALL_ARMS, ROW = "--arms p2pkv,ideal,lazy_offload,lazy_tuned", "--row 1,450,512,0"
 SECTIONS = {
-    "turns": [
-        f"{BUSY} turns_saturated,turns_queued",
-        f"{BUSY} turns --arms p2pkv,offloading,lazy_offload,mooncake,file_tier",
+    "busy": [
+        f"{BUSY} turns_saturated,turns_queued --arms p2pkv,lazy_offload,ideal",
         f"{BUSY} turns_large_store --arms p2pkv,offloading",
+        f"{BUSY} turns_round_robin,two_hosts --arms p2pkv,mooncake,offloading",
+        f"{BUSY} decode --arms p2pkv,none",
+    ],
+    "busy_disks": [
+        f"{BUSY} turns_saturated "
+        "--arms p2pkv,p2pkv_worn,p2pkv_slow,file_tier_slow,p2pkv_disk,file_tier"
+    ],
+    "sglang": [
+        f"{SGLANG} two_engines --arms p2pkv,hicache_lpm",
+        f"{SGLANG} turns_tight --arms p2pkv,hicache_write_back",
     ],
     "two_caches": [
-        f"two_caches.py {AGENTIC} --arms p2pkv,inclusive,lazy_offload,lazy_tuned --json",
-        f"two_caches.py {AGENTIC} --short-outputs --json",
-    ],
-    "busy": [f"{BUSY} two_engines --arms p2pkv,offloading,mooncake,file_tier", f"{BUSY} decode"],
-    "sglang": [
-        "engines.py --json --pairs 3 --rounds sglang --workloads prefixes,turns,two_engines "
-        "--arms p2pkv,hicache,hicache_lpm",
-        "engines.py --json --pairs 3 --rounds sglang --workloads turns_tight "
-        "--arms p2pkv,hicache,hicache_write_back",
+        f"{REPLAY} {ALL_ARMS} --row 1,450,256,0 {ROW} --row 1,450,2048,0",
+        *(f"{REPLAY} {ALL_ARMS} {ROW} --model {model}" for model in ("window", "recurrent")),
+        f"{REPLAY} --arms p2pkv,lazy_tuned {ROW} --link-gb-per-s 25",
+        f"{REPLAY} {ROW},4 {ROW},30",
     ],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
@@ -49,27 +56,23 @@ SECTIONS = {
     ],
     "placement": [f"fleet.py {AGENTIC} --quick --arms host,hash --json"],
     "events": [f"fleet.py {AGENTIC} --events restart,kill --arms host --quick --json"],
-    "calls": ["transfers/calls.py --seconds 0.2 --against 70d3014"],
+    "restarts": [f"restarts/restart.py {CONVERSATION} --folder {{out}} --rows start"],
+    "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
+    "calls": [
+        "transfers/calls.py --parts cluster --seconds 0.3",
+        "transfers/calls.py --parts keys --rows scan --seconds 0.3",
+    ],
     "stores": [
         "transfers/peers.py --parts calls --seconds 0.08 --rounds 5 --json calls.json "
         f"--mooncake-python {{contest}} --stores {STORES}",
     ],
-    "mixed_sizes": [
-        "memory/mixed_sizes.py",
-        "memory/mixed_sizes.py --exclusive",
-        "memory/large_puts.py --busy --rounds 2",
-    ],
-    "disk": [
-        f"replay.py {AGENTIC} --kill --folder {{out}}",
-        "disk/cold_reads.py {out} --rounds 3",
-        "disk/slow_syncs.py {out}",
-    ],
-    "restarts": [f"restarts/restart.py {CONVERSATION} --folder {{out}} --rows start"],
-    "failover": ["../scripts/failover.py --hosts 5 --rounds 15 --within 3 --rate 300"],
-    "checksums": ["transfers/checksums.py --seconds 0.2 --rounds 7"],
-    "encryption": ["transfers/encryption.py --rounds 7"],
+    "mixed_sizes": ["memory/mixed_sizes.py --exclusive"],
+    "disk": ["disk/cold_reads.py {out} --rounds 3", "disk/slow_syncs.py {out}"],
+    "checksums": ["transfers/checksums.py --seconds 0.2 --rounds 5"],
+    "encryption": ["transfers/encryption.py --rounds 5"],
     "gpu_estimates": [
         "gpu_estimates.py --saves --ways mirrored --rounds 3",
+        "gpu_estimates.py --ways mooncake",
         *(f"gpu/gpu_registering.py --seconds-per-gb {rate}" for rate in (0.023, 0.04, 0.1)),
     ],
 }
@@ -108,7 +111,7 @@ def main(arguments: list[str] | None = None) -> int:
         type=chosen(tuple(SECTIONS)),
         default=list(SECTIONS),
         metavar="A,B",
-        help=f"any of {', '.join(SECTIONS)} (default: all, which takes several hours)",
+        help=f"any of {', '.join(SECTIONS)} (default: all, which takes about two hours)",
     )
     add("--traces", type=Path, default=Path(), help="the folder of the traces that --list names")
     add(

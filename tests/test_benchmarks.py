@@ -388,24 +388,31 @@ def test_memory_may_vary_by_two_megabytes_and_not_more() -> None:
 # -- plots
 
 
-def test_the_readme_and_its_picture_have_the_ratios_of_the_results() -> None:
-    page = readme_picture.RESULTS.read_text()
+def test_the_readme_and_its_picture_have_the_figures_of_the_results() -> None:
+    page, readme = readme_picture.RESULTS.read_text(), (BENCHMARKS.parent / "README.md").read_text()
     drawn = readme_picture.PICTURE.read_text()
     assert drawn == readme_picture.draw(page), "run benchmarks/pictures/readme_picture.py"
-    quoted = re.findall(r"\*\*(\d\.\d+)\*\*", (BENCHMARKS.parent / "README.md").read_text())
-    compared = [readme_picture.rows_of(page, name)[1:] for name in readme_picture.LABELS]
-    disks = page.partition("## A disk under busy engines")[2].partition("\n## ")[0]
-    with_disks = re.findall(r"\*\*(\d\.\d+)\*\*", disks)
-    (first, *others), (worn, *working) = [r.ratio for rows in compared for r in rows], with_disks
-    assert quoted == [first, *working, worn, *others]
+    quoted = re.findall(
+        r"^\| (?:our worst: a disk )?(.*?) \| (.*?) \| (.*\*\*.*) \|$", readme, re.M
+    )
+    assert len(quoted) == 5
+    for workload, name, figures in quoted:
+        ours, *others = readme_picture.rows_of(page, workload)
+        rivals = (row for row in others if row.store != "ideal cache")
+        best = max(rivals, key=lambda row: float(row.thousand_tokens_per_s))
+        assert name.endswith(best.store)
+        hits, cpu = f"{ours.hit_percent} %, {best.hit_percent} %", f"{ours.cpu_ms}, {best.cpu_ms}"
+        assert figures == f"{hits} | {best.ratio} | {cpu}"
+    worst = min(re.findall(r"^\| \| (?!ideal).*?(\*\*[\d.]+\*\*)", page, re.M))
+    assert worst in quoted[-1][2]
 
 
 def test_the_readme_quotes_the_rates_of_python_calls() -> None:
     results, readme = readme_picture.RESULTS.read_text(), BENCHMARKS.parent / "README.md"
-    for suffix in "", ", 16 threads", ", 256 tasks":
-        (line,) = re.findall(rf"\| get 4 KiB{suffix} \|.*", results)
-        cells = [suffix[2:] or "one caller", *re.findall(r"\| ([\d,]+) /", line)]
-        assert f"| {' | '.join(cells)} |" in readme.read_text()
+    (line,) = re.findall(r"\| get 4 KiB \|.*", results)
+    tcp, *valkey, memcached = (float(cell) for cell in line.split("|")[3:7])
+    quoted = re.findall(r"(\d\.\d) times as fast", " ".join(readme.read_text().split()))
+    assert [*map(float, quoted)] == pytest.approx([tcp / memcached, tcp / max(valkey)], abs=0.1)
 
 
 def test_calls_are_compared_with_the_best_rival_of_each_round() -> None:
@@ -421,12 +428,6 @@ def test_the_benchmark_of_calls_runs_with_threads_and_tasks(tmp_path: Path) -> N
     calls.main(["--parts=cluster", "--rounds=1", "--seconds=0.02", f"--json={tmp_path / 'out'}"])
     rows = json.loads((tmp_path / "out").read_text())["cluster"].values()
     assert [first["p2pkv, TCP"]["per_s"] > 0 for (first,) in rows] == [True] * 10
-
-
-def test_the_readme_has_the_ratio_of_two_sglang_engines() -> None:
-    results, readme = readme_picture.RESULTS.read_text(), BENCHMARKS.parent / "README.md"
-    (ratio,) = re.findall(r"50 prefixes, two engines.*\n.*\n.*lpm.*\*\*([\d.]+)\*\*", results)
-    assert f"share prefixes reach {ratio} times" in " ".join(readme.read_text().split())
 
 
 @pytest.mark.long
