@@ -25,6 +25,7 @@ CACHE = {
     "open_last_s": 1.0,
     "compute_bytes_per_s": 1000,  # Without a model, computing would always beat loading.
 }
+PREFILL_OVER_SLOW_READS = 4
 ENGINE_MODULE = "combinations.engine"
 
 _forking = threading.Lock()
@@ -156,7 +157,9 @@ class Deployment:
             "cache": CACHE,
         }
         if self._slow_reads:
-            options["cache"] = CACHE | {"compute_bytes_per_s": 4 * self._slow_reads}
+            options["cache"] = CACHE | {
+                "compute_bytes_per_s": PREFILL_OVER_SLOW_READS * self._slow_reads
+            }
         role = "kv_producer" if (settings.roles, number) == ("prefill_decode", 0) else "kv_both"
         ours = _connector("P2PKVConnector", role, options)
         if settings.connector == "alone":

@@ -5,7 +5,9 @@ import time
 from contextlib import ExitStack
 from statistics import fmean
 
-from combinations.deployment import Deployment
+from lib.playback.scale import BLOCK_BYTES
+
+from combinations.deployment import PREFILL_OVER_SLOW_READS, Deployment
 from combinations.settings import CHANCES, FEATURES, Settings, draw
 from combinations.traffic import Turn
 from p2pkv.testing.waiting import wait_for
@@ -15,7 +17,7 @@ LOSS_MAX = 0.01
 SAMPLES_MAX = 4
 """Two runs without a disk can differ by more than LOSS_MAX, so a mean of several decides then."""
 SLOW_READS = 100_000
-"""The slow disk reads at a quarter of the prefill rate."""
+"""The bytes that the slow disk reads in a second."""
 AT_ONCE, WARM_UP_TURNS, TURNS = 3, 120, 330
 
 
@@ -67,6 +69,17 @@ def fail_drives(deployment):
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, limits)
 
 
+def play(deployment, turns):
+    """With a slow disk, prefills take their time. Otherwise one read would hold its memory during
+    hundreds of requests, and the more of them the faster the machine is."""
+    (before,) = deployment.call_all("counts")
+    deployment.finish(0, turns)
+    if deployment.settings.disk == "slow":
+        (after,) = deployment.call_all("counts")
+        computed = (after - before)["computed_blocks"] * BLOCK_BYTES
+        time.sleep(computed / (PREFILL_OVER_SLOW_READS * SLOW_READS))
+
+
 def hit_rate(settings, folder):
     folder.mkdir()
     with ExitStack() as stack:
@@ -77,7 +90,7 @@ def hit_rate(settings, folder):
         for number, turns in enumerate(turns_of(settings)):
             if number == WARM_UP_TURNS // AT_ONCE:
                 (before,) = deployment.call_all("counts")
-            deployment.finish(0, turns)
+            play(deployment, turns)
         (total,) = deployment.call_all("counts")
         counts, metric = total - before, deployment.metric
         assert not total["wrong"]
