@@ -392,9 +392,7 @@ def test_the_readme_and_its_picture_have_the_figures_of_the_results() -> None:
     page, readme = readme_picture.RESULTS.read_text(), (BENCHMARKS.parent / "README.md").read_text()
     drawn = readme_picture.PICTURE.read_text()
     assert drawn == readme_picture.draw(page), "run benchmarks/pictures/readme_picture.py"
-    quoted = re.findall(
-        r"^\| (?:our worst: a disk )?(.*?) \| (.*?) \| (.*\*\*.*) \|$", readme, re.M
-    )
+    quoted = re.findall(r"^\| (?:our worst: )?(.*?) \| (.*?) \| (.*\*\*.*) \|$", readme, re.M)
     assert len(quoted) == 5
     for workload, name, figures in quoted:
         ours, *others = readme_picture.rows_of(page, workload)
