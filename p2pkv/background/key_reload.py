@@ -18,6 +18,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Operation, Reply, Request, RequestResult
 from p2pkv.server.listeners import Listeners
 from p2pkv.server.sessions import Sessions
+from p2pkv.transport import tls
 from p2pkv.transport.cluster_key import KeyFile, ids
 
 log = logging.getLogger("p2pkv.node")
@@ -61,10 +62,15 @@ def check_fit(config: NodeConfig, view: View) -> None:
         )
     for stats in (body for body in bodies if isinstance(body, wire.NodeStats)):
         theirs = stats.labels.get("encrypt", "false")
-        if {theirs, str(config.encrypt).lower()} == {"true", "false"}:
+        if {theirs, tls.encryption_of(config).setting} == {"true", "false"}:
+            why = f"has encrypt = {theirs}; first set encrypt = accept on all nodes"
+            if lack := tls.lack_of(config):
+                why = f"requires encryption, since {lack}"
+            elif lack := stats.labels.get("tls_lack", ""):
+                why = f"cannot encrypt, and reports: {lack}"
             raise ConfigError(
                 f"encrypt = {config.encrypt}: cannot join cluster {config.cluster!r}, where "
-                f"{stats.member} has encrypt = {theirs}; first set encrypt = accept on all nodes",
+                f"{stats.member} {why}",
                 "encrypt",
             )
 

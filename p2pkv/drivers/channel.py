@@ -70,7 +70,7 @@ class Shared:
     ) -> None:
         self.config = config
         self.key_file = open_key_file(config.key_file)
-        tls.check(config.encrypt is True)
+        tls.check(config.encrypt)
         self.router = router
         router.tenant = self.key_file.prefix
         self.published = router.published = published

@@ -14,12 +14,11 @@ from p2pkv.host import descriptors
 from p2pkv.host.cores import usable_cores
 from p2pkv.host.forks import leave_ports
 from p2pkv.placement.records import NodeRecord, NodeSizing
-from p2pkv.protocol.wire import Encryption
 from p2pkv.server.data_connections import DataServer
 from p2pkv.server.frontend import Frontend
 from p2pkv.server.handlers import Handlers
 from p2pkv.server.sessions import Sessions
-from p2pkv.transport import batched_readers
+from p2pkv.transport import batched_readers, tls
 from p2pkv.transport.accepting import shortage
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.transport.guard import AccessGuard
@@ -94,7 +93,7 @@ class Listeners:
             stall_ns,
             min(2 * config.sessions_max, int(DATA_SHARE * files)),
             guard,
-            Encryption.of(config.encrypt),
+            tls.encryption_of(config),
         )
         self._config = config
         self._frontend: Frontend | None = None

@@ -26,8 +26,9 @@ from typing import Any, Final, Self
 from p2pkv import _native
 from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic, seconds
+from p2pkv.config import NodeConfig
 from p2pkv.errors import ConfigError
-from p2pkv.host.forks import leave_socket
+from p2pkv.host.forks import after_fork, leave_socket
 from p2pkv.protocol import wire
 from p2pkv.transport.challenge import SECRET_BYTES
 
@@ -38,7 +39,16 @@ RECORDS_PER_KEY = 1 << 23
 """The TLS key is updated after this many records. RFC 8446 allows 2**24.5 AES-GCM records per key,
 and libssl does not update keys automatically."""
 _FLIGHT_BYTES: Final = 4096
-_loading: Final = threading.Lock()
+_loading = threading.Lock()
+
+
+def _unlock() -> None:
+    """Replaces the lock, whose holder does not exist in a forked child."""
+    global _loading
+    _loading = threading.Lock()
+
+
+after_fork(_unlock)
 
 
 @cache
@@ -81,9 +91,22 @@ def lack() -> str:
 
 
 def check(encrypt: bool | str) -> None:
-    """Raises ConfigError if the setting ``encrypt`` is on, and libssl cannot be used."""
-    if encrypt and (why := lack()):
+    """Raises ConfigError if the setting ``encrypt`` requires TLS, and libssl cannot be used."""
+    if encrypt is True and (why := lack()):
         raise ConfigError(f"encrypt = {encrypt!r}: {why}", "encrypt")
+
+
+def lack_of(config: NodeConfig) -> str:
+    """Returns why a node that should encrypt cannot, or ""."""
+    return lack() if config.key_file and config.encrypt else ""
+
+
+def encryption_of(config: NodeConfig) -> wire.Encryption:
+    """Returns what a node offers. ``accept`` has no effect without a key, or without libssl."""
+    if config.encrypt is True:
+        return wire.Encryption.REQUIRED
+    is_possible = config.key_file and config.encrypt and not lack()
+    return wire.Encryption.ACCEPTED if is_possible else wire.Encryption.OFF
 
 
 def is_offered(welcome: wire.Welcome) -> bool:
@@ -212,8 +235,9 @@ class Handshake:
         error: int = lib.p2pkv_tls_handshake(self._tls, sock.fileno())
         output = self._output()
         # A handshake's few bytes always fit into the buffer of a new connection.
-        if output and error != errno.EBADMSG and socket.socket.send(sock, output) < len(output):
-            return errno.ENOBUFS
+        if output and error != errno.EBADMSG:
+            sent = _checked(_native.send_some(sock.fileno(), [output]))
+            return error if sent == len(output) else errno.ENOBUFS
         return error
 
     async def prove(self, sock: socket.socket) -> None:

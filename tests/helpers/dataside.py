@@ -90,12 +90,12 @@ class Wire:
         sock.settimeout(20)
 
     def read(self, size: int) -> bytes:
-        data = bytearray()
-        while len(data) < size:
-            got = self.sock.recv(size - len(data))
+        data, done = bytearray(size), 0
+        while done < size:
+            got = self.sock.recv_into(memoryview(data)[done:])
             if not got:
                 raise ConnectionError("closed")
-            data += got
+            done += got
         return bytes(data)
 
     def receive(self) -> tuple[wire.Head, bytes]:

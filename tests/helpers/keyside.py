@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2pkv.transport.cluster_key import Key, render
 
 OLD, NEW, OTHER = (Key(bytes([n]) * 32) for n in (0xA1, 0xB2, 0xC3))
@@ -16,6 +18,11 @@ def key_file(path: Path, *keys: Key | None) -> str:
     fresh.touch(0o600)
     fresh.write_text(render(keys))
     return str(fresh.replace(path))
+
+
+def without_tls(welcome):
+    """With the result, ``open_data`` answers the challenge, as on a host without libssl."""
+    return replace(welcome, abilities=replace(welcome.abilities, encrypt=0))
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import asyncio
 import json
 import os
 import socket
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import product
 
 import pytest
@@ -69,10 +69,10 @@ def key(tmp_path_factory):
     return key_file(tmp_path_factory.mktemp("keys") / "key", NEW)
 
 
-@pytest.fixture(scope="module")
-def required(etcd, key):
-    """Two nodes that require encryption. The second has got the first's values by snapshots."""
-    with Tapped(etcd=etcd, key_file=key, encrypt=True, replication_factor=2) as cluster:
+@contextmanager
+def two_nodes(**config):
+    """The second node has got the first's values by snapshots."""
+    with Tapped(replication_factor=2, **config) as cluster:
         cluster.add("a")
         with cluster.client(path="tcp", timeout=20) as kv:
             kv.batch_put({f"{KEY}-early-{n}": MARKER * 1000 for n in range(20)})
@@ -81,10 +81,27 @@ def required(etcd, key):
 
 
 @pytest.fixture(scope="module")
+def required(etcd, key):
+    with two_nodes(etcd=etcd, key_file=key, encrypt=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def default(etcd, key):
+    with two_nodes(etcd=etcd, key_file=key) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["default", "required"])
+def encrypting(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture(scope="module")
 def mixed(etcd, key):
     with Tapped(etcd=etcd, key_file=key, replication_factor=2) as cluster:
-        cluster.add("plain")
-        cluster.add("both", encrypt="accept")
+        cluster.add("plain", encrypt=False)
+        cluster.add("both")
         yield cluster
 
 
@@ -120,25 +137,25 @@ def answer_to_hello(stack, cluster, node, **options):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can keep the nodes from sharing memory")
-async def test_no_link_carries_a_key_or_value_in_plaintext(required):
+async def test_no_link_carries_a_key_or_value_in_plaintext(encrypting):
     def blocking():
-        tenant = str(required.add_tenant("team"))
+        tenant = str(encrypting.add_tenant("team"))
         for n, options in enumerate([{"path": "tcp"}, {"path": "zmq"}, {}, {"key_file": tenant}]):
-            with required.client(timeout=20, encrypt=True, **options) as kv:
+            with encrypting.client(timeout=20, **options) as kv:
                 use(kv, n)
-        assert required.figure("a", "buckets_copied_bytes_total") > 0
-        assert required.figure("a", "replicated_by_tcp_bytes_total") > 0
-        assert [required.figure(n, "data_connections_unencrypted") for n in "ab"] == [0, 0]
+        assert encrypting.figure("a", "buckets_copied_bytes_total") > 0
+        assert encrypting.figure("a", "replicated_by_tcp_bytes_total") > 0
+        assert [encrypting.figure(n, "data_connections_unencrypted") for n in "ab"] == [0, 0]
 
     await asyncio.to_thread(blocking)
-    async with required.async_client(path="tcp", timeout=20) as kv:
+    async with encrypting.async_client(path="tcp", timeout=20) as kv:
         values = values_of("async")
         assert all(await asyncio.gather(*map(kv.put, values, values.values())))
         assert await asyncio.gather(*map(kv.get, values)) == list(values.values())
-    flows = required.flows("data")
+    flows = encrypting.flows("data")
     assert sum(map(len, flows)) > 10_000_000
     assert all(flow.startswith((tls.MAGIC, b"\x16\x03\x03")) for flow in flows if flow)
-    assert not any(MARKER in flow for flow in required.flows())
+    assert not any(MARKER in flow for flow in encrypting.flows())
 
 
 def test_views_are_encrypted_where_the_unix_socket_is_out_of_reach(required, monkeypatch):
@@ -210,6 +227,8 @@ async def test_a_missing_libssl_raises_a_config_error_in_nodes_and_clients(requi
     monkeypatch.setattr(tls, "LIBRARIES", ("libssl.so.none",))
     with pytest.raises(ConfigError, match=r"encrypt = True: .* no usable libssl; install"):
         await Node(required.node_config("c")).start()
+    with pytest.raises(ConfigError, match=r"requires encryption, since .* no usable libssl"):
+        await Node(required.node_config("c", encrypt="accept")).start()
     async with required.async_client() as kv:
         with pytest.raises(ConfigError, match=r"requires encryption, but .* no usable libssl"):
             await kv.get("k")
@@ -245,7 +264,9 @@ def test_a_client_that_requires_encryption_sends_nothing_to_a_plain_node(mixed):
 @pytest.mark.long
 def test_no_call_fails_while_encryption_is_switched_on_node_by_node(etcd, key):
     with (
-        Cluster(2, etcd=etcd, key_file=key, replication_factor=2, on_stop="keep") as cluster,
+        Cluster(
+            2, etcd=etcd, key_file=key, encrypt=False, replication_factor=2, on_stop="keep"
+        ) as cluster,
         Traffic(cluster, new_seed(), copies=(1, 2), path="tcp") as traffic,
     ):
         for encrypt, node in product(("accept", True), cluster):
@@ -256,6 +277,38 @@ def test_no_call_fails_while_encryption_is_switched_on_node_by_node(etcd, key):
         with cluster.client() as kv:
             names = "encryption", "data_connections_unencrypted"
             assert [[s.figures[n] for n in names] for s in kv.stats().values()] == [[2, 0]] * 2
+
+
+def test_a_cluster_with_the_default_setting_has_no_finding(default):
+    said = run(default, "status")
+    assert "all is well" in said
+    assert [line for line in said.splitlines() if "encrypt" in line] == [
+        "encryption: on 2 of 2 nodes, required on 0"
+    ]
+
+
+def test_a_cluster_without_a_key_does_not_encrypt(etcd):
+    with Cluster(1, etcd=etcd) as cluster, cluster.client(path="tcp", timeout=20) as kv:
+        use(kv, "keyless")
+        (stats,) = kv.stats().values()
+    assert (stats.labels["encrypt"], stats.figures["encryption"]) == ("false", 0)
+
+
+def test_a_host_without_tls_1_3_serves_and_status_names_it(etcd, key, tmp_path):
+    sections = "[a]", "ssl_conf = b", "[b]", "system_default = c", "[c]", "MaxProtocol = TLSv1.2"
+    (policy := tmp_path / "openssl.cnf").write_text("\n".join(["openssl_conf = a", *sections, ""]))
+    with Cluster(1, etcd=etcd, key_file=key, replication_factor=2) as cluster:
+        cluster.add_node("old", prefix=("env", f"OPENSSL_CONF={policy}"))
+        cluster.wait_copied()
+        for path in "tcp", "zmq":
+            with cluster.client(path=path, timeout=20) as kv:
+                use(kv, path)
+        said = " ".join(run(cluster, "status").split())
+        assert "warning: values travel to and from old unencrypted" in said
+        assert "refuses TLS 1.3" in said
+        assert "encryption is off" not in said
+        with pytest.raises(ConfigError, match=r"old@1 cannot encrypt, .* refuses TLS 1.3"):
+            asyncio.run(Node(cluster.node_config("c", encrypt=True)).start())
 
 
 def test_status_and_doctor_say_which_nodes_encrypt(mixed):

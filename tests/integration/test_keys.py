@@ -10,7 +10,7 @@ import psutil
 import pytest
 import zmq
 from clusters import Cluster
-from keyside import NEW, OLD, OTHER, key_file, load
+from keyside import NEW, OLD, OTHER, key_file, load, without_tls
 from onduty import Browser, get, urls
 from typer.testing import CliRunner
 
@@ -165,7 +165,7 @@ def test_an_open_status_page_reports_that_the_cluster_key_has_changed(etcd, tmp_
 
 def test_a_challenge_response_cannot_be_replayed_or_reflected(keyed, session):
     id, welcome = session
-    sock, preface, prover = stream.open_data(welcome, id, local=False, patient=True)
+    sock, preface, prover = stream.open_data(without_tls(welcome), id, local=False, patient=True)
     with sock:
         sock.settimeout(10)
         sock.sendall(preface)

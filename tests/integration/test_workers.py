@@ -234,6 +234,21 @@ def test_gevent_may_patch_a_worker_after_the_fork(run):
     """)
 
 
+def test_a_program_that_gevent_patched_first_encrypts(cluster):
+    pytest.importorskip("gevent")
+    settings = {"seeds": cluster.endpoint("n0"), "key_file": cluster.tenant, "timeout": 60}
+    program = f"""
+import gevent.monkey
+gevent.monkey.patch_all()
+import p2pkv
+
+with p2pkv.Client(**{settings}) as kv:
+    assert kv.put("patched", value := bytes(range(256)) * 40_000)
+    assert kv.get("patched") == value
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=240)
+
+
 def test_a_second_fork_leaves_a_daemons_files_alone(run):
     run("""
         import tempfile

@@ -196,7 +196,7 @@ def test_the_setting_is_read_from_text(text, meant):
 @pytest.mark.parametrize(
     ("kind", "fields", "said"),
     [
-        (NodeConfig, {"encrypt": "accept"}, "unless key_file"),
+        (NodeConfig, {"encrypt": True}, "unless key_file"),
         (NodeConfig, {"encrypt": "maybe"}, r"one of true\|false\|accept"),
         (NodeConfig, {"encrypt": True, "key_file": "k", "ucx": "on"}, "rdma_trusted"),
         (ClientConfig, {"encrypt": True}, "unless key_file"),
