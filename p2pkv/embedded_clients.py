@@ -15,7 +15,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from p2pkv.client import BaseClient
-from p2pkv.config import ClientConfig, NodeConfig, build
+from p2pkv.config import ClientConfig, NodeConfig, build, may_use_rdma
 from p2pkv.errors import ClosedClient
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.routing import RoutingTable
@@ -43,7 +43,8 @@ def client_config_of(
     """Returns the configuration with which a node, or the program that embeds it, calls nodes."""
     fields = {name: getattr(node, name) for name in INHERITED}
     fields |= {"seeds": [endpoint], "key_file": key_file, "timeout_s": timeout_s}
-    return build(_WithoutRdma if node.ucx == "off" else ClientConfig, fields)
+    uses_rdma = node.ucx != "off" and may_use_rdma(node)
+    return build(ClientConfig if uses_rdma else _WithoutRdma, fields)
 
 
 class EmbeddedClients(PerProcess):

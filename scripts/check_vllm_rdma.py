@@ -102,7 +102,7 @@ def main() -> int:
     registry._run_in_subprocess = lambda look: look()
     with Cluster(0, fence_after_s=300.0, reset_after_s=600.0) as cluster:
         etcd = {"endpoints": cluster.etcd.endpoints, "session_ttl_s": 60, "attempt_timeout_s": 30}
-        cluster.add_node(prefix=OWN_SHM, wait=False, host="other", etcd=etcd)
+        cluster.add_node(prefix=OWN_SHM, wait=False, host="other", etcd=etcd, ucx="on")
         cluster.wait_settled(timeout_s=PATIENCE_S)
         options = {"etcd_endpoints": cluster.etcd.endpoints, "cluster": cluster.name}
         options |= {"connect_timeout_s": PATIENCE_S, "cache": CACHE}

@@ -12,11 +12,10 @@ from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import NodeConfig, default
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.host.network import link_bytes_per_s
+from p2pkv.host.network import is_loopback, link_bytes_per_s
 from p2pkv.membership.messages import Digest
 from p2pkv.placement.bucket_index import in_flight
 from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.joining import is_loopback
 from p2pkv.placement.load_board import LoadBoard
 from p2pkv.placement.loads import LoadReport, Meter, Sample
 from p2pkv.server.data_connections import DataServer

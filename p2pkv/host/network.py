@@ -1,7 +1,8 @@
-"""Detects this host's network bandwidth."""
+"""Detects this host's network bandwidth, and recognizes its loopback addresses."""
 
 from __future__ import annotations
 
+import ipaddress
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,3 +19,10 @@ def link_bytes_per_s(links: Path = Path("/sys/class/net")) -> int:
         with suppress(OSError, ValueError):
             fastest = max(fastest, int(speed.read_text()))
     return (fastest or ASSUMED_MBIT) * 125_000
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

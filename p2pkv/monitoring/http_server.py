@@ -40,9 +40,9 @@ class HttpResponse(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
 
 
-Respond = Callable[[str, bytes, str], HttpResponse]
-"""Handles a GET, given its path, Authorization header and peer. It runs on the connection's
-thread."""
+Respond = Callable[[str, bytes, socket.socket], HttpResponse]
+"""Handles a GET, given its path, Authorization header and socket. It runs on the connection's
+thread, and may raise ConnectionError if the peer is gone."""
 
 
 class HttpServer:
@@ -126,7 +126,6 @@ class _Connection:
     def __init__(self, sock: socket.socket, deadline_s: float) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._sock = sock
-        self._peer = sock.getpeername()[0]
         self._deadline_s = deadline_s
         self._http = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
 
@@ -138,7 +137,7 @@ class _Connection:
         try:
             while isinstance(request := self._receive(), h11.Request):
                 self._http.next_event()  # This consumes the end of the request.
-                response = _handle_request(request, self._peer, respond)
+                response = _handle_request(request, self._sock, respond)
                 self._send(response, with_body=request.method != b"HEAD")
                 if set(self._http.states.values()) != {h11.DONE}:
                     return
@@ -168,12 +167,14 @@ class _Connection:
         self._sock.sendall(b"".join(self._http.send(event) or b"" for event in events))
 
 
-def _handle_request(request: h11.Request, peer: str, respond: Respond) -> HttpResponse:
+def _handle_request(request: h11.Request, sock: socket.socket, respond: Respond) -> HttpResponse:
     if request.method not in (b"GET", b"HEAD"):
         return HttpResponse(405, b"only GET and HEAD\n", headers=(("Allow", "GET, HEAD"),))
     path = request.target.partition(b"?")[0].decode("latin-1")
     try:
-        return respond(path, dict(request.headers).get(b"authorization", b""), peer)
+        return respond(path, dict(request.headers).get(b"authorization", b""), sock)
+    except ConnectionError:
+        raise
     except Exception:
         log.exception("GET %r failed", path)
         return HttpResponse(500, b"the request failed; the node's log says why\n")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import socket
 import threading
 import time
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from p2pkv.monitoring.http_server import DEADLINE_S, HttpResponse
 from p2pkv.monitoring.monitor import Monitor
 from p2pkv.monitoring.observation import Observation, node_of
 from p2pkv.monitoring.overview import overview
-from p2pkv.transport.guard import AccessGuard
+from p2pkv.transport.guard import AccessGuard, Refusal, name_of_peer
 
 REUSE_S = 0.1
 """Each path's response is cached for this long, which bounds the load that HTTP puts on the
@@ -39,6 +40,11 @@ _NO_TOKEN = HttpResponse(
     401,
     b"give the token of `p2pkv keys token` as Bearer token, or as password\n",
     headers=(("WWW-Authenticate", 'Basic realm="p2pkv"'),),
+)
+_OTHER_USER = HttpResponse(
+    403,
+    b"the node runs as another user, and without a key it accepts only that user and root: give "
+    b"it a key_file (see `p2pkv keys`), or set insecure (P2PKV_INSECURE)\n",
 )
 
 
@@ -60,19 +66,31 @@ class Site:
             "/targets": _Reused(lambda: _json(_targets(self._query(monitor.observe)))),
         }
 
-    def respond(self, path: str, authorization: bytes, peer: str) -> HttpResponse:
-        if path not in self._public and not self._admits(path, authorization, peer):
-            return _NO_TOKEN
+    def respond(self, path: str, authorization: bytes, sock: socket.socket) -> HttpResponse:
+        if path not in self._public and (refusal := self._refusal(path, authorization, sock)):
+            return refusal
         if path not in self._paths:
             return HttpResponse(404, f"the paths are {' '.join(sorted(self._paths))}\n".encode())
         return self._paths[path].answer()
 
-    def _admits(self, path: str, authorization: bytes, peer: str) -> bool:
-        if not authorization and (path == "/" or path not in self._paths):
-            # A browser requests the page and its icons before logging in, so do not count these
-            # requests as authentication failures.
-            return None in self._guard.keys
-        return self._guard.admits_token(_token(authorization), peer)
+    def _refusal(self, path: str, authorization: bytes, sock: socket.socket) -> HttpResponse | None:
+        guard, token = self._guard, _token(authorization)
+        if guard.admits_token(token):
+            return None
+        try:
+            if None in guard.keys and guard.admits_user(sock):
+                return None
+            peer = name_of_peer(sock)
+        except OSError as e:
+            raise ConnectionAbortedError(str(e)) from None
+        if not guard.keyed:
+            guard.count("http", Refusal.OTHER_USER, peer)
+            return _OTHER_USER
+        # A browser requests the page and its icons before logging in, so do not count these
+        # requests as authentication failures.
+        if authorization or (path != "/" and path in self._paths):
+            guard.count("http", Refusal.WRONG_KEY if token else Refusal.NO_KEY, peer)
+        return _NO_TOKEN
 
     def close(self) -> None:
         """Stops querying the node. Call it before the node's components are closed."""

@@ -7,12 +7,12 @@ a node still starts. The fatal mismatches, such as a different hash scheme, are 
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.config.config_sources import described
+from p2pkv.host.network import is_loopback
 from p2pkv.placement.records import View
 
 
@@ -57,10 +57,3 @@ def _is_remote(url: str) -> bool:
         return not is_loopback(urlsplit(url).hostname or "localhost")
     except ValueError:  # The record was written by hand.
         return False
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

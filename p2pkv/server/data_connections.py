@@ -43,7 +43,7 @@ from p2pkv.store.replication_log import number_of
 from p2pkv.transport import tls
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.cluster_key import TenantKey
-from p2pkv.transport.guard import AccessGuard, Refusal
+from p2pkv.transport.guard import AccessGuard, Refusal, name_of_peer
 from p2pkv.transport.rdma.routes import Route
 from p2pkv.transport.shared_memory import SharedArena
 from p2pkv.transport.stream import configure, moved_ago_ns, payload_buffer
@@ -174,6 +174,9 @@ class DataServer:
         if self._guard and self._guard.keyed:
             required = may_encrypt and self._encryption is wire.Encryption.REQUIRED
             Challenger(sock, self._guard, self._handlers.sessions, serve, required)
+        elif self._guard and not self._guard.admits_user(sock):
+            self._guard.count("data", Refusal.OTHER_USER, name_of_peer(sock))
+            sock.close()
         else:
             serve(b"")
 

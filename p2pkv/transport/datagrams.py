@@ -23,6 +23,7 @@ from p2pkv.protocol.wire import Buffer
 from p2pkv.transport.accepting import shortage
 from p2pkv.transport.cluster_key import Key, Keys
 from p2pkv.transport.guard import AccessGuard
+from p2pkv.transport.own_user import NodeCheck
 from p2pkv.transport.zeromq import (
     CONNECT_TIMEOUT_MS,
     LEAVE_MS,
@@ -46,7 +47,7 @@ _BROKEN = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
-_MONITORED = _BROKEN | zmq.EVENT_HANDSHAKE_SUCCEEDED
+_MONITORED = _BROKEN | zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED
 _MORE, _LAST = int(zmq.NOBLOCK | zmq.SNDMORE), int(zmq.NOBLOCK)
 """``send_multipart`` spends most of its time on combining these enums."""
 
@@ -55,7 +56,10 @@ Handler = Callable[[bytes], object]
 
 
 class _Connection:
-    """A connection to a peer. It reconnects by itself, unless the peer has rejected its key."""
+    """A connection to a peer. It reconnects by itself, unless the peer has rejected its key.
+
+    With ``check``, it is only up while that accepts the peer.
+    """
 
     def __init__(
         self,
@@ -63,7 +67,10 @@ class _Connection:
         monitor: zmq.Socket[bytes],
         on_broken: Callable[[], object],
         on_event: Callable[[_Connection], object],
+        check: NodeCheck | None,
     ) -> None:
+        self._check = check
+        self._descriptor = -1
         self._on_event = on_event
         self.socket = socket
         self.up = self.refused = False
@@ -83,13 +90,30 @@ class _Connection:
                 event, _ = self._monitor.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return False
-            self.up = not int.from_bytes(event[:2], "little") & _BROKEN
+            kind = int.from_bytes(event[:2], "little")
+            if kind == zmq.EVENT_CONNECTED:
+                self._descriptor = int.from_bytes(event[2:], "little")
+                continue
+            self.up = not kind & _BROKEN and self._accepts_peer()
             self.refused = not self.up and (self.refused or bool(refusal_in(event)))
             self._on_event(self)
             if not (self.up or self.refused or self._reported_broken):
                 self._on_broken()
             self._reported_broken = not self.up
         return True
+
+    def _accepts_peer(self) -> bool:
+        try:
+            if self._check is not None:
+                self._check.require_own(self._descriptor)
+        except OSError:
+            return False
+        return True
+
+    @property
+    def may_be_up(self) -> bool:
+        """True if messages may be sent even before the monitor has reported the connection."""
+        return self.up or self._check is None
 
     def close(self, linger_ms: int) -> None:
         self._waiter.close()
@@ -179,7 +203,9 @@ class GossipSocket:
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         use_key(socket, key)
         note = partial(self._note, member, key)
-        return _Connection(socket, monitor, lambda: self._broke(member), note)
+        is_checked = key is None and not self._inbox.guard.insecure
+        check = NodeCheck(is_confined=lambda: True) if is_checked else None
+        return _Connection(socket, monitor, lambda: self._broke(member), note, check)
 
     def _note(self, member: Member, key: Key | None, connection: _Connection) -> None:
         self._peers[member].note(key, connection)
@@ -288,7 +314,8 @@ class GossipSocket:
         """
         connections = peer.connections if (peer := self._peers.get(member)) else {}
         for key in self._inbox.guard.keys:
-            if (connection := connections.get(key)) and (connection.up or len(connections) == 1):
+            connection = connections.get(key)
+            if connection and (connection.may_be_up if len(connections) == 1 else connection.up):
                 return connection.socket
         raise zmq.Again
 

@@ -1,4 +1,6 @@
-"""Access control for the ports of a node that has a cluster key. Also counts rejected peers.
+"""Access control for the ports of a node. Also counts rejected peers.
+
+A peer needs a key, or else must run as the node's user or as root (``own_user.py``).
 
 A connection is *unauthenticated* until it has proved that it holds a key. Such connections are
 closed after ``PROOF_S``, and their number is limited. At the limit the oldest is closed, so that
@@ -21,6 +23,7 @@ from itertools import product
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import Tenant, Tenants
+from p2pkv.transport import own_user
 from p2pkv.transport.cluster_key import Key, KeyFile, Keys, TenantKey, tenant_keys
 
 log = logging.getLogger("p2pkv.node")
@@ -40,6 +43,7 @@ class Refusal(StrEnum):
     TOO_SLOW = "too_slow"
     CROWDED = "crowded"
     NOT_ENCRYPTED = "not_encrypted"
+    OTHER_USER = "other_user"
 
 
 class Refused(ProtocolError):
@@ -51,12 +55,13 @@ class Refused(ProtocolError):
 class AccessGuard:
     """Holds a node's keys and rejection counts.
 
-    ``refusals`` and ``admits_token`` are thread-safe.
+    ``refusals``, ``admits_user`` and ``admits_token`` are thread-safe.
     """
 
-    def __init__(self, file: KeyFile) -> None:
+    def __init__(self, file: KeyFile, insecure: bool = False) -> None:
         self.keyed = bool(file.path)
-        self.refusals = dict.fromkeys(product(PORTS, Refusal), 0) if self.keyed else {}
+        self.insecure = insecure
+        self.refusals = dict.fromkeys(product(PORTS, Refusal), 0)
         self.unauthenticated: dict[Unauthenticated, None] = {}
         """The connections that have not proved a key yet, oldest first."""
         self.denials: Counter[tuple[str, Denial]] = Counter()
@@ -98,12 +103,14 @@ class AccessGuard:
         """Returns the tenant that a key belongs to, unless it was removed."""
         return self._by_prefix.get(key.prefix) if isinstance(key, TenantKey) else None
 
-    def admits_token(self, token: str, peer: str = "a peer") -> bool:
+    def admits_user(self, sock: socket.socket) -> bool:
+        """Returns True if the peer of an accepted connection may do without a key, as far as its
+        user is concerned. Raises OSError if the peer is gone."""
+        return self.insecure or own_user.is_own(own_user.user_of(sock))
+
+    def admits_token(self, token: str) -> bool:
         given = token.encode(errors="replace")
-        if any(key is None or hmac.compare_digest(key.token.encode(), given) for key in self.keys):
-            return True
-        self.count("http", Refusal.WRONG_KEY if token else Refusal.NO_KEY, peer)
-        return False
+        return any(key and hmac.compare_digest(key.token.encode(), given) for key in self.keys)
 
     def count(self, port: str, reason: Refusal, peer: str) -> None:
         self.refusals[port, reason] += 1
@@ -117,7 +124,8 @@ class AccessGuard:
     def _log(self, reason: Refusal | Denial, who: str) -> None:
         if (now := time.monotonic()) - self._logged_s[reason] >= LOG_EVERY_S:
             self._logged_s[reason] = now
-            log.warning("refused %s: %s", who, reason.replace("_", " "))
+            why = own_user.RULE if reason is Refusal.OTHER_USER else reason.replace("_", " ")
+            log.warning("refused %s: %s", who, why)
 
     def refused(self, reason: Refusal) -> int:
         return sum(self.refusals.get((port, reason), 0) for port in PORTS)
@@ -125,6 +133,11 @@ class AccessGuard:
     def close(self) -> None:
         for connection in list(self.unauthenticated):
             connection.close()
+
+
+def name_of_peer(sock: socket.socket) -> str:
+    """Returns the peer's address for the log. Raises OSError."""
+    return "a local peer" if sock.family == socket.AF_UNIX else str(sock.getpeername()[0])
 
 
 class Unauthenticated:
@@ -139,7 +152,7 @@ class Unauthenticated:
         self.refused = False
         self._guard = guard
         self._port = port
-        self._peer = "a local peer" if sock.family == socket.AF_UNIX else sock.getpeername()[0]
+        self._peer = name_of_peer(sock)
         self.close = close
         self._timer = asyncio.get_running_loop().call_later(PROOF_S, self.expel, Refusal.TOO_SLOW)
         if len(guard.unauthenticated) >= UNAUTHENTICATED_MAX:

@@ -39,6 +39,7 @@ from p2pkv.protocol import tenant_limits, wire
 from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import slot_of_session
+from p2pkv.transport import own_user
 from p2pkv.transport.accepting import Acceptor, listen
 from p2pkv.transport.batched_readers import BatchedReaders
 from p2pkv.transport.cluster_key import Key, KeyFile, TenantKey
@@ -86,6 +87,7 @@ UNBATCHED_MAX = 64
 """With ``may_batch``, connections beyond this number are read through ``BatchedReaders``."""
 SWEEP_S = 1.0
 STALL_NS = 30 * SECOND_NS
+_OTHER_USER = wire.key_refusal(f"the node runs as another user, and {own_user.RULE}")
 
 
 class SocketRole(Enum):
@@ -382,9 +384,11 @@ class _Peer(Connection):
 
 
 class _GuardedPeer(_Peer):
-    """A peer connection on a node that has a cluster key. The server delays the rest of its
-    greeting until the peer has named its security mechanism, so one port serves both NULL and
-    CURVE."""
+    """A connection that may be rejected: the node has a cluster key, or the peer is another user.
+
+    The server delays the rest of its greeting until the peer has named its security mechanism, so
+    one port serves both NULL and CURVE.
+    """
 
     _first_words = GREETING[: MECHANISM.start]
 
@@ -440,6 +444,8 @@ class _GuardedPeer(_Peer):
     def _admit(self, key: Key | None, peer_properties: bytes) -> None:
         if not self._server.guard.accepts(key):
             raise Refused(Refusal.WRONG_KEY if key else Refusal.NO_KEY)
+        if key is None and not self._server.guard.admits_user(self._sock):
+            raise Refused(Refusal.OTHER_USER)
         introduction = dict(properties(peer_properties))
         self._server.check_name(key, introduction.get(b"identity", b""))
         self.key = key
@@ -459,7 +465,8 @@ class _GuardedPeer(_Peer):
         self._unauthenticated.refuse(reason)
         self._start = self._end
         if self._keyless and self._server.role is SocketRole.ROUTER:
-            error = wire.encode(wire.Kind.ERROR, 0, 0, wire.KEY_REQUIRED)
+            body = _OTHER_USER if reason is Refusal.OTHER_USER else wire.KEY_REQUIRED
+            error = wire.encode(wire.Kind.ERROR, 0, 0, body)
             self._refusal = frame(0, len(error)) + error
             self._queue(OutgoingMessage(ready({b"Socket-Type": b"ROUTER"}) + self._refusal))
         else:
@@ -582,15 +589,15 @@ class ServerSocket:
             peer.go_on()
 
     def _accept(self, sock: socket.socket, last: bool) -> None:
-        # With keys, unauthenticated connections have a limit of their own.
-        keyed = self.guard.keyed
-        is_full = len(self._named if keyed else self._peers) >= self._connections_max
+        is_guarded = self.guard.keyed or not self.guard.admits_user(sock)
+        # Unauthenticated connections have a limit of their own.
+        is_full = len(self._named if is_guarded else self._peers) >= self._connections_max
         if is_full and not self._close_one_unknown():
             self.refused_ns = monotonic()
             sock.close()
             return
         configure(sock)
-        kind = _GuardedPeer if keyed else _Peer
+        kind = _GuardedPeer if is_guarded else _Peer
         self._peers.add(kind(sock, self, asyncio.get_running_loop(), last))
 
     def _close_one_unknown(self) -> bool:

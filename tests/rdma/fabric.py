@@ -20,6 +20,8 @@ DATAGRAM_BYTES = 4000
 """Two such datagrams and their headers exceed what ``block`` lets through."""
 COUNTER_LAG_S = 0.02
 """The kernel serves an adapter's counters from a cache that is up to 10 ms old."""
+NODES_ADDRESS = "10.7.0.1"
+"""The nodes' TCP ports are on no adapter, and not on loopback, where a node opens no device."""
 
 
 def _run(*command: str, lines: list[str] | None = None) -> str:
@@ -40,6 +42,7 @@ def build() -> None:
     Path("/proc/sys/net/ipv4/conf/all/accept_local").write_text("1")
     Path("/proc/sys/net/ipv6/conf/default/disable_ipv6").write_text("1")
     here = ["netns add switch", "rule add pref 100 lookup local", "rule del pref 0"]
+    here.append(f"address add {NODES_ADDRESS}/32 dev lo")
     switch = []
     for number, name in enumerate(ADAPTERS):
         net = _subnet(name)

@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import fabric
+
 from p2pkv import AsyncClient, Client
 from p2pkv.commands import serving
 from p2pkv.etcd_server import EtcdCluster
@@ -36,6 +38,8 @@ CLONE_NEWNS = 0x20000
 TIMEOUT_S = 60
 """The timeout of calls that must succeed."""
 NODE = {
+    "bind": fabric.NODES_ADDRESS,
+    "insecure": True,
     "bucket_count": 4,
     "memory_limit_bytes": 16 * MiB,
     "http_address": "off",

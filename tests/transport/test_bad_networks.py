@@ -12,6 +12,8 @@ from zmtpside import HEAD, LIMITS
 from p2pkv.host import descriptors
 from p2pkv.testing.namespaces import Namespaces
 from p2pkv.testing.waiting import until
+from p2pkv.transport.cluster_key import KeyFile
+from p2pkv.transport.guard import AccessGuard
 from p2pkv.transport.zmtp import ServerSocket
 
 pytestmark = pytest.mark.isolated
@@ -57,7 +59,7 @@ def heard() -> set[bytes]:
 async def server(heard: set[bytes], network: Namespaces) -> AsyncIterator[ServerSocket]:
     """Answers the clients, which are all connected."""
     before = descriptors.free()
-    server = ServerSocket(LIMITS)
+    server = ServerSocket(LIMITS, guard=AccessGuard(KeyFile(), insecure=True))
 
     def take(name: bytes, frames: list[object]) -> None:
         heard.add(name)

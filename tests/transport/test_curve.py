@@ -164,7 +164,6 @@ async def test_idle_unauthenticated_connections_block_no_client_and_time_out(
 async def test_tokens_are_those_of_the_accepted_keys(server):
     tokens = NEW.token, OLD.token, OTHER.token, NEW.secret.hex(), "\udc80", ""
     assert list(map(server.socket.guard.admits_token, tokens)) == [True] * 2 + [False] * 4
-    assert AccessGuard(KeyFile()).admits_token("")
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
