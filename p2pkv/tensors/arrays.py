@@ -162,8 +162,19 @@ def _of_torch(tensor: Any, torch: Any, writing: bool) -> TensorMemory:
             raise_if_interrupt(e)
     if device == HOST:
         return TensorMemory(dtype, layout, address, tensor)
-    stream = torch.cuda.current_stream(tensor.device).cuda_stream
+    stream = cuda.for_any_thread(torch.cuda.current_stream(tensor.device).cuda_stream)
     return TensorMemory(dtype, layout, address, tensor, False, device, stream)
+
+
+def follows_current_stream(tensor: Any) -> bool:
+    """Returns True if the tensor's stream is its framework's current one, as in torch and cupy.
+
+    Other arrays, such as numba's, each declare a stream of their own.
+    """
+    torch, cupy = sys.modules.get("torch"), sys.modules.get("cupy")
+    return bool(
+        (torch and isinstance(tensor, torch.Tensor)) or (cupy and isinstance(tensor, cupy.ndarray))
+    )
 
 
 def _torch_device(tensor: Any) -> int:
@@ -266,11 +277,7 @@ def _of_cuda_interface(tensor: Any) -> TensorMemory:
     if (cupy := sys.modules.get("cupy")) and isinstance(tensor, cupy.ndarray):
         with cupy_on(number):  # cupy shows the stream of the current GPU, not of the array's.
             interface = tensor.__cuda_array_interface__
-    stream = interface.get("stream") or cuda.LEGACY_STREAM
-    # The per-thread default stream would be a different stream on a worker thread. Use the legacy
-    # default stream, which synchronizes with all per-thread streams.
-    if stream == cuda.PER_THREAD_STREAM:
-        stream = cuda.LEGACY_STREAM
+    stream = cuda.for_any_thread(interface.get("stream") or cuda.LEGACY_STREAM)
     return TensorMemory(dtype, layout, address, tensor, readonly, number, stream)
 
 

@@ -197,6 +197,7 @@ class CudaDriver:
         """
         if stream <= LEGACY_STREAM:
             stream = self._stream_beside_legacy(device)
+            self._order_blocking_streams()
         size, copies = ctypes.c_size_t, len(columns[0])
         for first in range(0, copies, _BATCH_MAX):
             error: int = self._cuda.cuMemcpyBatchAsync(
@@ -216,12 +217,26 @@ class CudaDriver:
         """Returns a substitute for the legacy default stream, for batched copies.
 
         ``cuMemcpyBatchAsync`` rejects the legacy default stream. The substitute is a blocking
-        stream (created without flags), so ordering is preserved: it waits for earlier work on the
-        legacy stream, and later work on the legacy stream waits for it.
+        stream (created without flags): it waits for earlier work on the legacy stream, and later
+        work on the legacy stream waits for it.
         """
         if device not in self._beside_legacy:
             self._beside_legacy[device] = self._new_stream(0)
         return self._beside_legacy[device]
+
+    def _order_blocking_streams(self) -> None:
+        """Makes later work on any blocking stream wait for earlier work on all of them.
+
+        Blocking streams, which include the per-thread default streams, are ordered with each other
+        only through an operation on the legacy stream. Recording an event is the cheapest.
+        """
+        self._call("cuEventDestroy_v2", self._record(LEGACY_STREAM))
+
+    def _record(self, stream: int) -> ctypes.c_void_p:
+        event = ctypes.c_void_p()
+        self._call("cuEventCreate", ctypes.byref(event), _BLOCKING_SYNC | _DISABLE_TIMING)
+        self._call("cuEventRecord", event, ctypes.c_void_p(stream))
+        return event
 
     def copy_stream(self, device: int, to_device: bool) -> int:
         if (device, to_device) not in self._copy_streams:
@@ -235,10 +250,8 @@ class CudaDriver:
         return stream.value or 0
 
     def mark(self, device: int, stream: int) -> Callable[[], None]:
-        event = ctypes.c_void_p()
         with self.on(device):
-            self._call("cuEventCreate", ctypes.byref(event), _BLOCKING_SYNC | _DISABLE_TIMING)
-            self._call("cuEventRecord", event, ctypes.c_void_p(stream))
+            event = self._record(stream)
 
         def wait() -> None:
             with self.beside_captures(), self.on(device):
@@ -311,6 +324,15 @@ class CudaDriver:
             self._cuda.cuGetErrorString(error, ctypes.byref(text))
             message = (text.value or b"unknown error").decode()
             raise DeviceError(f"{name}: {message} (CUDA error {error})")
+
+
+def for_any_thread(stream: int) -> int:
+    """Returns a handle with which a worker thread can order its copies after this stream's work.
+
+    The per-thread default stream would be a different stream there, so the legacy default stream
+    replaces it, which synchronizes with all per-thread streams.
+    """
+    return LEGACY_STREAM if stream == PER_THREAD_STREAM else stream
 
 
 def _columns(runs: Runs) -> tuple[array[int], array[int], array[int]]:

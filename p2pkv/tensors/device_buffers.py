@@ -256,14 +256,18 @@ def of_parts(
     if not used:
         return None
     streams = [ON_HOST] * (len(pools) + 1)  # Index -1 is for pieces outside all pools.
-    current: dict[tuple[int, type], Stream] = {}
+    shared: dict[tuple[int, type], Stream] = {}
     for i in used:
         pool = pools[i]
         if writing and not pool.writable:
             raise InvalidArgument("buffer: must be writable")
-        if (kind := (pool.device, type(pool.keep))) not in current:
-            current[kind] = pool.device, _stream_of(pool, stream, writing)
-        streams[i] = current[kind]
+        # An engine has a pool for each layer, so a stream that they share is looked up once.
+        if (kind := (pool.device, type(pool.keep))) in shared:
+            streams[i] = shared[kind]
+            continue
+        streams[i] = pool.device, _stream_of(pool, stream, writing)
+        if stream is not None or pool.keep is None or arrays.follows_current_stream(pool.keep):
+            shared[kind] = streams[i]
     views = {}
     for i in (found < 0).nonzero()[0].tolist():
         part = parts[i] if parts else tuple(places[i].tolist())
@@ -330,12 +334,10 @@ def _stream_of(pool: DevicePool, given: Any, writing: bool) -> int:
             raise InvalidArgument(
                 f"stream = {given!r}: must be a torch or cupy stream, or a number"
             )
-        # The per-thread default stream would be a different stream on a worker thread. Use the
-        # legacy default stream, which synchronizes with all per-thread streams.
-        return cuda.LEGACY_STREAM if number == cuda.PER_THREAD_STREAM else int(number)
+        return cuda.for_any_thread(int(number))
     if pool.keep is not None:
         return arrays.memory_of(pool.keep).stream
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
-        return int(torch.cuda.current_stream(pool.device).cuda_stream)
+        return cuda.for_any_thread(int(torch.cuda.current_stream(pool.device).cuda_stream))
     return cuda.LEGACY_STREAM

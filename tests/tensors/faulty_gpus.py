@@ -29,6 +29,14 @@ class Lazy(FakeFramework):
             pass
 
 
+class Overtaking(FakeFramework):
+    """Its batches wait only for the legacy stream."""
+
+    class driver_class(FakeCuda):
+        def _order_blocking_streams(self):
+            pass
+
+
 class Trespassing(FakeFramework):
     """It pins memory by the context of GPU 0."""
 

@@ -69,6 +69,7 @@ def test_every_check_runs_on_both_gpus_and_is_in_the_report(tmp_path, capsys):
         "KV blocks of 4 KiB",
         "cache of 8 KiB pages",
         "stream order",
+        "per-thread stream order",
         "new thread",
         "asyncio order",
     )
@@ -109,6 +110,13 @@ def test_wrong_bytes_are_found(doctor, gpus):
     assert failed(report).keys() >= {
         f"{kind}, {way}" for kind in (*kinds, "all GPUs at once") for way in ("direct", "staged")
     }
+
+
+@pytest.mark.processes
+def test_batches_that_overtake_the_per_thread_stream_are_found(doctor):
+    names = "the client's calls, direct", "the client's calls, staged"
+    _, report = doctor(*map(CHECKS.get, names), gpus="Overtaking")
+    assert failed(report).keys() == {f"per-thread stream order, {w}" for w in ("direct", "staged")}
 
 
 @pytest.mark.processes

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import mmap
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -55,6 +57,43 @@ def test_an_oversized_batch_is_split_and_keeps_the_stream_order(stream: int, cou
     assert bytes(back) == bytes(source)[::-1]
     costs = gpu.library.costs
     assert (costs.copies, costs.launches) == (2 * count, 2 * -(-count // cuda._BATCH_MAX))
+
+
+@pytest.mark.parametrize("count", [cuda._BATCH_MIN - 1, cuda._BATCH_MIN])
+@pytest.mark.parametrize("seed", [None, 1])
+def test_copies_on_the_legacy_stream_follow_the_per_thread_stream(count: int, seed: Any) -> None:
+    gpu = FakeCuda(seed=seed)
+    host = gpu.pinned(count, 0)
+    array = gpu.protected(np.zeros(count, np.uint8), stream=cuda.PER_THREAD_STREAM)
+    runs = [(address_of(host) + i, array.address + i, 1) for i in range(count)]
+    for kernel, copy in (7, gpu.gather), (9, gpu.scatter):
+        array.write_later(kernel)
+        copy(0, runs, cuda.LEGACY_STREAM)
+        gpu.mark(0, cuda.LEGACY_STREAM)()
+        assert {*host, *array.host} == {7}
+    assert (gpu.library.events, gpu.faults) == ({}, [])
+
+
+def test_the_mock_gpu_orders_blocking_streams_only_through_the_legacy_stream() -> None:
+    def follows(first: int, *others: int) -> bool:
+        """Returns whether an event on the last stream waits for work on the first."""
+        gpu.put_on(first, kernel := mock.Mock())
+        [gpu.mark(0, stream) for stream in others][-1]()
+        waited = kernel.called
+        gpu.drain()
+        return waited
+
+    gpu = FakeCuda()
+    blocking, own = gpu.library.new_stream(0, blocking=True), gpu.library.new_stream(0)
+    for stream in blocking, cuda.PER_THREAD_STREAM:
+        assert (follows(stream, 0), follows(1, stream), follows(own, stream)) == (True, True, False)
+    assert not follows(own, 0)
+    assert not follows(cuda.PER_THREAD_STREAM, blocking)
+    assert follows(cuda.PER_THREAD_STREAM, 0, blocking)
+    gpu.put_on(cuda.PER_THREAD_STREAM, of_this_thread := mock.Mock())
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(lambda: gpu.mark(0, cuda.PER_THREAD_STREAM)()).result()
+    assert not of_this_thread.called
 
 
 def test_an_error_in_one_batch_is_raised_and_starts_no_later_batch() -> None:

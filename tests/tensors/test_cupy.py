@@ -111,6 +111,28 @@ def test_a_put_waits_for_the_pending_work_of_the_current_stream(kv, cupy, name):
     assert same(kv.get_tensor("pending"), data)
 
 
+@pytest.mark.parametrize("name", ["ptds", "blocking"])
+def test_batches_wait_for_the_pending_work_of_a_blocking_stream(kv, cupy, name):
+    data, keys = numbers(8, 1000), [f"pending {n}" for n in range(8)]
+    with cupy.cuda.Stream.ptds if name == "ptds" else cupy.cuda.Stream():
+        kv.batch_put_tensor({key: cupy.asarray(row) for key, row in zip(keys, data, strict=True)})
+        outs = [cupy.asarray(row[::-1].copy()) for row in data]
+        kv.batch_get_tensor(keys, outs=outs)
+        cupy.cuda.get_current_stream().synchronize()
+    assert same(np.stack([contents(out) for out in outs]), data)
+
+
+def test_registered_arrays_of_one_type_keep_their_own_streams(kv, cupy, gpu):
+    arrays = [gpu.protected(np.zeros(4096, np.uint8), stream=stream) for stream in (7, 8)]
+    parts = [(kv.register_buffer(array), array.nbytes) for array in arrays]
+    for array in arrays:
+        array.write_later(1)
+    kv.batch_put_from(["streams"], [parts])
+    for array in arrays:
+        kv.unregister_buffer(array)
+    assert kv.get("streams") == b"\1" * 8192
+
+
 def test_arrays_are_made_on_the_gpu_with_the_strides_of_what_was_put(kv, cupy):
     data = np.asfortranarray(numbers(20, 30))
     kv.put_tensor("cupy", array := cupy.asarray(data))

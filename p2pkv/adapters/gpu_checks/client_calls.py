@@ -8,6 +8,7 @@ nodes on other hosts.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
@@ -52,6 +53,7 @@ def _check_way(rank: GpuRank, way: str) -> None:
                 _check_blocks(rank, kv, block_bytes, way)
         _check_caches(rank, kv, way)
         _check_order(rank, kv, way)
+        _check_per_thread_order(rank, kv, way)
         _check_new_thread(rank, kv, way)
         if rank.gpu.module:
             _check_current_device(rank, kv, way)
@@ -128,9 +130,9 @@ def _check_cache(rank: GpuRank, kv: Client, page_bytes: int, blocks: int, way: s
     # delayed write to its target.
     data, other = gpu.random(shape), gpu.random(shape)
     forget()
-    gpu.late_copy(source, data)
+    gpu.late_copy(source, data, gpu.side)
     kv.batch_put_from(keys, sources, stream=gpu.side)
-    gpu.late_copy(target, other)
+    gpu.late_copy(target, other, gpu.side)
     kv.batch_get_into(keys, targets, stream=gpu.side)
     gpu.synchronize()
     rank.add(
@@ -154,12 +156,33 @@ def _check_order(rank: GpuRank, kv: Client, way: str) -> None:
     for _ in range(ROUNDS):
         data, old = gpu.random((MIB,)), gpu.random((MIB,))
         tensor, out = gpu.zeros((MIB,)), gpu.zeros((MIB,))
-        gpu.on_side(partial(kv.put_tensor, key, gpu.late_copy(tensor, data)))
-        gpu.on_side(partial(kv.get_tensor, key, out=gpu.late_copy(out, old)))
+        gpu.on_stream(gpu.side, partial(kv.put_tensor, key, gpu.late_copy(tensor, data, gpu.side)))
+        gpu.on_stream(gpu.side, partial(kv.get_tensor, key, out=gpu.late_copy(out, old, gpu.side)))
         gpu.synchronize()
         right = right and gpu.same(out, data)
     rank.add(f"stream order, {way}", MIB, rounds=ROUNDS, right=right)
     kv.delete(key)
+
+
+def _check_per_thread_order(rank: GpuRank, kv: Client, way: str) -> None:
+    """Checks the same on the per-thread default stream, with enough copies to form a batch."""
+    gpu, shape, right = rank.gpu, (2, 2, 8, 16 * KIB), True
+    stream, keys = gpu.per_thread, [f"{{{rank.prefix}}}order{i}" for i in range(shape[2])]
+
+    def blocks_of(pool: Any) -> list[Any]:
+        return [gpu.part(pool, i) for i in range(len(keys))]
+
+    for _ in range(ROUNDS):
+        data, old = gpu.random(shape), gpu.random(shape)
+        pool, out = gpu.zeros(shape), gpu.zeros(shape)
+        pairs = list(zip(keys, blocks_of(gpu.late_copy(pool, data, stream)), strict=True))
+        gpu.on_stream(stream, partial(kv.batch_put_tensor, pairs))
+        outs = blocks_of(gpu.late_copy(out, old, stream))
+        gpu.on_stream(stream, partial(kv.batch_get_tensor, keys, outs=outs))
+        gpu.synchronize()
+        right = right and gpu.same(out, data)
+    rank.add(f"per-thread stream order, {way}", math.prod(shape), rounds=ROUNDS, right=right)
+    kv.batch_delete(keys)
 
 
 def _check_awaited(rank: GpuRank, way: str) -> None:
@@ -178,7 +201,7 @@ def _check_awaited(rank: GpuRank, way: str) -> None:
         for _ in range(ROUNDS):
             data, old, out = (gpu.part(gpu.random(shape), 0) for _ in range(3))
             loop.run(kv.put_tensor(key, data))
-            gpu.on_side(partial(get, gpu.late_copy(out, old)))
+            gpu.on_stream(gpu.side, partial(get, gpu.late_copy(out, old, gpu.side)))
             gpu.synchronize()
             right = right and gpu.same(out, data)
         loop.run(kv.delete(key))

@@ -30,6 +30,8 @@ class GpuFramework(Protocol):
     """The number of visible GPUs."""
     side: Any
     """A side stream, which does not synchronize with the thread's current stream."""
+    per_thread: Any
+    """CUDA's per-thread default stream."""
 
     def facts(self) -> dict[str, Any]:
         """Returns the GPU's name under the key ``gpu``, and other properties for the report."""
@@ -59,10 +61,10 @@ class GpuFramework(Protocol):
 
     def same(self, a: Any, b: Any) -> bool: ...
 
-    def late_copy(self, target: Any, source: Any) -> Any:
-        """Queues a delay and then a copy on ``side``. Returns the target for use on that stream."""
+    def late_copy(self, target: Any, source: Any, stream: Any) -> Any:
+        """Queues a delay and then a copy on the stream. Returns the target for use on it."""
 
-    def on_side(self, call: Callable[[], object]) -> None: ...
+    def on_stream(self, stream: Any, call: Callable[[], object]) -> None: ...
 
     def launch(self, tensor: Any) -> None:
         """Starts a kernel on a small tensor, and does not wait for it."""
@@ -124,6 +126,7 @@ class TorchFramework(EngineFramework):
         self.choose(device)
         torch.cuda.manual_seed(device)  # The bytes of another GPU must not pass for the right ones.
         self.side = torch.cuda.Stream()
+        self.per_thread = torch.cuda.ExternalStream(cuda.PER_THREAD_STREAM)
 
     def facts(self) -> dict[str, Any]:
         torch = self._torch
@@ -145,15 +148,15 @@ class TorchFramework(EngineFramework):
     def same(self, a: Any, b: Any) -> bool:
         return bool(self._torch.equal(a, b))
 
-    def late_copy(self, target: Any, source: Any) -> Any:
-        self.side.wait_stream(self._torch.cuda.current_stream())
-        with self._torch.cuda.stream(self.side):
+    def late_copy(self, target: Any, source: Any, stream: Any) -> Any:
+        stream.wait_stream(self._torch.cuda.current_stream())
+        with self._torch.cuda.stream(stream):
             self._torch.cuda._sleep(50_000_000)
             target.copy_(source)
         return target
 
-    def on_side(self, call: Callable[[], object]) -> None:
-        with self._torch.cuda.stream(self.side):
+    def on_stream(self, stream: Any, call: Callable[[], object]) -> None:
+        with self._torch.cuda.stream(stream):
             call()
 
     def place(self, tensor: Any) -> tuple[int, int, int]:
@@ -217,6 +220,7 @@ class CupyFramework(GpuFramework):
         self.count = cupy.cuda.runtime.getDeviceCount()
         self.choose(device)
         self.side = cupy.cuda.Stream(non_blocking=True)
+        self.per_thread = cupy.cuda.Stream.ptds
         self._ballast = cupy.ones((4096, 4096), cupy.float32)
 
     def facts(self) -> dict[str, Any]:
@@ -238,16 +242,16 @@ class CupyFramework(GpuFramework):
     def same(self, a: Any, b: Any) -> bool:
         return bool((a == b).all())
 
-    def late_copy(self, target: Any, source: Any) -> Any:
+    def late_copy(self, target: Any, source: Any, stream: Any) -> Any:
         self.wait_for_own_stream()
-        with self.side:
+        with stream:
             for _ in range(20):
                 self._cupy.matmul(self._ballast, self._ballast)
             target[...] = source
         return target
 
-    def on_side(self, call: Callable[[], object]) -> None:
-        with self.side:
+    def on_stream(self, stream: Any, call: Callable[[], object]) -> None:
+        with stream:
             call()
 
     def place(self, tensor: Any) -> tuple[int, int, int]:

@@ -87,7 +87,7 @@ class FakeCuda(CudaDriver):
 
     def put_on(self, stream: int, work: Callable[[], object]) -> None:
         """Queues work on a stream, after what is on it already."""
-        self.library.stream(stream).put(work)
+        self.library.enqueue(stream, work)
 
     def drain(self) -> None:
         """Waits for all streams."""

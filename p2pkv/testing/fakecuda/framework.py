@@ -27,6 +27,7 @@ class FakeFramework:
     module = ""
     count = 2
     side = 7
+    per_thread = cuda.PER_THREAD_STREAM
     driver_class: type[FakeCuda] = FakeCuda
 
     def __init__(self, device: int) -> None:
@@ -54,18 +55,18 @@ class FakeFramework:
         return self.upload(self._chance.integers(0, 256, shape, np.uint8))
 
     def part(self, tensor: FakeArray, block: int) -> FakeArray:
-        return self.upload(tensor.host[:, :, block])
+        return self.upload(tensor.host[:, :, block], tensor.stream or cuda.LEGACY_STREAM)
 
     def same(self, a: FakeArray, b: FakeArray) -> bool:
         self.synchronize()
         return bool(np.array_equal(a.host, b.host))
 
-    def late_copy(self, target: FakeArray, source: FakeArray) -> FakeArray:
-        seen = self.upload(target.host, self.side)
+    def late_copy(self, target: FakeArray, source: FakeArray, stream: int) -> FakeArray:
+        seen = self.upload(target.host, stream)
         seen.write_later(source.host)
         return seen
 
-    def on_side(self, call: Callable[[], object]) -> None:
+    def on_stream(self, stream: int, call: Callable[[], object]) -> None:
         call()
 
     def launch(self, tensor: FakeArray) -> None:

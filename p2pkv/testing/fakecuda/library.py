@@ -25,7 +25,8 @@ DEVICES = 8
 INVALID_VALUE, OUT_OF_MEMORY, INVALID_DEVICE, INVALID_CONTEXT = 1, 2, 101, 201
 INVALID_HANDLE, ILLEGAL_ADDRESS, ALREADY_REGISTERED, NOT_SUPPORTED = 400, 700, 712, 801
 CAPTURE_UNSUPPORTED, UNKNOWN = 900, 999
-LEGACY = 1
+LEGACY, PER_THREAD = 1, 2
+NON_BLOCKING = 1
 _FIRST_HANDLE = 1 << 40
 """Handles exceed 32 bits, so a handle that is passed as an ``int`` is rejected."""
 _DEVICE_ORDINAL, _USES_HOST_ADDRESSES, _DMA_BUF_SUPPORTED = 9, 91, 124
@@ -54,6 +55,8 @@ class _Thread(threading.local):
         """The thread's current GPU. A new thread starts with GPU 0."""
         self.pushed: list[int] = []
         self.capture_mode = 0
+        self.stream = 0
+        """The handle behind this thread's per-thread default stream, once it has been used."""
         self.reason = ctypes.create_string_buffer(256)
 
 
@@ -61,6 +64,10 @@ class FakeLibcuda:
     """A mock libcuda. Pass its ``functions`` to ``CudaDriver`` in place of the real library.
 
     With a ``seed``, streams run their work in the background, instead of only when waited for.
+
+    Streams follow CUDA's rule. An operation on the legacy stream waits for all blocking streams,
+    and one on a blocking stream waits for the legacy stream. Nothing else orders two streams.
+    Per-thread default streams, and streams that are created without flags, are blocking.
     """
 
     def __init__(self, seed: int | None = None) -> None:
@@ -102,7 +109,8 @@ class FakeLibcuda:
         self.streams: dict[int, FakeStream] = {}
         self._seed, self._order = seed, Random(seed or 0)
         self._handles = count(_FIRST_HANDLE + DEVICES)
-        self._as_legacy = {0, LEGACY}
+        self._blocking: dict[int, int] = {}
+        """The blocking streams, each with a number that is higher the later it was last used."""
         self._host_memory: dict[int, mmap.mmap] = {}
         self._lock = threading.RLock()
         self.functions = SimpleNamespace(
@@ -338,7 +346,7 @@ class FakeLibcuda:
             real = address - allocation.shift
             moves.append((real, host, size) if up else (host, real, size))
         with self._lock:
-            self.costs.add_copies(sizes, number, threading.get_ident(), up=up)
+            self.costs.add_copies(sizes, self._for_costs(number), threading.get_ident(), up=up)
         if not self.moves_bytes:
             return
         self.log.extend([f"{'to_device' if up else 'to_host'} {n} on {number}" for n in sizes])
@@ -353,30 +361,60 @@ class FakeLibcuda:
                 ctypes.memmove(*each)
             del self.copying[call]
 
-        self.stream(number).put(move)
+        self.enqueue(number, move)
 
     def launch(self, stream: int, size: int, kernel: Callable[[], object]) -> None:
         """Queues a kernel that moves ``size`` bytes within a GPU."""
         with self._lock:
-            self.costs.add_kernel(size, stream, threading.get_ident())
+            self.costs.add_kernel(size, self._for_costs(stream), threading.get_ident())
         if self.moves_bytes:
             self.log.append(f"kernel {size} on {stream}")
-            self.stream(stream).put(kernel)
+            self.enqueue(stream, kernel)
 
     # -- streams and events
 
     def stream(self, number: int) -> FakeStream:
-        """Returns a stream. A test may use any small number without creating it first."""
-        number = LEGACY if number in self._as_legacy else number
+        """Returns a stream. A small number above 2 is a non-blocking one that needs no creation."""
+        number = self._resolved(number)
         if number not in self.streams:
             delays = None if self._seed is None else Random(f"{self._seed} {len(self.streams)}")
             self.streams.setdefault(number, FakeStream(delays, self.faults))
         return self.streams[number]
 
+    def _resolved(self, number: int) -> int:
+        """Returns the stream that a handle means on this thread."""
+        if number != PER_THREAD:
+            return number or LEGACY
+        self.thread.stream = self.thread.stream or self.new_stream(None, blocking=True)
+        return self.thread.stream
+
+    def _for_costs(self, number: int) -> int:
+        """The cost model has one queue for the legacy stream and all blocking streams."""
+        number = self._resolved(number)
+        return LEGACY if number in self._blocking else number
+
+    def _ordered(self, number: int) -> FakeStream:
+        """Returns the stream, after making it wait for what its next operation has to follow."""
+        number, earlier = self._resolved(number), []
+        if number == LEGACY:
+            # The last one runs first, which exposes code that expects an order among them.
+            used = self._blocking.copy()
+            earlier = sorted(used, key=used.__getitem__, reverse=True)
+        elif number in self._blocking:
+            self._blocking[number], earlier = next(self._handles), [LEGACY]
+        stream = self.stream(number)
+        for other in map(self.stream, earlier):
+            if not other.is_idle:
+                stream.put(other.mark())
+        return stream
+
+    def enqueue(self, stream: int, work: Callable[[], object]) -> None:
+        self._ordered(stream).put(work)
+
     def mark(self, stream: int) -> Callable[[], None]:
         """Returns a function that waits for the work that is on a stream now."""
-        costs, wait = self.costs, self.stream(stream).mark()
-        end = costs.end_of(stream)
+        costs, wait = self.costs, self._ordered(stream).mark()
+        end = costs.end_of(self._for_costs(stream))
 
         def wait_and_count() -> None:
             wait()
@@ -384,20 +422,20 @@ class FakeLibcuda:
 
         return wait_and_count
 
-    def new_stream(self, device: int) -> int:
-        """Returns a new stream that does not synchronize with the legacy default stream."""
+    def new_stream(self, device: int | None, *, blocking: bool = False) -> int:
+        """Returns a new stream. Only a blocking one synchronizes with the legacy default stream."""
         self.stream(number := next(self._handles)).device = device
+        if blocking:
+            self._blocking[number] = number
         return number
 
     def _own_stream(self, number: int) -> int:
         is_own = self.stream(number).device in (None, self._current())
         _require(is_own, INVALID_HANDLE, "invalid handle")
-        return LEGACY if number in self._as_legacy else number
+        return self._resolved(number)
 
     def _stream_create(self, stream: int, flags: int) -> None:
-        number = _numbers(stream)[0] = self.new_stream(self._current())
-        if not flags:
-            self._as_legacy.add(number)
+        _numbers(stream)[0] = self.new_stream(self._current(), blocking=not flags & NON_BLOCKING)
 
     def _event_create(self, event: int, flags: int) -> None:
         self._current()

@@ -9,9 +9,8 @@ from functools import partial
 from itertools import count
 
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors.cuda import PER_THREAD_STREAM
 from p2pkv.testing.fakecuda.driver import FakeCuda
-from p2pkv.testing.fakecuda.library import DEVICES, LEGACY
+from p2pkv.testing.fakecuda.library import DEVICES, NON_BLOCKING
 
 VERSION = 12090
 NOT_READY = 600
@@ -26,11 +25,6 @@ def _set_int(place: int, value: int) -> None:
 
 def _set_pointer(place: int, value: int) -> None:
     c_uint64.from_address(place).value = value
-
-
-def _ordered(stream: int) -> int:
-    """Maps all default stream handles to the legacy stream, with which they synchronize."""
-    return LEGACY if stream <= PER_THREAD_STREAM else stream
 
 
 class FakeRuntime:
@@ -74,7 +68,7 @@ class FakeRuntime:
     def enqueue(self, stream: int, work: Callable[[], object]) -> None:
         """Queues work on the current GPU."""
         self.gpu.contexts.add(self.gpu.thread.device)
-        self.gpu.put_on(_ordered(stream), work)
+        self.gpu.put_on(stream, work)
 
     def _set_device(self, device: int) -> None:
         self.gpu.thread.device = device
@@ -112,18 +106,19 @@ class FakeRuntime:
 
     # -- streams and events
 
-    def _stream_create(self, place: int, *options: int) -> None:
-        _set_pointer(place, self._library.new_stream(self.gpu.thread.device))
+    def _stream_create(self, place: int, flags: int = 0, priority: int = 0) -> None:
+        blocking = not flags & NON_BLOCKING
+        _set_pointer(place, self._library.new_stream(self.gpu.thread.device, blocking=blocking))
 
     def _synchronize(self, stream: int) -> None:
-        self._library.mark(_ordered(stream))()
+        self._library.mark(stream)()
 
     def _stream_wait(self, stream: int, event: int, flags: int) -> None:
         self.enqueue(stream, self._waiter(event))
 
     def _event_record(self, event: int, stream: int) -> None:
         self.enqueue(stream, lambda: self._pending_events.pop(event, None))
-        self._pending_events[event] = self._library.mark(_ordered(stream))
+        self._pending_events[event] = self._library.mark(stream)
 
     def _waiter(self, event: int) -> Callable[[], None]:
         return self._pending_events.get(event, lambda: None)

@@ -47,14 +47,21 @@ class FakeStream:
 
     def _run_until(self, count: int) -> None:
         while self._done < count:
-            with self._running:
-                if self._done < count:
-                    try:
-                        self._work.popleft()()
-                    except Exception as error:
-                        self._faults.append(f"work on a stream has raised {error!r}")
-                    finally:
-                        self._done += 1
+            # The holder may have gone on to later work, which waits for this thread's stream.
+            if self._running.acquire(timeout=DELAY_MAX_S):
+                try:
+                    if self._done < count:
+                        self._run_next()
+                finally:
+                    self._running.release()
+
+    def _run_next(self) -> None:
+        try:
+            self._work.popleft()()
+        except Exception as error:
+            self._faults.append(f"work on a stream has raised {error!r}")
+        finally:
+            self._done += 1
 
     def _run_alone(self, delays: Random) -> None:
         while True:
