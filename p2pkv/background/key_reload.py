@@ -36,14 +36,14 @@ async def prepare(
     must not join with its key, or without one.
     """
     file.set_has_tenants(meta.format_version == FORMAT_WITH_TENANTS)
+    await asyncio.to_thread(check_fit, config, view)
     if file.path:
-        await asyncio.to_thread(check_fit, config, view)
         copies = await asyncio.to_thread(revocations.saved, config.cluster, meta.cluster_id)
         await revocations.write_back(authority, copies, view.tenants)
 
 
 def check_fit(config: NodeConfig, view: View) -> None:
-    """Raises ConfigError if members reject this node's key, or ``encrypt`` is incompatible.
+    """Raises ConfigError if members reject this node's key or user, or ``encrypt`` is incompatible.
 
     Such a node would be given buckets that nobody can reach. Members that do not respond within a
     second are ignored.
@@ -53,6 +53,7 @@ def check_fit(config: NodeConfig, view: View) -> None:
         return
     seeds = SystemRandom().sample(others, min(len(others), ASKED_MAX))
     fields = {"cluster": config.cluster, "etcd": config.etcd, "key_file": config.key_file}
+    fields |= {"insecure": config.insecure}
     bodies = [
         r.body for r in _query_nodes(build(ClientConfig, fields), seeds, wire.Kind.STATS) if r
     ]

@@ -36,7 +36,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
 from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
-from p2pkv.transport import tls
+from p2pkv.transport import own_user, tls
 from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.zeromq import (
     CLIENT,
@@ -71,6 +71,9 @@ class Shared:
         self.config = config
         self.key_file = open_key_file(config.key_file)
         tls.check(config.encrypt)
+        self.check = own_user.NodeCheck(
+            config.insecure, lambda: member is not None or own_user.is_trial(config)
+        )
         self.router = router
         router.tenant = self.key_file.prefix
         self.published = router.published = published
@@ -277,6 +280,7 @@ class Channel:
             self.config.limits,
             self.router.welcomed,
             shared.key_file,
+            check=shared.check,
             knows_tls=shared.member is None or bool(self.config.encrypt),
         )
         peer = self.peers[to] = NodePeer(to, link, self)

@@ -33,7 +33,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.host.forks import leave_socket
 from p2pkv.host.interrupts import raise_if_interrupt
 from p2pkv.protocol import wire
-from p2pkv.transport import challenge, tls
+from p2pkv.transport import challenge, own_user, tls
 
 MAGIC = b"P2KVDATA"
 PREFACE = Struct("<8sB16s16s")
@@ -62,7 +62,6 @@ LOOPBACK_BUFFER_BYTES = 4_000_000
 The kernel's initial buffer holds only half of a large response, which would cost both sides a
 second wake-up.
 """
-_CREDENTIALS = Struct("@iII")
 _TCP_INFO = Struct("=44xI4xI72xQ8xI")
 """Linux's tcp_info: tcpi_last_data_sent, _last_data_recv, _bytes_received and _notsent_bytes."""
 _getsockopt = ctypes.CDLL(None).getsockopt
@@ -110,6 +109,7 @@ def open_data(
     patient: bool,
     hasty: bool = False,
     owner: int | None = None,
+    insecure: bool = False,
 ) -> tuple[socket.socket, bytes, challenge.Prover | tls.Handshake | None]:
     """Starts connecting to a node's data endpoint. Raises OSError or ValueError.
 
@@ -117,13 +117,15 @@ def open_data(
     challenge prover, a TLS handshake, or None without a key. Set ``local`` if the node is verified
     to be on this host, to try its Unix socket first. ``patient`` disables TCP_USER_TIMEOUT
     (``wait_for_ever``); otherwise ``hasty`` shortens it (``give_up_soon``). ``owner`` is the user
-    who owns the node's mapped memory.
+    who owns the node's mapped memory. Without a key or ``insecure``, a loopback port must belong to
+    that user, to this process's, or to root.
     """
     if not welcome.data:
         raise ValueError("the node has no data endpoint")
     sock = _connect_locally(welcome.data, owner) if local else None
     if sock is None:
-        sock = _connect(welcome.data[0])
+        is_checked = len(welcome.token) != challenge.SECRET_BYTES and not insecure
+        sock = _connect(welcome.data[0], is_checked, owner)
         if patient:
             wait_for_ever(sock)
         elif hasty:
@@ -138,7 +140,7 @@ def open_data(
     return sock, first, challenge.Prover(welcome.token, first)
 
 
-def _connect(endpoint: str) -> socket.socket:
+def _connect(endpoint: str, is_checked: bool, owner: int | None) -> socket.socket:
     host, port = parse_endpoint(endpoint)
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
@@ -147,6 +149,8 @@ def _connect(endpoint: str) -> socket.socket:
         error = sock.connect_ex((host, port))
         if error not in (0, errno.EINPROGRESS):
             raise OSError(error, os.strerror(error))
+        if is_checked:
+            own_user.check_listener((host, port), sock.getsockname(), owner)
         if sock.getsockname()[0] == host:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LOOPBACK_BUFFER_BYTES)
     except BaseException:
@@ -166,8 +170,7 @@ def _connect_locally(endpoints: Sequence[str], owner: int | None) -> socket.sock
         sock.setblocking(False)
         try:
             sock.connect("\0" + name)
-            whose = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            if _CREDENTIALS.unpack(whose)[1] in (os.geteuid(), owner):
+            if own_user.user_of(sock) in (os.geteuid(), owner):
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LOOPBACK_BUFFER_BYTES)
                 leave_socket(sock)
                 return sock
