@@ -202,7 +202,9 @@ class BatchSender:
     async def _open(self, welcome: Welcome, session: bytes) -> None:
         try:
             with suppress(OSError):  # After a failure the event loop keeps sending the batches.
-                sock, preface, prover = open_data(welcome, session, local=False, patient=False)
+                sock, preface, prover = open_data(
+                    welcome, session, local=False, patient=False, insecure=self._driver.insecure
+                )
                 with sock:
                     async with asyncio.timeout(BATCH_TIMEOUT_NS / clock.SECOND_NS):
                         await asyncio.get_running_loop().sock_sendall(sock, preface)
