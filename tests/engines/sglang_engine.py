@@ -449,6 +449,8 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     # SGLang would compile its hash function in the first lookup, and it exits if a flush has to
     # wait for that thread for more than 10 s.
     hashes(1)
+    if package := arguments.pop("models", ""):
+        sys.modules["sglang.srt.models.registry"].ModelRegistry.register(package, overwrite=True)
     if renamed := arguments.pop("renamed", ""):
         rename(renamed, f"{renamed}_anew")
     if arguments.pop("retracts", False):

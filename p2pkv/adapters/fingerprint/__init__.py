@@ -19,7 +19,8 @@ For the weights, in order of use:
 For the settings:
 
 1. ``settings`` flattens the engine's configuration, and computes its digest.
-2. ``harmless`` removes the settings that the option ``harmless_settings`` names. The vLLM and
+2. ``model_code`` adds the source files of the model's classes, unless they are the engine's own.
+3. ``harmless`` removes the settings that the option ``harmless_settings`` names. The vLLM and
    SGLang adapters also have built-in lists of settings to ignore.
 
 Finally, ``announcing`` records the fingerprint in the cluster, and logs how the other engines of

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
@@ -172,8 +172,17 @@ def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parall
     return Parallelism(heads, ranks, indexers_are_replicated=replicated == {True})
 
 
+def package() -> ModuleType:
+    return import_module("sglang")
+
+
 def version() -> str:
-    return str(import_module("sglang").__version__)
+    return str(package().__version__)
+
+
+def started_ns() -> int:
+    """Returns the wall-clock time at which this process began."""
+    return int(import_module("psutil").Process().create_time() * 1e9)
 
 
 class Model(NamedTuple):
@@ -225,8 +234,7 @@ class Model(NamedTuple):
         # Skip the modification check for a Hugging Face snapshot. It is immutable, but may be
         # downloaded after the process has started.
         is_local = Path(self.runner.model_config.model_path).exists()
-        began_ns = int(import_module("psutil").Process().create_time() * 1e9) if is_local else None
-        return WeightsSource(self.folder(), formats, began_ns)
+        return WeightsSource(self.folder(), formats, started_ns() if is_local else None)
 
 
 def _indexers_are_replicated(model: Any) -> Iterator[bool]:
