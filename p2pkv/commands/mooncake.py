@@ -14,6 +14,8 @@ from p2pkv.config import BY_DEFAULT, JOINED, RUNS_HERE, ClientConfig, config_sou
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
 """This directory holds the shim package ``mooncake``."""
+PLUGIN_LISTS = ("VLLM_PLUGINS", "SGLANG_PLUGINS")
+"""If one of these variables is set, its engine loads only the plugins that it names."""
 
 
 @with_connection
@@ -39,6 +41,8 @@ def mooncake_shim(
     if config.etcd is not None:
         environ.pop(config_sources.variable_of("seeds"), None)
     environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SHIM), os.environ.get("PYTHONPATH"))))
+    for name in environ.keys() & PLUGIN_LISTS:  # The plugin identifies the engine's weights.
+        environ[name] = ",".join(dict.fromkeys(filter(None, (*environ[name].split(","), "p2pkv"))))
     try:
         os.execvpe(program[0], program, environ)
     except OSError as e:

@@ -343,7 +343,29 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.arg_groups.arg_utils", "namespace_of(cls)"),
 ]
 
+_THIRD_PARTY: list[FitRule] = [
+    Contains(
+        f"{_SRT}.mem_cache.storage.mooncake_store.mooncake_store:MooncakeStore",
+        ("storage_config", '"sglang_mooncake_store_warmup_key"'),
+    ),
+    Uses(
+        f"{_STORAGE}:HiCacheStorageConfig",
+        "tp_size pp_size attn_cp_size tp_lcm_size should_split_heads extra_config",
+    ),
+    Uses(f"{_SRT}.mem_cache.storage.mooncake_store.mooncake_direct_linker", "MooncakeDirectLinker"),
+    Uses(
+        f"{_SRT}.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker",
+        "uniform_attn_keys",
+        since=(1, 0),
+    ),
+    Contains(
+        f"{_SRT}.mem_cache.storage.lmcache.lmcache_unified_radix_cache:LMCacheUnifiedRadixCache",
+        ("self.lmcache_connector.submit_lookup(", "self.lmcache_connector.submit_store("),
+    ),
+]
+
 RELIED_ON = {
+    "third-party connectors": [*_THIRD_PARTY, *_WRAPPED, *_INSPECTED, *REQUESTS],
     "P2PKVStorage": [
         *_INTERFACE,
         *_WRAPPED,
@@ -354,5 +376,5 @@ RELIED_ON = {
         *_RANKS,
         *_INSPECTED,
         *REQUESTS,
-    ]
+    ],
 }

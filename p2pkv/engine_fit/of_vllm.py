@@ -410,7 +410,32 @@ _ENCODER: list[FitRule] = [
     Uses("vllm.config:LoRAConfig", "enable_tower_connector_lora"),
 ]
 
+_MOONCAKE_PLAN = "req_id can_save token_len_chunk boundary_puts"
+_THIRD_PARTY: list[FitRule] = [
+    Uses(f"{_TRANSFER}.kv_connector.factory:KVConnectorFactory", "create_connector"),
+    Uses(_TRANSFER, "has_kv_transfer_group()"),
+    Uses(
+        f"{_CONNECTORS}.base:KVConnectorBase_V1",
+        """role _vllm_config _kv_cache_config on_new_request(request) build_connector_meta(step)
+        get_num_new_matched_tokens(request, num_computed_tokens) update_state_after_alloc""",
+    ),
+    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors"),
+    Uses(f"{_CONNECTORS}.mooncake.store.data:ReqMeta", _MOONCAKE_PLAN, before=(0, 33)),
+    Uses(f"{_CONNECTORS}.mooncake_store.data:ReqMeta", _MOONCAKE_PLAN, since=(0, 36)),
+    Uses(f"{_CORE}.kv_cache_utils", "resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)"),
+    Uses(
+        f"{_CORE}.sched.output:SchedulerOutput",
+        "num_scheduled_tokens scheduled_new_reqs finished_req_ids",
+    ),
+    Uses(
+        "vllm.v1.request:Request",
+        "cache_salt prompt_embeds all_token_ids sampling_params is_finished()",
+    ),
+    Uses("vllm.config:ModelConfig", "is_hybrid use_mla"),
+]
+
 RELIED_ON = {
+    "third-party connectors": [*_THIRD_PARTY, *_IDENTITY, *_REQUEST_FIELDS],
     "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WINDOWS, *_WORKER, *_IDENTITY, *_REQUEST_FIELDS],
     "P2PKVEncoderConnector": [*_ENCODER, *_IDENTITY],
     "P2PKVTier": [*_TIER, *_WINDOWS, *_IDENTITY, *_REQUEST_FIELDS],

@@ -13,7 +13,10 @@ class DoneEvent:
     Model steps are synchronous on a CPU, so there is never anything to wait for.
     """
 
-    def record(self) -> None:
+    def __init__(self, **options: Any) -> None:
+        pass
+
+    def record(self, stream: Any = None) -> None:
         """Returns immediately."""
 
     def synchronize(self) -> None:

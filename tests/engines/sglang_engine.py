@@ -220,6 +220,11 @@ class Served:
     def generate(self, **request: Any) -> Answer:
         return self.generate_with_steps(**request)[0]
 
+    def generate_with_hit(self, **request: Any) -> tuple[list[int], int]:
+        """Returns the output, and the tokens that came from any cache."""
+        result = self.engine.generate(sampling_params=greedy(8), **request)
+        return result["output_ids"], result["meta_info"]["cached_tokens"]
+
     def generate_with_steps(self, new_tokens: int = 8, **request: Any) -> tuple[Answer, int | None]:
         """Also returns the number of steps that verified draft tokens."""
         result = self.engine.generate(sampling_params=greedy(new_tokens), **request)
@@ -446,6 +451,7 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
     with log.open("a") as lines:
         os.dup2(lines.fileno(), 1)
         os.dup2(lines.fileno(), 2)
+    os.environ.update(arguments.pop("variables", {}))
     # SGLang would compile its hash function in the first lookup, and it exits if a flush has to
     # wait for that thread for more than 10 s.
     hashes(1)

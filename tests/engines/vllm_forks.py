@@ -233,6 +233,10 @@ def _serve(pipe, log, variables, arguments):
     os.environ.update(variables)
     if arguments.get("async_scheduling", True):
         require_async_scheduling()
+    if "LMCache" in str(arguments["kv_transfer_config"]):
+        from p2pkv.testing.vllm_cpu import make_llvmlite_plain
+
+        make_llvmlite_plain()
     if events := arguments.get("kv_events_config"):
         arguments["kv_events_config"] = vllm.config.KVEventsConfig(**events)
     if encoders := arguments.get("ec_transfer_config"):

@@ -9,7 +9,8 @@ import patch_scanner
 
 OF_THE_PLUGIN = ("the plugin",)
 OF_THE_ENCODER = (*OF_THE_PLUGIN, "any adapter")
-OF_THE_TIER = (*OF_THE_ENCODER, "connector, tier")
+OF_THE_TIER = (*OF_THE_ENCODER, "connector, tier, third party")
+OF_THIRD_PARTIES = (*OF_THE_TIER, "third party")
 OF_THE_CONNECTOR = (*OF_THE_TIER, "connector")
 OF_WINDOWS = ("connector, tier, and such layers",)
 ON_INPUTS = "MultiModalKwargsItem.p2pkv_digest"

@@ -1036,7 +1036,8 @@ def test_a_touch_waits_briefly_and_leaves_the_lookup_its_timeout(
 ):
     keys, cache, touches = [f"k{i}" for i in range(64)], store._ready(), []
     assert store.put_batch(keys, [b"x"] * 64) == 0
-    healthy = [place.member.node == "n0" for place in cache.client.locate(store._names(keys))]
+    places = cache.client.locate(list(map(store._name, keys)))
+    healthy = [place.member.node == "n0" for place in places]
     touch, exists = Client.touch_prompts, mock.create_autospec(Client.batch_exists)
     exists.side_effect = Client.batch_exists
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from numbers import Integral, Real
 from typing import Any, cast
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.failure_log import FailureLog
-from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp
+from p2pkv.adapters.mooncake.codes import InvalidKey, NotSetUp, UncertainWeights
+from p2pkv.adapters.mooncake.engines import ScopeOf, as_they_are
 from p2pkv.adapters.mooncake.memory import CallerMemory
 from p2pkv.adapters.mooncake.types import ReplicateConfig, SoftPinAction
+from p2pkv.adapters.third_party import Scope
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.operations.arguments import PinRules
@@ -40,6 +43,19 @@ SOFT_PIN_TTL_MS = 30 * 60 * 1000
 SOFT_PIN_S_MAX = (1 << 32) - 1
 KEEP_PINS = PinRules(0, SOFT_PIN | HARD_PIN)
 
+NOWHERE = "unshared/"
+"""The folder in which an engine without a fingerprint looks for keys. Nothing is stored there."""
+
+
+@dataclass(frozen=True)
+class Saving:
+    """A ``Call`` that stores values."""
+
+    call: Call
+
+    def __call__(self, cache: Cache, names: list[bytes], values: list[Any]) -> Sequence[Any]:
+        return self.call(cache, names, values)
+
 
 class Base:
     """The store's state, and the helpers that run its calls.
@@ -51,6 +67,7 @@ class Base:
     def __init__(self) -> None:
         self._cache: Cache | None = None
         self._prefix = b""
+        self._scope_of: ScopeOf = as_they_are
         self._is_read_only = False
         self._limits = Limits()
         self._key_bytes_max = self._limits.key_bytes_max
@@ -63,18 +80,22 @@ class Base:
             raise NotSetUp("the store is not set up: setup() must have returned 0")
         return self._cache
 
-    def _name(self, key: Any) -> bytes:
+    def _prefix_in(self, scope: Scope) -> bytes:
+        return self._prefix + (NOWHERE if scope.folder is None else scope.folder).encode()
+
+    def _name(self, key: Any, prefix: bytes | None = None) -> bytes:
         """Returns the store key for a caller's key. Raises InvalidArgument or InvalidKey."""
+        prefix = prefix or self._prefix_in(self._scope_of([key]))
         try:
             data = key.encode() if isinstance(key, str) else bytes(memoryview(key))
         except (TypeError, UnicodeEncodeError) as e:
             raise InvalidKey(f"key {key!r}: must be str (UTF-8) or bytes: {e}") from None
-        room = self._key_bytes_max - len(self._prefix)
+        room = self._key_bytes_max - len(prefix)
         if not 0 < len(data) <= room:
             if not data:
                 raise InvalidArgument("key: is empty")
             raise InvalidKey(f"key: {len(data)} bytes, limit {room}")
-        return self._prefix + data
+        return prefix + data
 
     def _batch(
         self,
@@ -110,20 +131,23 @@ class Base:
         prepare: Callable[..., Any] | None,
         call: Call,
     ) -> list[Any]:
+        scope = self._scope_of(keys)  # It is read once, since an engine's may change at any time.
+        if scope.why_not_saved and isinstance(call, Saving):
+            return [UncertainWeights(scope.why_not_saved)] * len(keys)
+        prefix = self._prefix_in(scope)
         try:
-            names = self._names(keys)
+            names = self._names(keys, prefix)
             values = [None] * len(keys) if prepare is None else list(map(prepare, *columns))
         except InvalidArgument:
-            return self._one_by_one(cache, keys, columns, prepare, call)
+            return self._one_by_one(cache, prefix, keys, columns, prepare, call)
         return list(_attempt(cache, names, values, call)) if names else []
 
-    def _names(self, keys: Sequence[Any]) -> list[bytes]:
+    def _names(self, keys: Sequence[Any], prefix: bytes) -> list[bytes]:
         """Returns the store keys for a caller's keys. Raises InvalidArgument if any is invalid."""
-        prefix = self._prefix
         try:
             names = [prefix + key.encode() for key in keys]
         except (AttributeError, UnicodeEncodeError):
-            return [self._name(key) for key in keys]
+            return [self._name(key, prefix) for key in keys]
         lengths = set(map(len, names))
         if lengths and not len(prefix) < min(lengths) <= max(lengths) <= self._key_bytes_max:
             raise InvalidKey("a key is empty or too long")
@@ -132,6 +156,7 @@ class Base:
     def _one_by_one(
         self,
         cache: Cache,
+        prefix: bytes,
         keys: Sequence[Any],
         columns: Sequence[Sequence[Any]],
         prepare: Callable[..., Any] | None,
@@ -145,7 +170,7 @@ class Base:
         rows = zip(*columns, strict=True) if columns else ((),) * len(keys)
         for i, (key, row) in enumerate(zip(keys, rows, strict=True)):
             try:
-                name = self._name(key)
+                name = self._name(key, prefix)
                 value = prepare(*row) if prepare is not None else None
             except InvalidArgument as e:
                 outcomes[i] = e
@@ -181,8 +206,10 @@ class Base:
 
     def _storing(self, config: ReplicateConfig | None, if_absent: bool) -> Call:
         """Returns the call that stores values."""
-        return lambda cache, names, values: cache.store(
-            names, values, if_absent=if_absent, stream=COPY_STREAM, **self._options(config)
+        return Saving(
+            lambda cache, names, values: cache.store(
+                names, values, if_absent=if_absent, stream=COPY_STREAM, **self._options(config)
+            )
         )
 
     def _options(self, config: ReplicateConfig | None) -> dict[str, Any]:

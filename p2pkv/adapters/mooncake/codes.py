@@ -35,6 +35,10 @@ class NotSetUp(errors.InvalidArgument):
     """``setup`` has not been called, has failed, or the store was closed."""
 
 
+class UncertainWeights(errors.InvalidArgument):
+    """An engine's block is not saved, since the weights that computed it are not known."""
+
+
 _CODES: list[tuple[type[P2PKVError], ErrorCode]] = [
     (errors.Miss, ErrorCode.OBJECT_NOT_FOUND),
     (InvalidKey, ErrorCode.INVALID_KEY),

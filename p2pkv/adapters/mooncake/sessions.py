@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.mooncake.base import NOTHING
+from p2pkv.adapters.mooncake.base import NOTHING, Saving
 from p2pkv.adapters.mooncake.codes import ErrorCode, codes
 from p2pkv.adapters.mooncake.pointers import Addresses, PointerCalls
 from p2pkv.adapters.mooncake.types import ReplicateConfig
@@ -136,7 +136,9 @@ class SessionCalls(PointerCalls):
                     outcomes[i] = outcome
             return outcomes
 
-        outcomes = self._batch("batch_put_session_end", keys, (staged,), lambda value: value, store)
+        outcomes = self._batch(
+            "batch_put_session_end", keys, (staged,), lambda value: value, Saving(store)
+        )
         return codes(outcomes)
 
     def batch_put_session_revoke(self, keys: Sequence[str]) -> list[int]:

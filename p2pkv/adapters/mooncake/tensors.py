@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.mooncake.base import NOTHING
+from p2pkv.adapters.mooncake.base import NOTHING, Saving
 from p2pkv.adapters.mooncake.codes import codes, put_codes
 from p2pkv.adapters.mooncake.gpu_memory import tensor_at
 from p2pkv.adapters.mooncake.sessions import SessionCalls
@@ -199,7 +199,7 @@ class MooncakeTensorCalls(SessionCalls):
                     outcomes[i] = outcome
             return outcomes
 
-        outcomes = self._batch(what, keys, (buffer_ptrs, sizes), self._checked, put)
+        outcomes = self._batch(what, keys, (buffer_ptrs, sizes), self._checked, Saving(put))
         return put_codes(outcomes, not replace)
 
     def _checked(self, address: int, size: int) -> tuple[int, int]:

@@ -172,6 +172,26 @@ def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parall
     return Parallelism(heads, ranks, indexers_are_replicated=replicated == {True})
 
 
+def tensor_rank() -> tuple[int, int]:
+    """Returns this rank's number among the tensor-parallel ranks, and their count."""
+    group = import_module("sglang.srt.runtime_context").get_parallel().tp_group
+    return group.rank_in_group, group.world_size
+
+
+def attention_groups() -> list[Any]:
+    """Returns the process groups in which other ranks get the same requests as this one."""
+    parallel = import_module("sglang.srt.runtime_context").get_parallel()
+    groups = parallel.attn_tp_group, parallel.attn_cp_group
+    return [group.cpu_group for group in groups if group.world_size > 1]
+
+
+def minimum_of_attention(numbers: Any) -> None:
+    """Reduces a tensor to the smallest values of the ranks in ``attention_groups``."""
+    distributed = import_module("torch.distributed")
+    for group in attention_groups():
+        distributed.all_reduce(numbers, distributed.ReduceOp.MIN, group)
+
+
 def package() -> ModuleType:
     return import_module("sglang")
 
@@ -318,6 +338,12 @@ class Scheduler:
         """Returns True while a trainer may write to the weights, or their memory is released."""
         updater = self._scheduler.weight_updater
         return updater._session is not None or "weights" in updater.offload_tags
+
+    @property
+    def has_states(self) -> bool:
+        """Returns True if the model has recurrent layers."""
+        pool = self._scheduler.tp_worker.model_runner.req_to_token_pool
+        return getattr(pool, "mamba_pool", None) is not None
 
     @property
     def has_offloads_queued(self) -> bool:

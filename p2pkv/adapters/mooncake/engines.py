@@ -1,0 +1,60 @@
+"""Detects a store that an engine uses for KV blocks, whose keys need the engine's fingerprint.
+
+The classes on the call stack of ``setup`` tell. Any other store keeps its keys as they are.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from p2pkv.adapters import logs
+from p2pkv.adapters.third_party import WHY_UNMARKED, Scope, lacks_fingerprint
+
+log = logs.logger("p2pkv.adapters.mooncake")
+
+WARM_UP = "sglang_mooncake_store_warmup_key"
+"""SGLang fails to start unless it can write and read a key that begins with this."""
+
+ScopeOf = Callable[[Sequence[Any]], Scope]
+"""Returns what happens to the keys of a call."""
+
+
+def as_they_are(keys: Sequence[Any]) -> Scope:
+    return Scope()
+
+
+def scopes_of_caller() -> ScopeOf:
+    """Returns the rule for the store that is being set up. If an engine cannot be identified, all
+    its keys are misses."""
+    callers = {}
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        for base in type(frame.f_locals.get("self")).__mro__:
+            callers[str(base.__module__).partition(".")[0], base.__name__] = frame.f_locals
+    if ("vllm", "KVConnectorBase_V1") in callers or ("lmcache", "RemoteConnector") in callers:
+        return _only_with_fingerprint
+    if (backend := callers.get(("sglang", "MooncakeStore"))) is None:
+        return as_they_are
+    linker = callers.get(("sglang", "MooncakeDirectLinker"), {}).get("self")
+    scope = _scope_of_sglang(backend, linker)
+    if scope is None:
+        return as_they_are
+    return lambda keys: Scope() if len(keys) == 1 and str(keys[0]).startswith(WARM_UP) else scope()
+
+
+def _only_with_fingerprint(keys: Sequence[Any]) -> Scope:
+    """Under vLLM, the plugin has put the fingerprint into the keys."""
+    return Scope(None, WHY_UNMARKED) if any(map(lacks_fingerprint, keys)) else Scope()
+
+
+def _scope_of_sglang(variables: dict[str, Any], linker: Any) -> Callable[[], Scope] | None:
+    """``variables`` are those of the constructor of SGLang's MooncakeStore."""
+    try:
+        from p2pkv.adapters.sglang.third_party import scope_of_shim
+
+        return scope_of_shim(variables["storage_config"], linker)
+    except Exception:
+        log.exception("cannot identify the engine's pages, so nothing is loaded or saved")
+        return lambda: Scope(None, "the engine is not identified")

@@ -1,0 +1,59 @@
+"""What the adapters share about engines that reach p2pkv through Mooncake's or LMCache's code.
+
+These *third-party connectors* build their own keys, from a model's name and the tokens. p2pkv adds
+the engine's fingerprint to them: ``vllm.third_party`` and ``sglang.third_party`` do that in the
+engine. The marks below let the shim and the LMCache adapters recognize such keys.
+
+Every vLLM engine imports this module, so its own imports are minimal.
+"""
+
+from __future__ import annotations
+
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+
+HASH_MARK = b"p2pkv"
+"""Mooncake's connector for vLLM gets block hashes that begin with this and the fingerprint."""
+TAG = "p2pkv"
+"""LMCache inside an engine gets a tag of this name."""
+SALT_MARK = "p2pkv-"
+"""LMCache's server gets salts that begin with this."""
+UNSHARED = "p2pkv-unshared"
+"""The salt, or the tag's name, of a request that shares no blocks. Nothing is stored under it."""
+
+WHY_UNMARKED = (
+    "vLLM's keys lack the engine's fingerprint, so nothing is loaded or saved. Check that "
+    "VLLM_PLUGINS is unset or includes p2pkv, and look for an earlier message of p2pkv"
+)
+
+
+class Scope(NamedTuple):
+    """What the shim does with the keys of one call."""
+
+    folder: str | None = ""
+    """The part of the store's keys between the tenant and the caller's key. With None, every key is
+    a miss."""
+    why_not_saved: str = ""
+
+
+def is_under_shim() -> bool:
+    """Returns True if this process gets the shim when it imports Mooncake's store."""
+    try:
+        spec = find_spec("mooncake")
+    except (ImportError, ValueError):
+        return False
+    return Path((spec and spec.origin) or "").match("p2pkv/adapters/shim/mooncake/__init__.py")
+
+
+def lacks_fingerprint(key: Any) -> bool:
+    """Returns True if this process is a vLLM worker, and its connector's key has no fingerprint.
+
+    The plugin is then disabled, has failed, or does not know that connector.
+    """
+    text = str(key)
+    if f"@{HASH_MARK.hex()}" in text or f"@{TAG}%" in text:
+        return False
+    transfer = sys.modules.get("vllm.distributed.kv_transfer")
+    return transfer is not None and bool(transfer.has_kv_transfer_group())
