@@ -182,6 +182,7 @@ _WRAPPED: list[FitRule] = [
         sliding_window_size""",
     ),
     Uses(_CONTROLLER, "write_storage(extra_pools=, ...) mem_pool_host prefetch_capacity_limit"),
+    Uses(_CONTROLLER, "parse_storage_backend_extra_config"),
     Uses(f"{_EXISTENCE_CACHE}:StorageExistenceCache", "pool(name) clear()"),
     Uses(f"{_EXISTENCE_CACHE}:PoolExistenceBeliefs", "invalidate_beyond(hashes, keep_pages)"),
     Uses(_STORAGE, "PoolName"),

@@ -42,6 +42,12 @@ _IDENTITY: list[FitRule] = [
     Uses("vllm.multimodal.hasher:MultiModalHasher", "hash_kwargs(algorithm)"),
     Uses("vllm.config:ECTransferConfig", "ec_connector is_ec_consumer"),
     Uses("vllm.config:VllmConfig", "_resolve_mm_embedding_inputs()"),
+    Uses("vllm.config:VllmConfig", "_post_init_kv_transfer_config()"),
+    Uses("vllm.v1.engine.utils", "get_engine_process_shutdown_timeout(request, process)"),
+    Uses(
+        "vllm.v1.engine.utils:CoreEngineProcManager",
+        "__init__(vllm_config=, ...) shutdown(timeout)",
+    ),
     Uses("vllm.config:MultiModalConfig", "enable_mm_embeds allow_missing_mm_embeddings"),
     Uses("vllm.lora.request:LoRARequest", "lora_name lora_int_id lora_path load_inplace"),
     Uses("vllm.multimodal.inputs:MultiModalFeatureSpec", "identifier mm_position"),

@@ -148,7 +148,6 @@ def vllm(kv: Client, tmp_path: Path, worker: str) -> Iterator[Any]:
             {
                 "kv_connector": "MooncakeStoreConnector",
                 "kv_role": "kv_both",
-                "kv_load_failure_policy": "recompute",
             },
             variables=variables,
             worker_cls=f"vllm_stand_ins.{worker}",

@@ -159,7 +159,6 @@ def connector(cluster, **options):
     return {
         "kv_connector": "P2PKVConnector",
         "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
         "kv_connector_extra_config": _options(cluster, options),
     }
 
