@@ -8,11 +8,12 @@ from __future__ import annotations
 import errno
 import socket
 from collections.abc import Iterator
-from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from struct import Struct
 from typing import Any, NamedTuple
+
+from p2pkv.host.interrupts import raise_if_interrupt
 
 IpAddress = IPv4Address | IPv6Address
 
@@ -70,9 +71,11 @@ def owner_of(peer: TcpEnd, own: TcpEnd, *, accepted: bool) -> int | None:
 
 def _find(local: TcpEnd, remote: TcpEnd) -> _Socket | None:
     """Returns the socket that gets the packets from ``remote`` to ``local``."""
-    with suppress(OSError):
+    try:
         if found := _ask_netlink(local, remote):
             return found
+    except OSError as e:
+        raise_if_interrupt(e)
     # Sandboxes such as gVisor have no sock_diag, and a kernel without the module tcp_diag responds
     # as if the socket did not exist. Reading all sockets is much slower.
     return _search_proc(local, remote)
