@@ -137,6 +137,7 @@ def up(
         "memory_limit_bytes": TRIAL_MEMORY,
         "replication_factor": default_copies(count),
         "swim.preset": "local",
+        "prefault": True,  # A GPU copies directly only from memory that is allocated.
     }
     config = load(NodeConfig, flags, file, defaults=defaults)
     _check_fit(config, count)
