@@ -41,10 +41,8 @@ def backend(cluster: Any, zero_copy: bool = True, **options: Any) -> dict[str, A
         "backend_name": "p2pkv",
         "module_path": "p2pkv.adapters.sglang",
         "class_name": "P2PKVStorage",
-        "interface_v1": int(zero_copy),
-        "hicache_storage_pass_prefix_keys": True,
         "p2pkv": {"cache": PATIENCE, **where, **options},
-    }
+    } | ({} if zero_copy else {"interface_v1": 0})
 
 
 def host_pool(

@@ -218,7 +218,6 @@ def test_a_decode_engine_offloads_only_what_the_next_turn_loads(dp, pair, kv, dr
 
     log = pair.decode.log
     assert log.count("this decode engine offloads no pages") == bool(draft)
-    assert "hicache_storage_pass_prefix_keys is off" not in log
     assert "--hicache-host-memory-mode buffer_only" not in log
 
 

@@ -589,3 +589,15 @@ def test_the_manual_lists_exactly_the_patches_that_an_engine_gets(start, cluster
     engines = ("the plugin", "the backend", "`buffer_only`", "exclusive caching")
     listed = patch_scanner.listed("sglang-patches.md", engines)
     assert {patch.replace("LlamaForCausalLM.", "model.") for patch in made} == listed
+
+
+def test_an_engine_that_would_not_use_the_backend_does_not_start(start):
+    engine = start(enable_hierarchical_cache=False, hicache_host_memory_mode="cache")
+    wait_for(lambda: "add --enable-hierarchical-cache" in engine.log, "the engine starts", 120.0)
+
+
+def test_the_manuals_command_places_pages_by_host_and_copies_none(start, cluster):
+    engine = start()
+    until_it_saves(engine, cluster)
+    assert "/direct" in engine.log
+    assert "placed by hash" not in engine.log

@@ -3,9 +3,8 @@
 Configure SGLang to load ``P2PKVStorage``:
 
     --hicache-storage-backend dynamic
-    --hicache-storage-backend-extra-config '{"backend_name": "p2pkv", "interface_v1": 1,
-        "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage",
-        "hicache_storage_pass_prefix_keys": true}'
+    --hicache-storage-backend-extra-config '{"backend_name": "p2pkv",
+        "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage"}'
 
 SGLang calls a KV cache block a *page*. The modules ``identity`` and ``ranks`` build the page keys,
 ``pages`` locates pages in host memory, and ``engine`` tracks the weights. ``lookups`` finds hits,
