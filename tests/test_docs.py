@@ -43,11 +43,14 @@ def test_all_pages_start_the_trial_cluster_with_the_same_command() -> None:
             assert command == start, page.name
 
 
-def test_only_the_trial_starts_vllm_without_a_shutdown_timeout() -> None:
-    blocks = code_blocks(MANUAL, "(?:sh|console)")
-    commands = [block for block in blocks if "-transfer-config" in block]
-    (trial,) = [command for command in commands if "--shutdown-timeout 120" not in command]
-    assert "p2pkv up" in trial
+def test_no_command_has_an_option_that_only_prevents_a_loss() -> None:
+    commands = [
+        *code_blocks(MANUAL, "(?:sh|console)"),
+        (ROOT / "deploy/kubernetes/engine.yaml").read_text(),
+    ]
+    for command in commands:
+        assert not re.search("shutdown-timeout|P2PKV_PREFAULT=true p2pkv up|interface_v1", command)
+        assert "kv_load_failure_policy" not in command or "NixlConnector" in command
 
 
 def test_code_block_lines_have_at_most_100_characters() -> None:

@@ -13,7 +13,6 @@ spec:
     spec:
       # A Service named vllm or p2pkv-data would otherwise set VLLM_PORT or P2PKV_DATA_PORT.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 130
       tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
       # Only the node's user can open the node's shared memory.
       securityContext:
@@ -27,9 +26,8 @@ spec:
           image: vllm-with-p2pkv  # your vLLM image, after `pip install` of p2pkv
           command: [vllm, serve, MODEL]
           args:
-            - --shutdown-timeout=120  # time to finish requests, and then to write the cache back
             - --kv-transfer-config
-            - '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute"}'
+            - '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
           envFrom:
             - configMapRef: {name: p2pkv-client}  # the cluster's name and address, and the key's path
           env:

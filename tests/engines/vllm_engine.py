@@ -44,7 +44,6 @@ def engine(options: dict[str, Any]) -> Any:
         arguments["kv_transfer_config"] = {
             **({} if "kv_connector" in transfer else ours),
             "kv_role": "kv_both",
-            "kv_load_failure_policy": "recompute",
             **transfer,
         }
     if events := options.get("events"):

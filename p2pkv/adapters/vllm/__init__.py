@@ -2,8 +2,7 @@
 
 Configure vLLM to use ``P2PKVConnector``:
 
-    --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both",
-                           "kv_load_failure_policy": "recompute"}'
+    --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 
 The connector's scheduler side (``scheduler/``) decides which blocks are loaded and saved, and one
 worker per rank (``worker/``) transfers them. The two exchange the messages in ``metadata.py``. The
