@@ -1,5 +1,6 @@
 """TLS on a data connection: who is admitted, and that it can be polled like a plain socket."""
 
+import hmac
 import random
 import select
 import socket
@@ -10,13 +11,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import compress, product
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
 from p2pkv._native import _build
 from p2pkv.config import ClientConfig, NodeConfig, build, load
 from p2pkv.errors import ConfigError, ProtocolError
-from p2pkv.transport import tls
+from p2pkv.transport import stream, tls
 from p2pkv.transport.stream import advance
 from p2pkv.transport.trailers import trailer, without_trailer
 
@@ -108,6 +110,63 @@ def test_polling_alone_moves_every_byte_across_changes_of_the_key(ends, monkeypa
     assert not tls.is_ahead(near)
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize("padding", [[], ["-record_padding", "4096"]], ids=["plain", "padded"])
+def test_records_and_key_updates_are_those_of_libssl(padding, monkeypatch):
+    """The peer is ``openssl s_client``. It prints what it receives, and ``k`` updates its key."""
+    monkeypatch.setattr(tls, "RECORDS_PER_KEY", 3)
+    assert not tls.lack()
+    key, text = hmac.digest(SECRET, b"T", "sha256"), random.randbytes(30_000).hex().encode()
+
+    def read(into, wanted):
+        got, buffer = b"", bytearray(1 << 16)
+        while not got.endswith(wanted):
+            got += buffer[: (count := into(buffer))]
+            assert count
+        return got
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(60)
+        command = ["openssl", "s_client", "-brief", "-psk", key.hex(), "-psk_identity", "p2pkv"]
+        command += ["-connect", f"127.0.0.1:{listener.getsockname()[1]}", *padding]
+        with (
+            subprocess.Popen(command, 0, stdin=PIPE, stdout=PIPE, stderr=PIPE) as peer,
+            tls.TlsSocket.of(listener.accept()[0]) as sock,
+        ):
+            sock.settimeout(60)
+            tls.Handshake(SECRET, b"", accepts=True).respond(sock)
+
+            def receive(buffer):
+                while True:
+                    assert readable(sock, 60)
+                    with suppress(BlockingIOError):
+                        return stream.receive_some(sock, [buffer])
+
+            for _ in range(3):
+                sock.sendall(text)
+                assert read(peer.stdout.readinto, text) == text
+                peer.stdin.write(text)
+                assert read(receive, text) == text
+                peer.stdin.write(b"k\n")
+                read(peer.stderr.readinto, b"KEYUPDATE\n")
+                peer.stdin.write(b"0")
+                assert read(receive, b"0") == b"0"
+
+
+def test_an_altered_record_leaves_none_of_its_bytes_in_the_target(ends):
+    shake_hands(near := ends[0], far := ends[1])
+    near.send(b"\1" * 5000)
+    far.setblocking(True)
+    record = bytearray(far.recv(5022, socket.MSG_WAITALL))
+    far.setblocking(False)
+    record[100] ^= 1
+    socket.socket.send(near, record)
+    assert readable(far, 10)
+    with pytest.raises(OSError, match="altered"):
+        far.recv_into(buffer := bytearray(10_000))
+    assert not any(buffer)
+
+
 def test_a_socket_stays_readable_while_decrypted_bytes_wait(ends):
     shake_hands(near := ends[0], far := ends[1])
     near.send(b"abc")
@@ -174,10 +233,10 @@ def test_the_declarations_fit_the_headers_of_openssl(tmp_path):
     source.write_text(
         '#include "libssl.h"\n'
         "#define F(result, name, ...) result name(__VA_ARGS__);\n"
-        "#include <openssl/err.h>\n#include <openssl/ssl.h>\n"
-        "LIBSSL_FUNCTIONS(F)\n"
+        "#include <openssl/err.h>\n#include <openssl/hmac.h>\n#include <openssl/ssl.h>\n"
+        "LIBSSL_FUNCTIONS(F)\nLIBCRYPTO_FUNCTIONS(F)\n"
         '#define C(name, value) _Static_assert(name == value, "a constant differs");\n'
-        "LIBSSL_CONSTANTS(C)\n"
+        "LIBSSL_CONSTANTS(C)\nLIBCRYPTO_CONSTANTS(C)\n"
     )
     if not Path("/usr/include/openssl/ssl.h").exists():
         pytest.skip("OpenSSL's headers are not installed")
