@@ -16,6 +16,8 @@ from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.coalescing import Coalescer
 from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS
+from p2pkv.drivers.lanes import Lanes, Split
+from p2pkv.drivers.value_batch import ValueBatch
 from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.operations.arguments import (
     get_options,
@@ -57,13 +59,27 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     def _connect(self, ops: Operations) -> _Connection:
         driver = AsyncDriver(ops.config, ops.router)
-        return driver, driver.direct.coalescing(Coalescer(driver, ops).queue), None, driver.drop
+        direct = driver.direct.coalescing(Coalescer(driver, ops).queue)
+        return driver, direct, Lanes(ops, driver.blocking), driver.drop
 
     def _finish(self, begun: PartialResult | None, operation: Operation[T]) -> Awaitable[T]:
         """Run the rest of a direct call. All calls share one channel, so it is the same one."""
         if begun is not None and not begun.sent and not begun.left:
             return self._report(begun, operation)
         return self._driver.run(operation)
+
+    async def _in_lanes(self, split: Split) -> None:
+        try:
+            # Only this loop's channel keeps a write behind a cancelled one of a coalesced batch.
+            if not self._driver.orphans:
+                self._lanes.start(split, self._ops)
+            for items in split.for_caller():
+                await self._transfer_part(split, items)
+        except BaseException:
+            split.stop()
+            raise
+        finally:  # No thread may use a buffer after the call, even after a cancellation.
+            await split.ended()
 
     async def _report(self, begun: PartialResult, operation: Operation[T]) -> T:
         """Run an operation that only raises the error of a coalesced call."""
@@ -77,6 +93,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """Close the sockets. Calls in flight raise ClosedClient, Unreachable or Indeterminate."""
         if self._begin_closing():
             await self._driver.aclose()
+            self._lanes.close()
             self._dropped.detach()
 
     async def __aenter__(self) -> Self:
@@ -267,15 +284,33 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
             steps = put_parts(self, keys, gpu, options, timeout)
             return all_of(await self._run_steps(steps))
+        return await self._transfer(ValueBatch(PUT, keys, values, options), timeout)
+
+    async def _transfer(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+        """See ``Client._transfer``."""
+        if not self._lanes.may_split(batch):
+            return await self._transfer_whole(batch, timeout)
+        if split := self._lanes.split(self._ops, batch, timeout):
+            await self._in_lanes(split)
+            results = split.results()
+        else:
+            results = await self._transfer_whole(batch, timeout)
+        self._lanes.note(batch, results)
+        return results
+
+    async def _transfer_part(self, split: Split, items: list[int]) -> None:
+        with split.transferring(items) as (batch, timeout, results):
+            results += await self._transfer_whole(batch, timeout)
+
+    async def _transfer_whole(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.put(PUT, keys, values, options, timeout)
+        done = batch.begin(self._direct, timeout)
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
-        pairs = zip(keys, values, strict=True)
-        return await self._finish(done, self._ops.batch_put(pairs, options, timeout, done))
+        return await self._finish(done, batch.rest(self._ops, timeout, done))
 
     @overload
     async def batch_get(
@@ -299,14 +334,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, options = key_list(keys), get_options(within)
         if zero_copy:
             return await self._driver.run(self._ops.batch_get_views(keys, timeout, options))
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, None, timeout, options)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done
-        return await self._finish(done, self._ops.batch_get(keys, timeout, done, options))
+        return await self._transfer(ValueBatch(GET, keys, None, options), timeout)
 
     async def batch_put_from(
         self,
@@ -339,16 +367,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     async def _put_parts(
         self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
     ) -> list[int]:
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.put(PUT_PARTS, keys, values, options, timeout)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done
-        return await self._finish(
-            done, self._ops.batch_put_from(keys, values, options, timeout, done)
-        )
+        return await self._transfer(ValueBatch(PUT_PARTS, keys, values, options), timeout)
 
     async def batch_get_into(
         self,
@@ -367,10 +386,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return all_of(
                 await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout))
             )
-        if ranges is not None:
-            return await self._read_into(keys, targets, timeout, options, ranges)
-
-        return await self._read_into(keys, targets, timeout, options)
+        return await self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
     async def _read_into(
         self,
@@ -380,28 +396,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, targets, timeout, options, ranges)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done
-        return await self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, options)
-        )
+        return await self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
     async def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
-        if self._driver.time_slice_is_over():
-            await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, make, timeout)
-        if type(done) is PartialResult and done.coalesced:
-            done = await done.coalesced
-        if isinstance(done, list):
-            return done
-        get = self._ops.batch_get_fresh(self._ops.stored_keys(keys), make, timeout, done)
         try:
-            return await self._finish(done, get)
+            return await self._transfer(ValueBatch(GET, keys, make), timeout)
         except BatchError as e:
             return e.results
 

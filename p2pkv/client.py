@@ -28,7 +28,8 @@ from p2pkv.config import replace as replace_config
 from p2pkv.config.client_settings import ClientSettings
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
-from p2pkv.drivers.parallel_reads import Lanes
+from p2pkv.drivers.lanes import Lanes, Split
+from p2pkv.drivers.value_batch import ValueBatch
 from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
 from p2pkv.host import uwsgi
 from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
@@ -65,7 +66,7 @@ from p2pkv.types import Member
 log = logging.getLogger("p2pkv.config")
 
 T = TypeVar("T")
-_Connection = tuple[Any, FastPath, Lanes | None, Callable[[], object]]
+_Connection = tuple[Any, FastPath, Lanes, Callable[[], object]]
 """A driver, its direct calls and lanes, and a function that closes them without blocking."""
 
 
@@ -147,7 +148,7 @@ class BaseClient(PerProcess):
     _memory: RegisteredMemory
     _driver: Any
     _direct: FastPath
-    _lanes: Lanes | None
+    _lanes: Lanes
     _dropped: finalize[..., Any]
     _owned_by_node = _is_closed = _saves_blocks = False
     offers_prompts = False
@@ -381,7 +382,7 @@ class Client(BaseClient, TensorCalls):
 
     def _connect(self, ops: Operations) -> _Connection:
         driver = SocketDriver(ops.config, ops.router)
-        lanes = Lanes(ops) if ops.config.lanes > 1 else None
+        lanes = Lanes(ops, lambda: driver)
         return (
             driver,
             driver.direct,
@@ -390,9 +391,17 @@ class Client(BaseClient, TensorCalls):
         )
 
     def _finish(self, begun: PartialResult | None, operation: Operation[T]) -> T:
-        """Run the rest of a direct call, on the channel on which it has sent its requests."""
-        result: T = ((begun and begun.run) or self._driver.run)(operation)
-        return result
+        return self._driver.finish(begun, operation)
+
+    def _in_lanes(self, split: Split) -> None:
+        try:
+            self._lanes.start(split, self._ops, self._direct)
+            for items in split.for_caller():
+                self._transfer_part(split, items)
+            split.wait()
+        finally:  # No thread may use a buffer after the call, even after an interrupt.
+            split.stop()
+            split.wait()
 
     # -- one key
 
@@ -602,11 +611,29 @@ class Client(BaseClient, TensorCalls):
         if self._memory.device_pools and (gpu := of_parts(values, self._memory, False, None)):
             steps = put_parts(self, keys, gpu, options, timeout)
             return all_of(self._run_steps(steps))
-        done = self._direct.put(PUT, keys, values, options, timeout)
+        return self._transfer(ValueBatch(PUT, keys, values, options), timeout)
+
+    def _transfer(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+        """Put or get a batch, in several parts at once if it is large."""
+        if not self._lanes.may_split(batch):
+            return self._transfer_whole(batch, timeout)
+        if split := self._lanes.split(self._ops, batch, timeout):
+            self._in_lanes(split)
+            results = split.results()
+        else:
+            results = self._transfer_whole(batch, timeout)
+        self._lanes.note(batch, results)
+        return results
+
+    def _transfer_part(self, split: Split, items: list[int]) -> None:
+        with split.transferring(items) as (batch, timeout, results):
+            results += self._transfer_whole(batch, timeout)
+
+    def _transfer_whole(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+        done = batch.begin(self._direct, timeout)
         if isinstance(done, list):
             return done
-        pairs = zip(keys, values, strict=True)
-        return self._finish(done, self._ops.batch_put(pairs, options, timeout, done))
+        return self._finish(done, batch.rest(self._ops, timeout, done))
 
     @overload
     def batch_get(
@@ -644,10 +671,7 @@ class Client(BaseClient, TensorCalls):
         keys, options = key_list(keys), get_options(within)
         if zero_copy:
             return self._driver.run(self._ops.batch_get_views(keys, timeout, options))
-        done = self._direct.read(GET, keys, None, timeout, options)
-        if isinstance(done, list):
-            return done
-        return self._finish(done, self._ops.batch_get(keys, timeout, done, options))
+        return self._transfer(ValueBatch(GET, keys, None, options), timeout)
 
     def batch_put_from(
         self,
@@ -681,10 +705,7 @@ class Client(BaseClient, TensorCalls):
     def _put_parts(
         self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
     ) -> list[int]:
-        done = self._direct.put(PUT_PARTS, keys, values, options, timeout)
-        if isinstance(done, list):
-            return done
-        return self._finish(done, self._ops.batch_put_from(keys, values, options, timeout, done))
+        return self._transfer(ValueBatch(PUT_PARTS, keys, values, options), timeout)
 
     def batch_get_into(
         self,
@@ -713,13 +734,7 @@ class Client(BaseClient, TensorCalls):
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
             return all_of(self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout)))
-        if ranges is not None:
-            return self._read_into(keys, targets, timeout, options, ranges)
-        if self._lanes is not None:
-            return self._lanes.read(
-                partial(self._read_into, options=options), keys, targets, timeout
-            )
-        return self._read_into(keys, targets, timeout, options)
+        return self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
     def _read_into(
         self,
@@ -729,20 +744,11 @@ class Client(BaseClient, TensorCalls):
         options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
-        done = self._direct.read(GET, keys, targets, timeout, options, ranges)
-        if isinstance(done, list):
-            return done
-        return self._finish(
-            done, self._ops.batch_get_into(keys, targets, timeout, ranges, done, options)
-        )
+        return self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
     def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
-        done = self._direct.read(GET, keys, make, timeout)
-        if isinstance(done, list):
-            return done
-        get = self._ops.batch_get_fresh(self._ops.stored_keys(keys), make, timeout, done)
         try:
-            return self._finish(done, get)
+            return self._transfer(ValueBatch(GET, keys, make), timeout)
         except BatchError as e:
             return e.results
 
@@ -972,7 +978,6 @@ class Client(BaseClient, TensorCalls):
         self.close()
 
 
-def _close(lanes: Lanes | None, driver: SocketDriver) -> None:
-    if lanes is not None:
-        lanes.close()
+def _close(lanes: Lanes, driver: SocketDriver) -> None:
+    lanes.close()
     driver.close()

@@ -19,8 +19,10 @@ SOURCE, TARGET = PACKAGE / "client.py", PACKAGE / "async_client.py"
 MARKER = "    # -- scripts/gen_async_client.py writes the rest of this file from client.py.\n"
 BLOCKING_ONLY = {"report_usage", "offer_prompt", "touch_prompts", "removals"}
 """AsyncClient lacks these methods, and the special methods such as ``__getitem__``."""
-WAITING = {"self._driver.run", "self._finish", "self._run_steps"}
+WAITING = {"self._driver.run", "self._finish", "self._run_steps", "self._in_lanes"}
 """These functions block in Client, and are awaited in AsyncClient."""
+DIRECT = ("self._direct.", "batch.begin")
+"""The names of direct calls begin with one of these."""
 TIME_SLICE = ("if self._driver.time_slice_is_over():", "    await self._driver.let_others_run()")
 """A direct call never yields to the event loop, so these lines precede each one."""
 COALESCED = (
@@ -60,9 +62,6 @@ def called(node: ast.AST) -> str:
 def edits_in(node: ast.AST, statement: ast.AST, awaited: set[str]) -> Iterator[Edit]:
     """Yields the edits that make ``node``, which is a part of ``statement``, asynchronous."""
     statement = node if isinstance(node, ast.stmt) else statement
-    if isinstance(node, ast.If) and "self._lanes" in ast.unparse(node.test):
-        yield start(node), end(node), ""  # Parallel streams need threads.
-        return
     if isinstance(node, ast.For) and called(node.iter).startswith("self."):
         yield before(node, "async ")
     elif isinstance(node, ast.YieldFrom):
@@ -72,7 +71,7 @@ def edits_in(node: ast.AST, statement: ast.AST, awaited: set[str]) -> Iterator[E
         yield end(node.value), end(node.value), ")"
     elif called(node) in awaited:
         yield before(node, "await ")
-    elif called(node).startswith("self._direct."):
+    elif called(node).startswith(DIRECT):
         indent = "\n" + " " * statement.col_offset
         yield before(statement, indent.join(TIME_SLICE) + indent)
         yield end(statement), end(statement), indent + indent.join(COALESCED)

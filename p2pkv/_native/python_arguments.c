@@ -279,6 +279,28 @@ void p2pkv_memory_release(struct p2pkv_memory *memory) {
     PyMem_Free(memory->iov);
 }
 
+/* Takes a list of values, `Pools` or None, and the flags `writable` and `takes_parts`. Returns the
+ * size of each value, or None if one is invalid or unusual. */
+P2PKV_EXPORT PyObject *p2pkv_memory_sizes(PyObject *self, PyObject *const *args, Py_ssize_t count) {
+    if (count != 4)
+        return PyErr_Format(PyExc_TypeError, "%zd arguments, not 4", count);
+    struct p2pkv_memory memory = {.writable = PyLong_AsLong(args[2]) != 0,
+                                  .takes_parts = PyLong_AsLong(args[3]) != 0};
+    Py_ssize_t values = PyList_Size(args[0]);
+    if (PyErr_Occurred() || p2pkv_memory_use_pools(&memory, args[1]))
+        return NULL;
+    PyObject *sizes = PyList_New(values);
+    for (Py_ssize_t i = 0; sizes != NULL && i < values; i++) {
+        int64_t bytes = p2pkv_memory_take(&memory, PyList_GetItem(args[0], i));
+        PyObject *size = bytes < 0 ? NULL : PyLong_FromSize_t((size_t)bytes);
+        memory.count = 0;
+        if (size == NULL || PyList_SetItem(sizes, i, size))
+            Py_DECREF(sizes), sizes = NULL;
+    }
+    p2pkv_memory_release(&memory);
+    return sizes != NULL || PyErr_Occurred() ? sizes : Py_NewRef(Py_None);
+}
+
 /* -- ranges */
 
 static int as_range_bound(PyObject *object, uint64_t *bound) {

@@ -44,6 +44,7 @@ from p2pkv.protocol.requests import (
     Pause,
     Peer,
     RequestResult,
+    Signal,
 )
 from p2pkv.transport.rdma.routes import Route
 
@@ -58,6 +59,29 @@ NODES_OF_A_SAVE = 100
 about how many receive the directory entries of a long prompt."""
 UNUSED_S = 30.0
 """A channel is closed once nobody has used it for this long, or up to twice as long."""
+STOP_CHECK_NS = 10 * MILLISECOND_NS
+"""A thread whose call another thread may stop checks for that at least this often."""
+
+
+class _Thread(threading.local):
+    stop: Signal | None = None
+
+
+_thread = _Thread()
+
+
+class Stopped(BaseException):
+    """Ends a call as an interrupt does, which closes its channel and abandons its writes."""
+
+
+@contextmanager
+def stopping_at(signal: Signal) -> Iterator[None]:
+    """Makes this thread's calls raise Stopped once the signal is set."""
+    _thread.stop = signal
+    try:
+        yield
+    finally:
+        _thread.stop = None
 
 
 class BlockingChannel(Channel):
@@ -96,7 +120,8 @@ class BlockingChannel(Channel):
         """Send all requests, and wait for the responses."""
         began = monotonic()
         requests, timeouts = exchange.requests, Timeouts(exchange, began)
-        poll, countdown = self._reactor.turn, Countdown(len(requests))
+        poll = self._reactor.turn if _thread.stop is None else self._turn_unless_stopped
+        countdown = Countdown(len(requests))
         times = timeouts.first_ns, exchange.deadline_ns
         calls = [Call(request, countdown.count, *times) for request in requests]
         if not any(request.begun for request in requests):
@@ -119,6 +144,11 @@ class BlockingChannel(Channel):
                 self.look(calls, timeouts)
         self.compare(calls, exchange.hedge)
         return outcomes(calls)
+
+    def _turn_unless_stopped(self, until_ns: int = 0) -> None:
+        if _thread.stop is not None and _thread.stop.is_set:
+            raise Stopped
+        self._reactor.turn(min(until_ns, monotonic() + STOP_CHECK_NS))
 
     def _connecting_ns(self, calls: list[Call], began: int, submitted: int) -> int:
         """Returns the time that the pending calls have spent on connection setup, by which their
@@ -168,11 +198,13 @@ class SocketDriver:
 
     An interrupt, such as KeyboardInterrupt, closes the thread's channel, because it may have left
     the channel in an inconsistent state.
+
+    An asyncio client passes its ``shared`` state, to run the lanes of its large batches here.
     """
 
-    def __init__(self, config: ClientConfig, router: Router) -> None:
+    def __init__(self, config: ClientConfig, router: Router, shared: Shared | None = None) -> None:
         self._config = config
-        self._shared = shared = Shared(config, router, LocalIndexes(config))
+        self._shared = shared = shared or Shared(config, router, LocalIndexes(config))
         self._channels: Pool[BlockingChannel] = Pool(
             config.connections_max,
             partial(BlockingChannel, shared),
@@ -219,6 +251,11 @@ class SocketDriver:
                 outcome.run = self._finish_write
         channels.give(checkout)
         return outcome
+
+    def finish(self, begun: PartialResult | None, operation: Operation[T]) -> T:
+        """Run the rest of a direct call, on the channel on which it has sent its requests."""
+        result: T = ((begun and begun.run) or self.run)(operation)
+        return result
 
     def _finish_write(self, operation: Operation[T]) -> T:
         """Run the rest of a batch of which the native call has already written some keys."""

@@ -13,6 +13,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Collection, Container, Iterable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
+from copy import copy
 from typing import Any
 
 import zmq
@@ -85,6 +86,12 @@ class Shared:
         self.abandoned = Abandoned(router)
         self.id = new_client_id(NODE if member else self.key_file.session_mark or CLIENT)
         self.pid = os.getpid()
+
+    def for_threads(self) -> Shared:
+        """Returns the same state with its own ZeroMQ context, for a driver that ends by itself."""
+        other = copy(self)
+        other.context = new_context()
+        return other
 
     def search_config(self) -> ClientConfig:
         """Returns the configuration for node discovery. If the seeds came from a tenant key file,
@@ -329,7 +336,10 @@ class Channel:
         self._routes = None
         if connection is None:
             self._unmap_when_ended(to)
-        elif isinstance(connection.transfers, SharedTransfers):
+            return
+        is_tcp = connection.transfers.name == "tcp"
+        self.router.note_connection(to, is_tcp and bool(connection.native.tls))
+        if isinstance(connection.transfers, SharedTransfers):
             self._shared.published.add(to, connection.transfers.arena)
         elif connection.transfers.route is not None:
             self.router.routes[to] = connection.transfers.route

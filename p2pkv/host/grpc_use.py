@@ -39,7 +39,7 @@ def begin(user: object) -> None:
     Raises TooManyOpenFiles, ForkedClient or ConfigError.
     """
     global _was_used
-    if (patcher := _thread_patcher()) is not None:
+    if (patcher := thread_patcher()) is not None:
         raise ConfigError(
             f"cannot connect to etcd from this process: {patcher} has patched its threads, and "
             "gRPC would block all of them; run nodes in separate processes",
@@ -64,10 +64,10 @@ def end(user: object) -> None:
 
 def is_safe() -> bool:
     """Returns false if threads are greenlets, or if a parent used gRPC before it forked."""
-    return not _parent_has_used and _thread_patcher() is None
+    return not _parent_has_used and thread_patcher() is None
 
 
-def _thread_patcher() -> str | None:
+def thread_patcher() -> str | None:
     """Returns the name of the library that has replaced threads by greenlets, if one has."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
