@@ -14,8 +14,6 @@ from p2pkv.config import BY_DEFAULT, JOINED, RUNS_HERE, ClientConfig, config_sou
 
 SHIM = Path(__file__).parent.parent / "adapters" / "shim"
 """This directory holds the shim package ``mooncake``."""
-PLUGIN_LISTS = ("VLLM_PLUGINS", "SGLANG_PLUGINS")
-"""If one of these variables is set, its engine loads only the plugins that it names."""
 
 
 @with_connection
@@ -41,8 +39,10 @@ def mooncake_shim(
     if config.etcd is not None:
         environ.pop(config_sources.variable_of("seeds"), None)
     environ["PYTHONPATH"] = os.pathsep.join(filter(None, (str(SHIM), os.environ.get("PYTHONPATH"))))
-    for name in environ.keys() & PLUGIN_LISTS:  # The plugin identifies the engine's weights.
-        environ[name] = ",".join(dict.fromkeys(filter(None, (*environ[name].split(","), "p2pkv"))))
+    # vLLM loads only the plugins in this list. Without p2pkv's, its keys have no fingerprint.
+    if (plugins := environ.get("VLLM_PLUGINS")) is not None:
+        names = filter(None, (*plugins.split(","), "p2pkv"))
+        environ["VLLM_PLUGINS"] = ",".join(dict.fromkeys(names))
     try:
         os.execvpe(program[0], program, environ)
     except OSError as e:

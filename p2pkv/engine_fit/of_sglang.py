@@ -354,11 +354,6 @@ _THIRD_PARTY: list[FitRule] = [
         "tp_size pp_size attn_cp_size tp_lcm_size should_split_heads extra_config",
     ),
     Uses(f"{_SRT}.mem_cache.storage.mooncake_store.mooncake_direct_linker", "MooncakeDirectLinker"),
-    Uses(
-        f"{_SRT}.mem_cache.unified_cache.unified_cache_linker:UnifiedCacheLinker",
-        "uniform_attn_keys",
-        since=(1, 0),
-    ),
     Contains(
         f"{_SRT}.mem_cache.storage.lmcache.lmcache_unified_radix_cache:LMCacheUnifiedRadixCache",
         ("self.lmcache_connector.submit_lookup(", "self.lmcache_connector.submit_store("),

@@ -429,6 +429,22 @@ def deliver_shutdown_to_first_rank_only() -> None:
     precede(Scheduler, "process_input_requests", drop)
 
 
+def link_latents() -> None:
+    """Lets the direct linker serve an MLA model on a CPU, as if it had an empty sparse indexer."""
+    import torch
+    from sglang.srt.mem_cache.hybrid_cache.linker_pool_assembler import _build_dsa_device_pool_group
+    from sglang.srt.mem_cache.storage.mooncake_store import mooncake_direct_linker as linker
+
+    def pools(kvcache: Any, page_size: int, **_: Any) -> Any:
+        pages = len(kvcache.kv_buffer[0]) // page_size
+        index = torch.zeros(kvcache.layer_num, pages, page_size, dtype=torch.uint8)
+        kvcache.index_k_with_scale_buffer = list(index)
+        return _build_dsa_device_pool_group(kvcache, page_size)
+
+    linker.resolve_hybrid_device_pool_group = pools
+    linker.device_module = mock.MagicMock()  # Its streams: a CPU finishes each copy at once.
+
+
 def adapter_item_counts() -> Any:
     modules = ((each, str(type(each).__module__)) for each in gc.get_objects())
     return item_counts([each for each, name in modules if name.startswith("p2pkv.")])
@@ -461,6 +477,8 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         rename(renamed, f"{renamed}_anew")
     if arguments.pop("retracts", False):
         sys.modules["sglang.srt.managers.scheduler"].TEST_RETRACT = True
+    if "enable_unified_cache_external_linker" in arguments:
+        link_latents()
     if "max_mamba_cache_size" in arguments:
         sglang_kernels.for_recurrent_layers()
     if "speculative_algorithm" in arguments:

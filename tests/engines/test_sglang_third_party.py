@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 from clusters import Cluster
-from sglang_engine import HICACHE, Engine
+from sglang_engine import HICACHE, Engine, tiny_model_of
 from sglang_pages import PAGE
+from test_sglang_cache_kinds import MLA
 from test_sglang_engine import (  # noqa: F401 - fixtures
     CHANGED,
     LORAS,
@@ -31,6 +32,7 @@ from test_vllm import LMCACHE, lmcache_server
 from weight_locks import being_read
 
 from p2pkv.commands.mooncake import SHIM
+from p2pkv.engine_versions import version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -44,6 +46,15 @@ MOONCAKE = {
     "global_segment_size": 0,
     "check_server": False,
     "prefetch_threshold": PAGE,
+}
+BACKEND = HICACHE | {
+    "hicache_storage_backend": "mooncake",
+    "hicache_storage_backend_extra_config": json.dumps(MOONCAKE),
+}
+LINKER = {
+    "enable_unified_cache_external_linker": True,
+    "unified_cache_external_linker_backend": "mooncake",
+    "unified_cache_external_linker_config": MOONCAKE,
 }
 
 
@@ -72,10 +83,7 @@ class Store:
         with pytest.MonkeyPatch.context() as patch:
             if self.kind == "mooncake":
                 patch.syspath_prepend(SHIM)
-                arguments |= HICACHE | {
-                    "hicache_storage_backend": "mooncake",
-                    "hicache_storage_backend_extra_config": json.dumps(MOONCAKE),
-                }
+                arguments |= LINKER if arguments.pop("linker", False) else BACKEND
             else:  # Each host has its own file, which must not keep engines apart.
                 file = self._folder / f"{name}.yaml"
                 file.write_text(f"mp_host: 127.0.0.1\nmp_port: {self._port}\n# {name}\n")
@@ -179,3 +187,20 @@ def test_ranks_share_their_pages_also_after_a_partial_update(
     assert cached(store.engine(folders.old, stack), prompt(7)) == 0
     by_tensors(ranks, folders.new, only=CHANGED)
     assert [cached(ranks, prompt(7)) for _ in range(2)] == [0, WHOLE]
+
+
+@pytest.fixture
+def latent(tmp_path: Path) -> Path:
+    if version_of("sglang") < (1, 0):
+        pytest.skip("this test drives the linker of SGLang 1")
+    return tiny_model_of(tmp_path / "model", "DeepseekV3", **MLA)
+
+
+@pytest.mark.parametrize("store", ["mooncake"], indirect=True)
+def test_the_linker_loads_no_pages_of_replaced_weights(
+    store: Store, stack: ExitStack, latent: Path
+) -> None:
+    engine = store.engine(latent, stack, linker=True, tp_size=2)
+    assert [cached(engine, prompt(8)) for _ in range(2)] == [0, WHOLE]
+    tiny_model_of(latent, "DeepseekV3", seed=1, **MLA)
+    assert cached(store.engine(latent, stack, linker=True, tp_size=2), prompt(8)) == 0

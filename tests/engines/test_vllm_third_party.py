@@ -306,7 +306,6 @@ def test_different_prompt_embeddings_share_nothing(store, old):
     assert second.tokens != first.tokens
 
 
-@only("mooncake")
 def test_ranks_of_a_multi_connector_agree_and_other_sizes_share_nothing(store, old):
     asked, ranks = prompt(8), {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
     with store.engine(old, members(store.transfer()), **ranks) as engine:

@@ -1169,6 +1169,12 @@ def test_a_program_that_is_not_there_is_a_usage_error() -> None:
     assert "no-such-program: No such file" in done.stderr
 
 
+def test_the_shim_keeps_vllm_from_skipping_the_plugin() -> None:
+    command = [sys.executable, "-m", "p2pkv.cli", "mooncake-shim", "--", "printenv", "VLLM_PLUGINS"]
+    environ = os.environ | {"VLLM_PLUGINS": "other"}
+    assert subprocess.check_output(command, env=environ, text=True, timeout=60) == "other,p2pkv\n"
+
+
 def test_logging_is_left_to_the_program() -> None:
     assert logging.getLogger("p2pkv.adapters.mooncake").handlers == []
 

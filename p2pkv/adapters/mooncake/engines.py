@@ -37,8 +37,7 @@ def scopes_of_caller() -> ScopeOf:
         return _only_with_fingerprint
     if (backend := callers.get(("sglang", "MooncakeStore"))) is None:
         return as_they_are
-    linker = callers.get(("sglang", "MooncakeDirectLinker"), {}).get("self")
-    scope = _scope_of_sglang(backend, linker)
+    scope = _scope_of_sglang(backend, is_linker=("sglang", "MooncakeDirectLinker") in callers)
     if scope is None:
         return as_they_are
     return lambda keys: Scope() if len(keys) == 1 and str(keys[0]).startswith(WARM_UP) else scope()
@@ -49,12 +48,12 @@ def _only_with_fingerprint(keys: Sequence[Any]) -> Scope:
     return Scope(None, WHY_UNMARKED) if any(map(lacks_fingerprint, keys)) else Scope()
 
 
-def _scope_of_sglang(variables: dict[str, Any], linker: Any) -> Callable[[], Scope] | None:
+def _scope_of_sglang(variables: dict[str, Any], *, is_linker: bool) -> Callable[[], Scope] | None:
     """``variables`` are those of the constructor of SGLang's MooncakeStore."""
     try:
         from p2pkv.adapters.sglang.third_party import scope_of_shim
 
-        return scope_of_shim(variables["storage_config"], linker)
+        return scope_of_shim(variables["storage_config"], is_linker=is_linker)
     except Exception:
         log.exception("cannot identify the engine's pages, so nothing is loaded or saved")
         return lambda: Scope(None, "the engine is not identified")

@@ -172,26 +172,6 @@ def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parall
     return Parallelism(heads, ranks, indexers_are_replicated=replicated == {True})
 
 
-def tensor_rank() -> tuple[int, int]:
-    """Returns this rank's number among the tensor-parallel ranks, and their count."""
-    group = import_module("sglang.srt.runtime_context").get_parallel().tp_group
-    return group.rank_in_group, group.world_size
-
-
-def attention_groups() -> list[Any]:
-    """Returns the process groups in which other ranks get the same requests as this one."""
-    parallel = import_module("sglang.srt.runtime_context").get_parallel()
-    groups = parallel.attn_tp_group, parallel.attn_cp_group
-    return [group.cpu_group for group in groups if group.world_size > 1]
-
-
-def minimum_of_attention(numbers: Any) -> None:
-    """Reduces a tensor to the smallest values of the ranks in ``attention_groups``."""
-    distributed = import_module("torch.distributed")
-    for group in attention_groups():
-        distributed.all_reduce(numbers, distributed.ReduceOp.MIN, group)
-
-
 def package() -> ModuleType:
     return import_module("sglang")
 

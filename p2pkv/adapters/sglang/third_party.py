@@ -3,16 +3,15 @@
 ``Engine`` decides when pages may be loaded and saved, as it does for p2pkv's own backend. It also
 completes each request's ``extra_key``, which both Mooncake's and LMCache's keys cover.
 
-Each rank hashes its own weights, and may finish later or get another digest than its peers. HiCache
-tolerates that, since it takes the shortest hit of all ranks. With LMCache, and with the direct
-linker if all ranks have the same keys, one rank looks up for all. The ranks then first agree on a
-fingerprint.
+Each rank hashes its own weights, and may finish later or get another digest than its peers. That is
+harmless where SGLang takes the shortest hit of all ranks. With LMCache, one rank looks up for all,
+so the ranks first agree on a fingerprint. The direct linker's first pipeline stage does so too, but
+the stages run apart, and cannot agree while they serve.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 from p2pkv.adapters import logs
@@ -33,10 +32,11 @@ WHY_NOT_SAVED = (
 )
 HARMLESS = ("memory.lmcache_config_file", "memory.*linker*")
 """These arguments say where pages are stored, and have each host's addresses."""
+STAGES_TIMEOUT_S = 240.0
+"""The stages of a direct linker wait this long at startup for their fingerprints. A stage that
+lacked its own would fail to load the first stage's hits, and SGLang would abort those requests."""
 DIGITS = 15
 """A fingerprint has this many hexadecimal digits, so that it fits into an int64."""
-NONE, NO_RANK = -1, 1 << 4 * DIGITS
-"""What the ranks exchange instead of a fingerprint: a rank has none, or is not in the group."""
 
 
 class _Fingerprint:
@@ -52,32 +52,17 @@ class _Fingerprint:
         if not state.loads or state.content is None:
             return None
         self._engine.note_load()
-        content, digest = self._last
-        if content != state.content:
-            content = state.content
+        return self.digest(state.content)
+
+    def digest(self, content: Content) -> str:
+        """Logs the fingerprint if it is new."""
+        last, digest = self._last
+        if content != last:
             parts = {WEIGHTS: content.weights, SETTINGS: content.settings, **self._shape}
             digest = digest_of(parts)[:DIGITS]
             self._last = content, digest
             log.info("fingerprint %s: %s, %s", digest, content.architecture, parts)
         return digest
-
-
-def agreed(own: str | None, rank: int, ranks: int, minimum: Callable[[Any], None]) -> str | None:
-    """Returns the same fingerprint on all ranks, or None if one of them has none.
-
-    ``minimum`` is a collective that reduces a tensor to the smallest values of all ranks.
-    """
-    import torch
-
-    if ranks == 1:
-        return own
-    slots = torch.full((ranks,), NO_RANK, dtype=torch.int64, device="cpu")
-    slots[rank] = NONE if own is None else int(own, 16)
-    minimum(slots)
-    found = [each for each in slots.tolist() if each != NO_RANK]
-    if NONE in found:
-        return None
-    return own if len(set(found)) == 1 else digest_of({"ranks": str(found)})[:DIGITS]
 
 
 def _engine(extra: Mapping[str, Any] | None) -> Engine | None:
@@ -90,38 +75,25 @@ def _engine(extra: Mapping[str, Any] | None) -> Engine | None:
 # -- Mooncake
 
 
-def scope_of_shim(config: Any, linker: Any) -> Callable[[], Scope] | None:
+def scope_of_shim(config: Any, *, is_linker: bool) -> Callable[[], Scope] | None:
     """Returns a function that tells the shim what to do with keys, or None outside an engine.
 
-    Call it while SGLang creates a MooncakeStore with this HiCacheStorageConfig, for HiCache or else
-    for a direct ``linker``.
+    Call it while SGLang creates a MooncakeStore with this HiCacheStorageConfig.
     """
     if (engine := _engine(config.extra_config)) is None:
         return None
-    fingerprint = _Fingerprint(engine, _shape(engine, config, is_linker=linker is not None))
-    of_all: dict[str | None, str | None] = {}
-    """The fingerprint of all ranks, by this rank's at the last agreement."""
-
-    def has_one_lookup() -> bool:
-        return bool(getattr(linker, "uniform_attn_keys", False) and internals.attention_groups())
-
-    def agree() -> None:
-        nonlocal of_all
-        if has_one_lookup():
-            own = fingerprint.of(engine.state)
-            of_all = {own: agreed(own, *internals.tensor_rank(), internals.minimum_of_attention)}
+    fingerprint = _Fingerprint(engine, _shape(engine, config, is_linker=is_linker))
+    if is_linker and config.pp_size > 1:
+        engine.wait_for_weights(STAGES_TIMEOUT_S)
+    if engine.state.is_known and engine.state.content is not None:
+        fingerprint.digest(engine.state.content)
 
     def scope() -> Scope:
         state = engine.state
-        digest = fingerprint.of(state)
-        if has_one_lookup():
-            digest = of_all.get(digest)
-        if digest is None:
+        if (digest := fingerprint.of(state)) is None:
             return Scope(None, WHY_NOT_SAVED)
         return Scope(f"{digest}/", "" if state.saves else WHY_NOT_SAVED)
 
-    if linker is not None:
-        engine.after_admission = agree
     return scope
 
 
@@ -170,17 +142,22 @@ def wrap_lmcache(connector: Any) -> None:
 
 def _agreement(connector: Any) -> Callable[[bool], str | None]:
     """Returns a collective that gives the fingerprint for a load, or with True for a save."""
-    from torch.distributed import ReduceOp
+    import torch
 
     if (engine := _engine(None)) is None:
         raise LookupError("SGLang's scheduler is not found")
     fingerprint = _Fingerprint(engine, {"layout": "lmcache", "stages": connector.pp_size})
     rank, ranks = connector.sglang_worker_id, connector.sglang_world_size
-    minimum = partial(connector.parallel_all_reduce, op=ReduceOp.MIN)
+    all_reduce = connector.parallel_all_reduce
 
     def agree(saving: bool) -> str | None:
         state = engine.state
         own = None if saving and not state.saves else fingerprint.of(state)
-        return agreed(own, rank, ranks, minimum)
+        slots = torch.zeros(ranks, dtype=torch.int64, device="cpu")
+        slots[rank] = 0 if own is None else int(own, 16)
+        all_reduce(slots, torch.distributed.ReduceOp.MAX)
+        if 0 in (found := slots.tolist()):
+            return None
+        return own if len(set(found)) == 1 else digest_of({"ranks": str(found)})[:DIGITS]
 
     return agree
