@@ -229,6 +229,3 @@ def _at_least(name: str, value: Any, low: int) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= 1 << 20:
         raise InvalidArgument(f"{name} = {value!r}: must be a whole number from {low} to {1 << 20}")
     return value
-
-
-__all__ = ["BlockKeys", "Fingerprint"]

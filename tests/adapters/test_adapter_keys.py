@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pkv import ring
-from p2pkv.adapters import keys as module
 from p2pkv.adapters.keys import (
     HASH_BYTES_MAX,
     HASHED,
@@ -215,7 +214,3 @@ def test_a_fingerprint_is_immutable_and_rejects_unknown_fields() -> None:
         msgspec.structs.replace(PRINT).model = "other"
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert(msgspec.to_builtins(PRINT) | {"unknown": 1}, Fingerprint)
-
-
-def test_the_public_names_are_exported() -> None:
-    assert {getattr(module, name) for name in module.__all__} >= {BlockKeys, Fingerprint}

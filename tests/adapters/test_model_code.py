@@ -66,7 +66,6 @@ def test_base_classes_and_quantization_methods_count(site):
     assert settings(made) == before
     (site / "plugin_base.py").write_text(LAYER.format(3))
     assert settings(made) != before
-    assert model_code.without(before | {"dtype": "half"}) == {"dtype": "half"}
 
 
 def test_a_class_from_a_file_that_is_no_module_counts(site):

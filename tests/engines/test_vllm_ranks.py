@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import vllm_models
 from clusters import Cluster
-from msgspec.structs import replace
 from vllm_forks import (
     TWO_STAGES,
     WHOLE,
@@ -106,8 +105,8 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
         return engine.do(serve, asked).answers
 
     with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv:
-        # Under this naming each rank stores all that it holds.
-        with Engine(model, connector(cluster, naming="legacy"), **arguments) as engine:
+        undivided = {"worker_extension_cls": "vllm_undivided.Extension"}
+        with Engine(model, connector(cluster), **arguments | undivided) as engine:
             right = ask(engine) + ask(engine)  # A hit rounds in another way than a prefill.
         of_each_rank = {kv[key] for key in stored(cluster)}
         kv.delete_range("kv:")
@@ -129,11 +128,6 @@ def test_two_ranks_store_their_equal_bytes_once(etcd, tmp_path, name):
             assert int(logged.replace(",", "")) * loaded[0].cached == attention
             replace_values(cluster, lambda value: bytes(len(value)), shared)
             assert differences(ask(engine), right[1:], 0.001)
-            made = engine.do(lambda llm: core_of(llm).scheduler.connector._identity.fingerprint)
-        former = replace(made, extra=tuple(pair for pair in made.extra if pair[0] != "parts"))
-        assert former.digest() != made.digest()
-        if kind == "NemotronH":  # An engine that requires its fingerprint of 0.6 still starts.
-            Engine(model, connector(cluster, fingerprint=former.digest()), **arguments).close()
 
 
 @pytest.mark.parametrize(("heads", "shards"), [(1, 1), (2, 3)])

@@ -931,7 +931,6 @@ def test_closing_a_store_hands_its_values_over_to_other_nodes(own: Cluster) -> N
     assert second.setup(config("32MB")) == 0
     names = sorted(own.view().nodes)
     assert [name.rpartition("-")[2] for name in names] == ["0", "1"]
-    assert [own.view().nodes[name].weight for name in names] == [0.0625, 0.03125]
     wait_for(lambda: own.owned(names[1]) > 0, "the second has no bucket")
     keys = [f"k{i}" for i in range(100)]
     assert first.put_batch(keys, [b"x" * 1000] * 100) == 0

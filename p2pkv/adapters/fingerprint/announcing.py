@@ -6,8 +6,7 @@ unexplained misses. Each engine therefore stores a record of its fingerprint, an
 engines of the same model differ.
 
 Scanning for the records queries every node. In a cluster of more than 16 nodes, each record
-therefore has a copy in one common bucket, and engines read only the copies. Engines of release 0.5
-write no copies, so newer engines do not see their records in such a cluster.
+therefore has a copy in one common bucket, and engines read only the copies.
 """
 
 from __future__ import annotations
@@ -41,12 +40,11 @@ SETTINGS_RECORDS = "kv-settings/"
 """The prefix of the keys that list settings. Their digest follows it."""
 GROUP_RECORDS = "kv-groups/"
 """The prefix of the keys that hold ``blocks_per_group``. A fingerprint's digest and the value
-follow it. The option changes keys but no fingerprint, and engines before 0.6 do not record it."""
+follow it. The option changes keys but no fingerprint."""
 COPIES = "{kv-records}"
 """The key of a record's copy begins with this hash tag."""
 SHOWN = "/shown"
-"""The key suffix of settings that ``shown`` has redacted. Version 0.3 stores its settings without
-the suffix, and would misread every redacted value there as a difference."""
+"""The key suffix of settings that ``shown`` has redacted."""
 WEIGHTS, SETTINGS = "weights", "settings"
 """The names of these two digests in a fingerprint's ``extra``."""
 UPDATE_TTL_S = 600.0

@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import sys
 from base64 import urlsafe_b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -56,11 +56,6 @@ def settings_of(layers: Iterable[Any], engine: ModuleType, since_ns: int | None)
         name = f"{REMOTE_CODE}.{file.stem}" if is_remote else module
         digests.setdefault(PREFIX + name, set()).add(text)
     return {name: " ".join(sorted(texts)) for name, texts in digests.items()}
-
-
-def without(settings: Mapping[str, str]) -> dict[str, str]:
-    """Returns the settings as they were before p2pkv 0.12, which hashed no code."""
-    return {name: text for name, text in settings.items() if not name.startswith(PREFIX)}
 
 
 def _sources(layers: Iterable[Any]) -> Iterator[tuple[str, Path]]:

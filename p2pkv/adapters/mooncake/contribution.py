@@ -9,7 +9,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from p2pkv.adapters import logs
-from p2pkv.config import BY_DEFAULT, ClientConfig, GiB, NodeConfig, config_sources, load
+from p2pkv.config import ClientConfig, NodeConfig, config_sources, load
 from p2pkv.errors import ConfigError
 from p2pkv.host.node_lock import NodeIdInUse
 from p2pkv.node_thread import NodeThread
@@ -76,7 +76,7 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
         flags["hard_pin_quota"] = 1.0  # In Mooncake, hard pins may fill a segment.
     for slot in range(SLOTS_MAX):
         node_id = f"{defaults.node_id[:48]}-engine-{slot}"
-        config = _with_former_weight(load(NodeConfig, {**flags, "node_id": node_id}))
+        config = load(NodeConfig, {**flags, "node_id": node_id})
         node = NodeThread(config)
         try:
             node.start()
@@ -88,12 +88,6 @@ def contribute(size: int, client: ClientConfig) -> Contribution:
         f"global_segment_size: {SLOTS_MAX} processes on this host already contribute memory, "
         "which is the limit"
     )
-
-
-def _with_former_weight(config: NodeConfig) -> NodeConfig:
-    """Publishes the size in GiB as the default weight, like the 0.9 nodes in a mixed cluster."""
-    weight = config_sources.GivenValue(min(1000.0, config.memory_limit_bytes / GiB), BY_DEFAULT)
-    return config_sources.convert(NodeConfig, {"weight": weight} | config_sources.given(config))
 
 
 def _bucket_count(client: ClientConfig) -> int | None:

@@ -193,6 +193,3 @@ class MooncakeHostMemAllocator:
             block = self._blocks.pop(ptr, None)
         if block is not None:
             block.close()
-
-
-__all__ = ["BufferHandle", "CallerMemory", "MooncakeHostMemAllocator", "check_mapped"]

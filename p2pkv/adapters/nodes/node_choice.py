@@ -68,9 +68,8 @@ class MemoryReport(NamedTuple):
     evicted: float = 0
     """The bytes that were evicted since the node's start."""
     lifetime_s: float | None = None
-    """The expected lifetime of a value in memory. None for a node of release 0.4, which neither
-    overflows nor accepts overflow.
-    """
+    """The expected lifetime of a value in memory. A node that reports none neither overflows nor
+    accepts overflow."""
     overflow_ratio: float = 0
     uptime_s: float = 0
     zone: str = ""

@@ -63,8 +63,7 @@ class DirectoryEntry(NamedTuple):
     Home 0 means placement by hash, and 65,535 means unknown. Homes from 10,000 up mark overflow
     blocks, and homes from 40,000 up mark blocks saved while the writer's local node was
     unavailable. If the first span's count is 0, the entry announces generated blocks that will be
-    saved later. If the last span's count is 0, its home field holds the writing engine's random id,
-    which release 0.6 ignores.
+    saved later. If the last span's count is 0, its home field holds the writing engine's random id.
     """
 
     written_ns: int
@@ -78,14 +77,14 @@ class DirectoryEntry(NamedTuple):
     ) -> DirectoryEntry:
         """Builds a block's entry. ``homes`` lists its predecessors' homes, and then its own."""
         spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
-        if announces:  # Earlier releases ignore an empty span.
+        if announces:
             spans.insert(0, (0, homes[-1]))
         spans = [*spans[: SPANS_MAX - 1], (0, engine)] if engine else spans[:SPANS_MAX]
         return cls(min(now_ns, (1 << 64) - 1), spans)
 
     @property
     def engine(self) -> int:
-        """Returns the id of the engine that wrote the entry, or 0 if release 0.6 wrote it."""
+        """Returns the id of the engine that wrote the entry, or 0 if the entry has none."""
         length, number = self.spans[-1]
         return 0 if length else number
 
