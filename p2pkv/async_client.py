@@ -20,6 +20,7 @@ from p2pkv.drivers.lanes import Lanes, Split
 from p2pkv.drivers.value_batch import ValueBatch
 from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.operations.arguments import (
+    Key,
     get_options,
     key_list,
     listed,
@@ -28,7 +29,7 @@ from p2pkv.operations.arguments import (
     put_options,
 )
 from p2pkv.operations.batches import Make, matched
-from p2pkv.operations.calls import Key, Operations
+from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, only
 from p2pkv.operations.prefixes import Prefix
 from p2pkv.operations.scans import PAGES_LISTED, Listing, fetch_batches

@@ -35,6 +35,7 @@ from p2pkv.host import uwsgi
 from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.arguments import (
+    Key,
     get_options,
     key_list,
     listed,
@@ -43,7 +44,7 @@ from p2pkv.operations.arguments import (
     put_options,
 )
 from p2pkv.operations.batches import Make, matched
-from p2pkv.operations.calls import Key, Operations
+from p2pkv.operations.calls import Operations
 from p2pkv.operations.disk_admission import PromptOffer, offer
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.outcomes import all_of, only

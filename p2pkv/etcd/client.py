@@ -705,19 +705,3 @@ def _unary_attempt(rpc: Rpc[Answer], request: object) -> Attempt[Answer]:
         return _genuine(response)
 
     return attempt
-
-
-__all__ = [
-    "Compacted",
-    "EtcdClient",
-    "EtcdLease",
-    "LeaseLost",
-    "Range",
-    "Txn",
-    "delete",
-    "get",
-    "if_revision",
-    "if_value",
-    "prefix_end",
-    "put",
-]

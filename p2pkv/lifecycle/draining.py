@@ -1,7 +1,7 @@
 """Drains a node: hands over all its buckets, at the request of its program or an operator.
 
 A drained node keeps redirecting clients to the new primaries until requests stop arriving, for at
-most 2 s, because clients before 0.9 fail a write that arrives as it exits. If no other node is
+most 2 s, so that they need not find out by a lost connection. If no other node is
 registered in etcd, the drain waits for the peers that may return. The reason is that all
 registrations expire together when etcd's leader stalls, and are restored a moment later.
 

@@ -524,7 +524,7 @@ class Lifecycle:
         if parts.cluster_view.is_refounded and not self._stop_requested:
             raise _ClusterReplaced(
                 f"cluster {self._config.cluster!r}: another cluster of this name has replaced it "
-                "in etcd, for example because older nodes restored their records after etcd lost "
+                "in etcd, for example because other nodes restored their records after etcd lost "
                 "its data; this node is dropping its values and joining that cluster"
             )
 

@@ -10,12 +10,15 @@ from typing import NamedTuple
 from p2pkv import clock, ring
 from p2pkv.background import key_reload
 from p2pkv.config import NodeConfig, config_sources
+from p2pkv.errors import ConfigError
+from p2pkv.host.listening import is_any_listening
 from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.read_leases import grace_ns
 from p2pkv.placement import discovery
 from p2pkv.placement.authority import Authority, EtcdAuthority
 from p2pkv.placement.records import Meta, Versioned, View
+from p2pkv.protocol import versions
 from p2pkv.replicas.replicator import CONTACT_MAX_NS
 from p2pkv.server.listeners import Listeners
 from p2pkv.store.arena import Arena
@@ -80,11 +83,21 @@ async def find_cluster(config: NodeConfig, key_file: KeyFile, authority: Authori
         adopts_count=not is_given,
     )
     view = await authority.load()
+    await _refuse_old_members(config, view)
     await key_reload.prepare(config, key_file, authority, meta, view)
     node = config.node_id
     is_assigned = any(node in found.record.assigned for found in view.buckets.values())
     expects_memory = node in view.restarting or (config.on_stop == "keep" and is_assigned)
     return FoundCluster(meta, view, expects_memory)
+
+
+async def _refuse_old_members(config: NodeConfig, view: View) -> None:
+    """Raises ConfigError if a node that is too old still runs. A killed one's record may remain."""
+    old = {node: record for node, record in view.nodes.items() if record.is_too_old}
+    old.pop(NodeId(config.node_id), None)
+    if await is_any_listening(url for record in old.values() for url in record.control):
+        why = versions.too_old(f"the node {min(old)}")
+        raise ConfigError(f"cannot join cluster {config.cluster!r}: {why}")
 
 
 def open_store(

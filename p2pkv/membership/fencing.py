@@ -49,8 +49,7 @@ Heartbeat contents
     receiver, then the heartbeat shows such a contact.
 
     This holds for every receiver, including one that has taken over the intended receiver's
-    address. Version 0.5 nodes report on all members, which also satisfies (H), and they interpret
-    heartbeats by the same rule.
+    address.
 
 Definition of a contact
     A contact is the *send* time of a request whose response showed that this member's session was
@@ -88,8 +87,8 @@ Proof that a lost member is fenced
     before t, and stays fenced until it has a contact, from which it learns of the new primary.
     Pausing and resuming a process only makes its x later.
 
-    Y is not X itself, because P excludes X from its half. Version 0.5 does not, so X also excludes
-    itself from its majority while it knows of a recent contact. Either measure is sufficient.
+    Y is not X itself, because P excludes X from its half. X also excludes itself from its
+    majority while it knows of a recent contact. Either measure is sufficient.
 
     No contact has to be relayed: P's proof is Y's report on P, in heartbeats addressed to P.
 
@@ -132,10 +131,10 @@ of its nodes had a contact within 5 s":
   records its voters.
 
 Members without a voter record
-    Version 0.4 nodes neither write nor read voter records. They count majorities in the last set of
+    Nodes whose etcd user may not access voter records count majorities in the last set of
     registered members that included them, and report that set's revision, also in their gossip
     digests (``note_revision``). While such a node serves because a majority vouched, it reports the
-    revision of that majority's set. Later versions need such a majority too, and report the same
+    revision of that majority's set. Other nodes need such a majority too, and report the same
     revision. So any X is also lost if P has proof from half of all nodes that were registered at or
     after the last revision that X reported to P, counting proof only from nodes that have been
     registered ever since. That half intersects every majority of every such set that X may be
@@ -187,7 +186,7 @@ _TIME_MAX = (1 << 63) - 1
 _Time = Annotated[int, Limit(ge=0, le=_TIME_MAX)]
 
 
-class MemberReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     """What the sender of a heartbeat knows of another member."""
 
     member: Member
@@ -199,7 +198,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     """The ``sent_ns`` of the newest heartbeat that the sender had from the member, or 0."""
 
 
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True):
     """A heartbeat in its wire format.
 
     A polling node sends one to each peer, and each peer responds with its own heartbeat.

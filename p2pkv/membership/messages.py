@@ -42,7 +42,7 @@ class MemberStatus(IntEnum):
     """The member itself announced that it leaves."""
 
 
-class Digest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Digest(msgspec.Struct, frozen=True, array_like=True):
     """A node's summary of its own state, which each of its packets carries."""
 
     serial: _Count = 0
@@ -61,7 +61,7 @@ class Digest(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """The number of peers to which the node wants a data connection and has none."""
 
 
-class Rumor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Rumor(msgspec.Struct, frozen=True, array_like=True):
     """The claim that a member has a status."""
 
     member: Member
@@ -79,7 +79,7 @@ class Rumor(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
             raise ValueError(f"not a node id: {self.by!r:.80}")
 
 
-class Packet(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=True):
+class Packet(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The fields that all packets have."""
 
     sender: Member
@@ -119,7 +119,7 @@ class Gossip(Packet, frozen=True, tag="gossip"):
     """A packet that carries only rumors."""
 
 
-class MemberState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class MemberState(msgspec.Struct, frozen=True, array_like=True):
     """All that is known of one member."""
 
     rumor: Rumor

@@ -5,7 +5,7 @@ must still learn of removed tenants, retired keys and withdrawn trust.
 
 The node polls, so a lost message or a dead peer only causes a delay. A late or repeated response is
 harmless, because merging records never undoes a revocation. Tenants cannot send these messages,
-since the gossip port accepts only the cluster key. Nodes before 0.9 ignore them.
+since the gossip port accepts only the cluster key.
 """
 
 from __future__ import annotations

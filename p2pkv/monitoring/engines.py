@@ -77,7 +77,7 @@ def savings(engines: Sequence[EngineUsage]) -> str:
 def local_fraction(engines: Sequence[EngineUsage]) -> float | None:
     """Returns the fraction of the loaded bytes that came from a node on the loading engine's host.
 
-    Returns None if no engine has reported loaded bytes. Version 0.3 adapters do not report them.
+    Returns None if no engine has reported loaded bytes.
     """
     loaded = sum(engine.counts["loaded_bytes"] for engine in engines)
     local = sum(engine.counts["local_bytes"] for engine in engines)

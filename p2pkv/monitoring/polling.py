@@ -1,8 +1,7 @@
 """Polls nodes for their state. Timeouts and rejections are recorded as results too.
 
 Nodes are addressed by endpoint, so the requests use control connections, which are separate from
-the data connections. On a control connection, an older node simply rejects an unknown request, and
-no request is queued behind a large value.
+the data connections. There, no request is queued behind a large value.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ class CacheReads(NamedTuple):
     left_on_disk: set[bytes] | None = None
     """If set, ``batch_exists`` adds disk-only keys to this set, and does not prefetch
     them. A prefix hit ends at the first missing block, which may belong to another node, so only
-    the caller knows which blocks are worth loading. Nodes of version 0.5 load them anyway."""
+    the caller knows which blocks are worth loading."""
     hit_percent: int = 0
     """This field and the next are those of ``wire.Exists``."""
     spare_ms: int = 0

@@ -806,13 +806,3 @@ def _caught(operation: Operation[Any]) -> Operation[Any]:
         return (yield from operation)
     except P2PKVError as e:
         return e
-
-
-__all__ = [
-    "Key",
-    "Operations",
-    "ScanCursor",
-    "encode_key",
-    "encode_prefix",
-    "milliseconds",
-]

@@ -1,7 +1,6 @@
 """Queries a node for the cause (the *obstacle*) of a put's out-of-memory error. Does no I/O.
 
-This needs a separate request, because the put's response has only a status code, and clients of
-version 0.3 reject new status codes.
+This needs a separate request, because the put's response has only a status code.
 """
 
 from __future__ import annotations

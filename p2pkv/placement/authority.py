@@ -35,7 +35,7 @@ from p2pkv.etcd.terms import Term
 from p2pkv.placement import etcd_buckets, etcd_view
 from p2pkv.placement.claim_board import ClaimBoard
 from p2pkv.placement.disk_board import DiskBoard
-from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
+from p2pkv.placement.etcd_buckets import ChangeOutcome
 from p2pkv.placement.etcd_follower import EtcdFollower
 from p2pkv.placement.load_board import LoadBoard
 from p2pkv.placement.provisional import has_provisional_records
@@ -59,9 +59,7 @@ log = logging.getLogger("p2pkv.node")
 
 CLUSTERS_LISTED_MAX = 20
 FORGOTTEN_S = 600
-"""The time to live of ``forgotten/<id>``. The key is temporary because nodes cache its value, and
-version 0.5 logs a warning about it.
-"""
+"""The time to live of ``forgotten/<id>``. The key is temporary because nodes cache its value."""
 LAST_WRITE_S = 1.0
 """The timeout for clearing a stopping node's voter record. An etcd that is out of space rejects
 that write, but can still revoke the session, which is the next step.
@@ -642,14 +640,3 @@ async def clusters(config: EtcdConfig) -> list[str]:
         except ConfigError:
             return []
     return [name.decode(errors="replace") for name in names if b":" not in name]
-
-
-__all__ = [
-    "Authority",
-    "ChangeOutcome",
-    "ChangeResult",
-    "Delta",
-    "EtcdAuthority",
-    "clusters",
-    "discover",
-]

@@ -19,7 +19,8 @@ import msgspec
 from p2pkv.clock import SECOND_NS, Clock
 from p2pkv.errors import AuthorityUnavailable, ConfigError
 from p2pkv.etcd import _etcd_pb2 as pb
-from p2pkv.etcd.client import Compacted, EtcdClient, Range, get, if_revision, put
+from p2pkv.etcd.client import EtcdClient, Range, get, if_revision, put
+from p2pkv.etcd.watch import Compacted
 from p2pkv.placement.etcd_view import (
     UNREVISED_MIN,
     Declaration,

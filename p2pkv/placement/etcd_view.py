@@ -179,8 +179,6 @@ class Decoder:
         try:
             if kind == "nodes":
                 return NodeRecord.decode(kv.value)
-            if kind == "restarts":
-                return Restart.decode(kv.value)
             value = msgspec.json.decode(kv.value, type=_TYPES[kind])
         except (msgspec.DecodeError, UnicodeDecodeError) as e:
             self._pass_over(kv.key, str(e))
@@ -201,6 +199,7 @@ _TYPES: dict[str, Any] = {
     "boots": BootId,
     "buckets": BucketRecord,
     "links": LinkReport,
+    "restarts": Restart,
     "forgotten": BootId,
     "planner": Member,
     "copies": Copies,

@@ -17,7 +17,8 @@ from contextlib import suppress
 import msgspec
 
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.etcd.client import Compacted, EtcdClient, LeaseLost
+from p2pkv.etcd.client import EtcdClient, LeaseLost
+from p2pkv.etcd.watch import Compacted
 from p2pkv.placement.balancer import Factor
 from p2pkv.placement.etcd_view import ROOT
 from p2pkv.placement.loads import LoadReport

@@ -198,7 +198,7 @@ class Registration:
         )
         done = await self._client.txn(
             [if_value(self._keys.boot(self._node), b"%d" % own.boot)],
-            [put(self._keys.restart(self._node), msgspec.json.encode(restart), lease.id)],
+            [put(self._keys.restart(self._node), restart.encode(), lease.id)],
         )
         if not done.succeeded:
             raise Conflict(f"boot {own.boot} of node {self._node} is no longer registered in etcd")
@@ -346,6 +346,8 @@ class Registration:
 
 
 def _changed(record: NodeRecord, changes: dict[str, Any]) -> NodeRecord:
+    if unknown := changes.keys() - NodeRecord.__struct_fields__:
+        raise InvalidArgument(f"node record: has no field {min(unknown)!r}")
     try:
         return msgspec.convert(msgspec.to_builtins(record) | changes, NodeRecord)
     except msgspec.ValidationError as e:
@@ -354,7 +356,7 @@ def _changed(record: NodeRecord, changes: dict[str, Any]) -> NodeRecord:
 
 def _name_taken(node: NodeId, kv: pb.KeyValue | None) -> ConfigError:
     try:
-        other = msgspec.json.decode(kv.value if kv else b"", type=NodeRecord)
+        other = NodeRecord.decode(kv.value if kv else b"")
         who = f"boot {other.boot} at {', '.join(other.control)}"
     except msgspec.DecodeError:
         who = "unreadable record"

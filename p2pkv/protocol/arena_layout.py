@@ -22,7 +22,7 @@ by which a client verifies that it opened the right file), the number of arena b
 physical pages, and a random id for that set of pages.
 
 A restarted node keeps the id only if it freed no page of the arena, because a GPU that registered a
-freed page would keep using it. Nodes before 0.6 leave the id as zeros.
+freed page would keep using it. In memory that was kept without an id, it is zeros.
 """
 
 

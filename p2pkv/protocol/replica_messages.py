@@ -73,9 +73,7 @@ IF_FREE = 512
 MAY_WAIT = 1024
 """On the first entry of a snapshot piece: the primary repeats the piece if it gets DEFERRED."""
 SOFT_PIN_SHIFT = 32
-"""The bit offset, in a snapshot entry's flags, of the remaining soft-pin time in seconds. The time
-is packed into the flags because earlier versions ignore these bits, but would reject a new field.
-"""
+"""The bit offset, in a snapshot entry's flags, of the remaining soft-pin time in seconds."""
 
 
 class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -125,7 +123,7 @@ class PrepareAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """Lists the prepared operations whose values the sender had no space for."""
 
 
-class NewEpoch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class NewEpoch(msgspec.Struct, frozen=True, array_like=True):
     """Announces a new primary. Its log is committed up to ``base``. For each prepared entry after
     that, ``origins`` has the epoch in which the entry was first proposed."""
 
@@ -135,7 +133,7 @@ class NewEpoch(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     origins: Annotated[list[_Count], Limit(max_length=LOG_ENTRIES_MAX)]
 
 
-class NewEpochAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class NewEpochAck(msgspec.Struct, frozen=True, array_like=True):
     """The sender's log matches the new primary's up to ``last``."""
 
     bucket: _Bucket
@@ -144,14 +142,14 @@ class NewEpochAck(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     session: SyncSession
 
 
-class SteppedDown(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class SteppedDown(msgspec.Struct, frozen=True, array_like=True):
     """The primary of ``epoch`` has handed the bucket over and serves nothing any more."""
 
     bucket: _Bucket
     epoch: _Count
 
 
-class CommitNotice(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CommitNotice(msgspec.Struct, frozen=True, array_like=True):
     """Everything up to ``commit`` is committed."""
 
     bucket: _Bucket
@@ -159,7 +157,7 @@ class CommitNotice(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     commit: _Count
 
 
-class Beacon(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Beacon(msgspec.Struct, frozen=True, array_like=True):
     """The sender claims to be primary of these buckets, and requests a read lease."""
 
     sent_ns: _Count
@@ -168,7 +166,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """Maps each claimed bucket to its epoch."""
 
 
-class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Grant(msgspec.Struct, frozen=True, array_like=True):
     """The response to a beacon. It grants a read lease for every claimed bucket that is not in
     ``refused``. The primary measures the lease from the beacon's ``sent_ns``."""
 
@@ -179,7 +177,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 _Items = Limit(max_length=CONTROL_ITEMS_MAX)
 
 
-class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ControlMessage(msgspec.Struct, frozen=True, array_like=True):
     """Bundles the small messages that one node has for another at this moment. It may be lost."""
 
     sender: Member
@@ -192,7 +190,7 @@ class ControlMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     stepped_down: Annotated[list[SteppedDown], _Items] = []
 
 
-class LeaseMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class LeaseMessage(msgspec.Struct, frozen=True, array_like=True):
     """Exchanged between nodes while etcd is unavailable. See ``replicas.quorum_leases``."""
 
     sender: Member

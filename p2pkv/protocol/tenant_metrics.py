@@ -1,7 +1,6 @@
 """Names a node's per-tenant metrics, and sums them over nodes. Does no I/O.
 
-Each metric (a *figure* in the code) is named ``tenant/NAME/METRIC``. Putting the tenant into the
-name avoids a new wire field, so older clients can still decode a node's stats.
+Each metric (a *figure* in the code) is named ``tenant/NAME/METRIC``.
 """
 
 from __future__ import annotations

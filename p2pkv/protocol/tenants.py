@@ -105,16 +105,14 @@ class Tenant(msgspec.Struct, frozen=True, kw_only=True):
     generation: Count = 0
     """The number from which the secrets of the newest key are derived. See ``next_generation``."""
     oldest_generation: Count = 0
-    """The oldest key generation that 0.3 nodes accept. They require it to be ``generation`` or
-    ``generation - 1``."""
+    """Nodes accept the generations from this one to ``generation``. It is at most 1 lower."""
     previous_generation: Count | None = None
     """During a key rotation, the old generation if it is below ``generation - 1`` and so does not
-    fit in ``oldest_generation``. Version 0.3 ignores and drops this field, which at worst retires
-    the old key early."""
+    fit in ``oldest_generation``."""
     trust_changed: Count | None = None
     """When ``trusted`` last changed, in Unix microseconds, or 0. It identifies the later change
-    when two diverged records are merged. It is None after version 0.7 or earlier has rewritten the
-    record, because those versions ignore and drop the field."""
+    when two diverged records are merged. It is None in a record that was last written by
+    release 0.7 or earlier."""
 
     def __post_init__(self) -> None:
         if not is_prefix(self.prefix):

@@ -2,7 +2,7 @@
 
 Anti-entropy's digests cover neither pins nor values with a time to live, and its repairs use only
 free memory. So the primary asks its followers for the version and the pins of each hard-pinned
-value. It does so with FETCH, which earlier versions answer too.
+value. It does so with FETCH.
 
 A bucket is checked when it gets a new primary or follower, when a backup reports dropped copies,
 when anti-entropy compares it, and before a handover. ``replication.py`` acts on the result.

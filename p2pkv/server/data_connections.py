@@ -213,7 +213,7 @@ class DataServer:
     def _drop_one_without_session(self) -> bool:
         """Closes the oldest TCP connection of a client whose session has ended, if there is one.
 
-        Clients of release 0.5 keep such connections, and so do paused processes.
+        Paused processes keep such connections.
         """
         for id, peer in self._peers.items():
             if peer.is_abandoned and _drop_unless_sharing(self._server, id):

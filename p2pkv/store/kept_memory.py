@@ -97,8 +97,7 @@ def path_for_this_user(cluster: str, node_id: str) -> Path:
 def paths_of(cluster: str, node_id: str, cluster_id: str) -> tuple[Path, ...]:
     """Returns the paths at which a node may keep its memory. It uses the first that is free.
 
-    Another Unix user, or another cluster of the same name, may occupy all but the last. The last is
-    not preferred, because a node that is rolled back to release 0.8 would not find it.
+    Another Unix user, or another cluster of the same name, may occupy all but the last.
     """
     unique = f"{cluster}@{os.geteuid()}@{xxh3_64(cluster_id.encode()).hexdigest()}"
     return path_of(cluster, node_id), path_for_this_user(cluster, node_id), path_of(unique, node_id)

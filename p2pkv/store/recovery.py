@@ -75,7 +75,7 @@ _NOTE = Struct("<BQQQ")
 _VERSION = 1
 NO_NOTE = bytes(_NOTE.size)
 _SUCCESSION = Struct("<QQQ")
-"""A packed ``Succession``, which may be appended to a note. Version 0.3 ignores it."""
+"""A packed ``Succession``, which may be appended to a note."""
 ANY_GENERATION = 0
 
 

@@ -13,7 +13,6 @@ from p2pkv.etcd_server import (
     ENVIRONMENT,
     VERSIONS_THAT_CORRUPT,
     EtcdCluster,
-    EtcdServer,
     TlsFiles,
     find_etcd,
     version_in,
@@ -131,17 +130,3 @@ def _is_address(host: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-__all__ = [
-    "EtcdCluster",
-    "EtcdServer",
-    "TlsFiles",
-    "empty",
-    "enable_auth",
-    "find_etcd",
-    "is_installed",
-    "make_certificates",
-    "restore",
-    "survives_kills",
-]

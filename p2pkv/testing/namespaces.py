@@ -188,6 +188,3 @@ def _run(pid: int, *commands: str) -> None:
     )
     if done.returncode:
         raise ConfigError(f"{script}: {done.stderr.strip() or done.returncode}")
-
-
-__all__ = ["MACHINES_MAX", "Link", "Namespaces", "why_not"]

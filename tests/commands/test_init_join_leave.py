@@ -217,7 +217,7 @@ def test_uninstalling_keeps_a_preexisting_state_folder():
     folders = HostFolders.find()
     folders.node_state.mkdir(parents=True)
     (folders.node_state / "mine").touch()
-    host = Installation.new(folders, InstallRecord(is_first=False, user="any"))
+    host = Installation.new(folders, InstallRecord(user="any"))
     host.complete()
     host.remove()
     assert (folders.node_state / "mine").exists()

@@ -195,7 +195,7 @@ class DataPeer(RawPeer):
         self.token = self.token_given = b"t" * 16
         self.arena = arena
         self.refusals = 0
-        self.abilities = wire.Abilities(tombstones=1)
+        self.abilities = wire.Abilities(protocol=2)
         self._data_script = data
         self.data = TcpPeer(self._serve, receive_buffer=receive_buffer)
         super().__init__(script, sessions=sessions)

@@ -28,7 +28,7 @@ ABILITIES = wire.Abilities(
     message_bytes_max=1 << 26,
     inflight_max=64,
     host=1,
-    tombstones=1,
+    protocol=2,
 )
 
 

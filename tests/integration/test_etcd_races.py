@@ -22,8 +22,9 @@ from p2pkv.etcd.terms import Term
 from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
 from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion
 from p2pkv.membership.fencing import Fencing
-from p2pkv.placement.authority import ChangeOutcome, ChangeResult, EtcdAuthority
+from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.cluster_view import ClusterView
+from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.etcd_follower import Replaced
 from p2pkv.placement.etcd_view import Declared
 from p2pkv.placement.metadata_restore import MetadataRestore

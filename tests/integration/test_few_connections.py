@@ -162,7 +162,7 @@ def test_engines_compare_fingerprints_on_one_node(engine, kv, caplog):
     other = msgspec.structs.replace(one, block_tokens=32)
     assert len(asked(kv, "scan", lambda: engine("c").announce(other))) == 1
     assert f"blocks of {one.digest()} are not shared" in caplog.text
-    assert len(list(kv.scan_keys(announcing.RECORDS))) == 2, "release 0.5 reads these"
+    assert len(list(kv.scan_keys(announcing.RECORDS))) == 2
 
 
 def test_a_ring_that_the_client_has_is_not_sent_again(kv):

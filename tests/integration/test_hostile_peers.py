@@ -80,7 +80,7 @@ def test_a_client_of_version_0_1_is_refused_with_upgrade_instructions(
     with RawPeer(endpoint, cluster.name, hello=False, heartbeat_ms=50) as old:
         refusal = old.receive()[0].body
         assert refusal.fault == Fault.VERSION
-        assert "to 0.3 first" in refusal.message
+        assert "to 0.11 first" in refusal.message
         old.send(wire.encode(Kind.HELLO, 1, 0, wire.Hello(cluster.name)))
         while (answer := old.receive()[0]).request != 1:
             pass
@@ -93,7 +93,7 @@ def test_a_client_of_version_0_2_gets_no_session(endpoint: str, cluster: Cluster
         old.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name)))
         refusal = old.receive()[0].body
         assert refusal.fault == Fault.VERSION
-        assert "to 0.3 first" in refusal.message
+        assert "to 0.11 first" in refusal.message
         old.send(wire.encode(Kind.GET, 1, 0, wire.Get([b"k"])))
         assert old.receive()[0].body == refusal
 
@@ -118,7 +118,6 @@ BAD_BODIES = {
     "no body": (Kind.GET, b""),
     "half a body": (Kind.GET, packed([b"key"], False)[:-3]),
     "more than a body": (Kind.GET, packed([b"key"], False) + b"\0"),
-    "an unknown field": (Kind.DELETE, packed([b"key"], 1)),
     "a negative size": (Kind.PUT, packed([b"k"], [-1], [False] * 4 + [0])),
     "a size of 2**63": (Kind.ALLOC, packed([b"k"], [1 << 63], [False] * 4 + [0])),
     "an array of 4 G announced": (Kind.GET, b"\x92\xdd\xff\xff\xff\xff"),

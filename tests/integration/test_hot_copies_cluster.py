@@ -204,9 +204,9 @@ def test_hot_copies_avoid_the_primarys_host_and_end_before_it_deregisters(etcd):
     with lending(etcd, ["a"], 1, drain_timeout_s=0.01) as (cluster, kv, _, copies):
         cluster.add_node("near", wait=False, host="a", weight=0)
         cluster.wait(lambda: len(kv.stats()) == 3, "it has joined")
-        asked = figure(kv, "h", "requests_lend_total")
-        cluster.wait(lambda: figure(kv, "h", "requests_lend_total") > asked + 2, "h is asked")
-        assert not figure(kv, "near", "requests_lend_total")
+        asked = figure(kv, "h", "requests_offer_hot_total")
+        cluster.wait(lambda: figure(kv, "h", "requests_offer_hot_total") > asked + 2, "h is asked")
+        assert not figure(kv, "near", "requests_offer_hot_total")
         cluster.wait(copies, "there is a copy")
         cluster["a"].send(signal.SIGTERM)
         cluster.wait(lambda: "a" not in cluster.view().nodes, "its next boot could begin")

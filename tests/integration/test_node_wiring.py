@@ -31,8 +31,9 @@ from p2pkv.lifecycle import dead_neighbours, life, rollback_detection, starting
 from p2pkv.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.membership.read_leases import grace_ns
 from p2pkv.node import Node
-from p2pkv.placement.authority import ChangeOutcome, ChangeResult, EtcdAuthority
+from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.placement.disk_board import DiskBoard
+from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
 from p2pkv.placement.planner import Planner
 from p2pkv.placement.records import BucketChange, Versioned, View
 from p2pkv.protocol import wire

@@ -5,7 +5,8 @@ from keyside import NEW, key_file
 
 from p2pkv.adapters.events import ledger
 from p2pkv.adapters.events.watching import Watcher
-from p2pkv.operations.removals import RemovalCursor, key_hash
+from p2pkv.operations.removals import RemovalCursor
+from p2pkv.store.digests import key_hash
 
 
 def test_blocks_are_removed_once_and_only_when_no_copy_serves_them(etcd, tmp_path, monkeypatch):

@@ -80,7 +80,6 @@ def test_the_unmodified_sample_frames_decode() -> None:
         b"\xc1",
         raw()[:-1],
         raw(tag="shout"),
-        raw(extra=1),
         raw(sender=["", 1]),
         raw(sender=["a/b", 1]),
         raw(sender=["a" * 65, 1]),
@@ -90,19 +89,22 @@ def test_the_unmodified_sample_frames_decode() -> None:
         raw(incarnation=1 << 53),
         raw(seq=-1),
         raw(digest=[-1]),
-        raw(digest=[1] * 99),
         raw(digest=[0, 0, 0, 0, 1001]),
         raw(rumors=[[["b", 1], 0, 0]] * (RUMORS_MAX + 1)),
         rumor(member=["b c", 1]),
         rumor(status=4),
         rumor(address="t" * 257),
         rumor(by="not a node"),
-        rumor(extra=1),
     ],
 )
 def test_a_malformed_packet_is_rejected(frame: bytes) -> None:
     with pytest.raises(ProtocolError, match="packet"):
         decode(frame)
+
+
+def test_unknown_fields_of_a_packet_are_skipped() -> None:
+    assert decode(raw(extra=1)) == decode(raw())
+    assert decode(rumor(extra=1)) == decode(rumor())
 
 
 def test_an_oversized_packet_is_rejected() -> None:

@@ -253,13 +253,10 @@ def test_a_hits_only_get_returns_its_hits_without_waiting_for_a_stalled_bucket(d
 
 
 @pytest.mark.parametrize("has_backups", [False, True])
-def test_a_stalled_hits_only_lookup_is_retried_as_a_get_if_there_are_backups(has_backups):
+def test_a_stalled_hits_only_lookup_is_unconfirmed_at_once(has_backups):
     desk = Desk(replicated() if has_backups else table())
     desk.ops.reads = CacheReads(hits_only=True)
     script = desk.start(desk.ops.batch_exists([K0])).answer(statuses(Status.STALLED))
-    if has_backups:
-        assert script.pause().routes().request.kind == Kind.GET
-        script.answer(values(Status.STALLED))
     assert isinstance(script.error.results[0], Unconfirmed)
 
 

@@ -22,7 +22,8 @@ from p2pkv.errors import (
     TooLarge,
 )
 from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement.authority import ChangeResult, EtcdAuthority, discover
+from p2pkv.placement.authority import EtcdAuthority, discover
+from p2pkv.placement.etcd_buckets import ChangeResult
 from p2pkv.placement.records import (
     BucketChange,
     BucketRecord,
@@ -30,6 +31,7 @@ from p2pkv.placement.records import (
     LinkReport,
     Meta,
     NodeRecord,
+    NodeSizing,
     View,
     apply,
     difference,
@@ -46,7 +48,12 @@ needs_sound_etcd = pytest.mark.skipif(
 _numbers = itertools.count()
 
 META = Meta(bucket_count=1024, hash_scheme="xxh3", cluster_id="f")
-NODE = NodeRecord(boot=BootId(0), control=("tcp://127.0.0.1:4711",))
+NODE = NodeRecord(
+    boot=BootId(0),
+    control=("tcp://127.0.0.1:4711",),
+    gossip=("g",),
+    sizing=NodeSizing(is_automatic=False),
+)
 N1, N2 = NodeId("n1"), NodeId("n2")
 
 

@@ -185,8 +185,6 @@ def test_a_head_over_its_limit_is_refused_by_its_size_alone() -> None:
         (Kind.GET, {"keys": [b"k"]}, "Expected `array`, got `object`"),
         (Kind.GET, [], "at least length 1"),
         (Kind.GET, None, "Expected `array`, got `None`"),
-        (Kind.PING, ["more"], "at most length 0"),
-        (Kind.DELETE, [[b"k"], "more"], "at most length 1"),
         (Kind.PUT, [[b"k"], [-1], []], ">= 0"),
         (Kind.PUT, [[b"k"], [1 << 62], []], "<= 4611686018427387903"),
         (Kind.PUT, [[b"k"], [1.5], []], "Expected `int`, got `float`"),
@@ -382,3 +380,8 @@ def test_wire_limits_on_ttls_and_members_match_the_clients_limits() -> None:
     assert decode(raw(Kind.HELLO, ["c", ["n" * 64, 1]]), HEAD_MAX)
     assert "length" in refused(raw(Kind.HELLO, ["c", ["n" * 65, 1]]))
     assert "Expected `int`" in refused(raw(Kind.HELLO, ["c", ["n", 1 << 62]]))
+
+
+def test_unknown_fields_of_a_body_are_skipped() -> None:
+    body = msgspec.msgpack.encode([[b"k"], "more"])
+    assert wire.decode_body(Kind.DELETE, body) == wire.Delete([b"k"])

@@ -5,9 +5,9 @@ import struct
 from storeside import MIB, Keyed, S, named
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.operations.removals import key_hash
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Removed
+from p2pkv.store.digests import key_hash
 from p2pkv.store.store import ALL
 
 

@@ -115,8 +115,6 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     The node's settings are in p2pkv.env instead.
     """
 
-    is_first: bool = False
-    """Only release 0.5 reads this, and rejects a record without it."""
     user: str
     etcd_program: str = ""
     """The path of the etcd binary that this host runs, or "" if it runs no etcd."""

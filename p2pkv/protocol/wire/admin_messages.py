@@ -68,8 +68,8 @@ class Usage(Body, frozen=True):
 
 
 class UsageReport(Body, frozen=True):
-    """The response to USAGE_BY_BUCKET, which nodes before version 0.11 reject: what a node holds,
-    and can hold, of the resources that ``placement/usage.py`` names."""
+    """The response to USAGE_BY_BUCKET: what a node holds, and can hold,
+    of the resources that ``placement/usage.py`` names."""
 
     limits: dict[Name, Size]
     used: dict[Name, Size]
@@ -125,7 +125,7 @@ class DrainWithin(Body, frozen=True):
     """Starts a drain with a time limit. The node skips disk blocks that it cannot hand over within
     ``limit_ms``. The response is PONG.
 
-    A later DRAIN removes the limit. Nodes before version 0.6 respond with ERROR.
+    A later DRAIN removes the limit.
     """
 
     limit_ms: Size

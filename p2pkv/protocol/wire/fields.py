@@ -34,12 +34,12 @@ Stamp = Annotated[int, Limit(ge=0)]
 """Holds 64 bits: the identifier of a write, a checksum, or a hash (see ``store.digests``)."""
 
 
-class Body(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Body(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base of all message bodies. A body is encoded as an array of its fields, in their order.
 
-    New fields are added at the end, with a default. A receiver rejects fields that it does not
-    know, except in ``Get``, ``Exists`` and ``PutOptions``. There it skips them, so only options
-    that a node may ignore belong at their end.
+    New fields are added at the end, with a default. A receiver skips those that it does not know
+    (``protocol.versions``), but release 0.11 does so only in ``Get``, ``Exists`` and
+    ``PutOptions``.
     """
 
 

@@ -49,7 +49,7 @@ class PullState(Body, frozen=True):
 # -- snapshots
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Describes one object in a snapshot or a repair. A ``size`` of -1 means that the key is
     gone."""
 

@@ -54,8 +54,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("p2pkv.client")
 
 PLACEHOLDER: Final = b"p2pkv-process:"
-"""The prefix of the process id that ATTACH sends in its address field. It keeps 0.3 nodes from
-mistaking the id for a UCX address."""
+"""The prefix of the process id that ATTACH sends in its address field. It tells the id from
+a UCX address."""
 NEVER: Final = 1 << 62
 ROUTES_MAX: Final = 16384
 DRAIN_NS = 2 * SECOND_NS

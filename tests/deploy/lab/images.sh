@@ -84,8 +84,7 @@ make_release() {  # The checkout of an earlier release, with its image in image.
 
 prepare_previous() {
     local release version commit
-    for release in 0.4.0=8dee293 0.5.0=e05b62b 0.6.0=025fb6c 0.7.0=70d3014 0.8.0=f564a51 0.9.0=7c77141 \
-        0.10.0=c5c8e3a 0.11.0=159706a; do
+    for release in 0.4.0=8dee293 0.5.0=e05b62b 0.11.0=159706a; do
         version=${release%=*} commit=${release#*=}
         git cat-file -e "$commit^{commit}" || fail "commit $commit is needed: git fetch --unshallow"
         once "release-$version" make_release
