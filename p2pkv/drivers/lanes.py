@@ -186,11 +186,11 @@ class Lanes:
         # Greenlets would share one core, and uWSGI's master forks without regard to threads.
         has_threads = not (grpc_use.thread_patcher() or uwsgi.is_master())
         automatic = min(AUTOMATIC_MAX, usable_cores()) if has_threads else 1
-        return min(self._config.lanes or automatic, self._config.connections_max)
+        lanes = self._config.lanes
+        return min(lanes if lanes > 1 else automatic, self._config.connections_max)
 
     def may_split(self, batch: ValueBatch) -> bool:
-        lanes = self._config.lanes
-        return bool(lanes > 1 or (self._router.encrypted and not lanes)) and len(batch.keys) > 1
+        return bool(self._config.lanes > 1 or self._router.encrypted) and len(batch.keys) > 1
 
     def split(self, ops: Operations, batch: ValueBatch, timeout: float | None) -> Split | None:
         """Returns the batch in parts, or None if it is better transferred whole.
@@ -236,7 +236,7 @@ class Lanes:
         if table is None:
             return [list(part) for part in cut(sizes, lanes)]
         owners = [table.owners[bucket] for bucket in ring.buckets_of(keys, table.bucket_count)]
-        if not self._config.lanes:
+        if self._config.lanes == 1:
             counted = {i for i in set(owners) if i >= 0 and table.members[i] in encrypted}
             owners = [owner if owner in counted else -1 for owner in owners]
         order = sorted(range(len(keys)), key=owners.__getitem__)

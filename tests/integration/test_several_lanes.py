@@ -204,7 +204,6 @@ def test_other_batches_stay_whole(cluster: Cluster, keyed: Cluster, threads: lis
     for where, options, batch in (
         (cluster, {"path": "tcp"}, items),
         (keyed, {}, items),
-        (keyed, {"path": "tcp", "lanes": 1}, items),
         (keyed, {"path": "tcp", "connections_max": 1}, items),
         (keyed, {"path": "tcp"}, items[:7]),
         (keyed, {"path": "tcp"}, [*items, (KEYS[0].encode(), b"the later put")]),
