@@ -330,4 +330,4 @@ async def test_an_encrypted_embedded_node_requires_client_encryption_and_disable
         kv = node.client(timeout=20)
         await kv.put("k", MARKER)
         assert (await kv.get("k"), set(asked)) == (MARKER, {"off"})
-        assert node._client_config(1).encrypt is True
+        assert node.hosting(1)[0].encrypt is True
