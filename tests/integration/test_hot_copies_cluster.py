@@ -233,6 +233,7 @@ def test_a_recomputed_block_gets_hot_copies_which_its_delete_removes(etcd, tmp_p
         with cluster.client(path="tcp", checksums="always") as kv:
             kv.batch_put(dict.fromkeys(keys, bytes(len(anew))), write_once=True)
             leave_on_disk(cluster)
+            kv.delete_range("filler")  # An evicted block would return with the disk's bytes.
             for key in keys:
                 save_block(kv, key, anew)
             cluster.add_node("h", wait=False, host="h", weight=0)
