@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from clusters import Cluster
+from mooncake_encoder_stores import assert_it_shares_nothing
 from sglang_engine import HICACHE, Engine, tiny_model_of
 from sglang_pages import PAGE
 from test_sglang_cache_kinds import MLA
@@ -204,3 +205,12 @@ def test_the_linker_loads_no_pages_of_replaced_weights(
     assert [cached(engine, prompt(8)) for _ in range(2)] == [0, WHOLE]
     tiny_model_of(latent, "DeepseekV3", seed=1, **MLA)
     assert cached(store.engine(latent, stack, linker=True, tp_size=2), prompt(8)) == 0
+
+
+def test_mooncakes_store_for_encoder_outputs_shares_nothing(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    making = """
+from sglang.srt.mem_cache.storage.mooncake_store import mooncake_embedding_store
+store = mooncake_embedding_store.MooncakeEmbeddingStore().store"""
+    assert_it_shares_nothing(etcd, tmp_path, making)

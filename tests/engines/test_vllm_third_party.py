@@ -13,6 +13,7 @@ import pytest
 import vllm_models
 import vllm_patches
 from clusters import Cluster
+from mooncake_encoder_stores import assert_it_shares_nothing
 from test_vllm import LMCACHE, lmcache_server
 from test_vllm_identity import LORA, PICTURES, lora_request, question
 from vllm_forks import (
@@ -331,3 +332,10 @@ def test_lmcache_without_p2pkv_is_left_alone(store, old):
         assert [engine.ask(prompt(10)).cached for _ in range(2)] == [0, WHOLE]
         assert "p2pkv: " not in engine.log()
         assert not any(name.startswith("LMCache") for name in engine.do(vllm_patches.made))
+
+
+def test_mooncakes_store_for_encoder_outputs_shares_nothing(etcd, tmp_path):
+    making = """
+from vllm.distributed.ec_transfer.ec_connector.mooncake_store_embedding import store_client
+store = store_client.create_mooncake_embedding_store_client().store"""
+    assert_it_shares_nothing(etcd, tmp_path, making)

@@ -1,6 +1,6 @@
-"""Detects a store that an engine uses for KV blocks, whose keys need the engine's fingerprint.
+"""Detects a store in which an engine keeps KV blocks or encoder outputs. Both depend on weights.
 
-The classes on the call stack of ``setup`` tell. Any other store keeps its keys as they are.
+The call stack of ``setup`` tells. Any other store keeps its keys as they are.
 """
 
 from __future__ import annotations
@@ -18,6 +18,14 @@ log = logs.logger("p2pkv.adapters.mooncake")
 WARM_UP = "sglang_mooncake_store_warmup_key"
 """SGLang fails to start unless it can write and read a key that begins with this."""
 
+ENCODER_STORES = {"mooncake_store_embedding", "mooncake_embedding_store"}
+"""The modules of vLLM's and SGLang's stores for encoder outputs."""
+WITHOUT_ENCODER = Scope(
+    None,
+    "the keys of encoder outputs do not identify the weights, so nothing is loaded or saved. "
+    "Under vLLM, use P2PKVEncoderConnector instead",
+)
+
 ScopeOf = Callable[[Sequence[Any]], Scope]
 """Returns what happens to the keys of a call."""
 
@@ -31,6 +39,9 @@ def scopes_of_caller() -> ScopeOf:
     its keys are misses."""
     callers = {}
     for frame, _ in traceback.walk_stack(sys._getframe()):
+        engine, *modules = str(frame.f_globals.get("__name__")).split(".")
+        if engine in ("vllm", "sglang") and ENCODER_STORES.intersection(modules):
+            return lambda keys: WITHOUT_ENCODER
         for base in type(frame.f_locals.get("self")).__mro__:
             callers[str(base.__module__).partition(".")[0], base.__name__] = frame.f_locals
     if ("vllm", "KVConnectorBase_V1") in callers or ("lmcache", "RemoteConnector") in callers:
