@@ -59,9 +59,20 @@ def blocks_in_memory(cluster: Cluster, asking: Cache | None = None) -> set[bytes
         return set(compress(keys, cache.host.has_in_memory(keys)))
 
 
+def _await_indexes(cluster: Cluster, kv: Client) -> None:
+    """Until a new node has published its serving deadlines, nothing seems to be in its memory."""
+    keys = [f"filler {n}" for n in range(16)]
+    kv.batch_put(dict.fromkeys(keys, b""))
+    with Cache(cluster.client(timeout=30), owned=True) as cache:
+        map_indexes(cluster, cache)
+        host = cache.host
+        cluster.wait(lambda: host.has_in_memory(keys) == host.has(keys), "an index is not served")
+
+
 def leave_on_disk(cluster: Cluster) -> None:
     """Pushes all blocks out of the memory."""
     with cluster.client(timeout=30) as kv:
+        _await_indexes(cluster, kv)
         for turn in range(20):
             if not blocks_in_memory(cluster):
                 return

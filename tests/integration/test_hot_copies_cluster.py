@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from clusters import Cluster
-from cold_values import assert_no_corruption, blocks_in_memory, leave_on_disk, save_block
+from cold_values import assert_no_corruption, leave_on_disk, save_block
 from keyside import NEW, key_file
 from typer.testing import CliRunner
 
@@ -232,8 +232,6 @@ def test_a_recomputed_block_gets_hot_copies_which_its_delete_removes(etcd, tmp_p
         keys, anew = [f"kv:{n}" for n in range(8)], b"\1" * 16 * KiB
         with cluster.client(path="tcp", checksums="always") as kv:
             kv.batch_put(dict.fromkeys(keys, bytes(len(anew))), write_once=True)
-            # Until a new node has opened its index, its blocks seem to be on disk already.
-            cluster.wait(lambda: len(blocks_in_memory(cluster)) == len(keys), "the index is open")
             leave_on_disk(cluster)
             for key in keys:
                 save_block(kv, key, anew)
