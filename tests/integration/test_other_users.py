@@ -206,7 +206,8 @@ def test_clients_avoid_an_intruder_to_which_etcd_assigns_their_keys(address, mon
         with cluster.client(insecure=True) as planting:
             planting.put("block", b"planted")
         cluster["intruder"].pause()
-        own = cluster.add_node("own", wait=False, insecure=True)  # This one does not object.
+        # This one does not object, and leaves all buckets to the intruder.
+        own = cluster.add_node("own", wait=False, insecure=True, weight=0)
         cluster.wait(lambda: own.serves, "the own node has registered")
         cluster["intruder"].resume()
         by_seed = p2pkv.Client(seeds=cluster.endpoint("own"), cluster=cluster.name, timeout=60)
