@@ -31,7 +31,7 @@ def assert_it_shares_nothing(etcd, folder, making):
     (file := folder / "mooncake.json").write_text(json.dumps(SETTINGS))
     with Cluster(1, etcd=etcd) as cluster:
         variables = os.environ | {
-            "PYTHONPATH": os.pathsep.join([str(SHIM), *sys.path]),
+            "PYTHONPATH": f"{SHIM}:{os.environ.get('PYTHONPATH', '')}",
             "MOONCAKE_CONFIG_PATH": str(file),
             "SGLANG_HICACHE_MOONCAKE_CONFIG_PATH": str(file),
             "P2PKV_CLUSTER": cluster.name,
