@@ -26,12 +26,12 @@ print(saved, store.is_exist("old"), refused, other.is_exist("new"))
 """
 
 
-def assert_it_shares_nothing(etcd, folder, making):
+def assert_it_shares_nothing(etcd, folder, making, environ=os.environ):
     """``making`` is the code that sets ``store``."""
     (file := folder / "mooncake.json").write_text(json.dumps(SETTINGS))
     with Cluster(1, etcd=etcd) as cluster:
-        variables = os.environ | {
-            "PYTHONPATH": f"{SHIM}:{os.environ.get('PYTHONPATH', '')}",
+        variables = dict(environ) | {
+            "PYTHONPATH": f"{SHIM}:{environ.get('PYTHONPATH', '')}",
             "MOONCAKE_CONFIG_PATH": str(file),
             "SGLANG_HICACHE_MOONCAKE_CONFIG_PATH": str(file),
             "P2PKV_CLUSTER": cluster.name,

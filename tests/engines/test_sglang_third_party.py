@@ -17,7 +17,7 @@ import pytest
 from clusters import Cluster
 from mooncake_encoder_stores import assert_it_shares_nothing
 from sglang_engine import HICACHE, Engine, tiny_model_of
-from sglang_pages import PAGE
+from sglang_pages import PAGE, with_stand_ins
 from test_sglang_cache_kinds import MLA
 from test_sglang_engine import (  # noqa: F401 - fixtures
     CHANGED,
@@ -213,4 +213,4 @@ def test_mooncakes_store_for_encoder_outputs_shares_nothing(
     making = """
 from sglang.srt.mem_cache.storage.mooncake_store import mooncake_embedding_store
 store = mooncake_embedding_store.MooncakeEmbeddingStore().store"""
-    assert_it_shares_nothing(etcd, tmp_path, making)
+    assert_it_shares_nothing(etcd, tmp_path, making, with_stand_ins())
