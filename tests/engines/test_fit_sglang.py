@@ -21,7 +21,7 @@ from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
-from p2pkv.adapters.sglang import configuration, hits, internals, offloads
+from p2pkv.adapters.sglang import configuration, defaults, hits, internals, offloads
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
 from p2pkv.engine_versions import folder_of, version_of
@@ -81,6 +81,7 @@ class Tree:
             tp_group=None,
         )
         self.cache = create_unified_radix_cache(without_host_memory)
+        defaults.pass_prefixes()
         self.cache.init_hicache(server_args, parameters)
         internals.complete_prefixes(self.cache)
         self.controller = self.cache.cache_controller

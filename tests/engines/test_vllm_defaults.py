@@ -34,7 +34,8 @@ CASES = {
 
 def manuals_arguments():
     """Returns the flags of the manual's first ``vllm serve`` as arguments of ``vllm.LLM``."""
-    flags = shlex.split(re.search(r"(?ms)^vllm serve \S+(.*?)^```", MANUAL.read_text())[1])
+    text = MANUAL.read_text().replace("\\\n", "")
+    flags = shlex.split(re.search(r"(?ms)^vllm serve \S+(.*?)^```", text)[1])
     pairs = zip(flags[::2], flags[1::2], strict=True)
     return {flag.removeprefix("--").replace("-", "_"): json.loads(value) for flag, value in pairs}
 

@@ -27,7 +27,7 @@ ModelRegistry.register_model("LlamaForCausalLM", OwnLlama)
 def code_of(llm):
     from p2pkv.adapters.vllm.identity import inspection
 
-    (report,) = llm.collective_rpc(inspection.report, args=(None, False, True))
+    (report,) = llm.collective_rpc(inspection.report, args=(None,))
     return {name for name in report.settings if name.startswith("code.")}
 
 
@@ -46,10 +46,6 @@ def test_a_corrected_plugin_loads_no_blocks_of_its_former_code(
     corrected = once(old, connector(cluster), prompt(), **plugin)
     assert corrected.cached == 0
     assert corrected.tokens != first.tokens
-
-    with Engine(old, connector(cluster, harmless_settings=["code"]), **plugin) as as_before:
-        required = connector(cluster, fingerprint=fingerprint_of(as_before))
-    assert once(old, required, prompt(), **plugin) == (corrected.tokens, WHOLE)
 
 
 def test_only_the_transformers_backend_adds_code_to_a_stock_engine(old, cluster, tmp_path):

@@ -23,10 +23,10 @@ CREATE_A_BACKEND = (
 def install(scheduler_class: type) -> None:
     """Patches the classes in a scheduler's process."""
     precede(scheduler_class, "__init__", lambda _: _require_hierarchical_cache())
-    _pass_prefixes()
+    pass_prefixes()
 
 
-def _pass_prefixes() -> None:
+def pass_prefixes() -> None:
     """Turns ``hicache_storage_pass_prefix_keys`` on whenever SGLang reads this backend's options.
 
     Without a page's prefix, the backend can neither place it by host nor evict a prompt tail first.
