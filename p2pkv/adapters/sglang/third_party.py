@@ -48,7 +48,7 @@ class _Fingerprint:
         engine.serve_third_party()
 
     def of(self, state: EngineState) -> str | None:
-        """Returns None while nothing may be loaded. Any thread may call it."""
+        """Returns the fingerprint's digest, or None while loads are disabled. Thread-safe."""
         if not state.loads or state.content is None:
             return None
         self._engine.note_load()
