@@ -268,6 +268,7 @@ class Incoming:
             target[entry.start : end] = value
         else:
             self._store.arena.write(target.offset + entry.start, value)
+            self._store.note_progress([target], now)
         self._filled = end
         return self._end_large(entry, target, now) if end == first.size else Status.OK
 

@@ -163,6 +163,7 @@ class Oversized:
                 self._store.write(at, frame)
                 at += memoryview(frame).nbytes
             self.staged_bytes += length
+            self._store.note_progress([value.item], now)
             value.filled = max(value.filled, body.start + length)
         return wire.Staged(Status.OK, value.filled)
 

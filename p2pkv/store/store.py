@@ -656,6 +656,10 @@ class Store:
             self.arena.write(offset, part)
             offset += len(part)
 
+    def note_progress(self, items: Iterable[Object], at: int) -> None:
+        """Records that these allocations are still being filled, so that puts wait for them."""
+        self._call("note_progress", at, [item.ref for item in items])
+
     def seal_batch(self, items: Iterable[Object]) -> None:
         """Declares that the objects' bytes are complete, while their commit waits for other copies.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -9,6 +10,7 @@ from dataside import DataNode
 from nodeside import MIB, PLAIN, leaked_bytes
 from rawclient import Greeted
 
+from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.store.arena import Arena
@@ -67,3 +69,28 @@ async def test_a_piece_in_flight_does_not_outlive_its_allocation(
         assert (await other.ask(kind, 5, body([id]))).body.statuses == statuses
         assert await slow.closed()
         assert node.store.stats().used_bytes == leaked_bytes(node.store) == 0
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("how", ["put", "one piece", "many pieces"])
+async def test_a_put_waits_for_a_slow_transfer_that_fills_the_node(how: str) -> None:
+    keys, sizes = [b"a", b"b"], [400 << 10] * 2
+    with Arena.create(MIB, "pieces", prefault=True) as arena:
+        async with DataNode(arena) as node, Greeted(node) as slow:
+            if how == "put":
+                await slow.send(message(Kind.PUT, 1, 0, wire.Put(keys, sizes, PLAIN), sum(sizes)))
+            else:
+                id = (await slow.ask(Kind.ALLOC, 1, wire.Alloc(keys, sizes, PLAIN))).body.ids[0]
+            if how == "one piece":
+                await slow.send(message(Kind.WRITE, 2, 0, wire.Write(id, 0), sizes[0]))
+            await until(lambda: node.store.stats().allocated == 2, "the values are allocated")
+            # Without progress, an allocation counts as stuck after at most two seconds.
+            for step in range(12):
+                await asyncio.sleep(0.2)
+                if how == "many pieces":
+                    await slow.ask(Kind.WRITE, 2 + step, wire.Write(id, step), b"x")
+                else:
+                    await slow.send(b"x")
+                node.host.sessions.note_transfers(node.server.transfers())
+            made = node.store.allocate_batch([0], [b"c"], [700 << 10], monotonic())
+            assert made == [Status.STALLED]

@@ -138,6 +138,17 @@ class TestRefusals:
         kv.now += 2 * S
         assert kv.put(b"more") == [FULL]
 
+    def test_a_put_waits_for_allocations_as_long_as_they_make_progress(self, kv):
+        made = kv.allocate(*KEYS)
+        for _ in range(5):
+            kv.now += S
+            kv.store.note_progress(made, kv.now)
+            assert kv.put(b"more") == [Status.STALLED]
+        moved, kv.now = kv.now, kv.now + 2 * S
+        assert kv.put(b"more") == [FULL]
+        kv.store.note_progress(made, moved)
+        assert kv.put(b"more") == [FULL], "old progress does not count"
+
     def test_values_that_wait_for_other_copies_make_a_put_wait(self, kv):
         kv.store.seal_batch(kv.allocate(*KEYS))
         assert kv.put(b"a") == [Status.STALLED]

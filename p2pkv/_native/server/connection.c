@@ -10,6 +10,8 @@ enum {
     /* Backpressure: a connection is not read while more than this many bytes wait to be sent to its
      * peer. */
     UNSENT_MAX = 64 << 20,
+    /* The store is told at this interval that a slow payload is still arriving. */
+    PROGRESS_NS = 250000000,
     /* The two lengths with which a message begins take this many bytes. */
     SIZES = offsetof(struct p2pkv_frame, version),
     /* The session ids of nodes begin with this byte, which distinguishes them from those of
@@ -428,7 +430,7 @@ static enum p2pkv_step take_request(Connection *c, const uint8_t *message, size_
                                     uint64_t now) {
     enum p2pkv_step step = P2PKV_STEP_PASSED;
     memcpy(&c->frame, message, sizeof c->frame);
-    c->began = now, c->body.length = 0;
+    c->began = c->progress_noted = now, c->body.length = 0;
     struct iovec body = body_of(c);
     bool known = c->frame.version == P2PKV_WIRE_VERSION;
     if (c->stream)
@@ -463,9 +465,20 @@ static enum p2pkv_step verify_some(Connection *c, uint64_t now) {
     return done ? locked(finish_put, c, now) : P2PKV_STEP_WAITS;
 }
 
+static enum p2pkv_step note_progress(Connection *c, uint64_t now) {
+    c->progress_noted = now;
+    if (c->arrival)
+        P2PKV_EACH_VALUE(value, c->arrival) p2pkv_note_progress(c->service->store, value->ref, now);
+    else
+        P2PKV_EACH(item, &c->request) p2pkv_note_progress(c->service->store, item->ref, now);
+    return P2PKV_STEP_WAITS;
+}
+
 static enum p2pkv_step take_payload(Connection *c, uint64_t now) {
     if (!p2pkv_input_fill(&c->in))
-        return P2PKV_STEP_WAITS;
+        return c->state == P2PKV_AT_VALUES && now > c->progress_noted + PROGRESS_NS
+                   ? locked(note_progress, c, now)
+                   : P2PKV_STEP_WAITS;
     bool for_python = c->state == P2PKV_AT_PAYLOAD;
     c->state = P2PKV_AT_HEAD;
     if (for_python) {

@@ -104,6 +104,7 @@ struct p2pkv_connection {
     struct p2pkv_request request;
     struct p2pkv_hasher hasher;
     uint64_t began;
+    uint64_t progress_noted; /* When the store last heard that the request's values are arriving. */
     struct p2pkv_packer body; /* This is the body of the current request's response. */
 
     struct p2pkv_input {

@@ -46,8 +46,8 @@ enum {
     /* A long loop yields the store's lock after this many steps. */
     STEPS_PER_YIELD = 64
 };
-/* An uncommitted allocation counts as stuck after this many seconds, since its client may be
- * stopped. A put that needs that memory then fails, instead of waiting for the commit. */
+/* An uncommitted allocation counts as stuck after this many seconds without progress, since its
+ * client may be stopped. A put that needs that memory then fails, instead of waiting for it. */
 enum { STUCK_S = 2 };
 
 /* Reference counts saturate at this value, and are then never decremented. That leaks one value,
@@ -75,7 +75,7 @@ struct __attribute__((packed, aligned(4))) record {
     uint32_t refcount : 20, quarter : 5, of_directory : 1, of_prompt : 1, taken : 1, awaited : 1;
     uint32_t redundant : 1, redundant_when_written : 1, recomputed : 1;
     /* This is the second (`p2pkv_second`) in which the value was committed or, until then,
-     * allocated. */
+     * its transfer last made progress. */
     uint16_t written;
     uint16_t flags : 13, state : 3;
 };
@@ -299,7 +299,7 @@ struct account {
     uint32_t last_old;
     /* This many of the tenant's values are allocated and not committed yet. */
     uint32_t allocated;
-    uint16_t allocated_at; /* The tenant last allocated a value in this second (`p2pkv_second`). */
+    uint16_t allocated_at; /* The latest `written` of the tenant's allocations. */
     bool known;            /* The store has received this tenant's shares. */
     /* A tenant that has been removed had this account, so some keys in it may have to be erased. */
     bool has_removed;
@@ -937,7 +937,7 @@ enum obstacle {
     IN_FLIGHT, /* The value is being written, and will be committed shortly. */
     /* Somebody holds a reference to the value, so it can be neither moved nor freed. */
     HOLD,
-    STUCK,       /* The value was allocated long ago, and is still not complete. */
+    STUCK,       /* The value is not complete, and its bytes have stopped arriving. */
     RESERVATION, /* The memory is a client's reservation, which the store cannot take back. */
     /* A search for memory that tolerates this level of obstacle tolerates all of them. */
     BUSY = RESERVATION

@@ -329,6 +329,13 @@ struct p2pkv_allocation p2pkv_allocate(Store *store, const struct p2pkv_put *put
     return (struct p2pkv_allocation){ref_of(store, id), store->entries[id].offset, P2PKV_OK};
 }
 
+void p2pkv_note_progress(Store *store, p2pkv_ref ref, uint64_t at) {
+    uint32_t id = id_of(store, ref, ALLOCATED, ALLOCATED);
+    store->now = at > store->now ? at : store->now;
+    if (id && store->now - at < SECOND)
+        account_of(store, id)->allocated_at = store->records[id].written = p2pkv_second(store->now);
+}
+
 /* -- committing */
 
 static void write_header(Store *store, uint32_t id, const struct p2pkv_key *key) {

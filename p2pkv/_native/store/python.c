@@ -385,6 +385,11 @@ METHOD(allocate) {
     GIVE(from);
 }
 
+METHOD(note_progress) {
+    uint64_t at = number(c);
+    EACH p2pkv_note_progress(store, number(c), at), give(c, 0);
+}
+
 METHOD(seal) {
     EACH {
         p2pkv_ref ref = row_ref(c);

@@ -293,6 +293,10 @@ struct p2pkv_reclaim {
 bool p2pkv_prepare_room(struct p2pkv_store *store, const struct p2pkv_put *put,
                         struct p2pkv_reclaim *state, uint64_t budget, uint64_t now);
 
+/* Records that an allocated value's transfer has made progress at the time `at`. Puts that need its
+ * memory wait for it while that happens, and fail otherwise. */
+void p2pkv_note_progress(struct p2pkv_store *store, p2pkv_ref ref, uint64_t at);
+
 /* Declares that the value is completely written and will be committed. This writes the value's
  * header, which another node on this host needs to copy the value through shared memory. `checksum`
  * is 0 if there is none. For a committed value, it only sets the checksum. */
