@@ -135,17 +135,7 @@ class Lifetimes:
 
 
 def obtainable_bytes(slot: int, accounts: Sequence[Account]) -> int:
-    """Returns the memory that a tenant would eventually hold if it were the only writer.
-
-    Memory above a tenant's guarantee is *borrowed*, and eviction takes from the largest borrower
-    first (``_native/store/shares.c``). So the writer gets its guarantee plus at least as much
-    borrowed memory as any other tenant, up to its own maximum.
-    """
-    own = accounts[slot]
-    others = [a for other, a in enumerate(accounts) if other != slot and a.memory_bytes]
+    """Returns the memory that no other tenant holds by its guarantee, up to the own maximum."""
+    others = (account for other, account in enumerate(accounts) if other != slot)
     guaranteed = sum(min(other.memory_bytes, other.memory_min_bytes) for other in others)
-    left = max(0, accounts[0].memory_max_bytes - guaranteed - own.memory_min_bytes)
-    borrowed = sorted(max(0, other.memory_bytes - other.memory_min_bytes) for other in others)
-    for number, kept in enumerate(borrowed):
-        left -= min(kept, left // (len(borrowed) - number + 1))
-    return max(1, min(own.memory_max_bytes, own.memory_min_bytes + left))
+    return max(1, min(accounts[slot].memory_max_bytes, accounts[0].memory_max_bytes - guaranteed))

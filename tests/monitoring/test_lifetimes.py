@@ -44,8 +44,8 @@ def test_other_tenants_traffic_shortens_the_lifetime_only_without_a_guaranteed_s
     def beside_a_flood(least):
         return lambda s: [NOBODY, account(0, least, 1000), account(1000, 0, 1000, 100 * s)]
 
-    assert after(50, beside_a_flood(0), slot=1) == pytest.approx((10, 500, 0))
-    assert after(50, beside_a_flood(100), slot=1) == (LIFETIME_MAX_S, 550, 0)
+    assert after(50, beside_a_flood(0), slot=1) == pytest.approx((10, 1000, 0))
+    assert after(50, beside_a_flood(100), slot=1) == (LIFETIME_MAX_S, 1000, 0)
 
 
 def test_a_tenant_at_its_maximum_share_has_a_short_lifetime_on_an_empty_node():
@@ -66,12 +66,10 @@ def test_a_new_tenant_does_not_inherit_the_traffic_of_a_removed_one():
         ([], 1000),
         ([(1000, 900)], 100),
         ([(200, 900)], 800),
-        ([(1000, 0)], 550),
-        ([(100, 0), (900, 0)], 500),
+        ([(1000, 0)], 1000),
+        ([(100, 200), (900, 300)], 600),
     ],
 )
-def test_a_tenant_obtains_its_guarantee_and_as_much_more_as_the_largest_borrower(
-    others, obtainable
-):
+def test_a_tenant_obtains_what_others_do_not_hold_by_their_guarantees(others, obtainable):
     accounts = [NOBODY, account(0, 100, 1000), *(account(*other, 1000) for other in others)]
     assert obtainable_bytes(1, accounts) == obtainable

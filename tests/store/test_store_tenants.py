@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import astuple
 from storeside import KIB, MIB, PAGE, S, value_of
 
+from p2pkv.adapters.keys import OVERFLOW_HOME_MIN, placed_tag
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Status
@@ -54,6 +55,35 @@ def test_tenants_borrow_equal_parts_of_what_is_unused(kv):
     share(kv, (A, 0.125, 1), (B, 0.375, 1))
     kv.fill(keys(A, 40) + keys(B, 40))
     assert pages(kv, 1, 2) == [6, 10]
+
+
+def overflow(prefix, count, first=0):
+    return keys(prefix + b"kv:{%s}" % placed_tag(b"f.0", OVERFLOW_HOME_MIN), count, first)
+
+
+@pytest.mark.parametrize(("least", "left"), [(0, 0), (0.25, 4)])
+def test_unused_overflow_keeps_only_its_tenants_guarantee(kv, least, left):
+    share(kv, (A, 0, 1), (B, least, 1))
+    kv.fill(keys(A, 8) + overflow(B, 8))
+    kv.fill(keys(A, 8, 8))
+    assert kv.missing(overflow(B, 8)) == [], "older values go first"
+    kv.fill(keys(A, 16, 16))
+    assert pages(kv, 1, 2) == [16 - left, left]
+
+
+def test_overflow_stays_while_it_is_read(kv):
+    share(kv, (A, 0, 1), (B, 0, 1))
+    kv.fill(overflow(B, 6))
+    for first in range(0, 64, 4):
+        kv.find(*overflow(B, 4), use=True)
+        kv.fill(keys(A, 4, first))
+    assert kv.missing(overflow(B, 6)) == overflow(B, 2, 4)
+
+
+def test_a_flood_of_overflow_gets_no_more_than_an_equal_part(kv):
+    share(kv, (A, 0, 1), (B, 0, 1))
+    kv.fill(keys(A, 8) + overflow(B, 64))
+    assert kv.missing(keys(A, 8)) == []
 
 
 def test_tiny_keys_evict_only_their_own_tenants_keys(make):

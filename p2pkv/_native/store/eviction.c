@@ -92,12 +92,24 @@ static bool take_reference_bit(Store *store, uint32_t id, uint64_t now) {
            (uint16_t)(p2pkv_second(now) - written) < YOUNG_S;
 }
 
+void refresh_age(Store *store, uint32_t id) {
+    store->records[id].quarter = account_of(store, id)->quarter % 32;
+    if (store->has_tenants)
+        store->refreshed[id] = (uint32_t)store->version;
+}
+
+/* A refresh of an earlier value in the same entry precedes this value's write, so it has no
+ * effect. */
+uint64_t stored_since(const Store *store, uint32_t id) {
+    uint32_t since_refresh = (uint32_t)store->version - store->refreshed[id];
+    return min(store->version - store->entries[id].version, since_refresh);
+}
+
 static bool goes_round(Store *store, uint32_t id, uint64_t now) {
     if (is_awaited(store, id))
         return true;
     if (ring_of(store, id) != HOT_RING && take_reference_bit(store, id, now)) {
-        /* The value was read, so reset its age to that of a newly written value. */
-        store->records[id].quarter = account_of(store, id)->quarter % 32;
+        refresh_age(store, id);
         return true;
     }
     bool costly = store->records[id].flags & P2PKV_COSTLY;
@@ -116,7 +128,7 @@ static uint32_t walk_redundant(Store *store, struct account *account, uint64_t s
         object_set_redundant(store, id, false, 0);
         /* The reference may only be that of a disk write. */
         store->records[id].redundant_when_written = !is_requested;
-        store->records[id].quarter = account->quarter % 32;
+        refresh_age(store, id);
     }
     return 0;
 }
@@ -193,9 +205,14 @@ uint32_t oldest_in(const Store *store, const struct account *account) {
 
 uint32_t next_victim(Store *store, const struct claim *claim, enum resource resource, bool soft,
                      uint64_t now) {
-    Slots passed = 0;
+    Slots passed = 0, scanned = 0;
     for (struct account *donor; (donor = share_donor(store, claim, resource, passed));) {
         uint32_t id = victim_in(store, donor, soft, now);
+        /* The scan may have found the oldest values in use, so that another tenant's are older. */
+        bool is_first_scan = !(scanned & slot_bit(store, donor));
+        scanned |= slot_bit(store, donor);
+        if (is_first_scan && share_donor(store, claim, resource, passed) != donor)
+            continue;
         if (id || (!soft && donor->rings[SOFT_RING].count))
             return id;
         passed |= slot_bit(store, donor);

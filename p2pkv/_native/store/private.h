@@ -355,6 +355,9 @@ struct p2pkv_store {
         uint32_t count, swept;
         uint32_t softened; /* This many `ends` are SOFTENED. */
     } soft_pins;
+    /* For each index entry, the low bits of `version` when its value was last refreshed. They make
+     * the ages of different tenants' values comparable, and use no pages without tenants. */
+    uint32_t *refreshed;
     /* For each entry of the index, this is the reference bit as it was last reported to the
      * backups. */
     uint16_t *reported;
@@ -727,7 +730,8 @@ bool is_within_guarantee(const struct claim *claim);
 uint64_t share_to_give(const Store *store, const struct claim *claim, const struct account *account,
                        enum resource resource);
 /* Chooses the tenant to evict from next: the one furthest above its guaranteed share, or else the
- * put's own tenant. Accounts in the set `passed` are skipped. Returns NULL if none is left. */
+ * put's own tenant, unless a borrower has older overflow. Accounts in the set `passed` are skipped.
+ * Returns NULL if none is left. */
 struct account *share_donor(Store *store, const struct claim *claim, enum resource resource,
                             Slots passed);
 /* Returns the other tenants from which this put may evict nothing. */
@@ -996,6 +1000,11 @@ uint32_t window_obstacles(const Store *store, uint32_t first, uint64_t length, S
 bool weigh_cost(struct account *account, const struct p2pkv_put *put);
 /* Clears an object's reference bit, and returns what it held. */
 uint16_t clear_reference_bit(Store *store, uint32_t id);
+/* Resets a value's age to that of a newly written value, because it was used. */
+void refresh_age(Store *store, uint32_t id);
+/* Returns how many values the node has stored since this one was written or, with tenants, last
+ * refreshed. */
+uint64_t stored_since(const Store *store, uint32_t id);
 /* Takes an object out of its eviction ring. */
 void ring_remove(Store *store, enum ring ring, uint32_t id);
 /* Removes the object that expires first. Returns false if none has expired. */

@@ -10,6 +10,10 @@
  * that floods the store therefore ends up evicting its own values. An account that has borrowed
  * nothing loses values only to its own puts.
  *
+ * *Overflow* blocks, which engines on other hosts have saved here, have no claim to an equal part
+ * of the borrowed memory. They would keep it for good once their tenant stops sending more, and the
+ * tenants of this host would then overflow in turn. So they go first once they are the oldest.
+ *
  * Hard-pinned memory cannot be reclaimed, so it must not come out of another tenant's guarantee.
  * If a tenant's pins leave too little of its guarantee for its other values, that guarantee grows at
  * the expense of slot 0.
@@ -22,6 +26,7 @@
  * that every account can still put values and load them from disk. A hard pin beyond the limit is
  * softened until there is room again (soft_pins.c). */
 
+#include "engine_keys.h"
 #include "private.h"
 
 /* -- the shares */
@@ -96,6 +101,18 @@ uint64_t share_to_give(const Store *store, const struct claim *claim, const stru
     return min(unpinned, beyond(used, guarantee(store, claim, account, resource)));
 }
 
+/* Returns true if the account's oldest value is an overflow block, and older than the donor's. Only
+ * the main rings are compared, since values in the others are evicted regardless of their age. */
+static bool has_older_overflow(const Store *store, const struct account *account,
+                               const struct account *donor) {
+    uint32_t id = account->rings[MAIN_RING].first, rival = donor->rings[MAIN_RING].first;
+    if (!id || !rival || stored_since(store, id) <= stored_since(store, rival))
+        return false;
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    return p2pkv_is_overflow(key.bytes, key.length);
+}
+
 struct account *share_donor(Store *store, const struct claim *claim, enum resource resource,
                             Slots passed) {
     struct account *donor = passed & slot_bit(store, claim->account) ? NULL : claim->account;
@@ -111,6 +128,10 @@ struct account *share_donor(Store *store, const struct claim *claim, enum resour
         if (borrowed > most)
             donor = a, most = borrowed;
     }
+    for (struct account *a = store->accounts; donor && a < store->accounts + store->slots; a++)
+        if (a != donor && !(passed & slot_bit(store, a)) && has_older_overflow(store, a, donor) &&
+            a->used[resource] > guarantee(store, claim, a, resource))
+            donor = a;
     return donor;
 }
 

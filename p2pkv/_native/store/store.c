@@ -24,7 +24,7 @@ static size_t tenant_usages(const Store *store) {
 static size_t private_bytes(const Store *store) {
     size_t entries = p2pkv_store_layout(&store->options).entries;
     return tenant_usages(store) * sizeof(struct usage) +
-           entries * (sizeof(struct record) + 3 * sizeof(uint32_t) + sizeof(uint16_t)) +
+           entries * (sizeof(struct record) + 4 * sizeof(uint32_t) + sizeof(uint16_t)) +
            DEPARTURES * sizeof(struct departure);
 }
 
@@ -48,7 +48,8 @@ Store *p2pkv_store_open(const struct p2pkv_store_options *options, void *arena, 
     store->heap = (void *)(store->records + store->index->layout.entries);
     store->heap_at = store->heap + store->index->layout.entries;
     store->soft_pins.ends = store->heap_at + store->index->layout.entries;
-    store->departures = (void *)(store->soft_pins.ends + store->index->layout.entries);
+    store->refreshed = store->soft_pins.ends + store->index->layout.entries;
+    store->departures = (void *)(store->refreshed + store->index->layout.entries);
     store->reported = (void *)(store->departures + DEPARTURES);
     p2pkv_set_shares(store, NULL, 0);
     return store;

@@ -50,7 +50,7 @@ static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
         uses_note_touched(store, id);
     object_set_redundant(store, id, redundant, before);
     record->redundant_when_written = waits;
-    record->quarter = account_of(store, id)->quarter % 32;
+    refresh_age(store, id);
     touches->last[redundant] = ref_of(store, id);
     /* A block that its engine still caches leaves the simulated LRU stack. The miss-ratio curve
      * thus measures a block's age from the time when its engine evicted it. */
