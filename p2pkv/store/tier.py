@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -57,6 +57,8 @@ class DiskUsage(NamedTuple):
     """
     block_bytes_min: int = 0
     """Each value takes at least this much, as segments and the index hold a limited number."""
+    shares: Mapping[int, int] = {}
+    """The most that each tenant's blocks may take, by slot."""
 
 
 def guarantees_of(tenants: Tenants) -> dict[int, float]:
@@ -164,7 +166,20 @@ class Tier:
         capacity, used, block_bytes_min = disk.space()
         buckets = {b: disk.held([b]) for b in range(disk.shape.buckets) if disk.count(b)}
         capacity = max(0, capacity - SPARE_SEGMENTS * disk.shape.segment_bytes)
-        return DiskUsage(capacity, used, buckets, block_bytes_min)
+        shares = {slot: self._share_bytes(slot) for slot in self._shares}
+        return DiskUsage(capacity, used, buckets, block_bytes_min, shares)
+
+    def _share_bytes(self, slot: int) -> int:
+        """Returns a tenant's maximum, rounded as ``share_bytes`` in ``_native/disk/shares.c``."""
+        shape = self.disk.shape
+        return shape.segments * shape.segment_bytes // 10**6 * round(self._shares[slot][1] * 10**6)
+
+    def exceeds_share(self, key: bytes, size: int) -> bool:
+        """Returns True if writing this value would make its tenant lose older blocks."""
+        slot = slot_of(key)
+        if slot not in self._shares or self._shares[slot][1] >= 1:
+            return False
+        return self.disk.tenant_bytes(slot) + size + BLOCK_OVERHEAD_BYTES > self._share_bytes(slot)
 
     def counts(self) -> TierCounts:
         return TierCounts(*self._call("tier_counts"))
