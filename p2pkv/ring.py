@@ -222,6 +222,8 @@ class Placement:
         self.room = Room()
         self.is_balanced = True
         """False if the last plan has left a node outside its bounds."""
+        self.lacked_room = False
+        """True if the last plan has ruled out a move for lack of room."""
         self._weights: dict[NodeId, float] = {}
         self._spread = _Spread({}, 0)
         self._touched: set[int] = set()
@@ -259,6 +261,7 @@ class Placement:
         It yields wherever the caller may pause it.
         """
         _check(nodes, replication_factor)
+        self.lacked_room = False
         eligible = {name: nodes[name] for name in sorted(nodes) if nodes[name].weight > 0}
         self._weights, to_lead = {}, {}
         for name, spec in eligible.items():
@@ -276,6 +279,18 @@ class Placement:
             self.is_balanced &= yield from self._choose_primaries(to_lead)
         touched, self._touched = self._touched, set()
         return touched
+
+    def _try_move(self, bucket: int, node: NodeId) -> bool:
+        """Returns True if the node has room for a copy, and otherwise notes the lack."""
+        fits = self.room.allows(bucket, node)
+        self.lacked_room |= not fits
+        return fits
+
+    def _try_lead(self, bucket: int, node: NodeId) -> bool:
+        """Like ``_try_move``, for the role of primary."""
+        fits = self.room.may_lead(bucket, node)
+        self.lacked_room |= not fits
+        return fits
 
     def _add_node(self, node: NodeId) -> None:
         if node not in self.held:
@@ -307,7 +322,7 @@ class Placement:
         below = [node for node in self._weights if len(self.held[node]) < parts[node]]
         short = sorted(b for b in self._touched if len(self.table[b]) < self._spread.copies)
         for bucket in sorted(short, key=self.room.size, reverse=True):
-            led = bool(self.table[bucket]) and self.room.may_lead(bucket, self.table[bucket][0])
+            led = bool(self.table[bucket]) and self._try_lead(bucket, self.table[bucket][0])
             while len(held := self.table[bucket]) < self._spread.copies:
                 allowed = filter(partial(self._spread.allows, held), self._weights)
                 node = self.room.best(bucket, self._pick(bucket, below, parts), allowed)
@@ -343,7 +358,7 @@ class Placement:
 
         def legal(bucket: int, source: NodeId, target: NodeId) -> bool:
             others = [node for node in self.table[bucket] if node != source]
-            return self._spread.allows(others, target) and self.room.allows(bucket, target)
+            return self._spread.allows(others, target) and self._try_move(bucket, target)
 
         def move(bucket: int, source: NodeId, target: NodeId) -> None:
             held = self.table[bucket]
@@ -357,7 +372,7 @@ class Placement:
             return self._in_order_of_moving(self.led[source] & self.held[target], source, target)
 
         def legal(bucket: int, _source: NodeId, target: NodeId) -> bool:
-            return self.room.may_lead(bucket, target)
+            return self._try_lead(bucket, target)
 
         def move(bucket: int, _source: NodeId, target: NodeId) -> None:
             self.put(bucket, (target, *(n for n in self.table[bucket] if n != target)))
@@ -366,7 +381,7 @@ class Placement:
         parts = _divide(len(self.table), weights, caps)
         for bucket in sorted(self._leaderless):
             held = self.table[bucket]
-            able = [node for node in held if self.room.may_lead(bucket, node)] or held
+            able = [node for node in held if self._try_lead(bucket, node)] or held
             move(bucket, held[0], min(able, key=lambda n: ((len(self.led[n]) + 1) / parts[n], n)))
             yield
         self._leaderless.clear()

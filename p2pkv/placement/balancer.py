@@ -82,6 +82,10 @@ class _Node:
     moves_left: int
     factor_max: float
 
+    @property
+    def evicts(self) -> bool:
+        return self.report.evicted_age_s > 0
+
 
 class _Move(NamedTuple):
     bucket: BucketId
@@ -272,7 +276,7 @@ class _Round:
         """Yields the possible moves of a bucket.
 
         Either a backup becomes the primary, which copies no data, or the source's copy moves to the
-        first target that is allowed to hold it, and has room.
+        first target that is allowed to hold it, and has room or evicts anyway.
         """
         bucket, name, placement = BucketId(offer.bucket), source.name, self._planner.placement
         if bucket in self._moved or bucket not in placement.held[name]:
@@ -284,13 +288,13 @@ class _Round:
             for backup in nodes[1:]:
                 if backup in self._nodes and self._may_take(self._nodes[backup], goal):
                     wanted = (backup, *(n for n in nodes if n != backup))
-                    if self._planner.allows(bucket, wanted):
+                    if self._planner.allows(bucket, wanted, self._nodes[backup].evicts):
                         yield _Move(bucket, wanted, self._nodes[backup], 0, (offer.serving, 0))
         amount = offer.serving + offer.holding, offer.inflow
         for target in targets:
             wanted = tuple(target.name if n == name else n for n in nodes)
             move = _Move(bucket, wanted, target, offer.size, amount)
-            is_allowed = self._planner.allows(bucket, wanted)
+            is_allowed = self._planner.allows(bucket, wanted, target.evicts)
             if is_allowed and (goal == TRAFFIC or not self._excess(TRAFFIC, move)):
                 yield move
                 return
@@ -309,7 +313,7 @@ class _Round:
 
     def _make(self, source: _Node, move: _Move) -> None:
         before = {n: _counts(self._planner, n.name) for n in (source, move.target)}
-        self._planner.wish(move.bucket, move.nodes)
+        self._planner.wish(move.bucket, move.nodes, move.target.evicts)
         self._moved.add(move.bucket)
         for node, sign in ((source, -1), (move.target, 1)):
             node.moves_left -= 1

@@ -79,6 +79,8 @@ class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return bool(self.work or last.speed)
         if abs(self.load - last.load) > (0.01 if self.load > LOAD_MIN else 0.05):
             return True
+        if bool(self.evicted_age_s) != bool(last.evicted_age_s):
+            return True  # The balancer may fill a node that evicts.
         tolerated = (last.inflow + self.capacity_bytes / YOUNG_S) / 20
         changed = bool(self.offers) or abs(self.inflow - last.inflow) > tolerated
         return changed and rounds >= MEMORY_ROUNDS

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from p2pkv.commands.checks import bucket_count
 from p2pkv.host.network import link_bytes_per_s
 from p2pkv.placement.balancer import RESTART_ROUNDS, Balancer, buckets_for
-from p2pkv.placement.loads import Meter, Sample
-from p2pkv.placement.planner import Planner
+from p2pkv.placement.loads import LoadReport, Meter, Sample
+from p2pkv.placement.planner import Planner, registered
 from p2pkv.placement.records import LinkReport, NodeSizing, Restart
+from p2pkv.placement.usage import MEMORY, USABLE
+from p2pkv.protocol.wire import UsageReport
 from p2pkv.store.objects import Carried
 from p2pkv.testing.load_sim import scenarios
 from p2pkv.testing.load_sim.scenarios import Start, busiest_over_mean, least_bytes
@@ -174,6 +176,26 @@ def test_an_old_eviction_is_forgotten():
         meter.take(sample)
         ages.append(meter.report().evicted_age_s)
     assert ages == [7, 7, 0]
+    assert LoadReport().outdates(LoadReport(evicted_age_s=7), rounds=1)
+
+
+@pytest.mark.parametrize("copies", [1, 2])
+def test_balancing_goes_on_when_only_the_busy_node_has_free_memory(copies):
+    world = with_slow_node(copies=copies)
+    world.puts = [1e6] * 256
+
+    def report(name):
+        sizes = {bucket: world.sizes[bucket] for bucket in world.nodes[name].led}
+        used = sum(sizes.values())
+        limit = int(USABLE * used * (2 if name == "n0" else 1))
+        return UsageReport({MEMORY: limit}, {MEMORY: used}, {MEMORY: sizes})
+
+    world.run(5)
+    for _ in range(36):
+        reports = {name: report(name) for name in world.nodes}
+        world.planner.usage.take(reports, registered(world.view), 0)
+        world.run(5)
+    assert busiest_over_mean(world) < 1.15
 
 
 def test_bytes_on_disk_count_as_the_cost_of_a_move():
