@@ -22,7 +22,16 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 from p2pkv.placement.records import BucketRecord, View
-from p2pkv.placement.usage import MEMORY, PINS, UNKNOWN, USABLE, VALUES, Resource, Usage, of_empty
+from p2pkv.placement.usage import (
+    MEMORY,
+    PINS,
+    UNKNOWN,
+    USABLE,
+    VALUES,
+    Resource,
+    ResourceUsage,
+    of_empty,
+)
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import Room
 from p2pkv.types import Member, NodeId
@@ -41,7 +50,7 @@ SIMILAR = 1 / 16
 """Two levels, or two replicas' sizes, count as equal if they differ by less than this."""
 
 _MEMORY, _PINS, _VALUES = Resource(MEMORY), Resource(PINS), Resource(VALUES)
-_NO_USAGE = Usage({}, {}, {})
+_NO_USAGE = ResourceUsage({}, {}, {})
 _Amounts = dict[Resource, int]
 
 
@@ -60,7 +69,7 @@ class ReportedRoom(Room):
 
     def __init__(self, reports: Mapping[NodeId, UsageReport]) -> None:
         self._reports = reports
-        self._usages: dict[NodeId, Usage] = {}
+        self._usages: dict[NodeId, ResourceUsage] = {}
         self._amounts: dict[int, _Amounts] = defaultdict(dict)
         """The resources that each bucket needs, as reported by its fullest replica."""
         self._used: dict[NodeId, Counter[Resource]] = defaultdict(Counter)
@@ -79,7 +88,7 @@ class ReportedRoom(Room):
     def load(self, view: View, takers: Collection[NodeId]) -> Iterator[None]:
         """Indexes the reports. It yields wherever the caller may pause it."""
         for node, report in self._reports.items():
-            usage = self._usages[node] = Usage.of(report)
+            usage = self._usages[node] = ResourceUsage.of(report)
             self._used[node].update(usage.used)
             for resource, amounts in usage.buckets.items():
                 for bucket, amount in amounts.items():
@@ -104,7 +113,7 @@ class ReportedRoom(Room):
     def _has_answered(self, node: NodeId) -> bool:
         return self._reports.get(node, UNKNOWN) is not UNKNOWN
 
-    def _usage(self, node: NodeId) -> Usage:
+    def _usage(self, node: NodeId) -> ResourceUsage:
         return self._usages.get(node, _NO_USAGE)
 
     def _find_full(self, view: View, takers: Collection[NodeId]) -> set[int | None]:
@@ -114,7 +123,7 @@ class ReportedRoom(Room):
             if node in takers:
                 # A node without a report may be the one that has room.
                 is_known = self._has_answered(node)
-                usage = self._usage(node) if is_known else Usage.of(of_empty(record))
+                usage = self._usage(node) if is_known else ResourceUsage.of(of_empty(record))
                 for tenant, (limit, level) in _fill_by_tenant(usage).items():
                     free[tenant] += limit * max(0, FULL_LEVEL - level)
                     capacity[tenant] += limit
@@ -257,13 +266,20 @@ class ReportedRoom(Room):
         return not self._stays_under(1, bucket, node, evicts)
 
     def shortfall(self, buckets: Set[int]) -> Shortfall:
-        """Returns how much the planned moves of these buckets may lose."""
+        """Returns how much the planned moves of these buckets lose.
+
+        If they fit only by filling a node beyond its limit, the excess counts, since it is at risk.
+        """
+        certain = self._total_shortfall(buckets, 1 / USABLE)
+        return certain if certain.value_bytes else self._total_shortfall(buckets, 1)
+
+    def _total_shortfall(self, buckets: Set[int], level_max: float) -> Shortfall:
         incoming = ((node, found.keys() & buckets) for node, found in self._reserved.items())
-        parts = [self._shortfall(node, moved, {}, 1) for node, moved in incoming if moved]
+        parts = [self._shortfall(node, moved, {}, level_max) for node, moved in incoming if moved]
         return Shortfall(*map(sum, zip(*parts, strict=True)))
 
 
-def _is_full_for(usage: Usage, tenant: int | None) -> bool:
+def _is_full_for(usage: ResourceUsage, tenant: int | None) -> bool:
     """Returns True if the node is full as a whole, or in the tenant's share."""
     return any(
         usage.used.get(resource, 0) > FULL_LEVEL * limit
@@ -272,7 +288,7 @@ def _is_full_for(usage: Usage, tenant: int | None) -> bool:
     )
 
 
-def _fill_by_tenant(usage: Usage) -> dict[int | None, tuple[int, float]]:
+def _fill_by_tenant(usage: ResourceUsage) -> dict[int | None, tuple[int, float]]:
     """Returns the node's capacity for each tenant, and the level of its scarcest resource.
 
     The level counts only values, since reservations can take much of a small node.

@@ -8,7 +8,7 @@ import pytest
 from storeside import KIB, MIB, Keyed, S
 from test_room import GIB, Fleet
 
-from p2pkv.placement.usage import UNKNOWN, USABLE, Resource, Usage, report_of
+from p2pkv.placement.usage import UNKNOWN, USABLE, Resource, ResourceUsage, report_of
 from p2pkv.placement.usage_survey import survey
 from p2pkv.protocol.requests import Lost, Reply
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
@@ -81,7 +81,7 @@ def test_a_tenant_uses_what_the_disk_charges_it_and_knows_when_that_exceeds_its_
 
 
 def test_a_name_that_a_later_release_may_add_is_a_resource_of_its_own():
-    usage = Usage.of(UsageReport({"memory/3": 1, "pins": 2, "gpu/a": 3}, {}, {}))
+    usage = ResourceUsage.of(UsageReport({"memory/3": 1, "pins": 2, "gpu/a": 3}, {}, {}))
     assert list(usage.limits) == [Resource("memory", 3), Resource("pins"), Resource("gpu/a")]
 
 
