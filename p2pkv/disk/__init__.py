@@ -16,7 +16,9 @@ these limits:
 * A bucket loses its blocks if its backup is killed between being promoted and serving the bucket,
   and no other replica runs.
 * Anti-entropy does not repair values that the primary has only on disk. A backup serves reads only
-  from memory. It drops a value that it has only on disk if the value's time to live changes.
+  from memory.
+* A change of a value's time to live or hard pin needs 32 bytes in the marks file. If the drive has
+  no space for them, the block is dropped.
 * Values received in a bucket transfer do not count against ``disk_writes_per_day``.
 * Tenants' guaranteed quotas are scaled to at most 75 % of the disk in total, so that each new block
   causes on average at most three rewrites of guaranteed blocks.

@@ -118,7 +118,8 @@ class Losses(msgspec.Struct, frozen=True):
     damaged: int
     """Blocks whose segment footer, or whose bucket's page in the marks file, fails its checksum."""
     damaged_marks: int
-    """This many words of the live bitmap are damaged or missing. Their blocks cannot be counted."""
+    """This many words of the live bitmap, or amendments, are damaged or missing. Their blocks
+    cannot be counted."""
     no_header: bool
     """The marks file has no valid header, as is also true of a new disk."""
     failed: bool
@@ -196,6 +197,12 @@ class Disk:
         if response is WriteOutcome.BEGUN:
             lib.p2pkv_disk_fill(self._disk, new_block, source)
         return response
+
+    def set_expiry(self, bucket: int, key: bytes, expires_at: int, now: int) -> bool:
+        """Changes the expiry of the key's block. Returns False if there is none afterwards."""
+        fields = self._fields(Block(key, bucket, 0, 0, expires_at=expires_at))
+        block = ffi.new("struct p2pkv_block *", fields)
+        return bool(lib.p2pkv_disk_set_expiry(self._disk, block, now))
 
     def takes(self, key: bytes, size: int) -> bool:
         """Returns True if the disk will accept such a block, once it is not busy."""
@@ -325,6 +332,9 @@ class Disk:
         """Returns the number of the bucket's blocks, including expired ones."""
         return int(lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)).blocks)
 
+    def count_pinned(self, bucket: int) -> int:
+        return int(lib.p2pkv_disk_bucket(self._disk, self._checked(bucket)).pinned_blocks)
+
     def held(self, buckets: Iterable[int]) -> tuple[int, int]:
         """Returns the number of blocks in these buckets, and the bytes of their values."""
         numbers = sorted(buckets)
@@ -344,9 +354,12 @@ class Disk:
     def count_unverified(self, bucket: int) -> int:
         return int(lib.p2pkv_disk_count_unverified(self._disk, self._checked(bucket)))
 
-    def confirm(self, bucket: int, key: bytes, stamp: int) -> bool:
-        """Unhides the key's block if it has this stamp and no expiry. Returns True if so."""
-        block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0)))
+    def confirm(self, bucket: int, key: bytes, stamp: int, flags: int = 0) -> bool:
+        """Unhides the key's block if it has this stamp and no expiry. Returns True if so.
+
+        The block then has the pin of ``flags``.
+        """
+        block = ffi.new("struct p2pkv_block *", self._fields(Block(key, bucket, stamp, 0, flags)))
         return bool(lib.p2pkv_disk_confirm(self._disk, block))
 
     def drop_unverified(self, bucket: int, chains: range = _ALL_CHAINS) -> int:
@@ -370,7 +383,7 @@ class Disk:
             and not lib.p2pkv_disk_prefers_footers(self._disk, self.held(numbers)[0])
         ):
             for bucket in numbers:
-                yield from self._list_bucket(bucket, 0, keys, now)
+                yield from self._list_bucket(bucket, {}, keys, now)
             return
         wanted = bytes(bucket in numbers for bucket in range(self.shape.buckets))
         cursor = ffi.new("uint64_t *")
@@ -381,10 +394,22 @@ class Disk:
 
     def blocks_from(self, position: int, bucket: int, now: int, prefix: bytes) -> list[Block]:
         """Returns the bucket's blocks with the prefix, without reading any before ``position``."""
-        return list(self._list_bucket(self._checked(bucket), position, _range(prefix, b""), now))
+        return list(self._list_bucket(bucket, {"from": position}, _range(prefix, b""), now))
 
-    def _list_bucket(self, bucket: int, position: int, keys: Any, now: int) -> Iterator[Block]:
-        cursor = ffi.new("struct p2pkv_disk_cursor *", {"bucket": bucket, "from": position})
+    def pinned_blocks(self, bucket: int, now: int) -> list[Block]:
+        """Returns the bucket's hard-pinned blocks, without reading any other."""
+        return list(self._list_bucket(bucket, {"only_pinned": True}, _range(b"", b""), now))
+
+    def blocks_in_chains(self, bucket: int, chains: range, now: int) -> list[Block]:
+        """Returns the blocks in some of the bucket's hash chains, which are a random sample."""
+        selection = {"first_chain": chains.start, "end_chain": chains.stop}
+        return list(self._list_bucket(bucket, selection, _range(b"", b""), now))
+
+    def _list_bucket(
+        self, bucket: int, selection: dict[str, int], keys: Any, now: int
+    ) -> Iterator[Block]:
+        fields = {"bucket": self._checked(bucket), **selection}
+        cursor = ffi.new("struct p2pkv_disk_cursor *", fields)
         try:
             while not cursor.is_done:
                 yield from _decoded(lib.p2pkv_disk_list_bucket(self._disk, cursor, keys, now))

@@ -95,6 +95,8 @@ def reshape(marks: bytes, old: Shape, layout: RingLayout, new: Shape) -> Reshape
     if ring[len(free) :] != taken:
         successors = {place: serial for serial, place in enumerate(ring, newest + 1)}
         after = RingLayout(after.places, kept[0], tuple(successors[place] for place in taken))
+    if amendments := marks[_table_at(old) :]:
+        made = made.ljust(_table_at(new), b"\0") + amendments
     return Reshaped(bytes(made), after, [held[serial] for serial in dropped])
 
 
@@ -129,6 +131,11 @@ def _free_places(taken: set[int], devices: int) -> Iterator[int]:
         device = held.index(min(held))
         held[device] += 1
         yield next(free[device])
+
+
+def _table_at(shape: Shape) -> int:
+    """Returns the offset of the amendments, which name their blocks by serial number."""
+    return -(-marks_bytes(shape) // PAGE) * PAGE
 
 
 def _row_bytes(shape: Shape) -> int:

@@ -7,6 +7,7 @@ The lifecycle calls the methods of ``WarmRestart`` in this order:
 
 1. At startup, ``open_arena`` maps the memory.
 2. The store is created inside ``earlier``, which yields the previous process's values.
+   ``restore_pins`` then pins those that clients had pinned.
 3. At shutdown, while clients are still connected, ``freeze`` stops allocation and records the
    regions that they may still access.
 4. Once the store no longer changes, ``list_values`` builds the list of its values.
@@ -39,6 +40,7 @@ from p2pkv.store import kept_memory, pages
 from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file, rename_new
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.kept_memory import Contents, Description, Unusable
+from p2pkv.store.pins import KeyPins
 from p2pkv.store.recovery import NO_NOTE
 from p2pkv.store.stale_mappings import FOR_GOOD, NOBODY, StaleMappings
 from p2pkv.store.store import Store
@@ -84,6 +86,7 @@ class WarmRestart:
         self._untouched: Contents | None = None
         """The adopted file's contents while it is unmodified, so a failed startup can keep it."""
         self._found_bytes = 0
+        self._pins: KeyPins | None = None
         self._listed: tuple[Description, msgspec.Raw] | None = None
 
     @property
@@ -267,6 +270,14 @@ class WarmRestart:
         for gap in self._stale_mappings.gaps(start, end):
             pages.free(fd, *gap)
 
+    def restore_pins(self, store: Store) -> KeyPins:
+        """Returns the node's pins from ``pin()``, which begin as those of its previous process."""
+        if self._pins is None:
+            self._pins = KeyPins(store)
+            if self.adopted:
+                self._pins.adopt(self.adopted.pins, _listed_at(self.adopted) or 0)
+        return self._pins
+
     def log_adoption(self, store: Store) -> None:
         if self.adopted is None:
             return
@@ -302,6 +313,7 @@ class WarmRestart:
         assert store.dormant is not None
         self._stale_mappings.add([self._arena.index_place], NOBODY)
         stats, now = store.stats(), clock.monotonic()
+        pins = tuple(self.restore_pins(store).listed(now))
         inventory = store.dormant.inventory(now)
         description = Description(
             cluster_id=self._cluster_id,
@@ -320,6 +332,7 @@ class WarmRestart:
             notes=store.dormant.notes,
             lent=[],
             etcd=etcd_addresses(self._config),
+            pins=pins,
         )
         self._listed = description, inventory.rows
 

@@ -2,7 +2,8 @@
 
 Anti-entropy's digests cover neither pins nor values with a time to live, and its repairs use only
 free memory. So the primary asks its followers for the version and the pins of each hard-pinned
-value. It does so with FETCH.
+value. It does so with FETCH. A value with a pin from ``pin()`` only has to be in the follower's
+memory, since such pins are sent through the log after each snapshot and repair.
 
 A bucket is checked when it gets a new primary or follower, when a backup reports dropped copies,
 when anti-entropy compares it, and before a handover. ``replication.py`` acts on the result.
@@ -24,7 +25,7 @@ from p2pkv.replicas.anti_entropy import RESEND_KEYS, RESPONSE_TIMEOUT_NS, Reques
 from p2pkv.replicas.backup_check import COMMIT_BEACONS
 from p2pkv.replicas.state_machine import Journal
 from p2pkv.store.digests import key_hash
-from p2pkv.store.objects import Object
+from p2pkv.store.objects import CLIENT_PIN, Object
 from p2pkv.types import Member
 
 HANDOVERS_MAX = 32
@@ -171,7 +172,7 @@ class PinCheck:
             confirmed += (
                 lack
                 for lack, item in zip(lacks, here, strict=True)
-                if item and item.stamp == lack.item.stamp and item.flags & HARD_PIN
+                if item and item.stamp == lack.item.stamp and item.flags & (HARD_PIN | CLIENT_PIN)
             )
         return confirmed
 
@@ -186,8 +187,12 @@ class PinCheck:
         if not isinstance(reply, Reply) or reply.kind != Kind.FETCHED:
             return None
         flags = {(entry.key, entry.stamp): entry.flags for entry in reply.body.entries}
-        rows = ((item, flags.get((item.key, item.stamp), 0)) for item in items)
-        return [_Lack(item, bool(pins & SOFT_PIN)) for item, pins in rows if not pins & HARD_PIN]
+        rows = ((item, flags.get((item.key, item.stamp))) for item in items)
+        return [
+            _Lack(item, bool(pins and pins & SOFT_PIN))
+            for item, pins in rows
+            if pins is None or item.flags & HARD_PIN & ~pins
+        ]
 
     def _repair(self, bucket: int, missing: Iterable[Object]) -> None:
         """Replicates values again, with a growing backoff while that does not reduce their number.

@@ -271,6 +271,10 @@ class Journal:
             self._pass_pins(bucket, progress=True)
         self.wake()
 
+    def release_pins(self, bucket: int) -> None:
+        """Forgets a learner's earlier pins, which may be outdated. The primary sends its own."""
+        self._pins.release_bucket(bucket)
+
     def _pass_pins(self, bucket: int, *, progress: bool) -> None:
         """Submits the next chunk of the pins that a learner lacks.
 

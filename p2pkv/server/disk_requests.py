@@ -3,8 +3,8 @@
 The values that a request needs are loaded first. If a value exists but is still not in memory when
 the handler runs, its status is DEFERRED and the client requests it again, so a batch of any size is
 loaded incrementally. A read gets a miss instead if the load fails or is too slow (see
-``TIMEOUT_MS``). A write that waits for a load (PIN, UNPIN or EXPIRE) has not started yet, and can
-be cancelled.
+``TIMEOUT_MS``). A write that waits for a load (PIN or UNPIN) has not started yet, and can be
+cancelled.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class DiskRequests:
         self.late = 0
         """The number of blocks reported as misses because they could not be loaded in time."""
         self.kinds: dict[int, Callable[[int, Any, Run, int], Answer]] = {
-            **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.UNPIN, Kind.EXPIRE), self._load),
+            **dict.fromkeys((Kind.GET, Kind.OPEN, Kind.PIN, Kind.UNPIN), self._load),
             **dict.fromkeys((Kind.EXISTS, Kind.MATCH), self._look_up),
             Kind.SCAN: self._scan,
             Kind.DELETE_RANGE: self._delete_range,
@@ -251,8 +251,8 @@ class DiskRequests:
         """Merges the keys on disk into a page of a scan.
 
         Memory is scanned first, so that a key evicted during the scan is still found on disk. A key
-        loaded during the scan may have its disk block invalidated, for example by an EXPIRE. Such
-        keys are therefore recorded, and looked up again at the end.
+        loaded during the scan may have its disk block evicted or invalidated. Such keys are
+        therefore recorded, and looked up again at the end.
         """
 
         def complete(response: Response) -> Answer:

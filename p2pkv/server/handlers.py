@@ -285,13 +285,12 @@ class Handlers:
 def _written_keys(session: Session, body: Any) -> Sequence[bytes] | None:
     """Returns the keys whose syncs a write must wait for, or None if it must wait for all.
 
-    The keys of a repeated COMMIT are no longer known. An EXPIRE of a write-once value looks to the
-    disk like a second save, which needs no sync.
+    The keys of a repeated COMMIT are no longer known.
     """
     if isinstance(body, wire.Commit):
         keys = [each.item.key for each in map(session.allocations.get, body.ids) if each]
         return keys if len(keys) == len(body.ids) else None
-    return None if isinstance(body, wire.Expire | wire.DeleteRange) else body.keys
+    return None if isinstance(body, wire.DeleteRange) else body.keys
 
 
 def _run_claimed(

@@ -16,7 +16,7 @@ from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.wire import Entry
 from p2pkv.store.backlog import Counting, Job, steps_of
-from p2pkv.store.objects import Inventory
+from p2pkv.store.objects import Inventory, Object
 from p2pkv.store.recovery import NO_NOTE, Lineage, Recovery
 
 Part = tuple[int, int]
@@ -80,6 +80,11 @@ class DormantValues:
         place = earlier.address, earlier.size, earlier.version, earlier.listed_at
         self._call("adopt", place, address_of(memoryview(earlier.rows)), len(earlier.rows))
         self.notes = dict(earlier.notes)
+
+    def find(self, places: Sequence[tuple[int, bytes]]) -> list[Object | None]:
+        """Returns the dormant value of each bucket and key, or None."""
+        found: list[Object | None] = self._call("find_dormant", places)
+        return found
 
     def release(self, part: Part) -> bool:
         """Returns a quarantined (lent) region to the allocator. False if it was not set aside."""

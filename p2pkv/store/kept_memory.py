@@ -28,7 +28,6 @@ FORMAT_VERSION: Final = 1
 MAGIC: Final = b"p2pkvmem"
 TRAILER: Final = Struct("<QQQQ8s")
 """The lengths of description and inventory, their common checksum, the version, and MAGIC."""
-DESCRIPTION_BYTES_MAX: Final = 1 << 28
 ABANDONED_AFTER_S: Final = 3600
 FOREIGN_BYTES_MIN: Final = 1 << 30
 """Abandoned kept memory of another cluster is reported only if it is at least this large."""
@@ -47,6 +46,15 @@ class LentPart(msgspec.Struct, frozen=True, array_like=True):
     start: Number
     length: Number
     boots: frozenset[Number]
+
+
+class KeptPin(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A pin from ``pin()``, and the time that it had left when the inventory was created."""
+
+    bucket: Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS_MAX)]
+    key: bytes
+    owner: bytes
+    ttl_ns: Number
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +82,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     lent: list[LentPart]
     etcd: tuple[str, ...] = ()
     """The addresses of the cluster's etcd. Release 0.8 and earlier do not record them."""
+    pins: tuple[KeptPin, ...] = ()
 
 
 class KeptFile(NamedTuple):
@@ -193,7 +202,7 @@ def read(fd: int, *, with_rows: bool = True) -> Contents:
         raise Unusable(f"it has format {version}, and this version of p2pkv reads {FORMAT_VERSION}")
     start = end - text_bytes - row_bytes
     # The file is sparse, so its size alone would allow a huge read.
-    if start < 0 or text_bytes > DESCRIPTION_BYTES_MAX or row_bytes > 512 * status.st_blocks:
+    if start < 0 or text_bytes + row_bytes > 512 * status.st_blocks:
         raise Unusable("its inventory is damaged")
     with open(fd, "rb", closefd=False) as file:
         file.seek(start)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
+
 from p2pkv.protocol.arena_layout import ObjectState
 from p2pkv.protocol.wire import Status
+from p2pkv.store.kept_memory import KeptPin
 from p2pkv.store.objects import CLIENT_PIN, DECIDED, Object
 from p2pkv.store.store import ALL, Store
 
@@ -18,6 +22,7 @@ class KeyPins:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._pins: dict[bytes, tuple[Object, dict[bytes, int]]] = {}
+        self._keys_by_bucket: dict[int, set[bytes]] = defaultdict(set)
         self._ending: dict[int, set[tuple[bytes, bytes]]] = {}
         """The (owner, key) pairs of all pins, grouped by expiry time.
 
@@ -44,6 +49,7 @@ class KeyPins:
             until = max(until, self._remove(owner, item.key, owners))
             owners[owner] = until
             self._pins[item.key] = item, owners
+            self._keys_by_bucket[item.bucket].add(item.key)
             self._ending.setdefault(until, set()).add((owner, item.key))
             self._first_end = min(self._first_end, until)
             self._sweep()
@@ -54,7 +60,7 @@ class KeyPins:
             item, owners = self._pins[key]
             self._remove(owner, key, owners)
             if not owners:
-                del self._pins[key]
+                self._forget(key)
                 self._store.repin(item, remove=CLIENT_PIN)
 
     def _remove(self, owner: bytes, key: bytes, owners: dict[bytes, int]) -> int:
@@ -68,19 +74,38 @@ class KeyPins:
         return until
 
     def _forget(self, key: bytes) -> None:
-        """Drops the pins of an object that is no longer in the store."""
-        _, owners = self._pins.pop(key)
+        """Drops the record of a key's pins, and leaves the store as it is."""
+        item, owners = self._pins.pop(key)
+        self._keys_by_bucket[item.bucket].remove(key)
         for owner in list(owners):
             self._remove(owner, key, owners)
 
     def of_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
         """Returns the owner and key of each pin in the bucket."""
         return [
-            (owner, key)
-            for key, (item, owners) in self._pins.items()
-            if item.bucket == bucket
-            for owner in owners
+            (owner, key) for key in self._keys_by_bucket[bucket] for owner in self._pins[key][1]
         ]
+
+    def release_bucket(self, bucket: int) -> None:
+        for owner, key in self.of_bucket(bucket):
+            self.unpin(owner, key)
+
+    def listed(self, now: int) -> list[KeptPin]:
+        """Returns the current pins, for the node's next process."""
+        return [
+            KeptPin(item.bucket, key, owner, until - now)
+            for key, (item, owners) in self._pins.items()
+            for owner, until in owners.items()
+            if until > now and self.end_of(owner, key)
+        ]
+
+    def adopt(self, pins: Sequence[KeptPin], listed_at: int) -> None:
+        """Restores the previous process's pins on the values that it has left, still dormant."""
+        assert self._store.dormant is not None
+        items = self._store.dormant.find([(pin.bucket, pin.key) for pin in pins])
+        for pin, item in zip(pins, items, strict=True):
+            if item:
+                self.pin(pin.owner, item, listed_at + pin.ttl_ns, copied=True)
 
     def end_of(self, owner: bytes, key: bytes) -> int:
         """Returns when the owner's pin on the key ends, or 0 if there is no such pin."""

@@ -88,6 +88,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "take_uses": list[tuple[int, bytes]] | None,
     "take_losses": list[Loss] | None,
     "tombstones": Tombstones | None,
+    "find_dormant": list[Object | None],
     "with_hashes": list[Object | None],
 }
 
@@ -386,6 +387,8 @@ class Store:
         """Records that this node serves the bucket in ``epoch``, and has all earlier writes."""
         for recovery in self.recoveries:
             recovery.note_epoch(bucket, epoch)
+        if epoch and self.tier and self.tier.disk.count_pinned(bucket):
+            self.tier.recover_pins(bucket)
 
     def expect_inheritance(self, boot: int) -> None:
         """Records at shutdown that the planner may still reset closed buckets on ``boot``."""
@@ -563,7 +566,7 @@ class Store:
         return keys, sizes
 
     def hard_pins(self, bucket: int) -> int:
-        """Returns how many values of the bucket have a hard pin, not counting ``pin()``."""
+        """Returns how many values of the bucket have a hard pin, or one from ``pin()``."""
         return int(self._call("hard_pins", bucket))
 
     def hard_pinned(

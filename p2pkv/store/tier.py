@@ -115,13 +115,16 @@ class Tier:
         self.recovery = Recovery(
             DormantBlocks(call, disk), "blocks on disk", options.lineage, disk.shape.buckets
         )
+        self.recover_pins: Callable[[int], None] = lambda _bucket: None
+        """Is called when the node begins to serve a bucket that has hard-pinned blocks."""
         self._call = call
         self._shares: dict[int, tuple[float, float]] = {}
         """The guaranteed and the maximum fraction of the disk, by tenant slot."""
         self._erased: set[bytes] = set()
         blocks = min(disk.shape.segments * disk.shape.segment_blocks, GHOSTS_MAX)
         ghosts = blocks if options.admission == "second_use" else 0
-        if not call("open_tier", (disk.address, ghosts, int(options.threaded))):
+        disk_bytes = disk.shape.segments * disk.shape.segment_bytes
+        if not call("open_tier", (disk.address, ghosts, int(options.threaded), disk_bytes)):
             raise MemoryError("the disk tier could not allocate its memory or start its thread")
         self.loads = Loads(call, disk, memory_bytes)
         self.prompts = DiskAdmission(call, takes_new=not ghosts)
@@ -209,12 +212,13 @@ class Tier:
         """Returns each tenant slot's disk usage, as charged against its shares."""
         return {slot: self.disk.tenant_bytes(slot) for slot in self._shares}
 
-    def confirm(self, bucket: int, key: bytes, stamp: int) -> None:
+    def confirm(self, bucket: int, key: bytes, stamp: int, flags: int = 0) -> None:
         """Serves the key's dormant block again if the block has this stamp.
 
         The caller must have verified that the primary has this write, and that it has no expiry.
+        The block gets the hard pin of ``flags``, the primary's.
         """
-        self.recovery.recovered += self.disk.confirm(bucket, key, stamp)
+        self.recovery.recovered += self.disk.confirm(bucket, key, stamp, flags)
 
 
 class DormantBlocks:

@@ -114,6 +114,57 @@ def test_moved_blocks_fill_the_gaps_of_a_departed_bucket(rig, has_tenants):
     assert rig.disk.metrics().rewritten <= len(ours)
 
 
+def wrap_with_gaps(rig, every):
+    """Wraps the disk around, and lets the bucket depart that has every so-manieth block."""
+    rig.disk.hold(1, True)
+    for _ in range(600 // every):
+        rig.put(b"", every - 1)
+        rig.put(b"", 1, bucket=1)
+    rig.disk.hold(1, False)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_disk_that_evicts_anyway_does_not_rewrite_its_oldest_blocks_for_a_move(rig, restarts):
+    wrap_with_gaps(rig, 4)
+    if restarts:
+        rig.close()
+        rig.open()
+    for _ in range(60):
+        rig.disk.keep_blocks(0)
+        rig.put(b"", 1)
+    assert rig.disk.metrics().rewritten == 0
+
+
+def test_a_disk_that_has_evicted_is_compacted_while_it_is_under_half_full(rig):
+    rig.disk.hold(1, True)
+    ours = []
+    for _ in range(120):
+        ours += rig.put(b"", 1)
+        rig.put(b"", 4, bucket=1)
+    rig.disk.hold(1, False)
+    ours = rig.kept(ours)[10:]  # The oldest segments are too close to their eviction.
+    for _ in range(60):
+        rig.disk.keep_blocks(0)
+        rig.put(b"", 1)
+    assert rig.kept(ours) == ours
+
+
+def test_a_compaction_ends_rather_than_lose_a_value_that_leaves_the_memory(rig):
+    rig.disk.hold(1, True)
+    for _ in range(32):
+        rig.put(b"", 4)
+        rig.put(b"", 2, bucket=1)
+    rig.disk.hold(1, False)
+    tier = TierOptions(rig.disk, lambda: Lineage("", 0), threaded=False)
+    with Keyed(16 * KIB, tier=tier) as kv:
+        keys = [b"new%d" % number for number in range(60)]
+        for key in keys:  # Only eviction writes, and the compaction gets no time.
+            rig.disk.keep_blocks(0)
+            kv.put(key, bytes(3000))
+            rig.disk.flush()
+        assert kv.store.tier.counts().skipped == 0
+
+
 def test_a_tenant_borrows_what_is_free_and_keeps_its_newest_blocks(rig):
     rig.disk.set_share(1, 0.25, 1)
     ours = rig.put(A, 240)

@@ -338,6 +338,32 @@ def test_no_value_is_wrong_after_restarts_with_any_limits(start, seed):
         life.stop()
 
 
+def test_pins_of_clients_survive_with_their_owners_and_ends(start):
+    first = start().serve(1)
+    first.fill(KEYS)
+    pins, end = first.warm_restart.restore_pins(first.store), clock.monotonic() + 600 * S
+    for owner, item in zip((b"one", b"two", b"one"), first.find(*KEYS[:2], KEYS[1]), strict=True):
+        pins.pin(owner, item, end)
+    first.stop()
+    start().stop()  # This start has failed before it served.
+    last = start()
+    pins = last.warm_restart.restore_pins(last.store)
+    last.serve(2).fill(named(range(PAGES, 3 * PAGES)))
+    assert last.missing(KEYS) == KEYS[2:]
+    assert [pins.end_of(b"two", key) for key in KEYS[:2]] == [0, end]
+    pins.unpin(b"one", KEYS[0])
+    assert last.stats.hard_pinned == 1
+    pins.reap(end)
+    assert last.stats.hard_pinned == 0
+
+
+def test_the_pins_of_format_1_are_read():
+    with SAMPLE.with_name("kept-memory-1-pins.bin").open("rb") as file:
+        assert kept_memory.read(file.fileno()).description.pins == (
+            kept_memory.KeptPin(0, b"ends", b"owner", 600 * S),
+        )
+
+
 def test_memory_of_format_1_is_adopted():
     """The sample is an arena of 8 KiB with two values, and its inventory."""
     with SAMPLE.open("rb") as file:

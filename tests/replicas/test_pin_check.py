@@ -12,6 +12,7 @@ from test_anti_entropy import Compared
 from p2pkv.protocol.replica_messages import HARD_PIN
 from p2pkv.protocol.wire import Kind
 from p2pkv.replicas.pin_check import PinCheck
+from p2pkv.replicas.state_machine import RequestOutcome
 from p2pkv.store.objects import RemovalReason
 
 KEYS = keys_in(0, 14)
@@ -100,6 +101,27 @@ def test_a_full_backup_evicts_for_a_hard_pinned_value_that_it_lost(cluster, ttl_
     assert cluster.pinned(B) == set(KEYS[1:4])
     cluster.run()
     assert (cluster.pinned(B), a.replicas.lacking_pins()) == (set(KEYS[:4]), [])
+
+
+def pin_for_a_minute(cluster, key):
+    journal = cluster[A].journal
+    journal._pins.pin(b"me", journal.store.find(0, key, cluster.now), cluster.now + 60 * S)
+    journal.pin(b"me", 0, key, 60_000, RequestOutcome(1, lambda _: None), 0)
+
+
+@pytest.mark.parametrize("follower", ["backup", "learner"])
+def test_a_full_follower_gets_a_value_that_it_had_evicted_when_the_pin_came(cluster, follower):
+    a = cluster.start(A, B) if follower == "backup" else cluster.start(A)
+    for key in keys_in(0, 40):
+        a.put(key, value=VALUE)
+        cluster.tick()
+    for key in KEYS[:8]:
+        pin_for_a_minute(cluster, key)
+    if follower == "learner":
+        cluster.write(0, assigned=("b", "a"))
+    cluster.run()
+    assert cluster.primary == (A if follower == "backup" else B)
+    assert cluster[B].store.stats().hard_pinned == 8
 
 
 def test_repairs_that_do_not_help_back_off(cluster):

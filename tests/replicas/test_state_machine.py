@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from nodeside import KIB, MIB, MS, A, B, C, S, holds_of
+from nodeside import KIB, MIB, MS, A, B, C, S
 from replicating import LOG, Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
@@ -242,24 +242,6 @@ def test_a_time_to_live_that_ends_before_it_is_prolonged_is_a_miss_for_all_copie
     cluster.tick()
     cluster.tick()
     assert a.keys() == b.keys() == set()
-
-
-@pytest.mark.parametrize("committed", [False, True])
-def test_a_value_is_held_while_its_expire_is_in_flight(
-    cluster: Cluster, a: Node, committed: bool
-) -> None:
-    """Else it could leave for the disk, where no end is changed."""
-    a.put(K)
-    (put,) = a.batches()
-    if not committed:
-        prolonged = a.expire(K, ttl_ms=60_000)
-    a.replicas.take_prepare_acks(B, cluster.prepare(a, put).acks, cluster.now)
-    if committed:
-        prolonged = a.expire(K, ttl_ms=60_000)
-    item = a.store.find(0, K, 0)
-    assert holds_of(a.store, item) == 1
-    cluster.replicate()
-    assert (prolonged.statuses, holds_of(a.store, item)) == ([], 0)
 
 
 def test_a_miss_caused_by_an_in_flight_delete_is_returned_after_that_commits(

@@ -150,18 +150,66 @@ async def test_conditional_puts_see_values_on_disk_without_reading_them(host):
     assert host.store.stats().objects == host.disk.metrics().read_blocks == 0
 
 
-async def test_pin_and_expire_load_the_value_and_the_ttl_is_persisted(host):
-    host.stow({b"pinned": b"1", b"timed": b"2"})
-    assert host.done(Kind.EXPIRE, wire.Expire([b"timed"], 3_600_000))[1].statuses == b""
-    host.evict()
+async def test_pin_loads_the_value(host):
+    host.stow({b"pinned": b"1"})
     assert host.done(Kind.PIN, wire.Pin([b"pinned"], 1000))[1].statuses == b""
     assert host.store.stats().hard_pinned == 1
-    assert host.read(b"timed") == b"2"
-    host.now = monotonic() + 3601 * S
-    assert not host.has(b"timed")
 
 
-async def test_a_scan_sees_a_key_whose_ttl_changes_while_the_disk_is_listed(host, monkeypatch):
+@pytest.mark.parametrize("place", ["disk", "memory", "being loaded"])
+async def test_expire_neither_reads_nor_rewrites_the_value(host, place):
+    host.stow({b"k": b"value"}, PutOptions(ttl_ms=60_000))
+    if place != "disk":
+        read = host.begin(Kind.GET, wire.Get([b"k"]))
+        host.work() if place == "memory" else host.disk.work(host.now)
+    before = host.disk.metrics()
+    assert host.done(Kind.EXPIRE, wire.Expire([b"k"], 3_600_000))[1].statuses == b""
+    assert place == "disk" or value_of(read.response) == b"value"
+    host.store.tier.write(host.now)
+    host.evict()
+    after = host.disk.metrics()
+    assert (after.written_blocks, after.read_blocks) == (before.written_blocks, before.read_blocks)
+    host.now += 3599 * S
+    assert host.has(b"k")
+    host.now += 2 * S
+    assert not host.has(b"k")
+
+
+async def test_a_value_that_is_loaded_meanwhile_gets_the_shortened_ttl(host):
+    host.stow({b"k": b"value"})
+    host.begin(Kind.GET, wire.Get([b"k"]))
+    host.disk.work(host.now)
+    host.done(Kind.EXPIRE, wire.Expire([b"k"], 1000))
+    assert host.store.stats().objects == 1
+    host.now += 2 * S
+    assert not host.has(b"k")
+
+
+async def test_a_block_has_its_values_hard_pin_until_unpin(host):
+    bucket = ring.bucket_of(b"k", host.BUCKETS)
+    host.put({b"k": b"value"}, PutOptions(hard_pin=True))
+    host.store.tier.write(host.now)
+    assert [block.key for block in host.disk.pinned_blocks(bucket, host.now)] == [b"k"]
+    host.done(Kind.UNPIN, wire.Unpin([b"k"]))
+    host.evict()
+    assert (host.disk.count_pinned(bucket), host.disk.metrics().written_blocks) == (0, 1)
+    assert host.read(b"k") == b"value"
+    assert host.store.stats().hard_pinned == 0
+
+
+async def test_a_wrapping_disk_keeps_the_blocks_of_hard_pinned_values(host):
+    host.put({b"pinned": b"value"}, PutOptions(hard_pin=True))
+    for number in range(400):
+        host.put({b"%d" % number: bytes(20 * KIB)})
+        host.store.reap(host.now)
+        while host.store.tier.write(host.now):
+            host.work()
+        assert host.disk.find(ring.bucket_of(b"pinned", host.BUCKETS), b"pinned", host.now)
+    assert host.disk.metrics().evicted > 100
+    assert host.disk.metrics().rewritten <= 4
+
+
+async def test_a_scan_sees_a_key_that_is_loaded_while_the_disk_is_listed(host, monkeypatch):
     host.stow({b"k": b"value"})
     listing = Future()
     monkeypatch.setattr(host.store.tier.threads, "submit", lambda job: listing)
@@ -170,17 +218,18 @@ async def test_a_scan_sees_a_key_whose_ttl_changes_while_the_disk_is_listed(host
     host.begin(Kind.SCAN, wire.Scan(buckets=[bucket], prefix=b"", after=b"", limit=9)).then(
         page.set_result
     )
-    host.done(Kind.EXPIRE, wire.Expire([b"k"], 3_600_000))
+    host.read(b"k")
+    host.disk.invalidate(bucket, b"k")
     listing.set_result(list(host.disk.blocks([bucket], host.now)))
     assert (await page)[1] == wire.Page([b"k"], [5], 1, OK)
 
 
 async def test_a_write_that_waits_for_the_disk_can_be_cancelled(host):
     host.stow({b"k": b"1"})
-    host.begin(Kind.EXPIRE, wire.Expire([b"k"], 1000))
+    host.begin(Kind.PIN, wire.Pin([b"k"], 1000))
     host.sessions.cancel(host.session.id, [host.requests], host.now)
     host.work()
-    assert host.find(b"k").expires_at == 0
+    assert host.store.stats().hard_pinned == 0
 
 
 async def test_a_disk_read_that_would_exceed_its_deadline_misses_immediately(host, monkeypatch):
@@ -316,9 +365,7 @@ async def test_a_block_that_does_not_fit_in_memory_misses_and_stays_on_disk(host
     host.stow({b"k": bytes(MEMORY - KIB)})
     host.put({b"pinned": bytes(2 * KIB)}, PutOptions(hard_pin=True))
     assert host.read(b"k") == MISS
-    assert list(host.done(Kind.EXPIRE, wire.Expire([b"k"], 1))[1].statuses) == [
-        Status.OUT_OF_MEMORY
-    ]
+    assert list(host.done(Kind.PIN, wire.Pin([b"k"], 1))[1].statuses) == [Status.OUT_OF_MEMORY]
     assert host.has(b"k")
 
 

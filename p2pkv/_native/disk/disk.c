@@ -87,12 +87,13 @@ static void release(Disk *disk) {
         free(disk->buckets[i].chains), free(disk->buckets[i].ranges),
             free(disk->buckets[i].tenant_bytes);
     for (uint32_t i = 0; disk->segments && i < disk->rows; i++)
-        free(disk->segments[i].entries);
+        free(disk->segments[i].entries), free(disk->segments[i].amendments);
     for (uint32_t i = 0; i < disk->buffer_count; i++) {
         disk_free_pages(disk->buffers[i].bytes, disk->shape.segment_bytes);
         free(disk->buffers[i].footer.bytes);
         free(disk->buffers[i].supersedes);
     }
+    free(disk->table.free.bytes);
     free(disk->key_syncs);
     free(disk->buckets);
     free(disk->segments);
@@ -196,6 +197,7 @@ struct p2pkv_disk_metrics p2pkv_disk_metrics(Disk *disk) {
         metrics.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
     }
     metrics.index_bytes += disk->rows * sizeof(struct segment) + disk->entries * sizeof(struct entry);
+    metrics.index_bytes += (disk->table.amendable + disk->table.records) * sizeof(uint32_t);
     unlock(disk);
     return metrics;
 }

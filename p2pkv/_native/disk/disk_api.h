@@ -36,7 +36,9 @@ enum {
     P2PKV_DISK_NOTE = 64,
     /* A block with this flag survives a power failure whatever happens to other blocks. In return,
      * invalidating it needs a sync. */
-    P2PKV_DISK_WRITE_ONCE = 1
+    P2PKV_DISK_WRITE_ONCE = 1,
+    /* Blocks with this flag are counted, and can be listed alone. They are evicted like others. */
+    P2PKV_DISK_PINNED = 4
 };
 
 /* The shape is the layout of a disk's files. Files that were written in another shape count as
@@ -122,18 +124,28 @@ struct p2pkv_block {
     uint64_t checksum;
     /* The position identifies this copy of the block on disk, and rises with each write. */
     uint64_t position;
-    /* The disk stores these flags for the caller, and interprets only P2PKV_DISK_WRITE_ONCE. */
+    /* The disk stores these flags for the caller, and interprets only the two above. */
     uint16_t flags;
     /* The write is exempt from the daily write budget, because the block comes from another node,
      * or because the caller charges it later with `p2pkv_disk_wear`. */
     bool moved;
     /* The write does not wait for the budget per second either, but is charged to it. */
     bool urgent;
+    /* The value is leaving the memory, so it is lost unless the disk accepts it now. */
+    bool is_leaving;
 };
 
 /* Looks up `block`'s key and bucket. Returns true, and fills in the other fields, if there is a
  * valid block. It consults only the index in memory, which compares 89 bits of hash. */
 P2PKV_EXPORT bool p2pkv_disk_find(struct p2pkv_disk *disk, struct p2pkv_block *block, uint64_t now);
+
+/* Gives the block of `block`'s key the expiry `block->expires_at`, if it is valid at the time `now`.
+ * The block is neither read nor rewritten, and the change is as durable as an invalidation. Returns
+ * false if there is no such block, or if it was invalidated since the drive has no space left. */
+P2PKV_EXPORT bool p2pkv_disk_set_expiry(struct p2pkv_disk *disk, const struct p2pkv_block *block,
+                                        uint64_t now);
+/* Sets or clears P2PKV_DISK_PINNED in the same way, according to `block->flags`. */
+P2PKV_EXPORT void p2pkv_disk_set_pin(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 
 /* Returns true if the block at this position will be evicted from the disk so soon that a use
  * should rewrite it. */
@@ -314,7 +326,7 @@ P2PKV_EXPORT bool p2pkv_disk_await_failure(struct p2pkv_disk *disk);
 /* -- buckets */
 
 struct p2pkv_disk_bucket {
-    uint64_t blocks, bytes;
+    uint64_t blocks, bytes, pinned_blocks;
     /* Opaque per-bucket metadata from `p2pkv_disk_set_note`. It is all zero if the bucket was
      * dropped, for example after a power failure. */
     uint8_t note[P2PKV_DISK_NOTE];
@@ -337,7 +349,7 @@ P2PKV_EXPORT void p2pkv_disk_mark_unverified(struct p2pkv_disk *disk, uint32_t b
                                              uint32_t from, uint32_t to);
 P2PKV_EXPORT uint64_t p2pkv_disk_count_unverified(struct p2pkv_disk *disk, uint32_t bucket);
 /* Makes an unverified block visible again if it matches `block`'s key, bucket and stamp, and has no
- * expiry. Returns true if it matches. */
+ * expiry. It then gets `block`'s pin. Returns true if it matches. */
 P2PKV_EXPORT bool p2pkv_disk_confirm(struct p2pkv_disk *disk, const struct p2pkv_block *block);
 /* Unhides the bucket's hidden blocks for which `is_current` returns true, given `context`, the
  * key's hash, the block's flags and its tenant's slot. Returns their number. */
@@ -359,10 +371,13 @@ struct p2pkv_disk_listing {
 P2PKV_EXPORT void p2pkv_disk_free(struct p2pkv_disk_listing listing);
 
 /* The progress of `p2pkv_disk_list_bucket`. The caller sets `bucket` and the start position `from`,
- * zeroes the other fields, and finally frees `positions` with `p2pkv_disk_free`. */
+ * zeroes the other fields, and finally frees `positions` with `p2pkv_disk_free`. It may also select
+ * a range of the bucket's hash chains, or the pinned blocks. Other blocks are then not read. */
 struct p2pkv_disk_cursor {
     uint32_t bucket, passes;
     uint64_t from, listed;
+    uint32_t first_chain, end_chain; /* An `end_chain` of 0 sets no limit. */
+    bool only_pinned;
     struct p2pkv_disk_listing positions;
     bool has_missed, is_done;
 };

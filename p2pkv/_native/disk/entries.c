@@ -98,15 +98,16 @@ uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size
 }
 
 /* Creates and counts a block's entry in the disk's index. The caller must then link it into its
- * hash chain. */
-void disk_enter(Disk *disk, uint64_t position, const struct description *block) {
+ * hash chain. `ends` and `flags` are those of its description or, if it has one, its amendment. */
+void disk_enter(Disk *disk, uint64_t position, const struct description *block, uint64_t ends,
+                uint16_t flags) {
     *entry_of(disk, link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
         .more_hash = more_hash(disk, block->key, block->key_length),
         .tenant = p2pkv_tenant_slot(block->key, block->key_length),
         .stamp = block->stamp,
-        .ends = block->ends,
-        .flags = block->flags,
+        .ends = ends,
+        .flags = flags,
         .size = block->size,
         .line = block->offset / LINE,
         .bucket = block->bucket,
@@ -115,21 +116,26 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block) 
     struct bucket *bucket = &disk->buckets[block->bucket];
     bucket->first = bucket->blocks++ ? min(bucket->first, position) : position;
     bucket->bytes += block->size;
-    disk->has_ends |= block->ends != 0;
+    bucket->pinned += has_pin(flags);
+    disk->has_ends |= ends != 0;
+}
+
+/* Returns the position of the earlier copy that the block at this position supersedes, or 0. */
+uint64_t disk_superseded_by(Disk *disk, uint64_t position) {
+    if (serial_of(position) < disk->writing)
+        return 0;
+    uint64_t earlier = buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)];
+    return serial_of(earlier) >= disk->oldest ? earlier : 0;
 }
 
 /* Clears the live bit of the earlier copy that the block at this position supersedes, if any. */
 void disk_drop_superseded(Disk *disk, uint64_t position) {
-    if (serial_of(position) < disk->writing)
-        return;
-    uint64_t *slot = &buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)];
-    uint64_t earlier = *slot;
-    if (!earlier)
-        return;
-    *slot = 0;
-    if (serial_of(earlier) >= disk->oldest) {
+    uint64_t earlier = disk_superseded_by(disk, position);
+    if (serial_of(position) >= disk->writing)
+        buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)] = 0;
+    if (earlier) {
         entry_of(disk, link_to(disk, earlier))->next = 0;
-        disk_save_live(disk, earlier);
+        disk_save_invalid(disk, earlier);
     }
 }
 
@@ -147,7 +153,7 @@ void disk_link(Disk *disk, uint64_t position) {
     if (earlier) {
         disk_unlink(disk, earlier);
         if (serial_of(position) < disk->writing) {
-            disk_save_live(disk, earlier);
+            disk_save_invalid(disk, earlier);
         } else {
             entry_of(disk, link_to(disk, earlier))->next = SUPERSEDED;
             buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)] = earlier;
@@ -201,6 +207,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
     disk_account(disk, position, entry, -1);
     bucket->blocks--;
     bucket->unverified -= entry->unverified;
+    bucket->pinned -= has_pin(entry->flags);
     bucket->bytes -= entry->size;
 }
 

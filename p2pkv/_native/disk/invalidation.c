@@ -18,7 +18,7 @@ bool disk_invalidate_at(Disk *disk, uint64_t position, enum cause cause) {
     if (is_mutable || entry->unverified || cause != UNNEEDED)
         disk_require_key_sync(disk, entry->hash);
     disk_give_up(disk, position);
-    disk_save_live(disk, position);
+    disk_save_invalid(disk, position);
     disk->metrics.voided++;
     return true;
 }
@@ -98,7 +98,8 @@ struct p2pkv_disk_bucket p2pkv_disk_bucket(Disk *disk, uint32_t number) {
     struct p2pkv_disk_bucket result = {0};
     lock(disk);
     if (is_on(disk)) {
-        result = (struct p2pkv_disk_bucket){bucket->blocks - bucket->unverified, bucket->bytes};
+        result = (struct p2pkv_disk_bucket){bucket->blocks - bucket->unverified, bucket->bytes,
+                                            bucket->pinned};
         memcpy(result.note, bucket->record.note, sizeof result.note);
     }
     unlock(disk);
@@ -144,6 +145,7 @@ bool p2pkv_disk_confirm(Disk *disk, const struct p2pkv_block *block) {
     bool same =
         entry && entry->stamp == block->stamp && !entry->ends && !disk_is_covered(disk, &old);
     same = same && !(entry->unverified && disk_cannot_keep(disk, old.position));
+    same = same && disk_amend(disk, old.position, 0, with_pin_of(block->flags, entry->flags));
     if (same) {
         disk->buckets[block->bucket].unverified -= entry->unverified;
         entry->unverified = false;

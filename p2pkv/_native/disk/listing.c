@@ -133,30 +133,35 @@ static int rising(const void *a, const void *b) {
 }
 
 struct collection {
-    uint64_t from;
+    const struct p2pkv_disk_cursor *wanted;
     struct p2pkv_packer positions;
 };
 
 static bool collect(Disk *disk, struct entry *entry, uint64_t position, void *context) {
     struct collection *collection = context;
     struct p2pkv_packer *out = &collection->positions;
-    if (position < collection->from || !p2pkv_packer_grow(out, sizeof position))
+    if (position < collection->wanted->from ||
+        (collection->wanted->only_pinned && !has_pin(entry->flags)) ||
+        !p2pkv_packer_grow(out, sizeof position))
         return false;
     memcpy(out->bytes + out->length, &position, sizeof position);
     out->length += sizeof position;
     return true;
 }
 
-/* Returns the sorted positions of the bucket's blocks at or after `from`, in an array that the
- * caller frees. It periodically releases the disk's lock. */
-static uint64_t *positions_of(Disk *disk, uint32_t bucket, uint64_t from, uint64_t *count) {
-    struct collection collection = {from};
-    uint64_t all = 0;
-    for (uint32_t chain = 0; chain < disk->buckets[bucket].chain_count; chain += SEEN_MAX) {
+/* Returns the sorted positions of the blocks that the cursor selects, in an array that the caller
+ * frees. It periodically releases the disk's lock. */
+static uint64_t *positions_of(Disk *disk, const struct p2pkv_disk_cursor *wanted, uint64_t *count) {
+    struct collection collection = {wanted};
+    const struct bucket *bucket = &disk->buckets[wanted->bucket];
+    uint64_t all = 0, end = wanted->end_chain ? wanted->end_chain : UINT32_MAX;
+    for (uint64_t chain = wanted->first_chain; chain < min(end, bucket->chain_count);
+         chain += SEEN_MAX) {
         /* A mutex is not fair, so this thread sleeps to let a waiter have it. */
-        if (chain)
+        if (chain > wanted->first_chain)
             unlock(disk), usleep(100), lock(disk);
-        all += disk_visit_chains(disk, bucket, chain, chain + SEEN_MAX, collect, &collection);
+        all += disk_visit_chains(disk, wanted->bucket, chain, min(end, chain + SEEN_MAX), collect,
+                                 &collection);
     }
     disk_check(disk, collection.positions.failed ? ENOMEM : 0);
     uint64_t *positions = (void *)collection.positions.bytes;
@@ -174,7 +179,7 @@ static uint64_t *positions_of(Disk *disk, uint32_t bucket, uint64_t from, uint64
  * The keys of unverified blocks are not read. */
 void disk_sweep_heads(Disk *disk, uint32_t bucket) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    uint64_t count, *positions = positions_of(disk, bucket, 0, &count);
+    uint64_t count, *positions = positions_of(disk, &(struct p2pkv_disk_cursor){bucket}, &count);
     for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)) && !disk->closing; at += n) {
         read_heads(disk, positions + at, n, heads);
         for (Read *read = heads->reads; read < heads->reads + n; read++) {
@@ -212,7 +217,7 @@ static void list_heads(Disk *disk, struct p2pkv_disk_cursor *cursor, struct head
     if (cursor->listed == count) {
         uint64_t later = next_position(disk);
         unlock(disk), free(positions), lock(disk);
-        positions = positions_of(disk, cursor->bucket, cursor->from, &count);
+        positions = positions_of(disk, cursor, &count);
         cursor->positions = (struct p2pkv_disk_listing){(void *)positions, count};
         cursor->from = later, cursor->listed = 0, cursor->passes++;
     }

@@ -81,11 +81,12 @@ static void check_unmarked(Disk *disk, uint64_t serial) {
 
 /* Loads the segment's bitmap of valid blocks, and finds or rebuilds its footer. `footer_bytes`
  * stays 0 if no block is valid. */
-static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
-    uint64_t live = 0;
+static void find_footer(Disk *disk, uint64_t serial, uint64_t *row,
+                        const struct found_amendments *amendments) {
+    bool live = disk_find_amendment(amendments, first_position(serial), first_position(serial + 1));
     disk_load_row(disk, serial, row);
     for (uint32_t i = 1; i < row_words(disk); i++)
-        live |= (uint32_t)row[i];
+        live |= (uint32_t)row[i] != 0;
     segment_of(disk, serial)->serial = serial;
     if (live && row[0] >= 8 && fits(disk, 0, row[0]))
         segment_of(disk, serial)->footer_bytes = row[0];
@@ -98,9 +99,10 @@ static void find_footer(Disk *disk, uint64_t serial, uint64_t *row) {
 /* Returns true if the block may be loaded. Otherwise it counts the loss, unless the block was
  * invalidated. If the wall clock went back, the downtime is unknown, so every block with an expiry
  * counts as expired. */
-static bool is_valid(Disk *disk, const struct description *described, uint64_t position) {
+static bool is_valid(Disk *disk, const struct description *described, uint64_t position,
+                     uint64_t ends_ms) {
     struct p2pkv_block block = disk_block_of(described, position);
-    uint64_t ends = described->ends * MILLISECOND, wall = disk->options.wall;
+    uint64_t ends = ends_ms * MILLISECOND, wall = disk->options.wall;
     const struct bucket *bucket = &disk->buckets[block.bucket];
     if (bucket->loss != NULL)
         ++*bucket->loss;
@@ -117,7 +119,18 @@ static bool is_valid(Disk *disk, const struct description *described, uint64_t p
     return !expired;
 }
 
-static void load_segment(Disk *disk, const Read *footer, const uint64_t *row) {
+static void load_block(Disk *disk, const struct description *described, uint64_t position,
+                       struct found_amendment *amendment) {
+    uint64_t ends = amendment ? amendment->ends : described->ends;
+    if (!is_valid(disk, described, position, ends))
+        return;
+    disk_enter(disk, position, described, ends, amendment ? amendment->flags : described->flags);
+    if (amendment)
+        disk_take_amendment(disk, amendment);
+}
+
+static void load_segment(Disk *disk, const Read *footer, const uint64_t *row,
+                         const struct found_amendments *amendments) {
     const uint64_t *live = row + 1;
     uint64_t first = footer->block.position;
     struct segment *segment = segment_of(disk, serial_of(first));
@@ -131,8 +144,9 @@ static void load_segment(Disk *disk, const Read *footer, const uint64_t *row) {
     disk->entries += count;
     for (uint32_t i = 0; i < count; i++) {
         at = disk_next_description(disk, footer, i ? at : NULL);
-        if (live[i / WORD_BLOCKS] >> i % WORD_BLOCKS & 1 && is_valid(disk, at, first + i))
-            disk_enter(disk, first + i, at);
+        struct found_amendment *amendment = disk_find_amendment(amendments, first + i, first + i + 1);
+        if (amendment || live[i / WORD_BLOCKS] >> i % WORD_BLOCKS & 1)
+            load_block(disk, at, first + i, amendment);
     }
     for (uint32_t i = 0; i < disk->shape.segment_blocks; i += WORD_BLOCKS, live++) {
         if (*live == BAD_WORD ? i < count : *live != disk_live_bits(disk, first + i))
@@ -154,6 +168,7 @@ static void unload_oldest(Disk *disk) {
         const struct entry *entry = &segment->entries[i];
         disk->buckets[entry->bucket].blocks -= entry->live;
         disk->buckets[entry->bucket].bytes -= entry->live ? entry->size : 0;
+        disk->buckets[entry->bucket].pinned -= entry->live && has_pin(entry->flags);
         disk->losses.unindexed += entry->live;
     }
     disk_unpublish(disk, disk->oldest);
@@ -164,24 +179,27 @@ static void load_segments(Disk *disk) {
     uint64_t serials[FOOTERS_AT_ONCE], words = row_words(disk);
     uint64_t *rows = disk_need(disk, malloc(FOOTERS_AT_ONCE * words * sizeof *rows));
     Read footers[FOOTERS_AT_ONCE];
+    struct found_amendments amendments;
+    disk_read_amendments(disk, &amendments);
     for (uint64_t serial = disk->oldest; serial < disk->next && is_on(disk);) {
         size_t n = min(disk->next - serial, FOOTERS_AT_ONCE);
         for (size_t i = 0; i < n; i++)
-            find_footer(disk, serials[i] = serial++, rows + i * words);
+            find_footer(disk, serials[i] = serial++, rows + i * words, &amendments);
         disk_read_footers(disk, serials, n, footers);
         for (size_t i = 0; i < n; i++) {
-            load_segment(disk, &footers[i], rows + i * words);
+            load_segment(disk, &footers[i], rows + i * words, &amendments);
             free(footers[i].target);
             while (disk_has_large_index(disk))
                 unload_oldest(disk);
         }
     }
+    disk_erase_amendments(disk, &amendments);
     free(rows);
 }
 
 void disk_load(Disk *disk) {
     struct header *header = &disk->header;
-    bool has_digest = disk_check_digest(disk);
+    bool has_digest = disk_survey_marks(disk);
     disk_load_header(disk);
     disk->writing = disk->next = header->newest + 1;
     disk->oldest = disk->next - min(header->newest, disk->shape.segments);

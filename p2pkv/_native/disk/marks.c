@@ -1,7 +1,7 @@
 /* The *marks file* records which blocks are valid. It contains a header, one page per bucket with
- * its range tombstones, and one row of the live bitmap per segment. It is written with system calls
- * through the page cache. Such writes survive a process crash, like writes to a mapping, but report
- * a failure as an error instead of SIGBUS.
+ * its range tombstones, one row of the live bitmap per segment, and the table of amendments
+ * (amendments.c). It is written with system calls through the page cache. Such writes survive a
+ * process crash, like writes to a mapping, but report a failure as an error instead of SIGBUS.
  *
  * A file system can lose any part of the page cache while the host stays up. A digest of the whole
  * file is therefore kept in memory that outlives the process. While a write is in flight, the
@@ -12,6 +12,14 @@
 
 static uint64_t page_at(uint32_t bucket) {
     return (1 + (uint64_t)bucket) * PAGE;
+}
+
+static uint64_t rows_end(const Disk *disk) {
+    return page_at(disk->shape.buckets) + 8ull * disk->shape.segments * row_words(disk);
+}
+
+uint64_t disk_table_at(const Disk *disk) {
+    return round_up(rows_end(disk), PAGE);
 }
 
 /* -- the digest. It sums a hash of each nonzero word together with its offset. */
@@ -46,20 +54,30 @@ static int digest_write(Disk *disk, const void *bytes, uint64_t n, uint64_t at) 
     return 0;
 }
 
-/* Verifies the marks file against its saved digest at startup. Returns true if no write to the file
- * was lost. After a mismatch, later startups fail the check too, until `disk_vouch_for_marks`
- * declares that the unsafe blocks have been dropped. */
-bool disk_check_digest(Disk *disk) {
+/* Reads up to `n` bytes of the marks file, and returns how many it has. */
+static uint64_t read_some(Disk *disk, void *bytes, uint64_t n, uint64_t at) {
+    int64_t done;
+    unlock(disk);
+    while ((done = disk->options.device->read(disk->options.marks, bytes, n, at)) == -EINTR)
+        continue;
+    lock(disk);
+    return disk_check(disk, done < 0 ? (int)-done : 0) ? done : 0;
+}
+
+/* Reads the whole marks file at startup, to find the size of its table and to verify it against its
+ * saved digest. Returns true if no write to the file was lost. After a mismatch, later startups fail
+ * the check too, until `disk_vouch_for_marks` declares that the unsafe blocks have been dropped. */
+bool disk_survey_marks(Disk *disk) {
     enum { CHUNK = 256 << 10 };
+    uint64_t *words = disk_need(disk, malloc(CHUNK)), end = 0;
+    for (uint64_t n; is_on(disk) && (n = read_some(disk, words, CHUNK, end) & -8); end += n)
+        disk->digest += digest_of(words, n, end);
+    free(words);
+    uint64_t table_bytes = round_up(end - min(end, disk_table_at(disk)), PAGE);
+    disk->table.records = min(table_bytes / sizeof(struct amendment), UINT32_MAX - PAGE + 1);
     const uint64_t *digests = disk->options.digests;
     if (digests == NULL)
         return false;
-    uint64_t end = page_at(disk->shape.buckets) + 8ull * disk->shape.segments * row_words(disk);
-    uint64_t *words = disk_need(disk, malloc(CHUNK));
-    for (uint64_t at = 0, n; (n = min(end - at, CHUNK)); at += n)
-        if (disk_get(disk, disk->options.marks, words, n, at))
-            disk->digest += digest_of(words, n, at);
-    free(words);
     bool whole = disk->digest == digests[0] || disk->digest == digests[1];
     disk->digest += whole ? 0 : DISTRUST;
     return whole;
@@ -90,7 +108,21 @@ static void save(Disk *disk, void *bytes, uint64_t n, uint64_t at, bool unlocks)
     disk_check(disk, error);
 }
 
+void disk_save_marks(Disk *disk, void *bytes, uint64_t n, uint64_t at) {
+    save(disk, bytes, n, at, false);
+}
+
 /* -- the header */
+
+struct extended_header {
+    struct header header;
+    struct header_extension extension;
+};
+
+/* The header's own sum is left out, because a change of the disk's shape replaces it. */
+static uint64_t extension_sum(const Disk *disk, const struct extended_header *stored) {
+    return sum_of(disk, &stored->header, sizeof stored->header, stored->extension.evicted_in);
+}
 
 static uint64_t header_sum(const Disk *disk) {
     uint64_t shape = p2pkv_hash((const void *)&disk->shape, sizeof disk->shape);
@@ -100,8 +132,9 @@ static uint64_t header_sum(const Disk *disk) {
 void disk_save_header(Disk *disk) {
     disk->header.wall = disk->now + disk->wall_offset;
     disk->header.sum = header_sum(disk);
-    struct header header = disk->header;
-    save(disk, &header, sizeof header, 0, true);
+    struct extended_header stored = {disk->header, {.evicted_in = disk->evicted_in}};
+    stored.extension.sum = extension_sum(disk, &stored);
+    save(disk, &stored, sizeof stored, 0, true);
 }
 
 /* Loads the disk's header. If it is damaged, or the disk is recorded as failed, this empties the
@@ -112,7 +145,9 @@ void disk_load_header(Disk *disk) {
     uint64_t tombstones[2] = {0}, none = 0;
     for (int i = files[0] < 0; i < 2; i++)
         disk_get(disk, files[i], &tombstones[i], 8, TOMBSTONE_AT);
-    disk_get(disk, disk->options.marks, header, sizeof *header, 0);
+    struct extended_header stored = {0};
+    disk_get(disk, disk->options.marks, &stored, sizeof stored, 0);
+    *header = stored.header;
     /* Even an emptied disk skips the serial numbers from before a drive was added, since each of
      * them shares its location with a later segment (see `successors`). */
     uint64_t least = disk->options.kept ? disk->options.first_kept + disk->options.kept - 1 : 0;
@@ -125,6 +160,9 @@ void disk_load_header(Disk *disk) {
         *header = (struct header){.magic = MAGIC, .salt = salt, .newest = least};
         disk_save_header(disk);
         disk_sync(disk, disk->options.marks);
+    } else if (stored.extension.sum == extension_sum(disk, &stored)) {
+        disk->table.is_current = true;
+        disk->evicted_in = stored.extension.evicted_in;
     }
     /* Always zero the failure records. This also allocates their space, so that a failure can later
      * be recorded even on a full drive. */
@@ -266,13 +304,14 @@ void disk_save_footer_bytes(Disk *disk, uint64_t serial) {
 }
 
 /* Returns a bit for each block in the group of 32 that includes this position. The bit is set if
- * the block is written and valid. */
+ * the block is written and valid, and has no amendment. */
 uint32_t disk_live_bits(const Disk *disk, uint64_t position) {
     const struct segment *segment = segment_of(disk, serial_of(position));
     uint32_t first = ordinal_of(position) & -WORD_BLOCKS, bits = 0;
     for (uint32_t i = first; i < min(first + WORD_BLOCKS, segment->written); i++) {
         const struct entry *entry = &segment->entries[i];
-        bits |= (uint32_t)(entry->live || entry->next == SUPERSEDED) << (i - first);
+        bool is_valid = entry->live || entry->next == SUPERSEDED;
+        bits |= (uint32_t)(is_valid && !disk_amendment_of(segment, i)) << (i - first);
     }
     return bits;
 }
@@ -289,6 +328,12 @@ void disk_save_live(Disk *disk, uint64_t position) {
     save_live(disk, position, false);
 }
 
+/* Marks a block that has left the index as invalid on disk. */
+void disk_save_invalid(Disk *disk, uint64_t position) {
+    disk_erase_amendment(disk, position);
+    disk_save_live(disk, position);
+}
+
 /* Marks the segment's first `count` blocks as valid on disk, now that they have been written. */
 void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
     struct segment *segment = segment_of(disk, serial);
@@ -302,6 +347,8 @@ void disk_publish(Disk *disk, uint64_t serial, uint32_t count) {
 void disk_unpublish(Disk *disk, uint64_t serial) {
     struct segment *segment = segment_of(disk, serial);
     segment->written = 0;
+    for (uint32_t i = 0; i < segment->amendable; i++)
+        disk_erase_amendment(disk, first_position(serial) + i);
     for (uint32_t first = 0; first < segment->count; first += WORD_BLOCKS)
         save_live(disk, first_position(serial) + first, true);
 }

@@ -41,9 +41,13 @@
  * - If any of these steps fails, the disk's tombstone (its failure record) is written before the
  *   index counts as empty. A startup that finds this record loads nothing.
  *
+ * A block whose expiry or pin has changed has a record instead of its live bit (amendments.c). All
+ * that is said here of the bit holds for that record.
+ *
  * Conversely, a power failure keeps every durable write-once block if the drive writes sectors
- * atomically. The exceptions are a bucket whose note is just changing, and one whose pending range
- * tombstones overflow its page, or span sectors of which only some were written. */
+ * atomically. The exceptions are a block whose first amendment is not synced yet, a bucket whose
+ * note is just changing, and one whose pending range tombstones overflow its page, or span sectors
+ * of which only some were written. */
 
 #include <errno.h>
 #include <string.h>
@@ -116,6 +120,17 @@ struct header {
     uint64_t sum, magic, salt, host_boot, newest, wall, worn_until;
 };
 
+/* This follows the header, and is written with it. Release 0.11 leaves it as it is, and `sum`
+ * covers the header too, so it shows if that release has used the disk since. */
+struct header_extension {
+    uint64_t sum, evicted_in;
+};
+
+/* This replaces the expiry and the flags in the description of the block at `position`. */
+struct amendment {
+    uint64_t sum, position, ends, flags;
+};
+
 /* The flags of `bucket_record.dirty` say which blocks are unsafe if the page cache was lost.
  * Releases up to 0.8 set DIRTY_ALL for every change, and read any flag as DIRTY_ALL. */
 enum { DIRTY_ALL = 1, DIRTY_MUTABLE = 2 };
@@ -154,6 +169,28 @@ struct segment {
     uint64_t serial;
     struct entry *entries;
     uint32_t count, written, footer_bytes;
+    /* For each of the first `amendable` blocks, the number of its amendment, or 0. */
+    uint32_t amendable, *amendments;
+};
+
+/* The table of amendments, at the end of the marks file. */
+struct table {
+    uint32_t records;
+    struct p2pkv_packer free; /* This is a stack of the unused records' numbers. */
+    uint64_t amendable;       /* This is the sum over all segments. */
+    /* Release 0.11 has not used the disk since the records were written. It would not have erased
+     * the record of a key that it deleted. */
+    bool is_current;
+};
+
+/* The amendments that startup has read, sorted by position. */
+struct found_amendments {
+    struct found_amendment {
+        uint64_t position, ends;
+        uint16_t flags;
+        uint32_t number; /* This is 0 once the block has taken the record. */
+    } *all;
+    size_t count;
 };
 
 struct buffer {
@@ -213,7 +250,7 @@ struct bucket {
     /* This many bytes of the bucket's range tombstones are being applied to its blocks, and will
      * then be removed. */
     uint32_t sweeping;
-    uint64_t blocks, unverified, bytes, changed_at;
+    uint64_t blocks, unverified, pinned, bytes, changed_at;
     uint64_t first; /* None of the bucket's blocks is before this position. */
     /* The bytes that this bucket's blocks are charged to each tenant, by slot, or NULL. */
     uint64_t *tenant_bytes;
@@ -282,6 +319,7 @@ struct p2pkv_disk {
     struct header header;
     struct bucket *buckets;
     struct segment *segments;
+    struct table table;
     /* These are the tenants' shares and use of the disk, or NULL while there are no tenants. */
     struct shares *shares;
     struct buffer buffers[BUFFERS_MAX];
@@ -290,6 +328,8 @@ struct p2pkv_disk {
     /* Segments up to this serial number may be written to the drives, because a synced header
      * records that they have taken over their ring slots. */
     uint64_t placed;
+    /* The value of `next` when the disk last showed that it is a full cache, or 0 (`is_cache`). */
+    uint64_t evicted_in;
     uint64_t released; /* This counts the segments whose space was returned to the file system. */
     uint64_t now, paced_until, flush_to;
     bool appending, unsynced, has_ends, closing;
@@ -408,6 +448,18 @@ static inline bool fits(const Disk *disk, uint64_t used, uint64_t footer_bytes) 
     return used + round_up(footer_bytes, PAGE) <= disk->shape.segment_bytes;
 }
 
+static inline uint64_t ends_of(const Disk *disk, const struct p2pkv_block *block) {
+    uint64_t wall = min(block->expires_at, INT64_MAX) + disk->wall_offset;
+    return block->expires_at ? max(wall / MILLISECOND, 1) : 0;
+}
+
+static inline bool has_pin(uint16_t flags) { return flags & P2PKV_DISK_PINNED; }
+
+/* Returns `flags`, with the pin of the flags `model`. */
+static inline uint16_t with_pin_of(uint16_t model, uint16_t flags) {
+    return (flags & ~P2PKV_DISK_PINNED) | (model & P2PKV_DISK_PINNED);
+}
+
 static inline uint32_t row_words(const Disk *disk) {
     return 1 + disk->shape.segment_blocks / WORD_BLOCKS;
 }
@@ -462,15 +514,18 @@ void *disk_watchdog(void *disk);
 
 /* These functions are called with the disk's lock, and never release it. */
 void disk_vouch_for_marks(Disk *disk);
+uint64_t disk_table_at(const Disk *disk);
+void disk_save_marks(Disk *disk, void *bytes, uint64_t n, uint64_t at);
 void disk_save_bucket(Disk *disk, uint32_t bucket);
 uint32_t disk_live_bits(const Disk *disk, uint64_t position);
 void disk_save_live(Disk *disk, uint64_t position);
+void disk_save_invalid(Disk *disk, uint64_t position);
 uint64_t disk_mark_bucket_dirty(Disk *disk, uint32_t bucket);
 bool disk_clean_notes(Disk *disk, uint64_t synced);
 bool disk_has_unsaved_ranges(const Disk *disk);
 
 /* These functions release the disk's lock while they wait, and take it again. */
-bool disk_check_digest(Disk *disk);
+bool disk_survey_marks(Disk *disk);
 void disk_load_header(Disk *disk);
 void disk_save_header(Disk *disk);
 bool disk_load_bucket(Disk *disk, uint32_t bucket);
@@ -480,6 +535,21 @@ void disk_publish(Disk *disk, uint64_t serial, uint32_t count);
 void disk_unpublish(Disk *disk, uint64_t serial);
 void disk_clean(Disk *disk, uint64_t before);
 
+/* -- amendments.c */
+
+/* These functions are called with the disk's lock, and never release it. */
+uint32_t disk_amendment_of(const struct segment *segment, uint32_t ordinal);
+bool disk_amend(Disk *disk, uint64_t position, uint64_t ends, uint16_t flags);
+void disk_erase_amendment(Disk *disk, uint64_t position);
+void disk_forget_amendments(Disk *disk, struct segment *segment);
+struct found_amendment *disk_find_amendment(const struct found_amendments *found, uint64_t position,
+                                            uint64_t end);
+void disk_take_amendment(Disk *disk, struct found_amendment *record);
+void disk_erase_amendments(Disk *disk, struct found_amendments *found);
+
+/* This function releases the disk's lock while it waits, and takes it again. */
+void disk_read_amendments(Disk *disk, struct found_amendments *found);
+
 /* -- entries.c */
 
 /* These functions are called with the disk's lock, and never release it. */
@@ -488,9 +558,11 @@ uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size
 typedef bool disk_visitor(Disk *disk, struct entry *entry, uint64_t position, void *context);
 uint64_t disk_visit_chains(Disk *disk, uint32_t bucket, uint32_t from, uint32_t to,
                            disk_visitor *visit, void *context);
-void disk_enter(Disk *disk, uint64_t position, const struct description *described);
+void disk_enter(Disk *disk, uint64_t position, const struct description *described, uint64_t ends,
+                uint16_t flags);
 void disk_link(Disk *disk, uint64_t position);
 void disk_link_all(Disk *disk);
+uint64_t disk_superseded_by(Disk *disk, uint64_t position);
 void disk_drop_superseded(Disk *disk, uint64_t position);
 void disk_unlink(Disk *disk, uint64_t position);
 void disk_give_up(Disk *disk, uint64_t position);
@@ -551,6 +623,7 @@ uint64_t disk_space_left(Disk *disk);
  * allow the block to be written now. */
 void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int sign);
 uint64_t disk_used_if_compacted(const Disk *disk);
+bool disk_is_compacting(const Disk *disk);
 bool disk_cannot_keep(const Disk *disk, uint64_t position);
 bool disk_has_share(const Disk *disk, uint32_t slot);
 enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block);

@@ -22,6 +22,7 @@ void disk_forget_oldest(Disk *disk) {
     struct segment *segment = segment_of(disk, disk->oldest++);
     disk->entries -= segment->count;
     free(segment->entries);
+    disk_forget_amendments(disk, segment);
     *segment = (struct segment){0};
 }
 
@@ -29,7 +30,10 @@ void disk_forget_oldest(Disk *disk) {
  * a restart. */
 static void retire_oldest(Disk *disk) {
     for (uint32_t i = 0; i < segment_of(disk, disk->oldest)->count; i++) {
-        if (disk_live_entry(disk, first_position(disk->oldest) + i)) {
+        const struct entry *entry = disk_live_entry(disk, first_position(disk->oldest) + i);
+        if (entry) {
+            if (disk->buckets[entry->bucket].held && !entry->unverified && !disk_is_compacting(disk))
+                disk->evicted_in = disk->next;
             disk_give_up(disk, first_position(disk->oldest) + i);
             disk->metrics.evicted++;
         }

@@ -9,7 +9,8 @@
  *
  * Deleted values and departed buckets leave gaps, which the ring reuses only by evicting the blocks
  * around them. While buckets arrive, the same thread therefore rewrites all blocks in use, as long
- * as they fit. That compacts the ring, at the cost of writing it once at most.
+ * as they fit. That compacts the ring, at the cost of writing it once at most. A disk that evicts
+ * anyway would lose its oldest blocks soon, so it spends far less on them (`is_cache`).
  *
  *     oldest ... | examined ... blocks that count for their tenants ... | next */
 
@@ -78,26 +79,32 @@ void disk_account(Disk *disk, uint64_t position, const struct entry *entry, int 
         pthread_cond_signal(&disk->to_share);
 }
 
+/* Returns true if the disk has evicted blocks of held buckets within its last round. */
+static bool is_cache(const Disk *disk) {
+    return disk->evicted_in && disk->next - disk->evicted_in < ring_segments(disk);
+}
+
 /* Returns how much of the ring the held buckets would take after a compaction, or UINT64_MAX if they
- * leave too few gaps for one. In a small ring, that includes the segments which rewriting needs. */
+ * leave too few gaps for one. In a small ring, that includes the segments which rewriting needs.
+ * In a cache, half of the ring must be gaps, so that a new byte costs at most one rewritten one. */
 uint64_t disk_used_if_compacted(const Disk *disk) {
     uint64_t ring = ring_segments(disk) * disk->shape.segment_bytes, gaps = ring / GAP_PARTS;
     uint64_t used = max((RESERVE + 2) * disk->shape.segment_bytes, gaps) - gaps;
     for (const struct bucket *b = disk->buckets; b < disk->buckets + disk->shape.buckets; b++)
         if (b->held && b->blocks)
             used += b->blocks * cost_of(disk, b->bytes / b->blocks);
-    return used + gaps <= ring ? used : UINT64_MAX;
+    return used + (is_cache(disk) ? ring / 2 : gaps) <= ring ? used : UINT64_MAX;
 }
 
-static bool keeps_blocks(const Disk *disk) {
-    return disk->now < disk->shares->keeps_until;
+bool disk_is_compacting(const Disk *disk) {
+    return disk->shares != NULL && disk->now < disk->shares->keeps_until;
 }
 
 /* Returns true if writing `spare` more segments would evict one that has not yet been searched for
  * blocks to keep. */
 static bool is_due(const Disk *disk, uint64_t spare) {
     uint64_t first = max(serial_of(disk->shares->examined), disk->oldest), entries = disk->entries;
-    if (!is_on(disk) || first >= disk->writing || !(disk->shares->slots || keeps_blocks(disk)))
+    if (!is_on(disk) || first >= disk->writing || !(disk->shares->slots || disk_is_compacting(disk)))
         return false;
     for (uint64_t serial = disk->oldest; serial < first; serial++)
         entries -= segment_of(disk, serial)->count;
@@ -109,7 +116,7 @@ static bool is_due(const Disk *disk, uint64_t spare) {
 
 /* Returns true if a compaction is in progress, but can no longer rewrite this block in time. */
 bool disk_cannot_keep(const Disk *disk, uint64_t position) {
-    return disk->shares != NULL && keeps_blocks(disk) &&
+    return disk_is_compacting(disk) &&
            (position < disk->shares->examined ||
             disk->next + RESERVE > successor_of(disk, serial_of(position)));
 }
@@ -126,6 +133,9 @@ enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
         return P2PKV_DISK_OFF;
     if (is_due(disk, RESERVE + 1))
         pthread_cond_signal(&disk->to_share);
+    /* A compaction must not save old blocks at the cost of a newer one. */
+    if (block->is_leaving && disk_is_compacting(disk) && is_due(disk, RESERVE))
+        shares->keeps_until = 0, disk->evicted_in = disk->next;
     if (shares->erasing_oldest || shares->must_rewind || is_due(disk, RESERVE))
         return P2PKV_DISK_BUSY;
     shares->admitted_in = disk->next;
@@ -159,7 +169,7 @@ static void write_again(Disk *disk, uint64_t position, const uint8_t *bytes, uin
     struct p2pkv_block block = disk_block_of(described, position);
     block.checksum = ((const struct block_head *)bytes)->checksum;
     while (disk_describe(disk, &block, disk->now) && block.size == described->size) {
-        block.moved = keeps_blocks(disk);
+        block.moved = disk_is_compacting(disk);
         if (disk_append_again(disk, &block)) {
             unlock(disk);
             p2pkv_disk_fill(disk, &block, bytes + value_offset(block.key_length));
@@ -182,7 +192,8 @@ static bool is_guaranteed(const Disk *disk, const struct entry *entry) {
 
 static bool must_stay(const Disk *disk, uint64_t serial, const struct entry *entry) {
     return disk->buckets[entry->bucket].held && !entry->unverified &&
-           (is_guaranteed(disk, entry) || (keeps_blocks(disk) && serial < disk->shares->kept_before));
+           (is_guaranteed(disk, entry) ||
+            (disk_is_compacting(disk) && serial < disk->shares->kept_before));
 }
 
 static void examine_segment(Disk *disk) {
@@ -337,7 +348,7 @@ void p2pkv_disk_keep_blocks(Disk *disk, uint64_t now) {
     bool may_evict = is_on(disk) && disk_space_left(disk) < share_bytes(disk, MILLION / 2);
     if (may_evict && disk_used_if_compacted(disk) != UINT64_MAX &&
         (disk->shares != NULL || begin_sharing(disk))) {
-        if (!keeps_blocks(disk)) {
+        if (!disk_is_compacting(disk)) {
             disk->shares->kept_before = disk->next;
             disk->shares->must_rewind = true;
             pthread_cond_signal(&disk->to_share);

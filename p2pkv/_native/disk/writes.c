@@ -29,11 +29,6 @@ static bool find_space(Disk *disk, uint64_t bytes, uint64_t described) {
     return disk->appending || open_segment(disk);
 }
 
-static uint64_t ends_of(const Disk *disk, const struct p2pkv_block *block) {
-    uint64_t wall = min(block->expires_at, INT64_MAX) + disk->wall_offset;
-    return block->expires_at ? max(wall / MILLISECOND, 1) : 0;
-}
-
 static void append(Disk *disk, struct p2pkv_block *block) {
     struct buffer *buffer = buffer_of(disk, disk->next - 1);
     struct block_head *head = (void *)(buffer->bytes + buffer->used);
@@ -48,7 +43,7 @@ static void append(Disk *disk, struct p2pkv_block *block) {
         disk_save_bucket(disk, block->bucket);
     block->position = next_position(disk);
     uint32_t ordinal = ordinal_of(block->position);
-    disk_enter(disk, block->position, described);
+    disk_enter(disk, block->position, described, described->ends, described->flags);
     disk_link(disk, block->position);
     disk_account(disk, block->position, &segment_of(disk, disk->next - 1)->entries[ordinal], 1);
     segment_of(disk, disk->next - 1)->count++;

@@ -48,13 +48,15 @@ static void apply_expiry(Logs *logs, struct log *log, const struct entry *entry,
     uint64_t late = log->terms.serving ? 0 : least(now, logs->options.lapsed_kept_ns);
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now - late);
     p2pkv_add_tombstone(logs->store, &op->key);
+    uint64_t expires_at = op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0;
     if (ref) {
-        p2pkv_expire(logs->store, ref, op->ttl_ms ? now + op->ttl_ms * MILLISECOND : 0);
+        p2pkv_expire(logs->store, ref, expires_at);
         return;
     }
-    if (!MUTANT(keepend))
-        /* The key's block on disk is invalidated, since its expiry cannot be changed there. */
-        p2pkv_invalidate_on_disk(logs->store, &op->key);
+    if (MUTANT(keepend) || p2pkv_expire_on_disk(logs->store, &op->key, expires_at, now - late))
+        return;
+    /* A block that has expired or is not verified yet must not return with its old expiry. */
+    p2pkv_invalidate_on_disk(logs->store, &op->key);
     if (log->terms.leading)
         miss_expiry(logs, log, entry);
 }
@@ -77,8 +79,13 @@ static void apply_range(Logs *logs, const struct p2pkv_op *op) {
 /* Reports a PIN or UNPIN to Python, because only Python tracks who pins what, and until when. */
 static void apply_pin(Logs *logs, const struct p2pkv_op *op, uint64_t now) {
     p2pkv_ref ref = p2pkv_find(logs->store, &op->key, now);
-    if (!ref)
+    if (!ref) {
+        if (op->kind == P2PKV_OP_UNPIN)
+            p2pkv_unpin_on_disk(logs->store, &op->key);
+        else /* The primary then checks the bucket's pins, and sends the value again. */
+            note_lost(logs, &op->key, 0, 0);
         return;
+    }
     if (op->kind == P2PKV_OP_UNPIN)
         p2pkv_repin(logs->store, ref, 0, P2PKV_SOFT_PIN | P2PKV_HARD_PIN);
     struct p2pkv_packer *out = event(logs, PINNED, 3);

@@ -37,7 +37,7 @@ struct entry {
      * for PIN, UNPIN, and a repair that resends a committed value. */
     bool done;
     /* A reference that keeps a value from being evicted until this entry leaves the log. It is held
-     * by repairs that resend the value, and by EXPIRE entries. */
+     * by repairs that resend the value. */
     p2pkv_ref held;
     struct p2pkv_result *waiting;
     struct entry *next; /* This links log entries that are not in a log yet. */

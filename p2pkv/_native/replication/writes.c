@@ -147,14 +147,6 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
         *written(logs, &entry->op.key) = true;
 }
 
-/* Acquires a reference to the value of an EXPIRE. A block's expiry cannot be changed on disk, so
- * the value must not be evicted before the entry is applied. */
-static void acquire_value(Logs *logs, struct log *log, struct entry *expiry, uint64_t now) {
-    const struct entry *put = in_flight(log, &expiry->op.key, false);
-    p2pkv_ref value = put ? put->op.value : p2pkv_find(logs->store, &expiry->op.key, now);
-    expiry->held = p2pkv_acquire(logs->store, value) ? value : 0;
-}
-
 static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
                    struct p2pkv_result *result, uint64_t now) {
     struct log *log = &logs->logs[op->key.bucket];
@@ -164,8 +156,6 @@ static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status stat
         return;
     }
     entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
-    if (op->kind == P2PKV_OP_EXPIRE)
-        acquire_value(logs, log, entry, now);
     note_write(logs, log, entry);
     wait_for(entry, result, status);
     if (!log->followers)
@@ -222,8 +212,7 @@ void p2pkv_submit(Logs *logs, const struct p2pkv_op *op, struct p2pkv_result *re
         /* A missing key is deleted too, because another replica may have kept a value that this
          * replica evicted. */
         bool missed = op->kind == P2PKV_OP_DELETE && !old.there;
-        /* A value on disk must be loaded before its expiry can be changed. */
-        if (op->kind == P2PKV_OP_EXPIRE && (!old.there || old.on_disk))
+        if (op->kind == P2PKV_OP_EXPIRE && !old.there)
             decline(logs, op, old.by, P2PKV_MISS, result);
         else
             append(logs, op, missed ? P2PKV_MISS : P2PKV_OK, result, now);

@@ -57,7 +57,7 @@ static const char *add_committed(const Store *store, uint32_t id, struct sums *s
     }
     const struct usage usage = {length_of(store, id), cost_of(store, id, METADATA),
                                 record->flags & HARD ? length_of(store, id) : 0};
-    sums->hard_pins += (record->flags & P2PKV_HARD_PIN) != 0;
+    sums->hard_pins += (record->flags & HARD) != 0;
     sums->usage += mark_of(entry->bucket, slot_of(store, id), usage);
     sums->metrics.objects++, sums->metrics.value_bytes += entry->size;
     return NULL;

@@ -21,6 +21,10 @@ static uint32_t find_dormant(const Store *store, const struct p2pkv_key *key) {
     return table_find(store, &other);
 }
 
+p2pkv_ref p2pkv_find_dormant(const Store *store, const struct p2pkv_key *key) {
+    return ref_of(store, find_dormant(store, key));
+}
+
 void dormant_enter(Store *store, uint32_t id, const struct p2pkv_key *key) {
     uint32_t older = find_dormant(store, key);
     if (older)
@@ -68,10 +72,13 @@ static bool wake(Store *store, uint32_t id, const struct p2pkv_key *key) {
     dormant_leave(store, id);
     object_enter_bucket(store, id, key);
     table_replace(store, 0, id);
-    if (on_disk)
+    if (on_disk) {
         store->records[id].flags |= ADMITTED;
-    else if (store->tier.disk)
+        if (block.flags != tier_flags_of(store, id))
+            tier_update_pin(store, id, key);
+    } else if (store->tier.disk) {
         tier_replace(store, id, key);
+    }
     return true;
 }
 
@@ -86,7 +93,7 @@ static void set_pins(Store *store, uint32_t id, uint32_t flags) {
 static bool is_on_disk_too(const Store *store, uint32_t id, const struct p2pkv_key *key) {
     struct p2pkv_block block;
     return tier_peek(store, key, &block, 0) && block.stamp == store->records[id].stamp &&
-           !block.expires_at && !store->entries[id].expires_at;
+           !block.expires_at && !store->entries[id].expires_at && !(block.flags & P2PKV_HARD_PIN);
 }
 
 static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
@@ -99,8 +106,8 @@ static bool is_chosen(Store *store, uint32_t id, const struct p2pkv_key *key,
         return true;
     if (!is_on_disk_too(store, id, key))
         return false;
-    /* The primary has this value only on disk, where nothing is pinned, so this node's copy loses
-     * its pins too. */
+    /* The primary has this value only on disk and without a pin, so this node's copy loses its pins
+     * too. */
     set_pins(store, id, store->records[id].flags & P2PKV_BATCH);
     return true;
 }

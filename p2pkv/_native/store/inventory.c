@@ -6,8 +6,8 @@
 #include "private.h"
 
 enum {
-    /* These flags of a value are kept across a restart. The pins of clients end with the node's
-     * process. */
+    /* These flags of a value are kept across a restart. The pins of clients are listed apart,
+     * with their owners (store/pins.py). */
     LISTED = P2PKV_WRITE_ONCE | P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_BATCH | P2PKV_COSTLY,
     /* The inventory splits each tenant's eviction ring into this many chunks, and interleaves the
      * tenants chunk by chunk (see `list_rings`). */

@@ -74,13 +74,17 @@ void p2pkv_load_start(Store *store, struct p2pkv_load *load) {
     count_down(load);
 }
 
-/* Returns true if the block that was read is still the key's value. Any change of the key since the
- * read began has invalidated that block. */
-static bool is_current(const Store *store, const struct p2pkv_block *read, uint64_t now) {
+/* Returns true if the block that was read into the object `ref` is still the key's value, and
+ * describes it anew, since its expiry may have changed. Any other change of the key since the read
+ * began has invalidated that block, or changed its flags. */
+static bool is_current(const Store *store, p2pkv_ref ref, struct p2pkv_block *read, uint64_t now) {
     struct p2pkv_key key = p2pkv_key_in(read->bucket, read->key, read->key_length);
     struct p2pkv_block found;
-    return MUTANT(lateload) || (!table_find(store, &key) && tier_find(store, &key, &found, now) &&
-                                found.position == read->position);
+    if (table_find(store, &key) || !tier_find(store, &key, &found, now) ||
+        found.position != read->position || found.flags != tier_flags_of(store, (uint32_t)ref))
+        return MUTANT(lateload);
+    read->expires_at = found.expires_at;
+    return true;
 }
 
 void commit_as_block(Store *store, p2pkv_ref ref, const struct p2pkv_block *block, p2pkv_ref parent,
@@ -97,10 +101,10 @@ void p2pkv_load_commit(Store *store, struct p2pkv_load *load, uint64_t now) {
     for (size_t i = 0; i < load->count; i++) {
         if (i % STEPS_PER_YIELD == STEPS_PER_YIELD - 1)
             p2pkv_yield(store);
-        const struct p2pkv_block *block = &load->reads[i].block;
+        struct p2pkv_block *block = &load->reads[i].block;
         p2pkv_ref ref = load->refs[i];
         if (load->reads[i].status != P2PKV_READ_OK || !p2pkv_is_allocated(store, ref) ||
-            !is_current(store, block, now))
+            !is_current(store, ref, block, now))
             continue;
         p2pkv_seal(store, ref, block->checksum);
         store->curve.demand.loaded += (double)block->size;

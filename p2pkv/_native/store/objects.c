@@ -41,10 +41,10 @@ static void count_usage(Store *store, uint32_t id, int sign) {
     struct usage *usage = usage_in(store, store->entries[id].bucket, slot_of(store, id));
     usage->memory += sign * cost_of(store, id, MEMORY);
     usage->metadata += sign * cost_of(store, id, METADATA);
-    if (store->records[id].flags & HARD)
+    if (store->records[id].flags & HARD) {
         usage->pinned += sign * cost_of(store, id, MEMORY);
-    if (store->records[id].flags & P2PKV_HARD_PIN)
         bucket_of(store, id)->hard_pins += sign;
+    }
 }
 
 static void count_value(Store *store, uint32_t id, int sign) {
@@ -483,9 +483,11 @@ static enum p2pkv_status rewrite(Store *store, uint32_t id, uint64_t expires_at,
     struct p2pkv_chain *chain = change_begin(store, id);
     store->entries[id].expires_at = expires_at;
     change_end(chain);
+    bool is_same_write = store->records[id].stamp == stamp;
     store->records[id].stamp = stamp;
     count_life(store, id, &key, 1);
-    note_write(store, id, &key);
+    if (!is_same_write || !p2pkv_expire_on_disk(store, &key, expires_at, 0))
+        note_write(store, id, &key);
     return P2PKV_OK;
 }
 
@@ -532,7 +534,14 @@ enum p2pkv_status p2pkv_repin(Store *store, p2pkv_ref ref, uint32_t set, uint32_
         store->counters.softened_pins += is_copy;
         return P2PKV_QUOTA;
     }
+    uint16_t stored_flags = tier_flags_of(store, id);
     object_set_pins(store, id, set, clear);
+    if ((stored_flags ^ tier_flags_of(store, id)) & P2PKV_HARD_PIN &&
+        !(store->records[id].flags & DORMANT)) {
+        uint8_t bytes[P2PKV_KEY_MAX];
+        struct p2pkv_key key = key_read(store, id, bytes);
+        tier_update_pin(store, id, &key);
+    }
     return P2PKV_OK;
 }
 

@@ -139,7 +139,7 @@ struct bucket {
     struct tombstones tombstones;
     uint32_t tree;
     uint64_t objects, value_bytes, digest;
-    uint64_t hard_pins; /* This many of the objects have P2PKV_HARD_PIN. */
+    uint64_t hard_pins; /* This many of the objects have a hard pin or a client's pin. */
     struct usage usage; /* This is the usage of slot 0. See `usage_in`. */
     struct carried carried;
     /* These keys have changed since Python last fetched them. They are recorded only while it
@@ -248,8 +248,9 @@ struct write_queue {
     uint64_t debt, instalment;
 };
 
-/* Each tenant has one queue for single values, and one for the blocks of prompts. */
-enum { OF_VALUES, OF_PROMPTS, QUEUE_KINDS };
+/* Each tenant has one queue for single values, one for the blocks of prompts, and one that keeps its
+ * hard-pinned values on disk however long the others are. */
+enum { OF_VALUES, OF_PROMPTS, OF_PINS, QUEUE_KINDS };
 
 struct tier {
     uint64_t waiting_load_bytes; /* Gets wait for this many bytes whose loads have not begun. */
@@ -890,6 +891,10 @@ bool tier_peek(const Store *store, const struct p2pkv_key *key, struct p2pkv_blo
 /* Returns true if the value needs no disk write: its block is on disk and not close to eviction, or
  * the store has no disk. */
 bool tier_is_fresh(const Store *store, uint32_t id);
+/* Returns the flags that a value's block on disk has. A softened pin is stored as a hard one. */
+uint16_t tier_flags_of(const Store *store, uint32_t id);
+/* Gives the value's block on disk, if there is one, the value's hard pin or lack of it. */
+void tier_update_pin(Store *store, uint32_t id, const struct p2pkv_key *key);
 /* Queues the value to be written to disk, or to be written again if its block has grown old. */
 void tier_admit(Store *store, uint32_t id);
 /* Looks at the next `steps` objects, and queues those that have been read to be written to disk. */

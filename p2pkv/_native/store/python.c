@@ -319,7 +319,7 @@ METHOD(listing) {
 /* Adds a hard-pinned object to the first column. The second keeps the last key of any object. */
 static void add_if_hard_pinned(struct p2pkv_items *columns, const Store *store, p2pkv_ref ref) {
     uint8_t key[P2PKV_KEY_MAX];
-    if (store->records[(uint32_t)ref].flags & P2PKV_HARD_PIN)
+    if (store->records[(uint32_t)ref].flags & HARD)
         add_object(&columns[0], store, ref);
     columns[1].packed.length = 0, columns[1].count = 1;
     p2pkv_add_bytes(&columns[1].packed, key, p2pkv_copy_key(store, ref, key));

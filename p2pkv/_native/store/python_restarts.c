@@ -24,6 +24,14 @@ METHOD(count_dormant) {
     give(c, store->buckets[min(number(c), store->options.buckets)].dormant.count);
 }
 
+METHOD(find_dormant) {
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        p2pkv_ref ref = c->in.failed ? 0 : p2pkv_find_dormant(store, &key);
+        p2pkv_add_object(&c->out, store, ref);
+    }
+}
+
 METHOD(wake) {
     uint64_t bucket = number(c), which = number(c), steps = number(c);
     give(c, p2pkv_wake(store, (uint32_t)bucket, (enum p2pkv_waking)which, steps));

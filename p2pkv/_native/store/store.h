@@ -521,6 +521,8 @@ uint64_t p2pkv_wake(struct p2pkv_store *store, uint32_t bucket, enum p2pkv_wakin
  * that `stamp` identifies. */
 bool p2pkv_confirm(struct p2pkv_store *store, const struct p2pkv_key *key, uint64_t stamp,
                    uint64_t expires_at, uint64_t flags);
+/* Returns the key's dormant value, or 0. */
+p2pkv_ref p2pkv_find_dormant(const struct p2pkv_store *store, const struct p2pkv_key *key);
 /* Frees up to `steps` of the bucket's dormant values, and returns their number. It periodically
  * yields the store's lock. */
 uint64_t p2pkv_drop_dormant(struct p2pkv_store *store, uint32_t bucket, uint64_t steps);
@@ -594,6 +596,7 @@ struct p2pkv_tier_options {
      * only on its second use. With 0, every value is admitted. */
     uint64_t ghosts;
     uint64_t thread; /* If this is not 0, a thread is started that writes values to the disk. */
+    uint64_t disk_bytes;
 };
 
 /* Attaches the disk. Call it before any bucket is open. Returns false if it gets no memory or no
@@ -608,6 +611,10 @@ bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
 bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,
                       uint64_t now);
 void p2pkv_invalidate_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);
+/* Changes the expiry of the key's block on disk. Returns false if none is valid at the time `now`. */
+bool p2pkv_expire_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key,
+                          uint64_t expires_at, uint64_t now);
+void p2pkv_unpin_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);
 /* Invalidates all blocks with the range's prefix. That includes those after `last`, where the next
  * chunk of the deletion would continue. */
 void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2pkv_range *range);

@@ -3,7 +3,8 @@
  * The invariant is that a block found on disk in an open bucket is its key's committed value. Each
  * change to a key therefore invalidates its block in the same step, and a disk write starts only
  * for a committed object. Both happen under the store's lock. A KV block's copy in memory may be
- * another computation of that value (recomputed.c).
+ * another computation of that value (recomputed.c). A new expiry or hard pin is no new value, and is
+ * stored with the existing block.
  *
  * Values are written soon after their commit, so a crash loses little and eviction never waits. A
  * disk with a write backlog (write_queues.c) admits the blocks of prompts only through
@@ -22,10 +23,17 @@ enum {
     /* A batch job's value that expires within this many seconds is not written to disk, to save
      * drive wear. */
     FLEETING_S = 5,
-    /* These flags of a value are stored with its block on disk. Pins concern only the memory. */
-    KEPT = P2PKV_WRITE_ONCE | P2PKV_BATCH
+    /* Hard-pinned values are rewritten before the disk evicts them, while they take at most
+     * 1/PINNED_PARTS of it. More of them would cost too much of its write budget. */
+    PINNED_PARTS = 4
 };
 _Static_assert((int)P2PKV_WRITE_ONCE == P2PKV_DISK_WRITE_ONCE, "the disk interprets this flag");
+_Static_assert((int)P2PKV_HARD_PIN == P2PKV_DISK_PINNED, "the disk interprets this flag");
+
+uint16_t tier_flags_of(const Store *store, uint32_t id) {
+    uint32_t softened = soft_pin_end(store, id) == SOFTENED ? P2PKV_HARD_PIN : 0;
+    return (store->records[id].flags & (P2PKV_WRITE_ONCE | P2PKV_BATCH | P2PKV_HARD_PIN)) | softened;
+}
 
 bool p2pkv_tier_open(Store *store, const struct p2pkv_tier_options *options) {
     struct tier *tier = &store->tier;
@@ -103,6 +111,32 @@ void p2pkv_add_needed_sync(const Store *store, uint32_t bucket, uint64_t hash, u
     *sync = needed > *sync ? needed : *sync;
 }
 
+/* -- changing a block's metadata */
+
+bool p2pkv_expire_on_disk(Store *store, const struct p2pkv_key *key, uint64_t expires_at,
+                          uint64_t now) {
+    struct p2pkv_block block = {key->bytes, key->length, key->bucket, .expires_at = expires_at};
+    if (!store->tier.disk || !is_open(store, key->bucket) ||
+        !p2pkv_disk_set_expiry(store->tier.disk, &block, now))
+        return false;
+    note_change(store, key);
+    return true;
+}
+
+static void set_pin(Store *store, const struct p2pkv_key *key, uint16_t flags) {
+    struct p2pkv_block block = {key->bytes, key->length, key->bucket, .flags = flags};
+    if (store->tier.disk && is_open(store, key->bucket))
+        p2pkv_disk_set_pin(store->tier.disk, &block);
+}
+
+void tier_update_pin(Store *store, uint32_t id, const struct p2pkv_key *key) {
+    set_pin(store, key, tier_flags_of(store, id));
+}
+
+void p2pkv_unpin_on_disk(Store *store, const struct p2pkv_key *key) {
+    set_pin(store, key, 0);
+}
+
 /* -- admission */
 
 /* Returns the key's slot in the ghost cache, which remembers keys that were evicted without being
@@ -113,7 +147,7 @@ static uint16_t *ghost_of(const Store *store, const struct p2pkv_key *key, uint1
 }
 
 static bool is_admitted(const Store *store, uint32_t id, const struct p2pkv_key *key) {
-    uint32_t proven = ADMITTED | LOADED | P2PKV_COLD | P2PKV_COSTLY;
+    uint32_t proven = ADMITTED | LOADED | P2PKV_COLD | P2PKV_COSTLY | P2PKV_HARD_PIN;
     if (!store->tier.options.ghosts || store->records[id].flags & proven ||
         store->records[id].of_directory)
         return true;
@@ -167,17 +201,38 @@ void tier_replace(Store *store, uint32_t id, const struct p2pkv_key *key) {
         tier_admit(store, id);
 }
 
-/* With admission on second use, this sweep queues the values that have been read. It is needed
- * because readers only set reference bits, which eviction does not examine until the memory is
- * full. */
+/* Queues a hard-pinned value if the disk lacks it, or will soon evict its block. */
+static void keep_pinned(Store *store, uint32_t id) {
+    struct write_queue *queue = &store->tier.queues[slot_of(store, id) * QUEUE_KINDS + OF_PINS];
+    if (queue->count > QUEUE_MAX / 4 || is_fleeting(store, id) || tier_is_fresh(store, id))
+        return;
+    uint8_t bytes[P2PKV_KEY_MAX];
+    struct p2pkv_key key = key_read(store, id, bytes);
+    if (p2pkv_disk_takes(store->tier.disk, key.bytes, (uint32_t)key.length, store->entries[id].size))
+        queue_add(store, queue, id);
+}
+
+/* Queues the values that eviction would queue too late or never. With admission on second use, these
+ * are the values that have been read, since eviction examines reference bits only once the memory
+ * is full. And it never examines hard-pinned values, whose blocks the disk evicts like any other. */
 void tier_sweep(Store *store, uint64_t steps) {
     struct tier *tier = &store->tier;
-    for (steps = tier->options.ghosts ? min(steps, store->numbers.used) : 0; steps > 0; steps--) {
+    uint64_t pinned = store->metrics.hard_pinned_bytes;
+    bool keeps_pins = pinned && pinned <= tier->options.disk_bytes / PINNED_PARTS;
+    if (!keeps_pins && !tier->options.ghosts)
+        return;
+    for (steps = min(steps, store->numbers.used); steps > 0; steps--) {
         uint32_t id = tier->swept = (tier->swept + 1) % store->numbers.used;
         const struct record *record = &store->records[id];
-        if (p2pkv_reference_bits(store->index)[id] && record->state == COMMITTED &&
+        if (record->state != COMMITTED || record->flags & DORMANT)
+            continue;
+        if (tier->options.ghosts && p2pkv_reference_bits(store->index)[id] &&
             !(record->flags & ADMITTED))
             tier_admit(store, id);
+        else if (keeps_pins && record->flags & P2PKV_HARD_PIN && ring_of(store, id) != HOT_RING)
+            keep_pinned(store, id);
+        if (steps % (16 * STEPS_PER_YIELD) == 0)
+            p2pkv_yield(store);
     }
 }
 
@@ -234,8 +289,11 @@ enum p2pkv_status tier_take(Store *store, const struct p2pkv_key *key, uint64_t 
 
 /* -- writing */
 
+enum occasion { QUEUED, QUEUED_BEYOND_BUDGET, EVICTED, EVICTED_BY_MOVE };
+
 static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_block *block,
-                                    bool beyond_budget, uint64_t now) {
+                                    enum occasion occasion, uint64_t now) {
+    bool beyond_budget = occasion == QUEUED_BEYOND_BUDGET || occasion == EVICTED_BY_MOVE;
     uint8_t key[P2PKV_KEY_MAX];
     struct p2pkv_object object = p2pkv_object_of(store, id);
     *block = (struct p2pkv_block){
@@ -246,9 +304,10 @@ static enum p2pkv_disk_answer begin(Store *store, uint32_t id, struct p2pkv_bloc
         .size = object.size,
         .expires_at = object.expires_at,
         .checksum = p2pkv_checksum_of(store, id),
-        .flags = object.flags & KEPT,
+        .flags = tier_flags_of(store, id),
         .moved = beyond_budget || store->records[id].flags & P2PKV_COLD,
         .urgent = beyond_budget && store->tier.keeps_evicted,
+        .is_leaving = occasion == EVICTED,
     };
     enum p2pkv_disk_answer answer = p2pkv_disk_begin(store->tier.disk, block, now);
     block->key = NULL;
@@ -267,7 +326,7 @@ static bool write_now(Store *store, uint32_t id) {
     struct p2pkv_block block;
     enum p2pkv_disk_answer answer = P2PKV_DISK_BUSY;
     if (may && store->entries[id].size <= COPIED_MAX)
-        answer = begin(store, id, &block, false, store->now);
+        answer = begin(store, id, &block, EVICTED, store->now);
     struct write_queue *prompts = prompts_of(store, slot_of(store, id));
     store->work += answer == P2PKV_DISK_BEGUN ? block.size : 0;
     if (answer == P2PKV_DISK_BEGUN)
@@ -280,7 +339,7 @@ static bool write_now(Store *store, uint32_t id) {
 /* Writes a value that a bucket transfer evicts. The transfer has waited for a free write buffer. */
 static bool write_for_move(Store *store, uint32_t id) {
     struct p2pkv_block block;
-    if (begin(store, id, &block, true, store->now) != P2PKV_DISK_BEGUN)
+    if (begin(store, id, &block, EVICTED_BY_MOVE, store->now) != P2PKV_DISK_BEGUN)
         return false;
     store->work += block.size;
     p2pkv_disk_fill(store->tier.disk, &block, header_of(store, id) + 1);
@@ -334,7 +393,7 @@ static size_t begin_chunk(Store *store, struct write_queue *queue,
         uint32_t id = id_of(store, write->ref, COMMITTED, COMMITTED);
         enum p2pkv_disk_answer answer = P2PKV_DISK_OFF;
         if (id && !has_expired(store, id, now) && !(store->records[id].flags & DORMANT))
-            answer = begin(store, id, &write->block, borrows, now);
+            answer = begin(store, id, &write->block, borrows ? QUEUED_BEYOND_BUDGET : QUEUED, now);
         queue->over_budget = answer == P2PKV_DISK_OVER_BUDGET;
         if (answer == P2PKV_DISK_OVER_BUDGET || answer == P2PKV_DISK_BUSY)
             break;

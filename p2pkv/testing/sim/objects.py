@@ -80,6 +80,9 @@ class SimObjects:
             assert isinstance(event, Traced), event
             self.traced.append(event)
 
+    def release_pins(self, bucket: int) -> None:
+        """Does nothing, since simulated clients do not call ``pin``."""
+
     def evict(self, now: int) -> None:
         """Evicts every unreferenced value, by requesting all memory."""
         for bucket in sorted(self.store.buckets)[:1]:
