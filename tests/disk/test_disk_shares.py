@@ -157,7 +157,7 @@ def test_a_compaction_ends_rather_than_lose_a_value_that_leaves_the_memory(rig):
     rig.disk.hold(1, False)
     tier = TierOptions(rig.disk, lambda: Lineage("", 0), threaded=False)
     with Keyed(16 * KIB, tier=tier) as kv:
-        keys = [b"new%d" % number for number in range(60)]
+        keys = [b"new%d" % number for number in range(140)]
         for key in keys:  # Only eviction writes, and the compaction gets no time.
             rig.disk.keep_blocks(0)
             kv.put(key, bytes(3000))

@@ -16,7 +16,8 @@ static struct files {
 } files, left;
 
 static int64_t get(int file, void *bytes, uint64_t n, uint64_t at) {
-    assert(at + n <= sizeof files.bytes[file]);
+    assert(file == MARKS || at + n <= sizeof files.bytes[file]);
+    n = min(n, sizeof files.bytes[file] - at); /* The marks file is read to its end. */
     memcpy(bytes, files.bytes[file] + at, n);
     return n;
 }
@@ -43,12 +44,13 @@ static void write_all(Disk *disk) {
     p2pkv_disk_flush(disk);
 }
 
-/* Keys 0 and 1 are void. */
+/* Keys 0 and 1 are void, and key 2 has an amendment. */
 static void leave_files(void) {
     Disk *disk = p2pkv_disk_open(&options);
     write_all(disk);
     p2pkv_disk_invalidate_range(disk, 0, &(struct p2pkv_disk_range){(uint8_t[]){0}, NULL, KEY}, 1);
     p2pkv_disk_invalidate(disk, 1, (uint8_t[]){1}, KEY);
+    p2pkv_disk_set_expiry(disk, &(struct p2pkv_block){(uint8_t[]){2}, KEY, .expires_at = DAY}, 0);
     left = files;
     p2pkv_disk_close(disk);
 }
@@ -65,10 +67,11 @@ static void change(const uint8_t how[3], bool sealed) {
         {BLOCKS, 2 * SEGMENT, LINE, first_position(2)},
         {BLOCKS, SEGMENT + 4 * LINE, LINE, first_position(1) + 2},
         {BLOCKS, SEGMENT + 5 * LINE, SIZE},
-    }, *part = &parts[how[0] % 8];
+        {MARKS, sizeof files.bytes[MARKS] - sizeof(struct amendment), sizeof(struct amendment)},
+    }, *part = &parts[how[0] % 9];
     uint8_t *bytes = files.bytes[part->file] + part->at;
     uint64_t salt = ((struct header *)files.bytes[MARKS])->salt;
-    bytes[(how[0] / 8 * 256 + how[1]) % part->length] = how[2];
+    bytes[(how[0] / 9 * 256 + how[1]) % part->length] = how[2];
     if (sealed)
         *(uint64_t *)bytes = p2pkv_hash_seeded(bytes + 8, part->length - 8, salt + part->place);
 }

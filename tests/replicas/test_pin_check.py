@@ -115,6 +115,7 @@ def test_a_full_follower_gets_a_value_that_it_had_evicted_when_the_pin_came(clus
     for key in keys_in(0, 40):
         a.put(key, value=VALUE)
         cluster.tick()
+    cluster.run()
     for key in KEYS[:8]:
         pin_for_a_minute(cluster, key)
     if follower == "learner":

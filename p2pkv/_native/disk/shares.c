@@ -136,7 +136,8 @@ enum p2pkv_disk_answer disk_admit(Disk *disk, const struct p2pkv_block *block) {
     /* A compaction must not save old blocks at the cost of a newer one. */
     if (block->is_leaving && disk_is_compacting(disk) && is_due(disk, RESERVE))
         shares->keeps_until = 0, disk->evicted_in = disk->next;
-    if (shares->erasing_oldest || shares->must_rewind || is_due(disk, RESERVE))
+    if (shares->erasing_oldest || (shares->must_rewind && !block->is_leaving) ||
+        is_due(disk, RESERVE))
         return P2PKV_DISK_BUSY;
     shares->admitted_in = disk->next;
     return P2PKV_DISK_BEGUN;
