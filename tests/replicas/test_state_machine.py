@@ -385,6 +385,21 @@ def test_pins_are_made_on_the_copies_as_well(cluster: Cluster, a: Node, b: Node)
     assert len(b.sessions.pins) == 0
 
 
+@pytest.mark.parametrize("pins", [False, True])
+def test_a_pin_or_unpin_behind_an_uncommitted_put_has_the_same_effect_on_all_copies(
+    cluster: Cluster, a: Node, b: Node, pins: bool
+) -> None:
+    a.put(K)
+    cluster.settle()
+    a.put(K, hard_pin=not pins)
+    a.ask(Kind.UNPIN, wire.Unpin([K]))
+    if pins:
+        a.ask(Kind.PIN, wire.Pin([K], 60_000))
+    cluster.settle()
+    cluster.tick()
+    assert [node.store.stats().hard_pinned for node in (a, b)] == [pins, pins]
+
+
 @pytest.mark.parametrize("log_is_full", [False, True])
 def test_a_bucket_moves_with_more_pins_than_its_log_takes(log_is_full: bool) -> None:
     keys = keys_in(0, 30)

@@ -147,15 +147,25 @@ static void note_write(Logs *logs, struct log *log, const struct entry *entry) {
         *written(logs, &entry->op.key) = true;
 }
 
+/* The primary applies a PIN or UNPIN before it submits it. If an earlier entry has yet to change the
+ * key, it must apply it again after that entry, as its backups do. */
+static bool is_done_already(struct log *log, const struct p2pkv_op *op) {
+    if (op->kind != P2PKV_OP_PIN && op->kind != P2PKV_OP_UNPIN)
+        return false;
+    const struct entry *last = in_flight(log, &op->key, true);
+    return !in_flight(log, &op->key, false) && (!last || last->done);
+}
+
 static void append(Logs *logs, const struct p2pkv_op *op, enum p2pkv_status status,
                    struct p2pkv_result *result, uint64_t now) {
     struct log *log = &logs->logs[op->key.bucket];
+    bool done = is_done_already(log, op);
     struct entry *entry = propose(log, entry_new(op));
     if (entry == NULL) {
         decline(logs, op, NULL, P2PKV_OUT_OF_MEMORY, result);
         return;
     }
-    entry->done = op->kind == P2PKV_OP_PIN || op->kind == P2PKV_OP_UNPIN;
+    entry->done = done;
     note_write(logs, log, entry);
     wait_for(entry, result, status);
     if (!log->followers)
