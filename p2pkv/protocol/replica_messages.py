@@ -72,8 +72,12 @@ IF_FREE = 512
 """Marks a snapshot value that the learner should store only if it fits without eviction."""
 MAY_WAIT = 1024
 """On the first entry of a snapshot piece: the primary repeats the piece if it gets DEFERRED."""
+PIN_FOLLOWS = 2048
+"""Marks a snapshot value that needs memory, because its pin from ``pin()`` follows in the log."""
 SOFT_PIN_SHIFT = 32
 """The bit offset, in a snapshot entry's flags, of the remaining soft-pin time in seconds."""
+SOFTENED = (1 << 32) - 1
+"""This soft-pin time marks a soft pin that stands in for a hard pin."""
 
 
 class SyncSession(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):

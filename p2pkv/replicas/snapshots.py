@@ -19,6 +19,9 @@ higher nonce starts over, and rejects the SNAPSHOT messages (*pieces*) of older 
 attempt, pieces are applied exactly once, in ``seq`` order: a duplicate is acknowledged again, and a
 gap aborts the attempt.
 
+A piece's values are sent from the primary's memory, and large ones are received straight into the
+learner's. Small ones are copied natively, a piece at a time (``store/pieces.py``).
+
 While the learner has an RDMA connection to the primary, a piece is a LOCATED_SNAPSHOT, whose values
 the learner pulls by RDMA. If that fails, the same keys are sent again with their bytes.
 
@@ -30,8 +33,8 @@ tombstones (records of deleted and replaced keys) are sent after the cut.
 A learner with a disk responds DEFERRED while its disk is behind, and the primary repeats the piece
 (``incoming_snapshot.py``).
 
-A learner without a disk receives the values on the primary's disk into its free memory. Values as
-large as one that did not fit are not read.
+A learner without a disk receives some values only into its free memory: those on the primary's
+disk, and unread blocks that leave their host. Values as large as one that did not fit are not sent.
 
 A learner with a disk also receives the values on the primary's disk (*blocks*), unless a drain's
 deadline leaves no time for them. They are also skipped for a backup whose disk is full and that
@@ -45,7 +48,7 @@ the blocks that it has evicted.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any, cast
@@ -58,7 +61,6 @@ from p2pkv.disk.blocks import Block, Disk
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import (
     COPIED,
-    COSTLY,
     HARD_PIN,
     IF_FREE,
     MAY_WAIT,
@@ -68,17 +70,21 @@ from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request, Req
 from p2pkv.protocol.tenants import slot_of
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
-from p2pkv.replicas.moved_blocks import demoted
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.backlog import NO_BUCKET
 from p2pkv.store.objects import COLD, DECIDED, NO_EVICTION, Object, RemovalReason
+from p2pkv.store.pieces import BucketPieces, HeldPiece
+from p2pkv.store.store import ALL, Store
 from p2pkv.types import Member
 
 if TYPE_CHECKING:
     from p2pkv.replicas.pulling_peers import PullingPeers
-    from p2pkv.store.store import Store
 
 PIECE_BYTES = 2 << 20
+GROWN_PIECE_BYTES = 8 << 20
+"""Pieces from memory grow to this size, since each message costs both event loops CPU time."""
+GROWN_PIECE_NS = 100 * MILLISECOND_NS
+"""They grow only while such a piece takes less than this, so that progress stays visible."""
 PIECE_KEYS = 1024
 """A piece or an offer with this many keys takes the event loop about ten milliseconds."""
 PASSES_MAX = 8
@@ -145,21 +151,24 @@ class OutgoingSnapshot:
         abilities: AbilitiesOf = lambda _: wire.Abilities(),
         has_time_for_disk: HasTime = lambda _rate, _now: True,
         is_optional: Callable[[], bool] = lambda: False,
+        grown_piece_bytes: int = 0,
     ) -> None:
         self._is_optional = is_optional
         """Returns True if the copy replaces one that could stay."""
         self._disk = store.tier.disk if store.tier and not store.tier.off else None
         self._too_large: dict[int, int] = {}
-        """By tenant slot, the smallest block for which a learner without a disk had no memory."""
+        """By tenant slot, the smallest value for which a learner without a disk had no memory."""
         self.bucket, self.target, self.session = copy.bucket, copy.to, copy.session
         self._replica = replica
         self.sent_bytes = 0
         self.dropped = 0
         """The number of values that the learner had no space for, or that were given up."""
         self._store = store
+        self._pieces = BucketPieces(store, copy.bucket)
         self._base = 0
         self._rate = bytes_per_s
-        self._piece_bytes = piece_bytes
+        self._piece_bytes = self._next_bytes = piece_bytes
+        self._grown_bytes = max(piece_bytes, grown_piece_bytes)
         self._piece_keys = piece_keys
         self._ahead = piece_keys
         """How many keys are looked up for a piece: not many more than the last piece held."""
@@ -188,9 +197,11 @@ class OutgoingSnapshot:
             # Start with an empty piece. The exchange reveals the learner's abilities, and opens the
             # attempt, so that the learner accepts offers.
             if self._store.tier or self._may_offer():
-                yield from self._piece([], b"", clock, False, False)
+                yield from self._piece([], [], clock, False)
             yield from self._scan(clock)
-            if (disk := self._disk) and self._has_time(clock()):
+            if disk := self._disk:
+                yield from self._send_pinned_blocks(clock, disk)
+            if disk and self._has_time(clock()):
                 scan = self._scan_disk if self._has_disk(self.target) else self._fill_memory
                 yield from scan(clock, disk)
             yield from self._passes(clock)
@@ -254,18 +265,17 @@ class OutgoingSnapshot:
             yield Pause(0)
 
     def _scan(self, clock: Clock) -> Steps:
-        """Sends the bucket's objects page by page. The last page joins the changed keys instead."""
-        store, after = self._store, b""
-        while True:
-            for _ in store.sorting(self.bucket):
-                yield Pause(0)
-            page = store.objects(self.bucket, clock(), after=after, limit=self._piece_keys)
+        """Sends the bucket's objects page by page. A short page joins the changed keys instead."""
+        self._take_changes()
+        for page in self._pieces.pages(self._piece_keys):
             keys = yield from self._offer(clock, page)
-            if len(page) < self._piece_keys:
+            if len(page) == self._piece_keys:
+                yield from self._send(clock, keys, throttled=True)
+            elif page:
                 self._dirty.update(dict.fromkeys(keys))
-                return
-            yield from self._send(clock, keys, throttled=True)
-            after = page[-1].key
+            else:
+                yield Pause(0)
+            self._take_changes()  # An abandoned attempt must not take the next one's pages.
 
     def _passes(self, clock: Clock) -> Steps:
         """Runs the pre-copy passes: sends changed keys until at most ``REST_BYTES`` are left.
@@ -309,72 +319,93 @@ class OutgoingSnapshot:
             ahead = keys[at : at + self._ahead]
             entries = yield from self._send_located(clock, ahead, throttled, left)
             if not entries:
-                with holding(self._store, self.bucket, ahead, now := clock()) as items:
-                    entries, found = self._next_piece(ahead, items, now, self._piece_bytes)
-                    payload = b"".join(map(self._store.value, filter(None, found)))
-                if not entries:
-                    yield from self._send_large(clock, keys[at], throttled)
-                    at += 1
-                    continue
-                yield from self._piece(entries, payload, clock, throttled, len(entries) == left)
+                entries = yield from self._send_bytes(clock, ahead, throttled, left)
+            if not entries:
+                yield from self._send_large(clock, keys[at], throttled)
+                at += 1
+                continue
             if len(entries) == left:
                 return
             at += len(entries)
             if disk:
-                absent = [entry.key for entry in entries if entry.size < 0]
+                absent = [e.key for e in entries if e.size < 0 and not e.flags & IF_FREE]
                 yield from self._send_stored(clock, disk, absent, throttled)
         if last:
-            yield from self._piece([], b"", clock, False, True)
+            yield from self._piece([], [], clock, False, last=True)
 
     def _has_pins(self) -> bool:
         return bool(self._store.stats().hard_pinned_bytes)
 
-    def _next_piece(
-        self, keys: Sequence[bytes], items: list[Object | None], now: int, free_bytes: int
-    ) -> tuple[list[Entry], list[Object | None]]:
-        """Returns the entries and objects of as many of the first keys as fit ``free_bytes``."""
-        entries: list[Entry] = []
-        for key, item, warm in zip(keys, items, self._store.warm(items), strict=True):
-            if item is not None:
-                if item.size > free_bytes:
-                    break
-                free_bytes -= item.size
-            entries.append(entry_of(key, item, now, warm))
-            self._dirty.pop(key, None)
-        self._ahead = min(4 * len(entries) + 4, self._piece_keys)
-        items = items[: len(entries)]
-        return self._demoted(entries, items), items
+    def _holding(
+        self, keys: Sequence[bytes], now: int, *, located: bool = False
+    ) -> AbstractContextManager[HeldPiece]:
+        """Holds the values of as many of the first keys as fit into a piece."""
+        return self._pieces.holding(
+            keys,
+            now,
+            self._next_bytes,
+            located=located,
+            demotes=self._demotes(),
+            too_large=self._too_large,
+        )
 
-    def _demoted(self, entries: list[Entry], items: list[Object | None]) -> list[Entry]:
-        """Lowers the priority of blocks whose bucket is leaving this node (``moved_blocks``).
+    def _demotes(self) -> bool:
+        """Returns True if blocks get a lower priority, because their bucket is leaving this node.
 
         That is unnecessary if the learner has a disk, which keeps the values evicted from memory.
         """
         record = self._replica.record
-        if record is None or record.primary.node in record.assigned or self._has_disk(self.target):
-            return entries
-        return list(map(demoted, entries, self._store.were_read(items)))
+        leaves = record is not None and record.primary.node not in record.assigned
+        return leaves and not self._has_disk(self.target)
+
+    def _note_taken(self, keys: Sequence[bytes], count: int) -> None:
+        """Notes that a piece has the current values of the first ``count`` keys."""
+        self._ahead = min(4 * count + 4, self._piece_keys)
+        if self._dirty:
+            for key in keys[:count]:
+                self._dirty.pop(key, None)
+
+    def _send_bytes(
+        self, clock: Clock, keys: Sequence[bytes], throttled: bool, left: int
+    ) -> Generator[Effect | CutOver | Wait, Any, list[Entry]]:
+        """Sends one piece, with as many of ``keys`` as fit, and returns its entries.
+
+        The piece is marked as the snapshot's last if it has ``left`` entries.
+        """
+        with self._holding(keys, began := clock()) as piece:
+            self._note_taken(keys, len(entries := piece.entries))
+            if not entries:
+                return []
+            payload = self._pieces.payload(piece)
+            response = yield from self._transmit(entries, payload, clock, len(entries) == left)
+        yield from self._end_piece(response, entries, piece.size, began, clock, throttled)
+        if throttled and self._demotes():
+            yield from self._note_if_full(clock, entries)
+        return entries
+
+    def _note_if_full(self, clock: Clock, entries: list[Entry]) -> Steps:
+        """Asks whether the last IF_FREE value has found memory, to send no more in vain."""
+        for entry in reversed(entries):
+            if entry.flags & IF_FREE and entry.size > 0:
+                yield from self._unfitted(clock, [entry])
+                return
 
     def _send_located(
         self, clock: Clock, keys: Sequence[bytes], throttled: bool, left: int
     ) -> Generator[Effect | CutOver | Wait, Any, list[Entry]]:
         """Has the learner pull one piece, with as many of ``keys`` as fit, by RDMA.
 
-        Returns the piece's entries, or an empty list if the caller must send the bytes instead. The
-        piece is marked as the snapshot's last if it has ``left`` entries.
+        Works like ``_send_bytes``, and returns no entries if the caller must use that instead.
         """
         pulling, began = self._pulling, clock()
         if pulling is None or not pulling.can_pull(self.target, began):
             return []
-        with holding(self._store, self.bucket, keys, began) as items:
-            free_bytes = max(self._piece_bytes, items[0].size if items[0] else 0)
-            entries, items = self._next_piece(keys, items, began, free_bytes)
-            offsets = [item.offset if item else 0 for item in items]
-            versions = [item.version if item else 0 for item in items]
-            size = sum(max(entry.size, 0) for entry in entries)
+        with self._holding(keys, began, located=True) as held:
+            entries, size = held.entries, held.size
+            self._note_taken(keys, len(entries))
 
             def request(piece: Snapshot) -> Request:
-                body = wire.LocatedSnapshot(piece, offsets, versions)
+                body = wire.LocatedSnapshot(piece, held.offsets, held.versions)
                 return Request(self.target, Kind.LOCATED_SNAPSHOT, body)
 
             timeout_ns = pull_timeout_ns(size) + ACK_TIMEOUT_NS
@@ -394,20 +425,26 @@ class OutgoingSnapshot:
         If the value is removed or replaced meanwhile, the learner is told that it is gone.
         """
         self._dirty.pop(key, None)
-        with holding(self._store, self.bucket, [key], clock()) as [item]:
+        with self._holding([key], clock(), located=True) as held:
+            [offset], dropped = held.offsets, self.dropped
+            value = self._store.arena.view[offset : offset + held.size]
             start = 0
-            while item and (there := self._store.find(self.bucket, key, now := clock())):
-                if there.ref != item.ref:
+            while start < held.size:
+                with self._holding([key], clock(), located=True) as current:
+                    [whole] = current.entries
+                if current.versions != held.versions:
                     break
-                part = bytes(self._store.value(item)[start : start + self._piece_bytes])
-                whole = entry_of(key, there, now, *self._store.warm([there]))
-                [whole] = self._demoted([whole], [there])
+                part = value[start : start + self._next_bytes]
                 entry = replace(whole, start=start, piece=len(part))
-                yield from self._piece([entry], part, clock, throttled, False)
+                yield from self._piece([entry], [part], clock, throttled)
                 start += len(part)
-                if start == item.size:
+                if self.dropped > dropped:  # The learner would skip the other parts.
                     return
-        yield from self._piece([Entry(key, -1)], b"", clock, throttled, False)
+                if start == held.size:
+                    if throttled:
+                        yield from self._note_if_full(clock, [entry])
+                    return
+        yield from self._piece([Entry(key, -1)], [], clock, throttled)
 
     # -- to a learner that has restarted
 
@@ -422,14 +459,15 @@ class OutgoingSnapshot:
             return True
         return bool(self._store.tombstones(self.bucket))
 
-    def _offer(self, clock: Clock, page: list[Object]) -> Generator[Effect, Any, list[bytes]]:
+    def _offer(self, clock: Clock, keys: list[bytes]) -> Generator[Effect, Any, list[bytes]]:
         """Returns the keys to send, omitting values that a restarted learner still has."""
-        keys, now = [item.key for item in page], clock()
-        if not (page and self._seq and self._has_dormant()):
+        if not (keys and self._seq and self._has_dormant()):
             return keys
         if self._store.tier:
             self._sent_keys.update(keys)
-        kept = yield from self._kept([entry_of(item.key, item, now) for item in page], now)
+        with self._pieces.holding(keys, now := clock(), ALL, located=True) as piece:
+            entries = piece.entries
+        kept = yield from self._kept(entries, now)
         return [key for key in keys if key not in kept]
 
     def _kept(self, entries: list[Entry], now: int) -> Generator[Effect, Any, set[bytes]]:
@@ -461,6 +499,13 @@ class OutgoingSnapshot:
         if self.sent_bytes >= self._piece_bytes:
             rate = self.sent_bytes * SECOND_NS / max(1, self._sending_ns)
         return self._has_time_for_disk(rate, now)
+
+    def _send_pinned_blocks(self, clock: Clock, disk: Disk) -> Steps:
+        """Sends the hard-pinned values that are only on disk, however short of room or time."""
+        blocks = yield Wait(partial(disk.pinned_blocks, self.bucket, clock()))
+        keys = [b.key for b in blocks if b.key not in self._dirty and self._sent_keys.add(b.key)]
+        for at in range(0, len(keys), self._piece_keys):
+            yield from self._send_stored(clock, disk, keys[at : at + self._piece_keys], True)
 
     def _scan_disk(self, clock: Clock, disk: Disk) -> Steps:
         """Sends the disk blocks that were not sent from memory, and that the learner lacks."""
@@ -542,59 +587,70 @@ class OutgoingSnapshot:
         for blocks in _in_pieces(filter(self._may_fit, found), self._piece_bytes):
             values = [bytearray(block.size) for block in blocks]
             sums = yield Wait(partial(disk.read, blocks, values))
-            entries, payload, now = [], bytearray(), clock()
+            entries, payload, now = [], list[wire.Buffer](), clock()
             for block, value, checksum in zip(blocks, values, sums, strict=True):
                 # The read failed, perhaps only because the block was rewritten.
                 if checksum is None:
                     self._dirty[block.key] = None
                 elif not 0 < block.expires_at <= now:
-                    facts = _ttl_ms(block.expires_at, now), block.flags | flags, checksum
+                    how = 0 if block.flags & HARD_PIN else flags
+                    facts = _ttl_ms(block.expires_at, now), block.flags | how, checksum
                     entries.append(Entry(block.key, block.size, *facts, stamp=block.stamp))
-                    payload += value
-            for start in range(0, len(payload) or 1, self._piece_bytes):
-                part = bytes(payload[start : start + self._piece_bytes])
-                if len(part) < len(payload):
+                    payload += [value] if value else []
+            if not entries or entries[0].size <= self._piece_bytes:
+                yield from self._piece(entries, payload, clock, throttled)
+            else:
+                for start in range(0, entries[0].size, self._piece_bytes):
+                    part = memoryview(payload[0])[start : start + self._piece_bytes]
                     ttl = _ttl_ms(blocks[0].expires_at, clock())
-                    entries = [replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))]
-                yield from self._piece(entries, part, clock, throttled, False)
-            if entries and flags & IF_FREE:
-                sent = {entry.key for entry in entries}
-                yield from self._count_unfitted(clock, [b for b in blocks if b.key in sent])
+                    entry = replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))
+                    yield from self._piece([entry], [part], clock, throttled)
+            if optional := [entry for entry in entries if entry.flags & IF_FREE]:
+                unfitted = yield from self._unfitted(clock, optional)
+                self.dropped += unfitted
 
     def _may_fit(self, block: Block) -> bool:
         """Returns False, and counts the block as dropped, if it is too large to be read."""
-        fits = block.size < self._too_large.get(slot_of(block.key), block.size + 1)
+        too_large = self._too_large.get(slot_of(block.key), block.size + 1)
+        fits = block.size < too_large or bool(block.flags & HARD_PIN)
         self.dropped += not fits
         return fits
 
-    def _count_unfitted(self, clock: Clock, blocks: list[Block]) -> Steps:
-        """Asks which IF_FREE blocks did not fit, since an acknowledgement does not count them."""
-        offer = wire.Offer(self.bucket, {block.key: block.stamp for block in blocks})
+    def _unfitted(self, clock: Clock, entries: list[Entry]) -> Generator[Effect, Any, int]:
+        """Asks how many IF_FREE values did not fit, which an acknowledgement does not say."""
+        offer = wire.Offer(self.bucket, {entry.key: entry.stamp for entry in entries})
         kept = kept_of(offer, (yield from self._ask(Kind.OFFER, offer, clock)))
-        now = clock()
-        for block in blocks:
-            if block.key not in kept and not 0 < block.expires_at <= now + MILLISECOND_NS:
-                slot = slot_of(block.key)
-                self._too_large[slot] = min(block.size, self._too_large.get(slot, block.size))
-                self.dropped += 1
+        lacking = [entry for entry in entries if entry.key not in kept]
+        # A value that is gone here as well, or is about to be, may have expired there.
+        soon = clock() + MILLISECOND_NS
+        found = self._store.presence([self.bucket] * len(lacking), [e.key for e in lacking], soon)
+        unfitted = [e for e, there in zip(lacking, found, strict=True) if there or not e.ttl_ms]
+        for entry in unfitted:
+            slot = slot_of(entry.key)
+            self._too_large[slot] = min(entry.size, self._too_large.get(slot, entry.size))
+        return len(unfitted)
 
     # -- one message
 
     def _piece(
         self,
         entries: list[Entry],
-        payload: bytes,
+        payload: Sequence[wire.Buffer],
         clock: Clock,
         throttled: bool,
-        last: bool,
+        last: bool = False,
     ) -> Steps:
-        began, body = clock(), self._body(entries, last)
+        began, size = clock(), sum(map(len, payload))
+        response = yield from self._transmit(entries, payload, clock, last)
+        yield from self._end_piece(response, entries, size, began, clock, throttled)
 
+    def _transmit(
+        self, entries: list[Entry], payload: Sequence[wire.Buffer], clock: Clock, last: bool
+    ) -> Generator[Effect, Any, RequestResult]:
         def request(piece: Snapshot) -> Request:
-            return Request(self.target, Kind.SNAPSHOT, piece, [payload] if payload else [])
+            return Request(self.target, Kind.SNAPSHOT, piece, payload)
 
-        response = yield from self._deliver(body, request, clock, ACK_TIMEOUT_NS)
-        yield from self._end_piece(response, entries, len(payload), began, clock, throttled)
+        return self._deliver(self._body(entries, last), request, clock, ACK_TIMEOUT_NS)
 
     def _learner_writes(self) -> bool:
         """Returns True if the learner has a disk, even if this node's own has failed."""
@@ -606,10 +662,9 @@ class OutgoingSnapshot:
     ) -> Generator[Effect, Any, RequestResult]:
         """Sends a piece, and repeats it while the learner waits for its disk or for memory."""
         until = clock() + DEFERRED_MAX_NS
-        may_wait = body.entries and (self._learner_writes() or body.entries[0].piece >= 0)
         while True:
             piece, now = body, clock()
-            if may_wait and now < until and self._has_time(now):
+            if body.entries and now < until and self._has_time(now):
                 first = replace(body.entries[0], flags=body.entries[0].flags | MAY_WAIT)
                 piece = replace(body, entries=[first, *body.entries[1:]])
             [response] = yield Exchange.between_nodes((request(piece),), now, timeout_ns)
@@ -663,7 +718,10 @@ class OutgoingSnapshot:
             yield from self._check_pins(clock, entries)
         self.sent_bytes += size
         rest = began + size * SECOND_NS // self._rate - (now := clock())
-        self._sending_ns += now - began + max(0, rest)
+        self._sending_ns += (took_ns := now - began + max(0, rest))
+        if size:
+            is_fast = took_ns * self._grown_bytes < size * GROWN_PIECE_NS
+            self._next_bytes = self._grown_bytes if is_fast else self._piece_bytes
         if throttled and rest > 0:
             yield Pause(rest)
 
@@ -762,17 +820,12 @@ def holding(
         store.release_batch(filter(None, items))
 
 
-def entry_of(key: bytes, item: Object | None, now: int, warm: bool = False) -> Entry:
-    """Returns an object's snapshot entry, or a deletion entry if it is None or has expired.
-
-    A learner may receive more than fits in its memory, and does not know which values are in use.
-    So a recently used (``warm``) object gets the COSTLY flag, which gives it a second chance at
-    eviction. The learner inserts other objects as old values, so that they evict no recent value.
-    """
+def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
+    """Returns an object's entry for a repair, or a deletion entry if it is None or has expired."""
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
     ttl = _ttl_ms(item.expires_at, now)
-    flags = item.flags & COPIED | (COSTLY if warm else 0) | item.soft_pin_s << SOFT_PIN_SHIFT
+    flags = item.flags & COPIED | item.soft_pin_s << SOFT_PIN_SHIFT
     return Entry(key, item.size, ttl, flags, item.checksum, stamp=item.stamp)
 
 

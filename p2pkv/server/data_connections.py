@@ -28,7 +28,10 @@ from p2pkv.protocol.buffers import ArenaRun, address_of
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.tenants import slot_of_session
+from p2pkv.replicas.incoming_snapshot import Placed
 from p2pkv.replicas.senders import BY_RDMA, BatchProgress
+from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.replicas.snapshots import GROWN_PIECE_BYTES
 from p2pkv.server import events
 from p2pkv.server.busy_poll import BusyPoller
 from p2pkv.server.challenger import Challenger
@@ -126,6 +129,8 @@ class DataServer:
         """The Unix sockets for clients on this host, which have a shorter round trip than TCP."""
         self.pulls: Pulls | None = None
         """Provides the RDMA routes to primaries. If None, replication does not use RDMA."""
+        self.snapshots: SnapshotReceiver | None = None
+        """Finds memory for the values of moving buckets before they arrive."""
         self.refused_ns = 0
         """When a connection was last rejected because of the connection limit, or 0."""
         self._max = min(connections_max, CONNECTIONS_MAX // 2)
@@ -192,7 +197,8 @@ class DataServer:
             return
         way = transport, last, proven, _tls_address(sock)
         if self._has_place(proven, is_local) and (id := _add(self._server, sock.fileno(), *way)):
-            peer = _Peer(self._server, id, sock, transport, self._handlers, self.pulls)
+            parts = self._handlers, self.pulls, self.snapshots
+            peer = _Peer(self._server, id, sock, transport, *parts)
             self._peers[id], peer.session, peer.is_local = peer, proven, is_local
             if session and session.tenant and isinstance(key := session.proved[0], TenantKey):
                 self._of_tenants[id] = _TenantsConnection(proven, key)
@@ -428,11 +434,13 @@ class _Peer:
         transport: Transport,
         handlers: Handlers,
         pulls: Pulls | None,
+        snapshots: SnapshotReceiver | None,
     ) -> None:
         self.session = b""
         self.is_local = self.was_dropped = False
         self.pulls_from: Member | None = None
         self._pulls = pulls
+        self._snapshots = snapshots
         self._route: Route | None = None
         self._server = server
         self._id = id
@@ -444,7 +452,7 @@ class _Peer:
         """True if the last request asked for zero-copy views, which may still await a disk load."""
         self._primary: tuple[bytes, SharedArena | None] | None = None
         self._targets: list[memoryview] = []
-        self._piece: IncomingPiece | None = None
+        self._piece: IncomingPiece | Placed | None = None
         self._borrowed: deque[Sequence[Any]] = deque()
 
     @property
@@ -495,10 +503,23 @@ class _Peer:
         if not size:
             self._finish(now)
             return
-        if isinstance(head, wire.Head):
-            drop = partial(_drop_unless_sharing, self._server, self._id)
-            self._piece = begin_piece(self._handlers, self.session, head.body, size, drop)
-        self._targets = [self._piece.view if self._piece else payload_buffer(size)]
+        self._targets = self._targets_for(head, member, size, now)
+
+    def _targets_for(
+        self, head: wire.Head | _BadRequest, member: Member | None, size: int, now: int
+    ) -> list[memoryview]:
+        """Returns the buffers for a payload, in the values' final memory if possible."""
+        if isinstance(head, _BadRequest):
+            return [payload_buffer(size)]
+        if member and isinstance(head.body, wire.Snapshot) and size <= GROWN_PIECE_BYTES:
+            self._piece = placed = (
+                self._snapshots.place(head.body, member, size, now) if self._snapshots else None
+            )
+            # The heap reuses its pages, whereas a new mapping would cost a fault for each.
+            return placed or [memoryview(bytearray(size))]
+        drop = partial(_drop_unless_sharing, self._server, self._id)
+        self._piece = piece = begin_piece(self._handlers, self.session, head.body, size, drop)
+        return [piece.view if piece else payload_buffer(size)]
 
     def _end_piece(self) -> None:
         piece, self._piece = self._piece, None

@@ -248,10 +248,11 @@ class Store:
 
     # -- housekeeping
 
-    def take_pages(self, more_bytes: int = 0) -> None:
+    def take_pages(self, more_bytes: int = 0) -> int:
         """Grows the arena's page-backed part to ``more_bytes`` beyond the memory in use.
 
-        Blocks until the pages are allocated, unless the host is short of memory.
+        Blocks until the pages are allocated, unless the host is short of memory. Returns the size
+        of that part.
         """
         if self._backed < self._size:
             pages = self.arena.reserve
@@ -263,6 +264,7 @@ class Store:
             if taken > self._backed:
                 self.arena.publish_taken(taken)
             self._backed = self._extend(taken)
+        return self._backed
 
     def _extend(self, taken: int) -> int:
         """Lets the store use the first ``taken`` bytes, and returns how many it uses."""
@@ -483,14 +485,6 @@ class Store:
         Buckets without other replicas are skipped. Each call resumes the previous call's scan.
         """
         return self._call("take_uses", most) or []
-
-    def were_read(self, items: Iterable[Object | None]) -> list[bool]:
-        """Returns for each object whether it was read since eviction last passed it."""
-        return list(map(bool, self._call("were_read", [item.ref if item else 0 for item in items])))
-
-    def warm(self, items: Iterable[Object | None]) -> list[bool]:
-        """Returns for each object whether it was read or written lately."""
-        return list(map(bool, self._call("warm", [item.ref if item else 0 for item in items])))
 
     def obstacles(self, size: int, key_bytes: int, now: int, slot: int = 0) -> OomCause:
         """Returns what prevents such a value from fitting, or nothing if eviction suffices."""

@@ -401,6 +401,10 @@ class Cluster:
                 effect = copying.send(result)
                 result = None
                 match effect:
+                    case Exchange(requests=(request,)) if request.kind == Kind.OFFER:
+                        learning = self.nodes[copy.to].learning
+                        statuses = learning.take_offer(request.body, node.me, self.now)
+                        result = [Reply(Kind.STATUSES, statuses, ())]
                     case Exchange(requests=(request,)):
                         answer = ask(request.body, [bytes(f) for f in request.payload])
                         lost = isinstance(answer, Lost)

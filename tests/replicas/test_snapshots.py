@@ -16,7 +16,7 @@ from p2pkv import ring
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import read_header
-from p2pkv.protocol.replica_messages import MAY_WAIT, SyncSession
+from p2pkv.protocol.replica_messages import COSTLY, MAY_WAIT, SyncSession
 from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
@@ -26,6 +26,7 @@ from p2pkv.replicas.snapshots import CutOver, Failed, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Tombstones
+from p2pkv.store.pieces import BucketPieces
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
 
@@ -113,6 +114,11 @@ def _little_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "REST_BYTES", 512)
 
 
+def is_warm(store: Store, bucket: int, key: bytes, now: int) -> bool:
+    with BucketPieces(store, bucket).holding([key], now, MIB) as piece:
+        return bool(piece.entries[0].flags & COSTLY)
+
+
 # -- the usual way
 
 
@@ -142,7 +148,8 @@ def test_old_snapshot_values_do_not_evict_the_learners_recent_values() -> None:
         peers.drive()
         assert None in store.find_batch([BUCKET] * len(KEYS), KEYS, now)
         kept = store.find_batch([OTHER] * 3, FILLERS[:3], now)
-        assert store.warm(kept) == [True] * 3
+        assert all(kept)
+        assert all(is_warm(store, OTHER, key, now) for key in FILLERS[:3])
 
 
 @pytest.mark.parametrize("size", [PIECE_BYTES // 2, 14 * KIB], ids=["whole", "in parts"])
@@ -168,8 +175,70 @@ def test_unread_blocks_that_leave_their_host_evict_nothing(
     # In a full store, small blocks fit into the holes that are left between the large values.
     is_dropped = case == "full" and size > PIECE_BYTES
     assert {store.find(BUCKET, key, now) is None for key in unread} == {is_dropped}
-    assert store.warm([store.find(BUCKET, read, now)]) == [case in ("backup", "disk")]
+    assert is_warm(store, BUCKET, read, now) == (case in ("backup", "disk"))
     assert outgoing.dropped == 0
+
+
+@pytest.mark.parametrize("size", [PIECE_BYTES // 2, 14 * KIB], ids=["whole", "in parts"])
+def test_blocks_that_a_full_learner_would_drop_are_not_sent(peers: Peers, size: int) -> None:
+    tags = (b"{run.%d@host}" % home for home in range(1, 999))
+    tag = next(tag for tag in tags if ring.bucket_of(tag, BUCKETS) == BUCKET)
+    keys = [tag + b"%d" % number for number in range(40)]
+    peers.put(keys[0], b"fits")
+    for key in keys[1:]:
+        peers.put(key, bytes(size))
+    store = peers.target.store
+    store.open_bucket(OTHER)
+    plant(store, OTHER, b"own", bytes(MIB - 256))
+
+    def overwrite(body: Snapshot, frames: list[bytes]) -> Any:
+        if body.seq == 1:
+            peers.put(keys[0], bytes(size))
+        return peers.deliver(body, frames)
+
+    outgoing = peers.drive(overwrite, copy=peers.wanted(B))
+    assert outgoing.sent_bytes <= max(size, PIECE_BYTES) + 4
+    assert (outgoing.dropped, peers.target.keys()) == (0, set())
+
+
+def test_a_value_that_the_learner_has_dropped_is_not_sent_to_its_end() -> None:
+    with ExitStack() as stack:
+        peers = Peers(stack, target_bytes=32 * KIB)
+        peers.put(LARGE, bytes(40 * KIB))
+        outgoing = peers.drive()
+        assert (outgoing.dropped, outgoing.sent_bytes) == (1, PIECE_BYTES)
+
+
+@pytest.mark.parametrize(("rate", "most"), [(1 << 40, 4 * PIECE_BYTES), (KIB, PIECE_BYTES)])
+def test_pieces_grow_only_while_they_are_fast(
+    peers: Peers, rate: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    growing = partial(snapshots.OutgoingSnapshot, grown_piece_bytes=4 * PIECE_BYTES)
+    monkeypatch.setattr("replicating.OutgoingSnapshot", growing)
+    peers.put(LARGE, bytes(9 * PIECE_BYTES))
+    sizes: list[int] = []
+
+    def note(body: Snapshot, frames: list[bytes]) -> Any:
+        sizes.append(sum(map(len, frames)))
+        return peers.target.learning.take(body, A, frames, peers.cluster.now)
+
+    peers.drive(note, rate=rate)
+    assert (sizes[0], max(sizes)) == (PIECE_BYTES, most)
+    peers.copied()
+
+
+def test_a_range_delete_that_reorders_unlisted_keys_hides_none_from_a_listing() -> None:
+    """A chunk of a replicated range delete moves the keys that it has passed behind the others."""
+    keys = keys_in(BUCKET, 700)
+    with ExitStack() as stack, Cluster(stack) as cluster:
+        primary = cluster.start(A, B)
+        for key in *keys[:600], *keys_in(BUCKET, 9, "doomed"), *keys[600:]:
+            primary.put(key)
+            cluster.replicate()
+        pages = BucketPieces(primary.store, BUCKET).pages(8)
+        first = next(pages)
+        primary.ask(Kind.DELETE_RANGE, wire.DeleteRange([BUCKET], b"doomed", 3))
+        assert set(keys) <= set(first).union(*pages)
 
 
 def test_a_snapshot_preserves_values_and_their_metadata(peers: Peers) -> None:

@@ -145,7 +145,7 @@ def test_a_range_delete_of_an_offered_value_reaches_the_learner():
         ).run(lambda: kv.now)
         effect = next(steps)
         while True:
-            effect = steps.send([answer(*effect.requests)] if isinstance(effect, Exchange) else 0)
+            effect = steps.send([answer(*effect.requests)] if isinstance(effect, Exchange) else ())
     assert not kept
 
 
@@ -163,7 +163,7 @@ def test_a_range_delete_is_sent_before_the_cutover_if_possible_and_counts_as_pro
     steps = OutgoingSnapshot(kv.store, replica, copy, KIB).run(lambda: kv.now)
     with suppress(StopIteration):
         while True:
-            effect, answer = steps.send(answer), 0
+            effect, answer = steps.send(answer), ()
             if isinstance(effect, deleted_at) and not kv.gone([b"victim"]):
                 kv.store.delete_range(0, b"vic", kv.now)
             if isinstance(effect, CutOver):

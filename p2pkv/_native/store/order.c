@@ -25,11 +25,33 @@ static bool outranks(const Store *store, uint32_t one, uint32_t other) {
     return store->entries[one].hash > store->entries[other].hash;
 }
 
+void listing_begin(struct bucket *bucket) {
+    bucket->listing.next = bucket->unsorted.first, bucket->listing.last = bucket->unsorted.last;
+    bucket->listing.is_lost = false;
+}
+
+uint32_t listing_next(const Store *store, struct bucket *bucket) {
+    uint32_t id = bucket->listing.next;
+    if (id == bucket->listing.last)
+        bucket->listing.next = bucket->listing.last = 0;
+    else
+        bucket->listing.next = *child(store, id, AFTER);
+    return id;
+}
+
+static void unsorted_remove(Store *store, struct bucket *bucket, uint32_t id) {
+    if (id == bucket->listing.next)
+        listing_next(store, bucket);
+    else if (id == bucket->listing.last)
+        bucket->listing.last = *child(store, id, BEFORE);
+    list_remove(store, &bucket->unsorted, ORDER, id);
+}
+
 static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
     uint8_t key[P2PKV_KEY_MAX];
     size_t length = p2pkv_copy_key(store, id, key);
     __builtin_prefetch(&store->entries[*child(store, id, AFTER)]); /* The next unsorted key. */
-    list_remove(store, &bucket->unsorted, ORDER, id);
+    unsorted_remove(store, bucket, id);
     store->records[id].flags |= SORTED;
 
     uint32_t *link = &bucket->tree;
@@ -50,7 +72,7 @@ static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
 void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
     struct bucket *bucket = bucket_of(store, id);
     if (!(store->records[id].flags & SORTED)) {
-        list_remove(store, &bucket->unsorted, ORDER, id);
+        unsorted_remove(store, bucket, id);
         return;
     }
     uint32_t *link = &bucket->tree;
@@ -164,7 +186,8 @@ static bool walk_unsorted(Store *store, const struct p2pkv_range *range, p2pkv_v
             object_prefetch_next(store, id, ORDER);
         /* The object goes to the end of the unsorted list, so that the next walk begins after
          * it. */
-        list_remove(store, &bucket->unsorted, ORDER, id);
+        bucket->listing.is_lost |= id == bucket->listing.next;
+        unsorted_remove(store, bucket, id);
         list_insert(store, &bucket->unsorted, ORDER, id, 0);
         if (!within)
             continue;

@@ -3,10 +3,10 @@
 
 /* Internal declarations of the store. From the lowest layer up, the files are table.c (entry ids,
  * keys, hash chains), extents.c, expiry.c, order.c, stack.c, miss_ratio_curve.c, objects.c (adding
- * and removing objects), soft_pins.c, compaction.c, eviction.c, reclaim.c, put.c, hot.c, uses.c
- * and touch.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and restarts add
- * dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which is layered below objects.c,
- * and erasing.c.
+ * and removing objects), soft_pins.c, compaction.c, eviction.c, reclaim.c, put.c, hot.c, uses.c,
+ * touch.c and pieces.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and
+ * restarts add dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which is layered below
+ * objects.c, and erasing.c.
  *
  * The *arena* is the memory that holds the values. It is partitioned into contiguous ranges, called
  * *extents*. Every extent, free or not, has an `id`, which selects both its entry in the index
@@ -134,6 +134,12 @@ struct bucket {
     uint32_t closing;
     uint64_t alone; /* This is the epoch in which this node has the bucket's only copy, or 0. */
     struct list allocated, unsorted;
+    /* A move has yet to list the unsorted keys from `next` to `last`. It has lost its place if
+     * they were reordered. */
+    struct {
+        uint32_t next, last;
+        bool is_lost;
+    } listing;
     /* This list of dormant values is all that remains of a bucket once it is closed and emptied. */
     struct list dormant;
     struct tombstones tombstones;
@@ -394,6 +400,7 @@ struct p2pkv_store {
      * free, or a busy node would refill it as fast as it is freed. Housekeeping resets it, in case
      * that put was abandoned. */
     uint64_t set_aside;
+    uint64_t held_by_moves; /* This many references keep values in place while they are sent. */
     /* The state of compaction's allowance (compaction.c). */
     struct {
         uint64_t recent; /* A leaky bucket, which moved bytes fill and stored bytes drain. */
@@ -670,6 +677,10 @@ void soft_pins_sweep(Store *store, uint64_t steps, uint64_t now);
 /* -- order.c */
 
 void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key);
+/* These two list the objects that are unsorted at the beginning, unless they are sorted or removed
+ * before their turn. `listing_next` returns 0 at the end. */
+void listing_begin(struct bucket *bucket);
+uint32_t listing_next(const Store *store, struct bucket *bucket);
 /* Returns the bucket's object that is the cheapest to remove, or 0 if it has none. */
 uint32_t order_cheapest(const Store *store, const struct bucket *bucket);
 

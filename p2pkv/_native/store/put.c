@@ -208,7 +208,7 @@ static bool has_share_soon(const Store *store, const struct p2pkv_put *put,
     bool writing = account->allocated &&
                    (uint16_t)(p2pkv_second(store->now) - account->allocated_at) < STUCK_S;
     bool is_copy = put->options.flags & P2PKV_DECIDED && !(put->options.flags & LOADED);
-    return (writing || store->tier.refcount) && !is_copy;
+    return (writing || store->tier.refcount || store->held_by_moves) && !is_copy;
 }
 
 /* Returns a hole for the put, or 0. It yields the lock, and then repeats the put's checks. */

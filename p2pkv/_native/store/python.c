@@ -225,14 +225,6 @@ METHOD(take_uses) {
     p2pkv_take_uses(store, number(c), &c->out);
 }
 
-METHOD(were_read) {
-    EACH give(c, p2pkv_was_read(store, number(c)));
-}
-
-METHOD(warm) {
-    EACH give(c, p2pkv_is_warm(store, number(c)));
-}
-
 METHOD(obstacles) {
     uint32_t slot = number(c) % P2PKV_TENANT_SLOTS;
     uint64_t size = number(c), key_length = number(c);

@@ -202,7 +202,7 @@ bool has_space_soon(const Store *store, const struct claim *claim, bool was_inte
     /* If the node has less memory than it has advertised, the clients' own reservations may be what
      * blocks the put, so they count as a temporary obstacle. */
     bool lacks_memory = store->usable < store->options.arena_bytes;
-    bool all_pass = lacks_memory || store->tier.refcount || was_interrupted;
+    bool all_pass = lacks_memory || store->tier.refcount || store->held_by_moves || was_interrupted;
     return store->growing ||
            (!is_too_long(store, claim) &&
             has_window(store, claim, all_pass ? BUSY : IN_FLIGHT, shares_spared(store, claim)));

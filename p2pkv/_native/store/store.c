@@ -147,6 +147,8 @@ void p2pkv_empty_bucket(Store *store, uint32_t number, uint64_t steps, bool keep
     struct bucket *bucket = &store->buckets[number];
     for (; bucket->objects && steps > 0; steps--) {
         uint32_t id = order_cheapest(store, bucket);
+        if (!bucket->tree)
+            object_prefetch_next(store, id, ORDER);
         if (keep)
             dormant_hide(store, id);
         else

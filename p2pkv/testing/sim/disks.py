@@ -217,6 +217,8 @@ class DiskLife(Life):
             self._go_on(copy, [None])
             return
         waiting = [copy]
+        # The message may arrive after the sender has released its values.
+        request.payload = [bytes(buffer) for buffer in request.payload]
 
         def on_response(reply: Reply | None) -> None:
             if waiting:
