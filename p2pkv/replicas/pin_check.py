@@ -99,7 +99,7 @@ class PinCheck:
     async def _check_for_handovers(self) -> None:
         while True:
             bucket = await self._handovers.get()
-            await self.check(bucket)
+            await self.check(bucket, for_handover=True)
             self._handing.remove(bucket)
 
     async def _check_due(self) -> None:
@@ -111,7 +111,7 @@ class PinCheck:
                 pages = 1 + (summary.objects // RESEND_KEYS if summary else 0)
                 await asyncio.sleep(pages * PAGE_PAUSE_S)
 
-    async def check(self, bucket: int) -> None:
+    async def check(self, bucket: int, *, for_handover: bool = False) -> None:
         """Tells the bucket's replica what each follower lacks, and repairs some of that."""
         replica = self._replicas.by_bucket[bucket]
         followers = {m: f for m, f in replica.followers.items() if f.confirmed}
@@ -132,6 +132,9 @@ class PinCheck:
         self._repair(bucket, {x.item.key: x.item for x in lacking if not x.is_softened}.values())
         if any(lacks != [] for lacks in found.values()):
             self._request(bucket, False)
+        elif found and not for_handover:
+            # A follower may have got a value only after its ``pin()``, which no response shows.
+            self._journal.copied(bucket)
 
     async def _compare(
         self, bucket: int, members: Sequence[Member]

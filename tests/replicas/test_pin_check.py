@@ -125,6 +125,20 @@ def test_a_full_follower_gets_a_value_that_it_had_evicted_when_the_pin_came(clus
     assert cluster[B].store.stats().hard_pinned == 8
 
 
+def test_a_backup_pins_a_value_that_it_gets_between_the_pin_and_the_check(cluster):
+    a = cluster.start(A, B)
+    for key in keys_in(0, 40):
+        a.put(key, value=VALUE)
+        cluster.tick()
+    cluster.run()
+    pin_for_a_minute(cluster, KEYS[0])
+    for _ in range(4):
+        cluster.tick()
+    assert cluster.sides[A].write_again([a.store.find(0, KEYS[0], cluster.now)])
+    cluster.run()
+    assert cluster[B].store.stats().hard_pinned == 1
+
+
 def test_repairs_that_do_not_help_back_off(cluster):
     a = cluster.start(A, B)
     a.put(KEYS[0], value=bytes(SMALL), hard_pin=True)
