@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from moves.model import LOST, Copy, Value, difference
+from moves.model import LOST, PINNED, Copy, Value, difference
 from p2pkv.testing.waiting import POLL_S, TIMEOUT_S
 
 READ_BYTES = 1 << 19
@@ -49,6 +49,21 @@ def _copies_of_deleted(deployment, values):
     return copies
 
 
+def pinned_bytes(deployment, values):
+    """Returns a line for each node whose hard-pinned bytes are not those of these values."""
+    least, most, placement = Counter(), Counter(), deployment.placement
+    metrics, now = deployment.metrics(), time.monotonic()
+    for value in filter(lambda value: value.is_hard, values):
+        sizes = dict.fromkeys(placement[value.bucket], value.extent)
+        most.update(sizes)
+        least.update({} if value.may_have_expired(now) else sizes)
+    return [
+        f"{name} has {pinned:.0f} hard-pinned bytes instead of {most[name]}"
+        for name, figures in metrics.items()
+        if not least[name] <= (pinned := figures["hard_pinned_bytes"]) <= most[name]
+    ]
+
+
 def read(deployment, values, copies):
     """Compares the bytes of the values, and the TTLs of those that this loads from a disk."""
     findings = []
@@ -66,11 +81,7 @@ def read(deployment, values, copies):
                     findings.append(Finding("could not read", value))
             elif not value.matches(data):
                 findings.append(Finding("returned wrong bytes for", value))
-            elif (what := difference(value._replace(pin=""), [primary])) not in (
-                "",
-                LOST,
-                "pinned",
-            ):
+            elif (what := difference(value._replace(pin=""), [primary])) not in ("", LOST, PINNED):
                 findings.append(Finding(what, value, [primary]))
     return findings
 

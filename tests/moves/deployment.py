@@ -9,6 +9,7 @@ import clusters
 from clusters import LONG_S
 from keyside import NEW, key_file
 
+from moves.lru import Routes
 from moves.model import Copy
 from p2pkv import P2PKVError
 from p2pkv.monitoring.polling import document
@@ -23,6 +24,8 @@ QUIET_S = 2.0
 """The planner waits up to a second after a change of the nodes, and then asks for their usage."""
 POLL_S = 0.25
 IN_FLIGHT = 48
+BALANCING = {"balance_every_s": 0.5, "network_bytes_per_s": 4 << 20}
+"""Load balancing acts within seconds, and a few reads overload a node."""
 
 
 class NodeProcess(clusters.NodeProcess):
@@ -45,11 +48,13 @@ class Cluster(clusters.Cluster):
 
 class Deployment:
     def __init__(self, stack, settings, plan, folder):
-        self.settings, self._plan, self.folder = settings, plan, folder
+        self.settings, self._plan, self.folder, self._stack = settings, plan, folder, stack
         self._written, self._view = {}, None
+        self._routes, self._members = Routes(), {}
         fields = {"replication_factor": settings.copies, "bucket_count": settings.buckets}
         fields |= {"ucx": "off", "http_address": "off", "rebuild_delay_s": 0.5, "lease_s": 2.0}
         fields |= {"drain_timeout_s": LONG_S, "restart_timeout_s": LONG_S}
+        fields |= BALANCING if settings.is_full else {"balance_every_s": 0}
         if settings.tenants:
             fields["key_file"] = key_file(folder / "key", NEW)
         self.cluster = Cluster(0, **fields)
@@ -60,9 +65,8 @@ class Deployment:
         for node in plan.nodes:
             self.add(node, 0)
         self.wait_for_rest(plan.nodes)
-        for tenant, (least, most) in settings.shares.items():
-            shares = {"memory_min": least, "memory_max": most, "disk_min": least, "disk_max": most}
-            key = str(self.cluster.add_tenant(tenant, **shares))
+        for tenant, share in settings.tenant_shares.items():
+            key = str(self.cluster.add_tenant(tenant, **share._asdict()))
             client = self.cluster.client(path="tcp", key_file=key)
             self.clients[tenant] = stack.enter_context(client)
 
@@ -86,13 +90,23 @@ class Deployment:
         return {"memory_limit_bytes": node.memory, "on_stop": on_stop}
 
     def command(self, *words):
-        """Starts ``p2pkv`` with these words, and returns its process."""
+        """Starts ``p2pkv`` with these words, and returns its process for ``finish``."""
         config = next(iter(self.cluster)).config
         command = [sys.executable, "-m", "p2pkv", *words, f"--cluster={config.cluster}"]
         command += [f"--etcd-endpoints={config.etcd.endpoints[0]}", f"--timeout={PATIENCE_S}"]
         command += [f"--key-file={config.key_file}"] * bool(config.key_file)
-        with (self.folder / "commands.log").open("ab") as log:
-            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        name = f"{len(list(self.folder.glob('command-*')))}-{'-'.join(words)}"
+        with (path := self.folder / f"command-{name}.log").open("wb") as log:
+            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self._stack.callback(process.wait)
+        self._stack.callback(process.kill)
+        return process, path
+
+    def finish(self, command):
+        """Waits for a command, and returns its exit code and its output."""
+        process, path = command
+        self.watch_until(lambda: process.poll() is not None, f"{path.stem} ends")
+        return process.returncode, path.read_text()
 
     def _stop(self):
         for node in self.cluster:
@@ -112,7 +126,36 @@ class Deployment:
         return [tuple(dict.fromkeys(each)) for each in names]
 
     def has_moved(self):
-        return self.cluster.view().buckets != self._view.buckets
+        return self.watch().buckets != self._view.buckets
+
+    def watch(self):
+        """Returns the cluster's view, and notes where the buckets are for ``take_routes``."""
+        view = self.cluster.view()
+        for bucket, found in view.buckets.items():
+            members = {found.record.primary, *found.record.in_sync}
+            before = self._members.get(bucket, members)
+            names, earlier = ({member.node for member in each} for each in (members, before))
+            # With two copies, a node that has restarted gets its buckets by snapshots.
+            new = (
+                {m.node for m in members - before} if self.settings.copies > 1 else names - earlier
+            )
+            self._routes.note(bucket, names, new | (set(found.record.assigned) - names))
+            self._members[bucket] = members
+        return view
+
+    def watch_until(self, condition, what):
+        deadline = time.monotonic() + PATIENCE_S
+        while not condition():
+            assert time.monotonic() < deadline, f"timed out before {what}"
+            self.watch()
+            time.sleep(POLL_S)
+        self.watch()
+
+    def take_routes(self):
+        """Returns where the buckets have been since the last call."""
+        routes, self._routes = self._routes, Routes()
+        self.watch()
+        return routes
 
     def wait_for_rest(self, nodes, quiet_s=QUIET_S):
         """Waits until only these nodes hold buckets, and no record has changed for ``quiet_s``.
@@ -136,8 +179,9 @@ class Deployment:
         for name in names:
             assert self.cluster[name].running, f"{name} has exited"
         if starting := [name for name in names if not self.cluster[name].serves]:
+            self.watch()
             return f"{starting} do not serve"
-        view = self._view = self.cluster.view()
+        view = self._view = self.watch()
         if view.nodes.keys() != names or view.restarting or view.planner is None:
             return f"{sorted(view.nodes)} are registered, and the planner is {view.planner}"
         if len(view.buckets) < self.settings.buckets:

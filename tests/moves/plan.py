@@ -10,8 +10,12 @@ SMALLEST = {1: 8 * MiB, 2: 8 * MiB, 4: 4 * MiB, 16: 2 * MiB, 64: 2 * MiB}
 """The memory of the smallest node, by the ratio of the sizes."""
 SHIM_MEMORY_MIN, SHIM_SUFFIX = 16 * MiB, "-engine-0"
 NODES_MAX = 8
-WITHOUT_ROOM = 0.1
+FULL_SIZE_MAX = 32 * MiB
+"""In a full cache, no disk or joining node is larger."""
+WITHOUT_ROOM = 0.25
 """Before this share of the events, the cluster is filled without regard to the event."""
+WITHOUT_SHARES = 0.3
+"""Before this share of the others, it is filled without regard to what the tenants may keep."""
 
 
 class Node(NamedTuple):
@@ -49,8 +53,10 @@ class Event(NamedTuple):
     joining: tuple[Node, ...] = ()
     leaving: tuple[Node, ...] = ()
     restarting: tuple[Node, ...] = ()
-    """These restart warm, one after the other, with the memory that is given here."""
+    """These restart one after the other, with the memory that is given here. The restart is warm,
+    unless the event is a crash."""
     wants_room: bool = True
+    wants_shares: bool = True
 
     @property
     def remaining(self):
@@ -62,6 +68,19 @@ class Event(NamedTuple):
     @property
     def after(self):
         return self.before if self.kind == "cold_restart" else self.remaining
+
+    @property
+    def is_drain(self):
+        """True if the nodes leave by ``p2pkv drain``."""
+        return self.kind in ("drain", "replace", "replace_two")
+
+    @property
+    def steps(self):
+        """Splits a replacement into its join and its drain, which are checked separately."""
+        if not (self.joining and self.leaving):
+            return [self]
+        join = self._replace(kind="join", leaving=())
+        return [join, self._replace(before=join.after, joining=())]
 
     @property
     def shrinking(self):
@@ -82,9 +101,12 @@ class Plan:
         sizes += [self._memory(settings.random(f"size/{n}")) for n in range(2, settings.nodes)]
         self.nodes = nodes = tuple(map(self._node, sizes))
         self.events = []
-        for number in range(settings.random("events").choice([3, 3, 4])):
+        for number in range(2 if settings.is_full else settings.random("events").choice([3, 3, 4])):
             self.events.append(self._event(number, nodes))
             nodes = self.events[-1].after
+        if settings.copies > 1 and self.events[-1].kind != "kill":
+            victim = settings.random("last kill").choice(nodes)
+            self.events.append(Event("kill", nodes, leaving=(victim,), wants_room=False))
 
     @property
     def all_nodes(self):
@@ -94,7 +116,7 @@ class Plan:
         """Returns True if a node's next stop, from event number ``first`` on, is a warm restart."""
         for event in self.events[first:]:
             if name in [node.name for node in event.restarting + event.leaving]:
-                return bool(event.restarting)
+                return bool(event.restarting) and event.kind != "crash"
         return False
 
     def _memory(self, chance):
@@ -114,7 +136,7 @@ class Plan:
         if disk == "mixed":
             disk = settings.random(f"disk/{number}").choice(["none", "none", "small", "large"])
             disk = "large" if number == 1 else disk
-        large = min(max(4 * memory, 16 * MiB), 64 * MiB)
+        large = min(max(4 * memory, 16 * MiB), FULL_SIZE_MAX if settings.is_full else 64 * MiB)
         disk = {"none": 0, "small": memory // 2, "large": large}[disk]
         chance, weight = settings.random(f"weight/{number}"), None
         if settings.weights == "explicit" or (settings.weights == "some" and number % 3 == 0):
@@ -130,22 +152,32 @@ class Plan:
         ]
         kinds = [settings.event] * (settings.event != "any") + [kind for _, kind in sorted(ranks)]
         wants_room = settings.random(f"room/{number}").random() >= WITHOUT_ROOM
+        wants_shares = settings.random(f"room in shares/{number}").random() >= WITHOUT_SHARES
         for kind in kinds:
             chance = settings.random(f"details/{number}")
-            if fields := self._details(kind, nodes, chance):
-                return Event(kind, nodes, **fields, wants_room=wants_room)
+            if (fields := self._details(kind, nodes, chance)) is not None:
+                return Event(
+                    kind, nodes, **fields, wants_room=wants_room, wants_shares=wants_shares
+                )
         raise AssertionError("no event is possible")
 
     def _details(self, kind, nodes, chance):
         """Returns the fields of an event, or None if this kind is impossible with these nodes."""
         settings = self._settings
         if kind.startswith("join"):
-            return len(nodes) < NODES_MAX and {"joining": self._joining(kind, nodes, chance)}
+            is_possible = len(nodes) < NODES_MAX
+            return {"joining": self._joining(kind, nodes, chance)} if is_possible else None
         if kind.startswith("replace"):
             hosts, wanted = sorted({node.host for node in nodes}), 1 + (kind == "replace_two")
             hosts = chance.sample(hosts, wanted) if len(hosts) >= wanted else []
             old = tuple(node for node in nodes if node.host in hosts)
-            return 0 < len(old) <= 4 and {"joining": tuple(map(self._twin, old)), "leaving": old}
+            is_possible = 0 < len(old) <= 4
+            return {"joining": tuple(map(self._twin, old)), "leaving": old} if is_possible else None
+        if kind == "busy_node":
+            return {} if settings.is_full and len(nodes) > 1 else None
+        if kind == "crash":
+            victims = [n for n in nodes if n.disk > n.memory and not settings.is_budget_spent]
+            return {"restarting": (chance.choice(victims),)} if victims else None
         if kind == "warm_restarts":
             return {"restarting": tuple(chance.sample(nodes, min(len(nodes), 4)))}
         if kind == "memory":
@@ -162,7 +194,8 @@ class Plan:
         if kind == "join":
             return (self._node(self._memory(chance)),)
         if kind == "join_large":
-            return (self._node(min(16 * max(node.memory for node in nodes), 256 * MiB), "node"),)
+            most = FULL_SIZE_MAX if self._settings.is_full else 256 * MiB
+            return (self._node(min(16 * max(node.memory for node in nodes), most), "node"),)
         workers = []
         for host in chance.choices(nodes, k=chance.randint(2, 4)):
             worker = self._node(2 * MiB, "worker")

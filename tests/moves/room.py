@@ -28,23 +28,24 @@ def volume_max(nodes, copies, size_of=lambda node: node.capacity):
 
 def lack_of_capacity(values, nodes, copies, shares):
     """Checks the conditions on all values and on each tenant's. Returns the reason, or ""."""
-    most, used = FILL_MAX * volume_max(nodes, copies), _by_tenant(values)
-    if used.total() > most:
+    used = _by_tenant(values)
+    if used.total() > FILL_MAX * volume_max(nodes, copies):
         return "the values exceed the capacity"
-    if any(used[tenant] > share.most * most for tenant, share in shares.items()):
-        return "a tenant exceeds its share"
+    for tenant, share in shares.items():
+        if used[tenant] > FILL_MAX * volume_max(nodes, copies, share.capacity_on):
+            return "a tenant exceeds its share"
     return ""
 
 
 def lack_for_pins(values, nodes, copies, shares):
     memory = volume_max(nodes, copies, lambda node: node.memory)
-    pinned = _by_tenant(value for value in values if value.pin == "hard_pin")
+    pinned = _by_tenant(value for value in values if value.is_hard)
     if pinned.total() > PINNED_MAX * memory:
         return "the hard pins exceed the memory"
-    if any(pinned[tenant] > PINNED_MAX * share.most * memory for tenant, share in shares.items()):
+    if any(pinned[t] > PINNED_MAX * share.memory_max * memory for t, share in shares.items()):
         return "a tenant's hard pins exceed its share"
     most = PINNED_MAX * memory
-    claimed = sum(max(pinned[tenant], share.least * most) for tenant, share in shares.items())
+    claimed = sum(max(pinned[t], share.memory_min * most) for t, share in shares.items())
     return "the hard pins need a tenant's guarantee" if claimed + pinned[""] > most else ""
 
 
@@ -73,7 +74,7 @@ def lack_for_buckets(values, placement, nodes, copies):
 
 def lack_for_pinned_buckets(values, placement, nodes, copies):
     """Checks the packing again for the buckets with hard pins, for which no disk counts."""
-    pinned = {value.bucket for value in values if value.pin == "hard_pin"}
+    pinned = {value.bucket for value in values if value.is_hard}
     if not any(node.disk > node.memory for node in nodes):
         return ""
     # A node with a disk has room for as many bytes as it may still pin.

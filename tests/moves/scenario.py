@@ -1,26 +1,27 @@
-"""Plays one seed: fills the cluster, carries out an event under traffic, checks, and repeats."""
+"""Plays one seed: fills the cluster, changes values, carries out an event, checks, and repeats."""
 
 import math
 import time
 import traceback
-from collections import Counter
 from contextlib import ExitStack
 from typing import NamedTuple
 
-from moves import checks, events, room
+from moves import drains, events, room
+from moves.audit import Audit
 from moves.checks import Finding
 from moves.deployment import Deployment
-from moves.model import COPY_LOST, LOST, NEED_ROOM, UNPINNED, Model
-from moves.plan import MiB, Plan
+from moves.model import Model
+from moves.plan import Event, Plan
 from moves.traffic import Traffic
 from moves.workload import Budget, Workload
 
 DISK_WRITTEN_MAX = 0.8
 """A disk is a log that also has keys and dead values, so the workload writes only this much."""
-WRAPPED_PART, OLDEST_PART = 7 / 8, 1 / 32
-"""Once the first part of a disk is written, it overwrites its oldest segment, the second part."""
 TRAFFIC_WRITTEN_MAX = 0.02
-DROPS = "objects_evicted_total", "disk_evicted_total", "disk_skipped_total", "copies_dropped_total"
+FIRST_FLOOD, TURNOVER = 1.4, 0.4
+"""A full cache first gets the one multiple of its size, and the other after each event."""
+EVENT_WRITES = 0.05, 0.1, 0.25
+"""A full cache gets one of these parts of its capacity during an event."""
 
 
 class Played(NamedTuple):
@@ -43,9 +44,8 @@ class Scenario:
         self.settings, self.folder, self._plan = settings, folder, Plan(settings)
         self.failures, self.played, self.seconds = [], [], 0.0
         self._model, self._workload = Model(), Workload(settings, self._plan)
-        self._wrapped = set()
-        self._on_disk = {}
-        """The keys that were only on some node's disk at the last check, with those nodes."""
+        self._evicting = "the cache is full" if settings.is_full else ""
+        self._flooded = set()
 
     def summary(self):
         played = list(map(str, self.played))
@@ -59,10 +59,13 @@ class Scenario:
             with ExitStack() as stack:
                 self._deployment = Deployment(stack, self.settings, self._plan, self.folder)
                 self._traffic = Traffic(self._deployment, self._model)
+                self._audit = Audit(self._deployment, self._model, self._traffic, self.failures)
                 for number, event in enumerate(self._plan.events):
                     stage = f"event {number + 1}, {event}"
-                    self._fill(number, event, stage)
+                    self._prepare(number, event, stage)
                     self._carry_out(number, event, stage)
+                stage = "the end"
+                self._finish(self._plan.events[-1].after)
         except Exception:
             self.failures.append(f"{stage}: {traceback.format_exc(limit=-3)[:3000].rstrip()}")
         for log in self.folder.glob("*.log"):
@@ -71,154 +74,141 @@ class Scenario:
         if self.failures:
             nodes = sorted(self._plan.all_nodes, key=lambda node: (node.name, node.memory))
             self.failures.append(f"nodes: {', '.join(map(str, nodes))}")
-        self._model = self._deployment = self._traffic = None
+        self._model = self._deployment = self._traffic = self._audit = None
         self.seconds = time.monotonic() - began
         return self
 
-    @property
-    def _values(self):
-        return list(self._model.values.values())
+    # -- before an event
+
+    def _prepare(self, number, event, stage):
+        audit, no_event = self._audit, Event("", event.before)
+        if self.settings.is_full:
+            self._flood(number, event.before)
+        if self.settings.is_full or self._fill(number, event):
+            audit.check(no_event, self._evicting, f"filling for {stage}")
+        audit.note_wrapped_disks(event.before)
+        on_disk, placement = audit.on_disk, self._deployment.placement
+        chance = self.settings.random(f"changes/{number}")
+        retimed = self._traffic.change(chance, on_disk, self._writable_by_traffic(event))
+        audit.check(no_event, self._evicting, stage := f"changing values before {stage}")
+        if placement == self._deployment.placement:
+            values = [value for value in self._model.all if value.key in retimed]
+            loaded = [v for v in values if set(on_disk[v.key]) - set(audit.on_disk.get(v.key, ()))]
+            audit.report(stage, [Finding("`expire` has loaded", v) for v in loaded], placement)
+
+    def _fill(self, number, event):
+        """Returns True if a node may have dropped a value."""
+        deployment, placement = self._deployment, self._deployment.placement
+        drops, budget = self._audit.drops(), self._budget(event.before)
+        surplus, new = self._workload.changes(number, event, self._model.all, placement, budget)
+        self._traffic.delete(surplus)
+        self._traffic.fill(new, event.before)
+        return self._audit.drops() != drops or deployment.has_moved()
+
+    def _flood(self, purpose, nodes):
+        """Writes a part of each node's size, and more than all of it if the node is new."""
+        volumes = {}
+        for node in nodes:
+            size = node.memory if self.settings.is_budget_spent else max(node.memory, node.disk)
+            is_full = node in self._flooded or purpose == "last"
+            volumes[node.name] = size * (TURNOVER if is_full else FIRST_FLOOD)
+        self._flooded = set(nodes)
+        chance = self.settings.random(f"flood/{purpose}")
+        self._traffic.flood(self._stream(purpose, nodes, volumes), nodes, chance)
+
+    def _stream(self, purpose, nodes, volumes):
+        budget = self._budget(nodes)
+        for value in self._model.all:
+            budget.count(value)
+        return self._workload.stream(purpose, nodes, self._deployment.placement, budget, volumes)
+
+    # -- what the test may write without making a node evict
 
     @property
     def _relying_on_disks(self):
-        return set().union(*self._on_disk.values())
+        return set().union(*self._audit.on_disk.values())
 
-    def _fill(self, number, event, stage):
-        deployment, placement = self._deployment, self._deployment.placement
-        drops = self._drops()
-        budget = Budget(self.settings, event.before, placement, *self._limits(event.before))
-        surplus, new = self._workload.changes(number, event, self._values, placement, budget)
-        self._traffic.delete(surplus)
-        self._traffic.fill(new, event.before)
-        if self._drops() != drops or deployment.has_moved():
-            findings, copies = checks.inspect(deployment, self._model, event.before)
-            violations = [f for f in findings if not _is_soft_pin_on_disk(f, event)]
-            self._report(f"before {stage}", violations, placement)
-            self._traffic.delete(finding.value for finding in findings)
-            self._note_disks(copies)
-
-    def _note_disks(self, copies):
-        placement, self._on_disk = self._deployment.placement, {}
-        for value in self._values:
-            pairs = zip(placement[value.bucket], copies[value.key], strict=True)
-            if names := [name for name, copy in pairs if copy.is_on_disk]:
-                self._on_disk[value.key] = names
-
-    def _drops(self):
-        nodes = self._deployment.metrics()
-        return {name: {metric: nodes[name].get(metric) for metric in DROPS} for name in nodes}
+    def _budget(self, nodes):
+        return Budget(self.settings, nodes, self._deployment.placement, *self._limits(nodes))
 
     def _limits(self, nodes):
-        """Returns the bytes that the workload may keep on each node, and may still write to it."""
-        sizes, writable, relying = {}, {}, self._relying_on_disks
+        """Returns the nodes whose disks the workload may fill, and what it may still write."""
+        on_disk, writable, relying = set(), {}, self._relying_on_disks
         for node in nodes:
-            uses_disk = node.disk > node.memory and not self.settings.is_budget_spent
-            sizes[node.name] = node.capacity if uses_disk else node.memory
+            if node.disk > node.memory and not self.settings.is_budget_spent:
+                on_disk.add(node.name)
             left = DISK_WRITTEN_MAX * node.disk - self._deployment.written_to_disk(node.name)
-            writable[node.name] = left if uses_disk or node.name in relying else math.inf
-        return sizes, writable
+            writable[node.name] = left if node.name in on_disk | relying else math.inf
+        return on_disk, writable
 
     def _writable_by_traffic(self, event):
         """Limits the traffic where a put, or a load from disk, would drop another value."""
+        if event.kind == "crash":
+            return 0  # A disk loses its last second of writes.
+        if self.settings.is_full:
+            return math.inf
         disks = [node.disk for node in event.before + event.joining if node.disk > node.memory]
-        if (disks and self.settings.is_budget_spent) or min(
-            self._limits(event.before)[1].values()
-        ) < 0:
+        is_spent = disks and self.settings.is_budget_spent
+        if is_spent or min(self._limits(event.before)[1].values()) < 0:
             return 0
         return TRAFFIC_WRITTEN_MAX * min(disks, default=math.inf)
 
+    # -- an event
+
+    def _lack(self, event):
+        values, placement, settings = self._model.all, self._deployment.placement, self.settings
+        return room.lack_of_room(event, values, placement, settings.copies, settings.tenant_shares)
+
     def _carry_out(self, number, event, stage):
-        deployment, settings = self._deployment, self.settings
         # The traffic makes no bucket larger, so these values decide whether there is room.
-        values, before = self._values, deployment.placement
-        deployment.metrics()
-        written = {node: deployment.written_to_disk(node.name) for node in event.before}
-        self._wrapped = {n.name for n in written if written[n] > WRAPPED_PART * n.disk > 0}
-
-        def lack_in(placement):
-            return room.lack_of_room(event, values, placement, settings.copies, settings.shares)
-
-        with self._traffic.running(number, self._writable_by_traffic(event)):
-            if event.joining:
-                events.join(deployment, event, number)
+        first_lack, values = self._lack(event), self._model.all
+        on_disk = sum(value.key in self._audit.on_disk for value in values)
+        for step in event.steps:
             # An operator may check for room before a replacement, or after its join.
-            lack = lack_in(before) and lack_in(deployment.placement)
-            deployment.metrics()  # A process that stops takes its counters along.
-            if event.leaving:
-                events.leave(deployment, event)
-            if event.restarting or event.kind == "cold_restart":
-                events.restart(deployment, event, number)
+            lack = (first_lack or self._evicting) and self._lack(step)
+            self._take_step(number, step, lack, stage + ", the join" * (step.kind != event.kind))
         volume = sum(value.extent for value in values)
-        fill = volume / room.volume_max(event.remaining, settings.copies)
-        on_disk = sum(value.key in self._on_disk for value in values)
-        self.played.append(Played(event.kind, not lack, fill, len(values), on_disk))
-        self._check(event, lack, f"{stage} ({lack or 'with room'})", before)
+        fill = volume / room.volume_max(event.remaining, self.settings.copies)
+        self.played.append(
+            Played(event.kind, not (lack or self._evicting), fill, len(values), on_disk)
+        )
 
-    def _check(self, event, lack, stage, before):
-        deployment, traffic = self._deployment, self._traffic
-        findings, copies = checks.inspect(deployment, self._model, event.after)
-        damaged = {finding.value.key: finding.value for finding in findings}
-        violations = [finding for finding in findings if not _is_allowed(finding, event, lack)]
-        violations = [
-            f for f in violations if not (_lost_soft_pin(f) and f.value.key in self._on_disk)
-        ]
-        violations = self._without_oldest_segments(violations, event)
-        violations += [Finding("a read returned wrong bytes for", v) for v in traffic.wrong]
-        if not lack:
-            violations += [Finding(what, v) for what, v in traffic.failed if v.key not in damaged]
-        self._report(stage, violations, before)
-        traffic.delete(damaged.values())
-        self._note_disks(copies)
-        due = self._values
-        if event is not self._plan.events[-1]:
+    def _take_step(self, number, event, lack, stage):
+        deployment, audit, purpose = self._deployment, self._audit, f"{number}/{event.kind}"
+        before, on_disk, new = deployment.placement, audit.on_disk, []
+        audit.note_wrapped_disks(event.before)
+        reason = self._evicting or lack
+        if event.kind == "crash":
+            reason = self._prepare_crash(event.restarting[0]) or reason
+        elif self.settings.is_full:
+            part = self.settings.random(f"writes/{purpose}").choice(EVENT_WRITES)
+            volumes = {node.name: part * node.capacity for node in event.before}
+            new = list(self._stream(purpose, event.before, volumes))
+        if event.kind == "busy_node":
+            self._traffic.overload(self.settings.random(f"busy/{number}").choice(event.before).name)
+        with self._traffic.running(purpose, self._writable_by_traffic(event), new):
+            said = events.carry_out(deployment, event, number)
+        puts = self._model.puts if self.settings.is_full else []
+        stage = f"{stage} ({reason or 'with room'})"
+        losses = audit.check(event, reason, stage, before)
+        outcome = drains.outcome_of(event, not lack, *losses, before, on_disk, puts)
+        audit.fail(stage, drains.disagreements(said, outcome))
+        if not self.settings.is_full:
             # A read changes how a move treats a block, and a full disk drops values to rewrite it.
             relying, placement = self._relying_on_disks, deployment.placement
-            due = [v for v in due if v.is_read and relying.isdisjoint(placement[v.bucket])]
-        self._report(f"after {stage}", checks.read(deployment, due, copies), before)
+            due = [v for v in self._model.all if relying.isdisjoint(placement[v.bucket])]
+            audit.read([value for value in due if value.is_read], f"after {stage}")
 
-    def _without_oldest_segments(self, findings, event):
-        """Omits what disks that had been written all the way round may lose to the next write."""
-        allowed = {node.name: OLDEST_PART * node.disk for node in event.before}
-        left = []
-        for finding in findings:
-            value = finding.value
-            holders = self._wrapped.intersection(self._on_disk.get(value.key, ()))
-            name = next((name for name in holders if allowed[name] >= value.extent), None)
-            if name and finding.what in (LOST, COPY_LOST):
-                allowed[name] -= value.extent
-            else:
-                left.append(finding)
-        return left
+    def _prepare_crash(self, node):
+        """Ends the pins that need not survive a crash. Returns why values need not, or ""."""
+        placement = self._deployment.placement
+        self._traffic.release_pins({b for b, names in enumerate(placement) if node.name in names})
+        is_wrapped = self._deployment.written_to_disk(node.name) > DISK_WRITTEN_MAX * node.disk
+        return "the disk has overwritten values" if is_wrapped else ""
 
-    def _report(self, stage, findings, before):
-        if not findings:
-            return
-        placement, stored = self._deployment.placement, Counter()
-        self.failures += [
-            f"{stage}: {line}"
-            for line in checks.described(findings, before, placement, self._on_disk)
-        ]
-        for value in {v.key: v for v in self._values + [f.value for f in findings]}.values():
-            stored.update(dict.fromkeys(placement[value.bucket], value.extent))
-        for name, drops in sorted(self._drops().items()):
-            counts = "".join(f", {metric} {count:.0f}" for metric, count in drops.items() if count)
-            self.failures.append(f"    {name} should hold {stored[name] / MiB:.1f} MiB{counts}")
-
-
-def _is_allowed(finding, event, lack):
-    is_hard = finding.value.pin == "hard_pin"
-    if is_hard and event.kind.startswith("join") and finding.what in (LOST, COPY_LOST):
-        return False
-    if is_hard and event.shrinking and finding.what == UNPINNED:
-        return True  # The quota has shrunk with the memory.
-    return _is_soft_pin_on_disk(finding, event) or (bool(lack) and finding.what in NEED_ROOM)
-
-
-def _is_soft_pin_on_disk(finding, event):
-    """A value that a full node has evicted to its disk has no soft pin afterwards."""
-    has_disks = any(node.disk > node.memory for node in event.before + event.after)
-    return has_disks and _lost_soft_pin(finding)
-
-
-def _lost_soft_pin(finding):
-    return (finding.what, finding.value.pin) == (UNPINNED, "soft_pin")
+    def _finish(self, nodes):
+        if self.settings.is_full:
+            # A wrong order of eviction shows only after further writes.
+            self._flood("last", nodes)
+            self._audit.check(Event("", nodes), self._evicting, "the last writes")
+        self._audit.read(self._model.all, "the last read")

@@ -54,30 +54,33 @@ def test_a_value_takes_as_much_memory_as_in_a_node():
 def test_seeds_draw_every_event_and_leave_enough_nodes():
     plans = [(settings, Plan(settings)) for settings in map(draw, range(100))]
     assert {event.kind for _, plan in plans for event in plan.events} == set(EVENTS)
-    assert all(len(e.remaining) >= s.copies for s, plan in plans for e in plan.events)
+    assert all(len(e.remaining) >= s.copies for s, plan in plans for e in plan.events[:-1])
+    assert all(plan.events[-1].kind == "kill" for s, plan in plans if s.copies > 1)
 
 
 def test_the_workload_fills_up_to_the_limit_of_the_rule():
     fixed = "event=drain nodes=3 ratio=1 copies=1 disk=none fill=85 keys=hashed pins=none tenants=0"
-    settings = draw(1, [*fixed.split(), "values=small"])
+    settings = draw(1, [*fixed.split(), "values=small", "cache=roomy"])
     plan = Plan(settings)
     event, sizes = plan.events[0]._replace(wants_room=True), {n.name: n.memory for n in plan.nodes}
     placement = [(plan.nodes[bucket % 3].name,) for bucket in range(settings.buckets)]
-    budget = Budget(settings, plan.nodes, placement, sizes, sizes)
+    budget = Budget(settings, plan.nodes, placement, set(), sizes)
     _, new = Workload(settings, plan).changes(0, event, [], placement, budget)
-    assert not room.lack_of_room(event, new, placement, 1, settings.shares)
+    assert not room.lack_of_room(event, new, placement, 1, settings.tenant_shares)
     assert sum(value.extent for value in new) > 0.8 * room.volume_max(event.remaining, 1)
 
 
 @pytest.mark.parametrize(
-    ("seed", "event", "choice"),
+    ("seed", "events", "choices"),
     [
-        (79, "drain", "pins=hard"),
-        (419, "replace", "keys=blocks"),
-        (752, "join_workers", "disk=mixed"),
+        (8106, "replace join_large kill", "cache=roomy copies=2"),
+        (9135, "warm_restarts crash", "cache=full pins=hard"),
+        (8271, "drain crash replace", "cache=roomy shares=less_memory"),
+        (3175, "worker_exit busy_node", "cache=full tenants=0"),
+        (359706, "drain replace replace", "cache=roomy shares=less_disk"),
     ],
 )
-def test_the_seeds_in_ci_keep_their_draws(seed, event, choice):
+def test_the_seeds_in_ci_keep_their_draws(seed, events, choices):
     settings = draw(seed)
-    assert Plan(settings).events[0].kind == event
-    assert {choice, "fill=85"} <= set(settings.choices)
+    assert [event.kind for event in Plan(settings).events] == events.split()
+    assert {*choices.split(), "disk=large", "budget=unlimited"} <= set(settings.choices)

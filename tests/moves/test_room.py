@@ -43,8 +43,12 @@ def test_an_equal_host_replaces_one_that_is_85_percent_full():
 
 def test_a_tenant_needs_room_in_its_share():
     event, placement = Event("join", (A,), joining=(B,)), [("a",)]
-    assert not lack(event, values(85, [0], tenant="t"), placement, t=Share(0.1, 0.5))
-    assert "share" in lack(event, values(86, [0], tenant="t"), placement, t=Share(0.1, 0.5))
+    share = Share(0.1, 0.5, 0.1, 0.1)
+    assert not lack(event, values(85, [0], tenant="t"), placement, t=share)
+    assert "share" in lack(event, values(86, [0], tenant="t"), placement, t=share)
+    event = Event("join", (A._replace(disk=400 * MiB),), joining=(B,))
+    assert not lack(event, values(68, [0], tenant="t"), placement, t=share)
+    assert "share" in lack(event, values(69, [0], tenant="t"), placement, t=share)
 
 
 def test_hard_pins_need_memory_beside_the_guarantees():
@@ -52,7 +56,7 @@ def test_hard_pins_need_memory_beside_the_guarantees():
     assert not lack(event, values(66, range(10), pin="hard_pin"), placement)
     assert "pins" in lack(event, values(67, range(10), pin="hard_pin"), placement)
     pinned = values(34, range(10), pin="hard_pin")
-    assert "guarantee" in lack(event, pinned, placement, t=Share(0.5, 1))
+    assert "guarantee" in lack(event, pinned, placement, t=Share(0.5, 1, 0, 1))
 
 
 def test_a_bucket_is_not_divided():

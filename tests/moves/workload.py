@@ -16,46 +16,55 @@ SMALL_BYTES = 4096
 """A third of the values have up to this size. The traffic uses only those."""
 REFUSALS_MAX = 200
 LONG_TTL_S = 3600
+FULL_PINNED, FULL_READ = 0.06, 0.04
+"""In a full cache, only the first part of the values keep their drawn pin. The second is read."""
 
 
 class Budget:
     """Admits a value only if it makes no node evict, and exceeds no quota.
 
-    ``sizes`` has the bytes that each node can hold, and ``writable`` the bytes that it may still be
-    given before its disk would drop old values.
+    ``on_disk`` names the nodes that keep values on their disks, and ``writable`` has the bytes that
+    each node may still be given before its disk would drop old values.
     """
 
-    def __init__(self, settings, nodes, placement, sizes, writable):
+    def __init__(self, settings, nodes, placement, on_disk, writable):
         self._nodes, self._placement = {node.name: node for node in nodes}, placement
-        self._fill, self._shares = settings.fill / 100, settings.shares
-        self._sizes, self._writable = sizes, dict(writable)
+        self._fill, self._shares = settings.fill / 100, settings.tenant_shares
+        self._on_disk, self._writable = on_disk, dict(writable)
         self._used, self._of_tenant, self._pinned = Counter(), Counter(), Counter()
-        self._guarantees = {tenant: share.least for tenant, share in self._shares.items()}
-        self._guarantees[""] = 1 - sum(self._guarantees.values())
+        self._guarantees = {t: settings.share_of(t).memory_min for t in ("", *self._shares)}
 
     def count(self, value):
         for name in self._placement[value.bucket]:
             self._used[name] += value.extent
             self._of_tenant[name, value.tenant] += value.extent
-            self._pinned[name, value.tenant] += value.extent * (value.pin == "hard_pin")
+            self._pinned[name, value.tenant] += value.extent * value.is_hard
 
     def admitted(self, value):
         """Counts and returns the value, without its hard pin if need be, or returns None."""
         names = self._placement[value.bucket]
         if not all(self._fits(value, name) for name in names):
             return None
-        if value.pin == "hard_pin" and not all(self._may_pin(value, name) for name in names):
-            value = value._replace(pin="")
-        self.count(value)
         for name in names:
             self._writable[name] -= value.extent
+        return self.within_quota(value)
+
+    def within_quota(self, value):
+        """Like ``admitted``, but lets the nodes evict."""
+        if value.is_hard and not all(
+            self._may_pin(value, n) for n in self._placement[value.bucket]
+        ):
+            value = value._replace(pin="")
+        self.count(value)
         return value
 
     def _fits(self, value, name):
-        size, most = self._sizes[name], self._shares[value.tenant].most if value.tenant else 1
+        node = self._nodes[name] if name in self._on_disk else self._nodes[name]._replace(disk=0)
+        size = node.capacity
+        own = self._shares[value.tenant].capacity_on(node) if value.tenant else size
         return (
             self._used[name] + value.extent <= self._fill * size
-            and self._of_tenant[name, value.tenant] + value.extent <= room.FILL_MAX * most * size
+            and self._of_tenant[name, value.tenant] + value.extent <= room.FILL_MAX * own
             and value.extent <= self._writable[name]
         )
 
@@ -71,6 +80,10 @@ class Workload:
     def __init__(self, settings, plan):
         self._settings, nodes = settings, plan.all_nodes
         self._size_max = min(min(node.memory for node in nodes) // 3, 8 * MiB)
+        if settings.tenants and settings.shares == "less_memory":
+            self._size_max //= 2
+        if settings.is_full:
+            self._size_max = min(self._size_max, min(node.memory for node in nodes) // 32)
         if disks := [node.disk for node in nodes if node.disk > node.memory]:
             # A disk takes no value above its segment size, which is 1/32 of these small disks.
             self._size_max = min(self._size_max, min(disks) // 128)
@@ -79,6 +92,7 @@ class Workload:
     def changes(self, number, event, values, placement, budget):
         """Returns the values to delete and to put, so that the event just has room for the rest."""
         settings = self._settings
+        shares = settings.tenant_shares if event.wants_shares else {}
         states = [event.before, event.remaining] if event.wants_room else [event.before]
         volume = settings.fill / 100 * min(room.volume_max(n, settings.copies) for n in states)
         volume = min(volume, STORED_MAX / settings.copies)
@@ -97,14 +111,37 @@ class Workload:
             chosen = wanted[:count]
             return sum(value.extent for value in chosen) > volume or bool(
                 event.wants_room
-                and room.lack_of_room(event, chosen, placement, settings.copies, settings.shares)
+                and room.lack_of_room(event, chosen, placement, settings.copies, shares)
             )
 
         count = bisect_left(range(len(wanted) + 1), True, key=is_too_many) - 1
         return values[count:], wanted[len(values) : count]
 
+    def stream(self, purpose, nodes, placement, budget, volumes):
+        """Yields values for a full cache, until each node has got its bytes in ``volumes``.
+
+        Few of them are pinned or read, so that their age decides which ones are evicted.
+        """
+        settings, chance = self._settings, self._settings.random(f"stream/{purpose}")
+        capacity = sum(max(node.memory, node.disk) for node in nodes) / settings.copies
+        candidates = self._candidates(purpose, nodes, placement, capacity)
+        missing = {
+            name: size for name, size in volumes.items() if any(name in p for p in placement)
+        }
+        for value in candidates:
+            wanting = [name for name, size in missing.items() if size > 0]
+            if not wanting:
+                return
+            if set(wanting).isdisjoint(placement[value.bucket]):
+                buckets = [b for b, names in enumerate(placement) if wanting[0] in names]
+                value = value._replace(bucket=chance.choice(buckets))
+            for name in placement[value.bucket]:
+                missing[name] -= value.extent
+            pin = value.pin if chance.random() < FULL_PINNED else ""
+            yield budget.within_quota(value._replace(pin=pin, is_read=chance.random() < FULL_READ))
+
     def _candidates(self, number, nodes, placement, volume):
-        settings = self._settings
+        settings, tenants = self._settings, self._settings.tenant_shares
         purposes = "style", "bucket", "size", "tenant", "write_once", "pin", "ttl", "read"
         chance = {purpose: settings.random(f"{purpose}s/{number}") for purpose in purposes}
         styles = {"hashed": ["hashed"], "tags": ["hashed", "tag"], "blocks": ["block"]}
@@ -122,7 +159,7 @@ class Workload:
             yield Value(
                 chance["bucket"].choice(buckets[style]),
                 size,
-                chance["tenant"].choice(["", *settings.shares, *settings.shares]),
+                chance["tenant"].choice(["", *tenants, *tenants]),
                 style,
                 write_once=chance["write_once"].random() < 0.4 or style == "block",
                 pin=chance["pin"].choice(["", "", *pins]),
