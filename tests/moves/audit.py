@@ -15,7 +15,13 @@ WRAPPED_PART, OLDEST_PART = 7 / 8, 1 / 32
 """Once the first part of a disk is written, it overwrites its oldest segment, the second part."""
 SETTLE_S = 60
 """Backups apply changes of pins and TTLs a little later, which no metric shows."""
-DROPS = "objects_evicted_total", "disk_evicted_total", "disk_skipped_total", "copies_dropped_total"
+DROPS = (
+    "objects_evicted_total",
+    "out_of_order_evictions_total",
+    "copies_dropped_total",
+    "disk_evicted_total",
+    "disk_skipped_total",
+)
 
 
 class Losses(NamedTuple):

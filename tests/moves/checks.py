@@ -125,7 +125,10 @@ def described(findings, before, after, on_disk):
 def _example(finding):
     value, found = finding.value, []
     for copy in finding.copies:
-        facts = ["nothing" if copy.size is None else f"{copy.size} B", *copy.options]
+        facts = [
+            f"nothing ({copy.reason or 'never stored'})" if copy.size is None else f"{copy.size} B",
+            *copy.options,
+        ]
         if copy.expires_s is not None:
             ttl_s = copy.between[0] + copy.expires_s - value.put_between[0]
             facts.append(f"TTL {ttl_s:.1f} s")

@@ -121,8 +121,8 @@ class Traffic:
             group = [value for value in values if (value.key in on_disk) == is_on_disk]
             for value in chance.sample(group, min(CHANGES, len(group) // 4)):
                 action = chance.choice(("put", "remove", "pin", "pin", "unpin", *EXPIRES))
-                if action in ("put", "pin"):
-                    # Overwriting a large value needs room for both versions.
+                if action in ("put", "pin", "unpin"):
+                    # These need memory, for a value from disk or for a second version.
                     if value.extent > min(self._writable, 16 * SMALL_BYTES):
                         continue
                     self._writable -= value.extent
