@@ -2,7 +2,7 @@
 
 A node's memory is an LRU cache: it must keep a value that fits beside all *rivals*, which are the
 values that are newer, pinned or read. A disk is a log: it must keep a value until it has been
-written all the way round. Both count with 85 % of the capacity, as docs/guarantees.md does.
+written all the way round. Its capacity is that of docs/guarantees.md.
 
 Moves have a coarser order than puts (docs/guarantees.md, "Moves in a full cache"). A value is
 *young* until a quarter of the memory has been put after it, and *old* after half. Old values that
@@ -15,8 +15,10 @@ from collections import Counter, defaultdict
 from itertools import accumulate
 from typing import NamedTuple
 
-from moves.room import FILL_MAX, PINNED_MAX
+from moves.room import PINNED_MAX
 
+SLACK = 1 / 8
+"""Eviction may free this part of the memory or of a guarantee, so that holes merge."""
 YOUNG, OLD = 1 / 4, 1 / 2
 BLOCK_BYTES = 320
 """What a value takes on a disk besides its bytes."""
@@ -220,8 +222,8 @@ class _Node:
         return self._settings.share_of(tenant).memory_max * self._memory
 
     def _usable(self, size):
-        """An LRU cache also wastes up to one value's size."""
-        return FILL_MAX * size - self._largest
+        """Eviction also frees the size of the put, and its last victim may overshoot."""
+        return (1 - SLACK) * size - 2 * self._largest
 
     def not_old(self, ranks):
         """Yields the values that may be younger than ``OLD`` when they leave this node."""

@@ -41,14 +41,14 @@ class History:
 def test_a_node_keeps_the_newest_values_that_fit():
     history = History()
     values = history.new(200)
-    assert history.kept(values) == values[-84:]
-    assert history.allowance.bytes_max == 116 * MiB
+    assert history.kept(values) == values[-85:]
+    assert history.allowance.bytes_max == 114.5 * MiB
 
 
 def test_hard_pins_stay_and_take_the_place_of_newer_values_as_read_values_may():
     history = History()
     pinned, values = history.new(10, pin="hard_pin"), history.new(200)
-    assert history.kept(pinned + values, uses=values[:4]) == pinned + values[-70:]
+    assert history.kept(pinned + values, uses=values[:4]) == pinned + values[-71:]
 
 
 def test_a_tenant_keeps_what_fits_into_its_guarantee():
@@ -67,7 +67,7 @@ def test_a_move_into_a_full_node_keeps_the_young_values_that_arrive():
     history = History(b=B._replace(memory=40 * MiB))
     own, arriving = history.new(80), history.new(20, buckets=(1,))
     history.kept(own + arriving)
-    assert history.kept(drains_b=True) == own[-64:] + arriving[-9:]
+    assert history.kept(drains_b=True) == own[-65:] + arriving[-9:]
 
 
 def test_a_disk_keeps_what_was_written_in_its_last_round():
