@@ -73,7 +73,8 @@ IF_FREE = 512
 MAY_WAIT = 1024
 """On the first entry of a snapshot piece: the primary repeats the piece if it gets DEFERRED."""
 PIN_FOLLOWS = 2048
-"""Marks a snapshot value that needs memory, because its pin from ``pin()`` follows in the log."""
+"""Marks a snapshot value whose pin from ``pin()`` follows in the log. The learner pins it until
+then."""
 SOFT_PIN_SHIFT = 32
 """The bit offset, in a snapshot entry's flags, of the remaining soft-pin time in seconds."""
 SOFTENED = (1 << 32) - 1

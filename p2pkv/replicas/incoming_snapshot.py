@@ -137,6 +137,8 @@ class Incoming:
         self.is_writing = False
         """True while the next piece has been stored, and only waits for the disk."""
         self.buffered_bytes = 0
+        self.pinned_early: set[bytes] = set()
+        """The keys that have arrived with PIN_FOLLOWS."""
         self._store = store
         self._pieces = BucketPieces(store, bucket)
         self._placed: Placed | None = None
@@ -167,6 +169,7 @@ class Incoming:
         if self._store.tier:
             self._store.tier.disk.keep_blocks(now)
         if not self.is_writing:
+            self.pinned_early.update([e.key for e in body.entries if e.flags & PIN_FOLLOWS])
             if pulled is None:
                 status = self._take_sent(body.entries, frames, now)
             else:

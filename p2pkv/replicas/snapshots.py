@@ -64,6 +64,7 @@ from p2pkv.protocol.replica_messages import (
     HARD_PIN,
     IF_FREE,
     MAY_WAIT,
+    PIN_FOLLOWS,
     SOFT_PIN_SHIFT,
 )
 from p2pkv.protocol.requests import Effect, Exchange, Pause, Reply, Request, RequestResult
@@ -72,7 +73,7 @@ from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replicas.key_pages import KeySet, PagedList
 from p2pkv.replication import Copy, Replica
 from p2pkv.store.backlog import NO_BUCKET
-from p2pkv.store.objects import COLD, DECIDED, NO_EVICTION, Object, RemovalReason
+from p2pkv.store.objects import CLIENT_PIN, COLD, DECIDED, NO_EVICTION, Object, RemovalReason
 from p2pkv.store.pieces import BucketPieces, HeldPiece
 from p2pkv.store.store import ALL, Store
 from p2pkv.types import Member
@@ -836,12 +837,13 @@ def allocate(
     made: list[Object | Status] = []
     for (flags, ttl_ms), group in groupby(entries, lambda entry: (entry.flags, entry.ttl_ms)):
         keys, sizes = zip(*[(entry.key, entry.size) for entry in group], strict=True)
+        pin = CLIENT_PIN if flags & PIN_FOLLOWS else 0
         made += store.allocate_batch(
             [bucket] * len(keys),
             keys,
             sizes,
             now,
-            flags=flags & (COPIED | COLD) | DECIDED | (0 if evict else NO_EVICTION),
+            flags=flags & (COPIED | COLD) | pin | DECIDED | (0 if evict else NO_EVICTION),
             ttl_ms=ttl_ms,
             soft_pin_s=flags >> SOFT_PIN_SHIFT,
         )

@@ -81,7 +81,8 @@ class Node:
             wake=lambda: self.wake(),
         )
         self.replicas = self.journal.replicas
-        self.learning = SnapshotReceiver(self.store, self.replicas)
+        pins_of = self.sessions.pins.of_bucket
+        self.learning = SnapshotReceiver(self.store, self.replicas, pins_of=pins_of)
         self.contact_ns = cluster.now
         """With etcd, as far as promises go."""
         self.quorum_leases = QuorumLeases(

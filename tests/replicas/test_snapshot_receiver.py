@@ -163,7 +163,7 @@ def test_a_new_attempt_starts_over_and_an_older_one_has_no_effect(learner: Learn
 
 def test_an_attempt_that_was_forgotten_does_not_come_back(learner: Learner) -> None:
     learner.takes(Entry(b"k", 1), nonce=5)
-    learner.learning._forget(K)
+    learner.learning._forget(K, learner.cluster.now)
     assert learner.takes(Entry(b"k", 1), nonce=5) is CONFLICT
     assert learner.takes(Entry(b"k", 1), nonce=6) is OK
 

@@ -22,10 +22,11 @@ from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replicas import snapshots
 from p2pkv.replicas.incoming_snapshot import Incoming
 from p2pkv.replicas.key_pages import PAGE_ITEMS, KeySet
+from p2pkv.replicas.snapshot_receiver import EARLY_PIN_NS
 from p2pkv.replicas.snapshots import CutOver, Failed, NotYet
 from p2pkv.replication import Copy
 from p2pkv.store.arena import Arena
-from p2pkv.store.objects import Tombstones
+from p2pkv.store.objects import CLIENT_PIN, Tombstones
 from p2pkv.store.pieces import BucketPieces
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId
@@ -199,6 +200,29 @@ def test_blocks_that_a_full_learner_would_drop_are_not_sent(peers: Peers, size: 
     outgoing = peers.drive(overwrite, copy=peers.wanted(B))
     assert outgoing.sent_bytes <= max(size, PIECE_BYTES) + 4
     assert (outgoing.dropped, peers.target.keys()) == (0, set())
+
+
+@pytest.mark.parametrize("size", [KIB // 2, 14 * KIB], ids=["whole", "in parts"])
+def test_a_learner_keeps_a_value_until_its_pin_follows_or_has_ended(
+    peers: Peers, size: int
+) -> None:
+    stays, ends = keys = KEYS[:2]
+    for key in keys:
+        peers.put(key, bytes(size))
+    peers.source.ask(Kind.PIN, wire.Pin(keys, 600_000))
+    peers.drive()
+    store, cluster = peers.target.store, peers.cluster
+    store.open_bucket(OTHER)
+    for key in keys_in(OTHER, 300):
+        plant(store, OTHER, key, bytes(14 * KIB))
+    assert peers.target.keys() == {stays, ends}
+    peers.source.ask(Kind.UNPIN, wire.Unpin([ends]))
+    peers.source.journal.copied(BUCKET)
+    cluster.settle()
+    for now in cluster.now, cluster.now + EARLY_PIN_NS:
+        peers.target.learning.reap(now)
+    items = store.find_batch([BUCKET] * 2, keys, cluster.now)
+    assert [item.flags & CLIENT_PIN for item in items] == [CLIENT_PIN, 0]
 
 
 def test_a_value_that_the_learner_has_dropped_is_not_sent_to_its_end() -> None:
@@ -616,7 +640,7 @@ def test_a_snapshot_fails_if_the_learner_loses_its_transfer_state(peers: Peers) 
         nonlocal count
         count += 1
         if count == 3:
-            peers.target.learning._forget(BUCKET)
+            peers.target.learning._forget(BUCKET, peers.cluster.now)
         return peers.deliver(body, frames)
 
     with pytest.raises(Failed, match="status CONFLICT for piece 2"):
@@ -787,7 +811,7 @@ class Schedule:
         if rand.random() < self.trouble:
             return Lost("the request was lost")
         if rand.random() < self.trouble:
-            peers.target.learning._forget(BUCKET)
+            peers.target.learning._forget(BUCKET, peers.cluster.now)
         while self.old and rand.random() < 0.3:  # late and repeated pieces, of older attempts too
             peers.deliver(*rand.choice(self.old[-20:]))
         self.old.append((body, frames))

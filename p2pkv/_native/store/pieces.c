@@ -110,6 +110,7 @@ void p2pkv_delete_replaced(Store *store, const struct p2pkv_moved *values, size_
 bool p2pkv_put_moved(Store *store, const struct p2pkv_moved *value, bool evicts, uint64_t now) {
     struct p2pkv_put put = {value->key, value->size};
     put.options.flags = (uint32_t)(value->flags & (COPIED | P2PKV_COLD)) | P2PKV_DECIDED |
+                        (value->flags & P2PKV_PIN_FOLLOWS ? P2PKV_CLIENT_PIN : 0) |
                         (evicts ? 0 : P2PKV_NO_EVICTION);
     put.options.ttl_ms = value->ttl_ms;
     put.options.soft_pin_s = (uint32_t)(value->flags >> P2PKV_SOFT_PIN_SHIFT);
