@@ -28,18 +28,31 @@ class Outcome(NamedTuple):
     """The same, but only of values that a drain must report. Evictions fail no drain."""
 
 
-def outcome_of(event, has_room, losses, allowance, before, on_disk, puts):
-    """``before`` and ``on_disk`` describe the start. ``puts`` are those that made nodes evict."""
+class Context(NamedTuple):
+    """What an event's losses are compared with."""
+
+    has_room: bool
+    placement: list
+    on_disk: dict
+    """The placement at the start, and by key the nodes that had a value only on disk then."""
+    puts: list
+    """The puts that have made nodes evict meanwhile."""
+    evictions: int
+    """The number of values that the remaining nodes without a large disk have evicted."""
+
+
+def outcome_of(event, losses, allowance, context):
+    has_room, before, on_disk, puts, evictions = context
     leaving = {node.name for node in event.leaving}
     own = [value for value in losses if before[value.bucket][0] in leaving]
-    left = [value for value in own if value.is_hard and value.serial not in allowance.unpinned]
+    left = sum(value.is_hard and value.serial not in allowance.unpinned for value in own)
     # A full disk takes every block, and loses its oldest ones.
     cold = [value for value in own if leaving.intersection(on_disk.get(value.key, ()))]
-    left += [value for value in cold if value.serial not in allowance.overwritten]
+    left += max(0, sum(value.serial not in allowance.overwritten for value in cold) - evictions)
     evicted = sum(value.extent * len(before[value.bucket]) for value in puts)
     evicted += bool(puts) * (1 - FILL_MAX) * sum(node.capacity for node in event.before)
     is_explained = len(leaving) > 1 or sum(value.extent for value in losses) <= evicted
-    return Outcome(has_room, len(losses), 0 if is_explained else len(losses), len(left))
+    return Outcome(has_room, len(losses), 0 if is_explained else len(losses), left)
 
 
 def disagreements(drains, outcome):

@@ -1,6 +1,7 @@
 """Plays one seed: fills the cluster, changes values, carries out an event, checks, and repeats."""
 
 import math
+import re
 import time
 import traceback
 from contextlib import ExitStack
@@ -45,12 +46,13 @@ class Scenario:
         self.failures, self.played, self.seconds = [], [], 0.0
         self._model, self._workload = Model(), Workload(settings, self._plan)
         self._evicting = "the cache is full" if settings.is_full else ""
-        self._flooded = set()
+        self._flooded, self._balanced = set(), 0
 
     def summary(self):
         played = list(map(str, self.played))
         rooms = sum(event.has_room for event in self.played)
-        return f"{rooms} of {len(played)} events had room: {', '.join(played)}"
+        played += [f"{self._balanced} buckets moved for load"] * bool(self._balanced)
+        return f"{rooms} of {len(self.played)} events had room: {', '.join(played)}"
 
     def play(self):
         began, stage = time.monotonic(), "the start"
@@ -69,7 +71,11 @@ class Scenario:
         except Exception:
             self.failures.append(f"{stage}: {traceback.format_exc(limit=-3)[:3000].rstrip()}")
         for log in self.folder.glob("*.log"):
-            if "Traceback" in log.read_text(errors="replace"):
+            text = log.read_text(errors="replace")
+            self._balanced += sum(
+                map(int, re.findall(r"moving (\d+) buckets to less loaded", text))
+            )
+            if "Traceback" in text:
                 self.failures.append(f"{log.name} has a traceback")
         if self.failures:
             nodes = sorted(self._plan.all_nodes, key=lambda node: (node.name, node.memory))
@@ -177,7 +183,7 @@ class Scenario:
         deployment, audit, purpose = self._deployment, self._audit, f"{number}/{event.kind}"
         before, on_disk, new = deployment.placement, audit.on_disk, []
         audit.note_wrapped_disks(event.before)
-        reason = self._evicting or lack
+        reason, evictions = self._evicting or lack, self._evictions(event)
         if event.kind == "crash":
             reason = self._prepare_crash(event.restarting[0]) or reason
         elif self.settings.is_full:
@@ -191,13 +197,23 @@ class Scenario:
         puts = self._model.puts if self.settings.is_full else []
         stage = f"{stage} ({reason or 'with room'})"
         losses = audit.check(event, reason, stage, before)
-        outcome = drains.outcome_of(event, not lack, *losses, before, on_disk, puts)
-        audit.fail(stage, drains.disagreements(said, outcome))
+        if said:
+            evictions = self._evictions(event) - evictions
+            context = drains.Context(not lack, before, on_disk, puts, evictions)
+            audit.fail(
+                stage, drains.disagreements(said, drains.outcome_of(event, *losses, context))
+            )
         if not self.settings.is_full:
             # A read changes how a move treats a block, and a full disk drops values to rewrite it.
             relying, placement = self._relying_on_disks, deployment.placement
             due = [v for v in self._model.all if relying.isdisjoint(placement[v.bucket])]
             audit.read([value for value in due if value.is_read], f"after {stage}")
+
+    def _evictions(self, event):
+        """Returns how many values have left the memory of staying nodes without a large disk."""
+        drops = self._audit.drops()
+        names = [n.name for n in event.before if n.disk <= n.memory and n not in event.leaving]
+        return int(sum(drops[name]["objects_evicted_total"] for name in names))
 
     def _prepare_crash(self, node):
         """Ends the pins that need not survive a crash. Returns why values need not, or ""."""
