@@ -34,7 +34,7 @@ class Audit:
     def __init__(self, deployment, model, traffic, failures):
         self._deployment, self._model, self._traffic = deployment, model, traffic
         self._failures, self._caches = failures, Caches(deployment.settings)
-        self._checked, self._copies, self._wrapped = [], {}, set()
+        self._checked, self._copies, self._wrapped, self._written = [], {}, set(), {}
         self.on_disk = {}
         """The keys that were only on some node's disk at the last check, with those nodes."""
         deployment.take_routes()
@@ -77,6 +77,8 @@ class Audit:
         if not lack and any(finding.what == COPY_LOST for finding in violations):
             _, status = deployment.finish(deployment.command("status"))
             lines += ["`status` has not noticed the lost copies"] * ("all is well" in status)
+        for name, needless in allowance.needless_writes.items():
+            lines.append(f"the disk of {name} has written {needless / MiB:.1f} MiB too much")
         self.fail(stage, lines)
         damaged = {finding.value.key: finding.value for finding in findings}
         violations += self._failed_calls(damaged, allowance.serials if lack else ())
@@ -98,7 +100,10 @@ class Audit:
         nodes, routes = {node.name: node for node in by_memory}, self._deployment.take_routes()
         crashed = tuple(node.name for node in event.restarting if event.kind == "crash")
         puts, uses = self._model.take_calls()
-        return Period(nodes, routes, self._checked, self.on_disk, puts, uses, crashed)
+        totals = {name: self._deployment.written_to_disk(name) for name in nodes}
+        written = {name: total - self._written.get(name, 0) for name, total in totals.items()}
+        self._written = totals
+        return Period(nodes, routes, self._checked, self.on_disk, puts, uses, written, crashed)
 
     def _note_values(self):
         placement, self._checked, self.on_disk = self._deployment.placement, self._model.all, {}

@@ -50,6 +50,8 @@ class Period(NamedTuple):
     """By key, the nodes that had a value only on their disks at the start."""
     puts: list
     uses: list
+    written: dict
+    """The bytes that each node says that it has written to its disk."""
     crashed: tuple = ()
 
     def with_pins(self):
@@ -72,6 +74,8 @@ class Allowance(NamedTuple):
     """The serials of the values that may have lost their hard pins."""
     overwritten: set
     """The serials of the values that a disk may have overwritten."""
+    needless_writes: dict
+    """By node, the bytes that its disk has rewritten without a reason."""
 
 
 class Caches:
@@ -86,6 +90,9 @@ class Caches:
         None stands for all."""
         self._put_at, self._written_at = {}, {}
         """By node and serial, those counts from before the value came."""
+        self._compacts_until, self._evicts_from = Counter(), {}
+        """By node, the count of written bytes up to which it may compact, and from which it must
+        have evicted blocks since."""
 
     def advance(self, period):
         """Returns what the nodes may have lost in the period, which must follow the last one."""
@@ -95,8 +102,7 @@ class Caches:
         for value in (*period.uses, *(value for value in values if value.pin)):
             self._ranks[value.serial] = self._ranks[value.serial][0], math.inf
         nodes = [_Node(self._settings, node, period) for node in period.nodes.values()]
-        for node in nodes:
-            self._count_writes(node, period)
+        needless = {node.name: self._count_writes(node, period) for node in nodes}
         moving = {bucket for bucket, names in period.routes.received.items() if names}
         young = self._find_young(nodes, period, moving)
         for node in nodes:
@@ -119,10 +125,13 @@ class Caches:
             if value.bucket in moving:
                 oldest, latest = self._ranks[value.serial]
                 self._ranks[value.serial] = oldest * (value.serial in young), max(latest, newest)
-        return Allowance(serials, bytes_max, unpinned, overwritten)
+        return Allowance(serials, bytes_max, unpinned, overwritten, +Counter(needless))
 
     def _count_writes(self, node, period):
-        name, was_evicting = node.name, self._written[node.name, None] > node.disk
+        """Returns the bytes that the node's disk has rewritten without a reason."""
+        name, written = node.name, self._written[node.name, None]
+        in_memory = [v for v in period.values if node.holds(v) and not node.was_on_disk(v)]
+        gone = {value.serial for value in in_memory if self._is_overwritten(node, value)}
         for value in node.arrivals:
             self._note_position(name, value)
         for value in filter(node.holds, period.puts):
@@ -135,13 +144,32 @@ class Caches:
             self._write(name, value)
         for value in filter(node.receives, period.values):
             self._write(name, value)
-        # To take a bucket, a disk may close its gaps. One that evicts anyway does so only if they
-        # are half of it.
+        # A value that stays in memory for longer than its block is written again when it leaves.
+        lasting = [v for v in in_memory if node.arrivals or self._ranks[v.serial][1] != v.serial]
+        gone.update(value.serial for value in lasting if self._is_overwritten(node, value))
+        rewritable = _size(value for value in in_memory if value.serial in gone)
+        return self._count_rewrites(node, period, written, rewritable)
+
+    def _count_rewrites(self, node, period, before, rewritable):
+        """Counts what a disk has rewritten with a reason, and returns the bytes without one."""
+        name, disk, after = node.name, node.disk, self._written[node.name, None]
+        if not (disk and name in period.written):
+            return 0
+        extra = max(0, period.written[name] - (after - before))
+        # To take a bucket, a disk may close its gaps in its next round. One that evicts anyway does
+        # so only while it is under half full.
+        evicts = self._settings.is_full and before > self._evicts_from.get(name, disk)
         own = [value for value in period.values if node.holds(value) and not node.receives(value)]
-        is_cache = self._settings.is_full and was_evicting
-        if node.arrivals and self._written[name, None] > node.disk / 2:
-            for value in [] if is_cache and _size(own) > node.disk / 2 else own:
-                self._write(name, value)
+        if node.arrivals and not (evicts and _size(own) > disk / 2):
+            self._compacts_until[name] = after + extra + disk
+        # A disk that is smaller than the memory also writes most values twice.
+        if before < self._compacts_until[name] or not (self._settings.is_full and node.writes_all):
+            if extra > rewritable + SLACK * disk:
+                self._evicts_from[name] = after + extra + disk
+            rewritable = extra
+        self._written[name, None] += min(extra, rewritable)
+        rounds = 1 + period.written[name] / disk
+        return max(0, extra - rewritable - rounds * node.lasting_bytes - SLACK * disk)
 
     def _note_position(self, name, value):
         position = self._written[name, None], self._written[name, value.tenant]
@@ -166,10 +194,7 @@ class Caches:
 
     def _is_overwritten(self, node, value):
         position, _ = self._written_at.get((node.name, value.serial), (0, 0))
-        # Blocks within a guarantee, and those with a hard pin, are rewritten instead of evicted.
-        guaranteed = node.disk * sum(s.disk_min for s in self._settings.tenant_shares.values())
-        since = self._written[node.name, None] - position
-        return since + guaranteed + node.pinned_bytes > node.disk_capacity
+        return self._written[node.name, None] - position + node.lasting_bytes > node.disk_capacity
 
     def _is_trimmed(self, node, value):
         """Returns True if newer blocks of the value's tenant may have filled its share."""
@@ -185,13 +210,15 @@ class _Node:
     def __init__(self, settings, node, period):
         self._settings, self._period, self._memory = settings, period, node.memory
         self.name, self.disk, self.disk_capacity = node.name, node.disk, node.disk * 3 // 4
-        self._writes_all = node.disk > node.memory and not settings.is_budget_spent
+        self.writes_all = node.disk > node.memory and not settings.is_budget_spent
         self.values = list(filter(self.holds, (*period.values, *period.puts)))
         self.arrivals = list(filter(self.receives, self.values))
         self._of_tenant = defaultdict(list)
         for value in self.values:
             self._of_tenant[value.tenant].append(value)
-        self.pinned_bytes = _size(value for value in self.values if value.is_hard)
+        guaranteed = node.disk * sum(s.disk_min for s in settings.tenant_shares.values())
+        self.lasting_bytes = guaranteed + _size(value for value in self.values if value.is_hard)
+        """The blocks that a disk rewrites in each round, instead of evicting them."""
         self._largest = max((value.extent for value in self.values), default=0)
 
     def holds(self, value):
@@ -207,13 +234,13 @@ class _Node:
         """Returns False if the value can have come only by a move."""
         return self._is_put(value) or self.name in self._period.routes.first[value.bucket]
 
-    def _was_on_disk(self, value):
+    def was_on_disk(self, value):
         return self.name in self._period.on_disk.get(value.key, ())
 
     def has_written(self, value):
         """Returns True if the disk has got the value. Moves need no write budget."""
         is_moved = self.receives(value) and not self._is_put(value)
-        return self._writes_all or self._was_on_disk(value) or is_moved
+        return self.writes_all or self.was_on_disk(value) or is_moved
 
     def guarantee(self, tenant):
         return self._settings.share_of(tenant).memory_min * self._memory
@@ -228,7 +255,7 @@ class _Node:
     def not_old(self, ranks):
         """Yields the values that may be younger than ``OLD`` when they leave this node."""
         for tenant, values in self._of_tenant.items():
-            own = [v for v in values if self.is_source_of(v) and not self._was_on_disk(v)]
+            own = [v for v in values if self.is_source_of(v) and not self.was_on_disk(v)]
             newer = 0
             for value in sorted(own, key=lambda value: -value.serial):
                 if newer > OLD * self._maximum(tenant) + 2 * self._largest:
@@ -243,6 +270,8 @@ class _Node:
         if self.name in self._period.crashed:
             return set()
         kept, at_risk = set(), self.pins_at_risk()
+        last_uses = {value.serial: value for value in self._period.uses}
+        at_risk.update(serial for serial, value in last_uses.items() if not value.is_hard)
         has_room = _extent(self.values) <= self._usable(self._memory)
         buckets = Counter()
         for value in self.arrivals:
@@ -260,7 +289,7 @@ class _Node:
                 is_left_out = not has_room and self._gets_only_free_memory(value)
                 if value.serial in young:
                     rivals = min(rivals, of_young(oldest) + piece)
-                fits = rivals <= size and not (is_left_out or self._was_on_disk(value))
+                fits = rivals <= size and not (is_left_out or self.was_on_disk(value))
                 if fits or (value.is_hard and value.serial not in at_risk):
                     kept.add(value.serial)
         return kept
@@ -286,7 +315,7 @@ class _Node:
         for tenant, values in self._of_tenant.items():
             if self._maximum(tenant) < self._memory:
                 excess += max(0, _extent(values) - self._usable(self._maximum(tenant)))
-        return min(_extent(lost), excess + _extent(filter(self._was_on_disk, lost)))
+        return min(_extent(lost), excess + _extent(filter(self.was_on_disk, lost)))
 
 
 def _rivals(ranked):

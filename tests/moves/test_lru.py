@@ -25,14 +25,14 @@ class History:
             for n in range(first, first + count)
         ]
 
-    def kept(self, puts=(), uses=(), drains_b=False):
+    def kept(self, puts=(), uses=(), drains_b=False, written=None):
         """Returns the values that must be kept. Only those survive."""
         routes = Routes()
         routes.note(0, {"a"})
         routes.note(1, {"b"})
         if drains_b:
             routes.note(1, {"a"}, {"a"})
-        period = Period(self._nodes, routes, self._values, {}, list(puts), uses)
+        period = Period(self._nodes, routes, self._values, {}, list(puts), uses, written or {})
         self.allowance = self._caches.advance(period)
         self._values = [v for v in (*self._values, *puts) if v.serial not in self.allowance.serials]
         return self._values
@@ -76,6 +76,14 @@ def test_a_disk_keeps_what_was_written_in_its_last_round():
     assert history.kept(values) == values[-299:]
     more = history.new(100)
     assert history.kept(more) == values[-199:] + more
+
+
+@pytest.mark.parametrize(("earlier", "is_needless"), [(250, False), (500, True)])
+def test_only_a_disk_that_does_not_evict_yet_may_rewrite_itself_for_a_move(earlier, is_needless):
+    history = History(A._replace(disk=400 * MiB))
+    history.kept(history.new(earlier) + history.new(10, buckets=(1,)))
+    history.kept(drains_b=True, written={"a": 260 * MiB})
+    assert bool(history.allowance.needless_writes) is is_needless
 
 
 ROOM = 0, "the other nodes have room"

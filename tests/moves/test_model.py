@@ -76,7 +76,7 @@ def test_the_workload_fills_up_to_the_limit_of_the_rule():
         (8106, "replace join_large kill", "cache=roomy copies=2"),
         (9135, "warm_restarts crash", "cache=full pins=hard"),
         (8271, "drain crash replace", "cache=roomy shares=less_memory"),
-        (3175, "worker_exit busy_node", "cache=full tenants=0"),
+        (12106, "sigterm join_large", "cache=full tenants=0"),
         (359706, "drain replace replace", "cache=roomy shares=less_disk"),
     ],
 )
