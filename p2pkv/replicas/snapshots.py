@@ -88,6 +88,8 @@ GROWN_PIECE_NS = 100 * MILLISECOND_NS
 """They grow only while such a piece takes less than this, so that progress stays visible."""
 PIECE_KEYS = 1024
 """A piece or an offer with this many keys takes the event loop about ten milliseconds."""
+NATIVE_PIECE_KEYS = 4096
+"""The same if no value needs work in Python, because there are no disks and no dormant values."""
 PASSES_MAX = 8
 """The most pre-copy passes over changed keys. The cutover follows, however much is left."""
 REST_BYTES = 4 << 20
@@ -153,6 +155,7 @@ class OutgoingSnapshot:
         has_time_for_disk: HasTime = lambda _rate, _now: True,
         is_optional: Callable[[], bool] = lambda: False,
         grown_piece_bytes: int = 0,
+        native_piece_keys: int = 0,
     ) -> None:
         self._is_optional = is_optional
         """Returns True if the copy replaces one that could stay."""
@@ -171,6 +174,7 @@ class OutgoingSnapshot:
         self._piece_bytes = self._next_bytes = piece_bytes
         self._grown_bytes = max(piece_bytes, grown_piece_bytes)
         self._piece_keys = piece_keys
+        self._native_keys = max(piece_keys, native_piece_keys)
         self._ahead = piece_keys
         """How many keys are looked up for a piece: not many more than the last piece held."""
         self._seq = 0
@@ -199,6 +203,8 @@ class OutgoingSnapshot:
             # attempt, so that the learner accepts offers.
             if self._store.tier or self._may_offer():
                 yield from self._piece([], [], clock, False)
+            if not (self._store.tier or self._learner_writes() or self._has_dormant()):
+                self._piece_keys = self._native_keys
             yield from self._scan(clock)
             if disk := self._disk:
                 yield from self._send_pinned_blocks(clock, disk)
