@@ -68,6 +68,7 @@ SECTIONS = {
     ],
     "mixed_sizes": ["memory/mixed_sizes.py --exclusive"],
     "disk": ["disk/cold_reads.py {out} --rounds 3", "disk/slow_syncs.py {out}"],
+    "moves": ["transfers/moves.py", "transfers/moves.py --encrypt --cases large,small"],
     "checksums": ["transfers/checksums.py --seconds 0.2 --rounds 5"],
     "encryption": ["transfers/encryption.py --rounds 5 --seconds 0.3"],
     "gpu_estimates": [
