@@ -201,7 +201,7 @@ class ReportedRoom(Room):
     def _shortfall(
         self, node: NodeId, buckets: Collection[int], unreserved: _Amounts, level_max: float
     ) -> Shortfall:
-        """Returns how much of the buckets is lost if the node keeps values up to ``level_max``.
+        """Returns how much of the buckets is lost if the node's memory fills to ``level_max``.
 
         ``unreserved`` is what they need besides their reservations.
         """
@@ -215,7 +215,8 @@ class ReportedRoom(Room):
             if resource.kind == PINS:
                 pins_lost = max(pins_lost, (used - limits[resource]) / amount)
             else:
-                values_lost = max(values_lost, (used - level_max * limits[resource]) / amount)
+                level = level_max if resource.kind == MEMORY else 1 / USABLE
+                values_lost = max(values_lost, (used - level * limits[resource]) / amount)
         pinned, size = map(sum, zip(*map(self.size, buckets), strict=True))
         return Shortfall(
             math.ceil(min(1, pins_lost) * pinned), math.ceil(min(1, values_lost) * size)
@@ -268,7 +269,8 @@ class ReportedRoom(Room):
     def shortfall(self, buckets: Set[int]) -> Shortfall:
         """Returns how much the planned moves of these buckets lose.
 
-        If they fit only by filling a node beyond its limit, the excess counts, since it is at risk.
+        If they fit only beyond a limit of memory, the excess counts, since fragmentation may
+        evict it.
         """
         certain = self._total_shortfall(buckets, 1 / USABLE)
         return certain if certain.value_bytes else self._total_shortfall(buckets, 1)
