@@ -185,7 +185,7 @@ class Scenario:
         audit.note_wrapped_disks(event.before)
         reason, evictions = self._evicting or lack, self._evictions(event)
         if event.kind == "crash":
-            reason = self._prepare_crash(event.restarting[0]) or reason
+            reason = self._prepare_crash(event) or reason
         elif self.settings.is_full:
             part = self.settings.random(f"writes/{purpose}").choice(EVENT_WRITES)
             volumes = {node.name: part * node.capacity for node in event.before}
@@ -215,10 +215,14 @@ class Scenario:
         names = [n.name for n in event.before if n.disk <= n.memory and n not in event.leaving]
         return int(sum(drops[name]["objects_evicted_total"] for name in names))
 
-    def _prepare_crash(self, node):
+    def _prepare_crash(self, event):
         """Ends the pins that need not survive a crash. Returns why values need not, or ""."""
-        placement = self._deployment.placement
+        (node,), placement = event.restarting, self._deployment.placement
         self._traffic.release_pins({b for b, names in enumerate(placement) if node.name in names})
+        # With two copies, the other nodes rebuild its copies until it is back.
+        absence = Event("kill", event.before, leaving=(node,))
+        if self.settings.copies > 1 and (lack := self._lack(absence)):
+            return lack
         is_wrapped = self._deployment.written_to_disk(node.name) > DISK_WRITTEN_MAX * node.disk
         return "the disk has overwritten values" if is_wrapped else ""
 
