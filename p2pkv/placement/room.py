@@ -246,10 +246,14 @@ class ReportedRoom(Room):
         exceeded = (r for r in usage.limits.keys() & amounts.keys() if used[r] > usage.limits[r])
         if any(self._must_fit(resource, node, evicts) for resource in exceeded):
             return False
-        is_backup = any(member.node == node for member in record.in_sync)
+        is_backup = self._holds(bucket, node)
         if is_backup and _VALUES in usage.buckets and self._must_fit(_VALUES, node, evicts):
             return usage.buckets[_VALUES].get(bucket, 0) >= (1 - SIMILAR) * amounts.get(_VALUES, 0)
         return True
+
+    def _holds(self, bucket: int, node: NodeId) -> bool:
+        record = self._records.get(bucket)
+        return record is not None and any(member.node == node for member in record.in_sync)
 
     def _is_hidden(self, bucket: int) -> bool:
         record = self._records.get(bucket) if self._hidden else None
@@ -276,7 +280,13 @@ class ReportedRoom(Room):
         return certain if certain.value_bytes else self._total_shortfall(buckets, 1)
 
     def _total_shortfall(self, buckets: Set[int], level_max: float) -> Shortfall:
-        incoming = ((node, found.keys() & buckets) for node, found in self._reserved.items())
+        reserved = {node: found.keys() & buckets for node, found in self._reserved.items()}
+        new = {
+            node: {b for b in found if not self._holds(b, node)} for node, found in reserved.items()
+        }
+        # What a remaining replica lacks is lost only if the bucket gets no new copy.
+        copied = set[int]().union(*new.values())
+        incoming = ((node, new[node] | (found - copied)) for node, found in reserved.items())
         parts = [self._shortfall(node, moved, {}, level_max) for node, moved in incoming if moved]
         return Shortfall(*map(sum, zip(*parts, strict=True)))
 
