@@ -3,9 +3,9 @@
     python benchmarks/request_cost.py [--workloads queued,saturated] [--seeds 0,1,2,3] [ARM...]
 
 It needs the Python of `scripts/test-engines --install vllm-on-cpu`, etcd, a C compiler and 4 GiB.
-An arm is none, lazy_offload, p2pkv, ideal, or the folder of a built checkout. The arm ideal has no
-store, but an engine's cache as large as cache and store together. An arm may end in :NAME=VALUE
-settings of the environment. request_cost.md describes the method and the workloads.
+An arm is none, lazy_offload, p2pkv, inclusive, ideal, or the folder of a built checkout. The arm
+ideal has no store, but an engine's cache as large as cache and store together. An arm may end in
+:NAME=VALUE settings of the environment. request_cost.md describes the method and the workloads.
 
 These fields describe a run:
 
@@ -16,10 +16,12 @@ These fields describe a run:
     steps, preemptions
     reference_us   the time in which vLLM has hashed a block, by which all CPU times are scaled
     gil_over_lazy  gil_ms over that of lazy_offload, if that arm came before
+    computed_over_ideal  likewise
 
 These are per measured request:
 
     computed       the prompt tokens that were computed, which stand for the hit rate
+    prompt         the prompt's tokens
     gil_ms         CPU time with the GIL held, on all threads, including vLLM's hasher and scheduler
     step_ms        the part of it on the engine's own thread
     cpu_ms         all CPU time of the engine's process, including copies

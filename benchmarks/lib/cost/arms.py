@@ -7,7 +7,8 @@ from argparse import ArgumentTypeError
 from pathlib import Path
 from typing import NamedTuple
 
-NONE, LAZY_OFFLOAD, P2PKV, IDEAL = KINDS = "none", "lazy_offload", "p2pkv", "ideal"
+KINDS = "none", "lazy_offload", "p2pkv", "inclusive", "ideal"
+NONE, LAZY_OFFLOAD, P2PKV, INCLUSIVE, IDEAL = KINDS
 
 
 class Arm(NamedTuple):
@@ -20,7 +21,7 @@ class Arm(NamedTuple):
 
     @property
     def is_ours(self) -> bool:
-        return self.kind == P2PKV
+        return self.kind in (P2PKV, INCLUSIVE)
 
 
 def arm_of(text: str) -> Arm:

@@ -21,7 +21,7 @@ def sample_blocks(scheduler: Any, worker: Any) -> dict[str, int]:
     """
     ours = scheduler.connector._scheduler
     selector, shards = ours.ageing._write_back_selector, ours._keys._keys[0]
-    dirty = filter(None, map(selector._valid, selector._dirty))
+    dirty = [each for block, each in selector._candidates.items() if selector._is_dirty(block)]
     spans = [(heads_of(shards, at.run.first, at.run.home), [name]) for _, name, at in dirty]
     states = worker._cache.client.router.published.blocks(spans, False)
     return {"dirty": len(states), "dirty_in_store": states.count(PRESENT)}

@@ -84,9 +84,9 @@ class LazyOffload(NoStore):
 class P2PKV(NoStore):
     """Its jobs wait for ``settle``, and run one at a time, so their order never varies."""
 
-    def __init__(self, meter: Meter, time: VirtualTime, nodes: Address) -> None:
+    def __init__(self, meter: Meter, time: VirtualTime, nodes: Address, **options: Any) -> None:
         address = {"cluster": nodes.cluster, "etcd_endpoints": nodes.etcd_endpoints}
-        self.connection = Connection("P2PKVConnector", OPTIONS | address)
+        self.connection = Connection("P2PKVConnector", OPTIONS | address | options)
         self._meter = meter
         self._waiting: deque[Callable[[], bool]] = deque()
         self._ended = threading.Semaphore(0)

@@ -6,6 +6,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from vllm import SamplingParams
@@ -16,13 +17,12 @@ from vllm.v1.worker.gpu.kv_connector import _merge_transfer_results
 
 from lib.contest.busy import steps
 from lib.contest.busy.workloads import BLOCK_TOKENS
+from lib.cost.agents import ANSWER_TOKEN
 from lib.cost.connectors import NoStore
 from lib.cost.llm import memory_of
 from lib.cost.meter import Meter
 from lib.playback.timing import VirtualTime
 
-TOKEN = 2
-"""Every answer repeats this token."""
 EMPTY_STEP_S = 0.001
 STEPS_IN_FLIGHT = 2
 OWN_STRIDE, SHARED_STRIDE = 128, 4096
@@ -37,7 +37,8 @@ class _Launched(NamedTuple):
 
 @dataclass
 class _Progress:
-    conversation: int
+    labels: list[int]
+    """The checksum of the text up to the end of each block, from which its bytes are derived."""
     checked_at: int | None = None
     """The request's blocks were last compared after this many preemptions."""
 
@@ -61,7 +62,7 @@ class Engine:
         self._progress: dict[str, _Progress] = {}
         self._allocated: list[Any] = []
         manager = self.scheduler.kv_cache_manager
-        self._tables = manager.coordinator.single_type_managers[0].req_to_blocks
+        self._groups = manager.coordinator.single_type_managers
         self._watch(manager)
 
     def _watch(self, manager: Any) -> None:
@@ -83,15 +84,18 @@ class Engine:
     def has_work(self) -> bool:
         return bool(self._launched) or self.scheduler.has_requests()
 
-    def add(self, session: str, prompt: list[int], answer_tokens: int) -> Request:
+    def add(self, prompt: bytes, answer_tokens: int) -> Request:
         name = str(len(self._progress) + 1)
-        self._progress[name] = _Progress(zlib.crc32(session.encode()))
+        text, tokens = prompt + bytes([ANSWER_TOKEN] * answer_tokens), list(prompt)
+        parts = (text[at : at + BLOCK_TOKENS] for at in range(0, len(text), BLOCK_TOKENS))
+        sums = accumulate(parts, lambda before, part: zlib.crc32(part, before), initial=1)
+        self._progress[name] = _Progress(list(sums)[1:])
         params = SamplingParams(max_tokens=answer_tokens, ignore_eos=True, detokenize=False)
         with self._meter:
             began_ns = self._meter.held_ns()
             request = Request(
                 request_id=name,
-                prompt_token_ids=prompt,
+                prompt_token_ids=tokens,
                 pooling_params=None,
                 sampling_params=params,
                 block_hasher=self._core.request_block_hasher,
@@ -101,6 +105,7 @@ class Engine:
             self._core.add_request(request)
         blocks = len(request.block_hashes)
         self._counts.update(requests=1, hashing_ns=hashing_ns, hashed_blocks=blocks)
+        self._counts["prompt_tokens"] += len(prompt)
         return request
 
     def step(self) -> None:
@@ -131,6 +136,7 @@ class Engine:
         self._store.finish_copies()
         tokens = step.num_scheduled_tokens
         output = self._forward(tokens)
+        self._write_checkpoints(step)
         with self._meter:
             if worker:
                 worker.start_load_kv(None)
@@ -161,7 +167,7 @@ class Engine:
         requests = self.scheduler.requests
         for name, count in tokens.items():
             self._compute(requests[name], count)
-        sampled = [[] if requests[name].is_prefill_chunk else [TOKEN] for name in tokens]
+        sampled = [[] if requests[name].is_prefill_chunk else [ANSWER_TOKEN] for name in tokens]
         output: dict[str, Any] = {"req_ids": list(tokens), "sampled_token_ids": sampled}
         if "req_id_to_index" in ModelRunnerOutput.__dataclass_fields__:
             output["req_id_to_index"] = {name: index for index, name in enumerate(tokens)}
@@ -172,16 +178,29 @@ class Engine:
         name, end = request.request_id, request.num_computed_tokens  # It counts this step.
         start, stop = (end - new_tokens) // BLOCK_TOKENS, end // BLOCK_TOKENS
         progress = self._progress[name]
-        if progress.checked_at != request.num_preemptions:
-            progress.checked_at, shared = request.num_preemptions, min(start, self._system_blocks)
-            for first, last, stride in (0, shared, SHARED_STRIDE), (shared, start, OWN_STRIDE):
-                wrong = self._memory.count_wrong(*self._blocks(name, first, last), stride)
-                self._counts["wrong"] += wrong
-        if stop > start:
-            self._memory.compute(*self._blocks(name, start, stop))
+        is_admitted = progress.checked_at != request.num_preemptions
+        progress.checked_at = request.num_preemptions
+        for number, group in enumerate(self._groups) if is_admitted or stop > start else ():
+            if is_admitted:
+                read = max(0, group.get_num_skipped_tokens(end - new_tokens)) // BLOCK_TOKENS
+                shared = max(read, min(start, self._system_blocks))
+                for *span, stride in (read, shared, SHARED_STRIDE), (shared, start, OWN_STRIDE):
+                    blocks, labels = self._blocks(name, number, *span)
+                    self._counts["wrong"] += self._memory.count_wrong(blocks, labels, stride)
+            # A recurrent group has the null block, 0, wherever it keeps no state.
+            for block, label in zip(*self._blocks(name, number, start, stop), strict=True):
+                if block:
+                    self._memory.compute([block], [label])
 
-    def _blocks(self, name: str, start: int, stop: int) -> tuple[list[int], list[int]]:
+    def _write_checkpoints(self, step: Any) -> None:
+        """Writes the recurrent states that vLLM keeps outside a request's block table."""
+        for number, wanted in (step.mamba_prefill_checkpoints or {}).items():
+            for name, (offset, block) in wanted.items():
+                computed = self.scheduler.requests[name].num_computed_tokens
+                stop = (computed - step.num_scheduled_tokens[name] + offset) // BLOCK_TOKENS
+                self._memory.compute([block], [self._progress[name].labels[stop - 1] + number])
+
+    def _blocks(self, name: str, group: int, start: int, stop: int) -> tuple[list[int], list[int]]:
         """Returns the ids of some of a request's blocks, and the labels of their contents."""
-        own = self._progress[name].conversation << 16
-        labels = [at + 1 + (own if at >= self._system_blocks else 0) for at in range(start, stop)]
-        return [block.block_id for block in self._tables[name][start:stop]], labels
+        table, labels = self._groups[group].req_to_blocks[name], self._progress[name].labels
+        return [b.block_id for b in table[start:stop]], [n + group for n in labels[start:stop]]

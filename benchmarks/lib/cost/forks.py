@@ -17,9 +17,11 @@ from typing import Any
 from lib.contest.busy.forking import fork_on_request
 from lib.contest.busy.workloads import VOCABULARY
 from lib.cost.arms import Arm
-from lib.cost.workloads import CONTEXT_TOKENS, Run
+from lib.cost.workloads import CONTEXT_TOKENS, WORKLOADS, Run
 
 IMPORT_TIMEOUT_S = 600
+WINDOW_TOKENS = 128
+"""This is the window of gpt-oss."""
 PRELOADED = (
     "transformers.models.llama.modeling_llama",
     "vllm.entrypoints.llm",
@@ -52,11 +54,16 @@ def measure(result_file: str, fields: list[Any], nodes: list[Any] | None) -> Non
     from lib.cost.node_counts import Address
     from lib.cost.playing import play
     from lib.earlier import CURRENT
+    from lib.playback import models
 
     print(f"p2pkv is imported from {CURRENT}")
     assert not arm.checkout or CURRENT.samefile(arm.checkout), "the arm has another's p2pkv"
     model = f"{result_file}.model"
-    write_model(model, VOCABULARY, CONTEXT_TOKENS)
+    if kind := WORKLOADS[run.workload].agents_model:
+        window = {"sliding_window": WINDOW_TOKENS} if kind == "window" else {}
+        models.write_model(Path(model), kind, heads=1, layers=None, **window)
+    else:
+        write_model(model, VOCABULARY, CONTEXT_TOKENS)
     counts = play(run._replace(arm=arm), model, Address(*nodes) if nodes else None)
     unready = Path(f"{result_file}.new")
     unready.write_text(json.dumps(counts))

@@ -13,9 +13,9 @@ from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.worker_base import CompilationTimes
 
 from lib.contest.busy import gpu
-from lib.contest.busy.workloads import BLOCK_TOKENS, MODEL_TOKENS_MAX, TOKEN_BYTES
+from lib.contest.busy.workloads import BLOCK_TOKENS, MODEL_TOKENS_MAX
 from lib.cost.memory import Memory
-from lib.cost.workloads import CONTEXT_TOKENS
+from lib.cost.workloads import CONTEXT_TOKENS, Workload
 
 
 class IdleWorker(CPUWorker):
@@ -23,7 +23,9 @@ class IdleWorker(CPUWorker):
         return CompilationTimes(0.0, 0.0)
 
 
-def start_llm(model: str, cache_tokens: int, transfer: dict[str, Any] | None) -> Any:
+def start_llm(
+    model: str, workload: Workload, cache_tokens: int, transfer: dict[str, Any] | None
+) -> Any:
     """Starts an engine with the limits of the round ``busy``. This takes over vLLM's modules."""
     # vLLM would start another Python to look at the model's class.
     registry._run_in_subprocess = lambda look: look()
@@ -37,12 +39,16 @@ def start_llm(model: str, cache_tokens: int, transfer: dict[str, Any] | None) ->
         enforce_eager=True,
         skip_tokenizer_init=True,
         use_tqdm_on_load=False,
-        dtype="bfloat16",
+        dtype="float32" if workload.agents_model else "bfloat16",
         block_size=BLOCK_TOKENS,
-        max_model_len=min(CONTEXT_TOKENS, cache_tokens - BLOCK_TOKENS),
+        max_model_len=min(
+            CONTEXT_TOKENS,
+            cache_tokens // 2 if workload.agents_model else cache_tokens - BLOCK_TOKENS,
+        ),
         max_num_seqs=256,
         max_num_batched_tokens=MODEL_TOKENS_MAX,
-        kv_cache_memory_bytes=cache_tokens * TOKEN_BYTES,
+        kv_cache_memory_bytes=cache_tokens * workload.token_bytes,
+        enable_prefix_caching=True,
         kv_transfer_config=transfer,
     )
     if not llm.llm_engine.vllm_config.scheduler_config.async_scheduling:
@@ -53,6 +59,8 @@ def start_llm(model: str, cache_tokens: int, transfer: dict[str, Any] | None) ->
 def memory_of(core: Any) -> Memory:
     blocks = len(core.scheduler.kv_cache_manager.block_pool.blocks)
     layers = core.vllm_config.compilation_config.static_forward_context.values()
-    caches = [layer.kv_cache for layer in layers if torch.is_tensor(layer.kv_cache)]
+    tensors = [layer.kv_cache for layer in layers if torch.is_tensor(layer.kv_cache)]
+    # Groups share their memory.
+    caches = {tensor.data_ptr(): tensor for tensor in tensors}.values()
     in_order = [torch.as_strided(c, (c.numel(),), (1,)).view(torch.int64) for c in caches]
     return Memory([layer.numpy().view(np.uint64).reshape(blocks, -1) for layer in in_order])

@@ -8,6 +8,7 @@ from pathlib import Path
 from fleet import NODES
 
 from lib.contest.busy.node import BATCH_VALUES, LOG_BYTES_MAX, VALUE_BYTES
+from lib.contest.busy.workloads import BLOCK_TOKENS
 from lib.cost.node_counts import HOST, TIMEOUT_S, Address
 from lib.cost.workloads import WORKLOADS, Run
 from lib.earlier import CURRENT, variables_for
@@ -34,12 +35,13 @@ def start(stack: ExitStack, run: Run, log: Path) -> Address:
     if WORKLOADS[run.workload].has_neighbour:
         nodes.append(cluster.add_node(host="there", published_index=False, **common))
     cluster.wait_settled(timeout_s=2 * TIMEOUT_S)
-    _fill(cluster, len(nodes) * (memory_bytes // (BATCH_VALUES * VALUE_BYTES) + 1))
+    size = min(VALUE_BYTES, BLOCK_TOKENS * WORKLOADS[run.workload].token_bytes)
+    _fill(cluster, len(nodes) * (memory_bytes // (BATCH_VALUES * size) + 1), size)
     return Address(cluster.name, list(cluster.etcd.endpoints), [node.pid for node in nodes])
 
 
-def _fill(cluster: Cluster, batches: int) -> None:
-    value = bytes(VALUE_BYTES)
+def _fill(cluster: Cluster, batches: int, size: int) -> None:
+    value = bytes(size)
     with cluster.client(timeout=TIMEOUT_S) as kv:
         for batch in range(batches):
             kv.batch_put({f"filler-{batch}-{n}": value for n in range(BATCH_VALUES)})

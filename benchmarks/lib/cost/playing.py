@@ -12,17 +12,17 @@ from typing import Any
 
 from lib.block_usage import BlockUsage
 from lib.contest.busy import turns
-from lib.contest.busy.turns import Turn
-from lib.contest.busy.workloads import BLOCK_TOKENS, TOKEN_BYTES, random_tokens
+from lib.contest.busy.workloads import BLOCK_TOKENS, random_tokens
 from lib.cost import blocks, connectors
-from lib.cost.arms import LAZY_OFFLOAD
-from lib.cost.engine import TOKEN, Engine
+from lib.cost.agents import Turn
+from lib.cost.arms import INCLUSIVE, LAZY_OFFLOAD
+from lib.cost.engine import Engine
 from lib.cost.llm import start_llm
 from lib.cost.meter import Meter
 from lib.cost.node_counts import TIMEOUT_S, Address, counts_of
 from lib.cost.operations import time_operations
 from lib.cost.report import COUNTER
-from lib.cost.workloads import Run
+from lib.cost.workloads import WORKLOADS, Run
 from lib.playback.timing import VirtualTime
 
 ANSWER_TIMEOUT_S = 120.0
@@ -37,8 +37,6 @@ class Clients:
 
     def __init__(self, engine: Engine, run: Run, counts: Counter[str]) -> None:
         self._engine, self._counts, self._clients = engine, counts, turns.clients_of(run.setup)
-        self._system = turns.system_prompt(run.setup, run.seed)
-        self._histories: dict[str, list[int]] = {}
         self.finished: Callable[[Any], None] = lambda request: None
 
     def play(self, planned: Iterable[Turn]) -> None:
@@ -61,10 +59,8 @@ class Clients:
             if waiting[at].session in running:
                 at += 1
                 continue
-            session, question, answer_tokens = waiting.pop(at)
-            prompt = self._histories.get(session, self._system) + question
-            self._histories[session] = prompt + [TOKEN] * answer_tokens
-            running[session] = self._engine.add(session, prompt, answer_tokens)
+            session, prompt, answer_tokens = waiting.pop(at)
+            running[session] = self._engine.add(prompt, answer_tokens)
 
 
 def _store_of(
@@ -73,14 +69,15 @@ def _store_of(
     if nodes:
         if run.times_operations:
             time_operations(meter.counts, meter.held_ns)
-        return connectors.P2PKV(meter, virtual, nodes)
+        options = {"late_saves": False} if run.arm.kind == INCLUSIVE else {}
+        return connectors.P2PKV(meter, virtual, nodes, **options)
     if run.arm.kind == LAZY_OFFLOAD:
         return connectors.LazyOffload(meter, run.setup.memory_bytes)
     return connectors.NoStore()
 
 
 def _usage_of(run: Run, engine: Engine, clients: Clients) -> BlockUsage:
-    store_blocks = run.setup.memory_bytes // (BLOCK_TOKENS * TOKEN_BYTES)
+    store_blocks = run.setup.memory_bytes // (BLOCK_TOKENS * WORKLOADS[run.workload].token_bytes)
     usage = BlockUsage(engine.scheduler, engine.worker._cache.client, store_blocks)
     clients.finished = lambda request: usage.note_prompt(request.block_hashes)
     return usage
@@ -100,7 +97,9 @@ def play(run: Run, model: str, nodes: Address | None) -> Counter[str]:
     """Returns the counts of the measured turns, and the wrong blocks of all turns."""
     meter, virtual, plan = Meter(), VirtualTime(), run.plan()
     store, counts = _store_of(run, meter, virtual, nodes), meter.counts
-    llm = start_llm(model, run.cache_tokens, store.connection.transfer_config())
+    llm = start_llm(
+        model, WORKLOADS[run.workload], run.cache_tokens, store.connection.transfer_config()
+    )
     engine = Engine(llm, store, meter, virtual, run.setup.conversations.system_tokens)
     clients = Clients(engine, run, counts)
     usage = _usage_of(run, engine, clients) if nodes and run.counts_usage else None
@@ -115,11 +114,11 @@ def play(run: Run, model: str, nodes: Address | None) -> Counter[str]:
         if time.monotonic() > deadline:
             raise TimeoutError(f"the connector has saved nothing in {TIMEOUT_S} s")
         session = next(sessions)
-        send([Turn(session, random_tokens(session, WARMING_TOKENS), 2)])
+        send([Turn(session, bytes(random_tokens(session, WARMING_TOKENS)), 2)])
         time.sleep(WARMING_PAUSE_S)
     gc.freeze()  # vLLM's server does this after its start.
     gc.enable()
-    send([*plan.opening, *plan.settling])
+    send(plan.warm_up)
 
     if nodes:
         engine.after_step = partial(_sample, run, engine, usage, counts)

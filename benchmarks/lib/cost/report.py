@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from lib import block_usage
-from lib.cost.arms import LAZY_OFFLOAD
+from lib.cost.arms import IDEAL, LAZY_OFFLOAD, P2PKV
 from lib.cost.workloads import WORKLOADS, Run
 
 Row = dict[str, Any]
@@ -44,6 +44,7 @@ def row_of(counts: Counter[str]) -> Row:
         "wrong": counts["wrong"],
         "gpu_s": round(counts["gpu_s"], 1),
         "computed": each(counts["computed"], 1),
+        "prompt": each(counts["prompt_tokens"], 1),
         "gil_ms": each((counts["step_ns"] + counts["threads_ns"]) / ms),
         **{f"{name}_ms": each(counts[f"{name}_ns"] / ms) for name in ("step", "cpu", "node")},
         "worst_step_ms": round(counts["worst_step_ns"] / ms),
@@ -66,7 +67,7 @@ def row_of(counts: Counter[str]) -> Row:
 
 def why_invalid(run: Run, row: Row) -> str:
     """Returns why a row does not measure what its workload is for, or an empty string."""
-    needs_exclusive = run.arm.is_ours and WORKLOADS[run.workload].is_exclusive
+    needs_exclusive = run.arm.kind == P2PKV and WORKLOADS[run.workload].is_exclusive
     if not needs_exclusive or row["exclusive"] >= EXCLUSIVE_SHARE_MIN:
         return ""
     counters = row["parts"]["counters"].items()
@@ -114,6 +115,8 @@ class Results:
         rival = self._rows.get(f"{run.workload} {LAZY_OFFLOAD}", {}).get(run.seed)
         if row and rival:
             row["gil_over_lazy"] = round(row["gil_ms"] / rival["gil_ms"], 2)
+        if row and (ideal := self._rows.get(f"{run.workload} {IDEAL}", {}).get(run.seed)):
+            row["computed_over_ideal"] = round(row["computed"] / ideal["computed"], 3)
         return row, problem
 
     def means(self) -> dict[str, Row]:

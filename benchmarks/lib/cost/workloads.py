@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 from unittest import mock
 
 from lib.contest.busy import turns
 from lib.contest.busy import workloads as busy
+from lib.cost import agents
 from lib.cost.arms import IDEAL, Arm
+from lib.playback.scale import BLOCK_BYTES, MODELS
 
 CONTEXT_TOKENS = 65_536
 """The model's context has this length."""
@@ -20,6 +23,13 @@ class Workload(NamedTuple):
     is_exclusive: bool = True
     """The workload is meant to measure exclusive caching, so a run without it fails."""
     conversation_tokens_max: int = busy.MODEL_TOKENS_MAX
+    agents_model: str = ""
+    """If this is one of ``MODELS``, branching agents run on such a model, with small blocks."""
+
+    @property
+    def token_bytes(self) -> int:
+        """Returns the bytes of a token in the layers with full attention."""
+        return BLOCK_BYTES // busy.BLOCK_TOKENS if self.agents_model else busy.TOKEN_BYTES
 
 
 _BOTH = busy.WORKLOADS["turns_saturated"].setup
@@ -33,11 +43,28 @@ _AGENTS = _SATURATED._replace(
     settling_turns=60,
     measured_turns=80,
 )
+_BRANCHING = _SATURATED._replace(
+    conversations=busy.Conversations(512, (600, 1800), (50, 300), (6, 16)),
+    answer_tokens=(100, 500),
+    clients_per_engine=8,
+    settling_turns=100,
+    measured_turns=300,
+)
+
+
+def _branching(model: str, store_caches: int) -> Workload:
+    memory_bytes = store_caches * _BRANCHING.cache_tokens * BLOCK_BYTES // busy.BLOCK_TOKENS
+    setup = _BRANCHING._replace(memory_bytes=memory_bytes)
+    return Workload(setup, has_neighbour=False, is_exclusive=False, agents_model=model)
+
+
 WORKLOADS = {
     "queued": Workload(busy.WORKLOADS["turns_queued"].setup, has_neighbour=False),
     "saturated": Workload(_SATURATED),
     "roomy": Workload(_ROOMY, is_exclusive=False),
     "agents": Workload(_AGENTS, conversation_tokens_max=40_000),
+    **{f"branching_{model}": _branching(model, 1) for model in MODELS},
+    **{f"branching_{model}_ample": _branching(model, 16) for model in MODELS},
 }
 
 
@@ -63,10 +90,23 @@ class Run(NamedTuple):
     @property
     def cache_tokens(self) -> int:
         """Returns the size of the engine's cache. The turns follow ``setup`` in all arms."""
-        store_tokens = self.setup.memory_bytes // busy.TOKEN_BYTES
+        store_tokens = self.setup.memory_bytes // WORKLOADS[self.workload].token_bytes
         return self.setup.cache_tokens + (store_tokens if self.arm.kind == IDEAL else 0)
 
-    def plan(self) -> turns.Plan:
-        tokens_max = WORKLOADS[self.workload].conversation_tokens_max
-        with mock.patch.object(turns, "MODEL_TOKENS_MAX", tokens_max):
-            return turns.plan_of(self.setup, self.seed)
+    def plan(self) -> agents.Plan:
+        workload = WORKLOADS[self.workload]
+        if workload.agents_model:
+            return agents.plan_of(self.setup, self.seed)
+        with mock.patch.object(turns, "MODEL_TOKENS_MAX", workload.conversation_tokens_max):
+            plan = turns.plan_of(self.setup, self.seed)
+        system = bytes(turns.system_prompt(self.setup, self.seed))
+        whole = list(_with_histories([*plan.opening, *plan.settling, *plan.measured], system))
+        return agents.Plan(whole[: -len(plan.measured)], whole[-len(plan.measured) :])
+
+
+def _with_histories(planned: Iterable[turns.Turn], system: bytes) -> Iterator[agents.Turn]:
+    histories: dict[str, bytes] = {}
+    for session, question, answer_tokens in planned:
+        prompt = histories.get(session, system) + bytes(question)
+        histories[session] = prompt + bytes([agents.ANSWER_TOKEN] * answer_tokens)
+        yield agents.Turn(session, prompt, answer_tokens)

@@ -43,8 +43,9 @@ ARCHITECTURES = {
 }
 
 
-def write_model(folder: Path, kind: str, heads: int, layers: int | None) -> None:
+def write_model(folder: Path, kind: str, heads: int, layers: int | None, **changes: int) -> None:
     architecture, fields = ARCHITECTURES[kind]
+    fields = fields | changes
     if layers:
         fields = fields | {"num_hidden_layers": layers}
     model = getattr(transformers, f"{architecture}ForCausalLM")
