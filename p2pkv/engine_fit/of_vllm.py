@@ -187,7 +187,8 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.kv_cache_manager:KVCacheManager", "block_pool coordinator free(request)"),
     Uses(
         f"{_CORE}.kv_cache_manager:KVCacheManager",
-        "allocate_slots(request=, new_computed_blocks=, ...)",
+        """allocate_slots(request=, new_computed_blocks=, ...) free(request)
+        pop_blocks_for_free(request) get_block_ids(request_id)""",
     ),
     Uses(f"{_CORE}.kv_cache_manager:KVCacheBlocks", "blocks get_block_ids()"),
     Uses(f"{_CORE}.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
@@ -217,6 +218,13 @@ _SCHEDULER: list[FitRule] = [
         since=(0, 34),
     ),
     Uses(f"{_CORE}.single_type_kv_cache_manager:MambaManager", "_mid_block_states", since=(0, 35)),
+    Uses(
+        f"{_CORE}.single_type_kv_cache_manager:MambaManager",
+        """keep_decode_resume_state req_to_blocks
+        _decode_resume_block_idx(request_id, processed_tokens, num_prompt_tokens)""",
+        since=(0, 36),
+    ),
+    Uses("vllm.v1.request:Request", "num_in_flight_tokens", since=(0, 36)),
     Uses(
         f"{_CORE}.kv_cache_utils:KVCacheBlock",
         "block_id ref_cnt block_hash block_hash_num_tokens prev_free_block next_free_block",

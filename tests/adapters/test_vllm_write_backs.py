@@ -53,7 +53,9 @@ class Engine:
         self.next_evicted, self.store = [], Store()
         self.pool.free_block_queue = mock.Mock(num_free_blocks=0)
         self.pool.free_block_queue.iter_blocks_after = lambda _: iter(self.next_evicted)
-        toucher = mock.Mock(engine=1, capacity=1, store=StoreState.FULL)
+        self.pool.get_cached_block = lambda name, groups: self.cached.get((name, *groups))
+        self.toucher = mock.Mock(engine=1, capacity=1, store=StoreState.FULL, has_disk=False)
+        self.cached = {}
         self.policy = FixedPolicy(200 * BLOCK, BLOCK)
         self.scheduler = scheduling_of(
             Lookups(self.store, 0.0, Tally()),
@@ -61,7 +63,7 @@ class Engine:
             self.pool,
             layers,
             ranks,
-            caching=Caching(toucher, self.policy, mock.Mock()),
+            caching=Caching(self.toucher, self.policy, mock.Mock()),
         )
         self.request, self.unused, self.saves = request(blocks * BLOCK + 1), count(), []
         before(self)
@@ -79,11 +81,14 @@ class Engine:
                 self.pool.touch([block := self.pool.blocks[next(self.unused)]])
                 block.block_hash, block.block_hash_num_tokens = object(), start + group.block_tokens
                 table.append(block.block_id)
+                for name in self.request.block_hashes[start // BLOCK :][:1]:
+                    self.cached.setdefault((name, group.number), [block])
         self.scheduler.allocated(self.request, self.tables, 0)
 
-    def step(self, tokens=0):
+    def step(self, tokens=0, states=()):
         scheduled = {self.request.request_id: tokens} if tokens else {}
-        plan = self.scheduler.plan(scheduled, lambda _: self.tables, None, [])
+        offered = {self.request.request_id: states} if states else None
+        plan = self.scheduler.plan(scheduled, lambda _: self.tables, offered, [])
         self.request.num_computed_tokens += tokens
         self.saves += plan.saves
         return plan
@@ -92,8 +97,8 @@ class Engine:
         jobs, self.saves = {save.job: self.ranks for save in self.saves}, []
         self.scheduler.arrived((), jobs, jobs if fails else ())
 
-    def finish(self):
-        self.scheduler.save_last_window(self.request, self.tables)
+    def finish(self, states=()):
+        self.scheduler.save_last_window(self.request, self.tables, states)
         self.scheduler.finished(self.request)
         self.pool.free_blocks(self.pool.blocks[block] for table in self.tables for block in table)
 
@@ -169,6 +174,104 @@ def test_a_prefix_is_saved_when_a_second_request_runs_with_it(is_running, saved)
     engine.request = request(4 * BLOCK + 1, request_id="second")
     engine.admit(own=2)
     engine.step(2 * BLOCK + 1)
+    assert engine.saved == saved
+
+
+def start(engine, name, tokens, own):
+    engine.request = request(tokens, request_id=name)
+    engine.admit(own)
+    engine.step(tokens - own * BLOCK)
+
+
+@pytest.mark.parametrize("tokens", [4 * BLOCK + 1, 6 * BLOCK], ids=["no lookup", "lookup"])
+@pytest.mark.parametrize("was_alone", [False, True])
+def test_a_prefix_in_constant_use_is_saved_once(tokens, was_alone):
+    engine = Engine()
+    if was_alone:
+        engine.finish()
+        start(engine, "first", tokens, own=4)
+    assert not engine.saved
+    start(engine, "second", tokens, own=4)
+    assert engine.saved == [0, 1, 2, 3]
+    keys = engine.scheduler._keys.of(FULL, chain(4), 0, 4)
+    engine.store.values.update(dict.fromkeys(keys, b""))
+    engine.report()
+    engine.finish()
+    start(engine, "third", tokens, own=4)
+    assert not engine.saved
+
+
+def with_disk(engine):
+    engine.toucher.has_disk = True
+
+
+def test_beside_a_disk_new_blocks_are_saved_immediately_but_as_redundant():
+    engine = Engine(before=with_disk)
+    assert engine.saved == [0, 1, 2, 3]
+    assert engine.saves[0].ageing.how is Touching.REDUNDANT
+    engine.report()
+    engine.finish()
+    assert engine.write_back([3, 2, 1, 0]).blocks == [0, 1, 2, 3]
+
+
+def test_beside_a_disk_with_a_backlog_saves_are_deferred(offers):
+    assert not Engine(before=with_disk).saved
+
+
+@pytest.mark.parametrize("layers", [PLAIN, STATES], ids=["full", "recurrent"])
+def test_a_preempted_request_is_written_back_although_no_block_is_free(layers):
+    engine = Engine(layers)
+    engine.pool.touch(block for block in engine.pool.blocks if not block.ref_cnt)
+    engine.scheduler.preempting(engine.request, engine.tables)
+    engine.pool.free_blocks(engine.pool.blocks[b] for table in engine.tables for b in table)
+    other, engine.request = engine.request, request(BLOCK + 1, request_id="running")
+    engine.admit()
+    engine.pool.touch(block for block in engine.pool.blocks if not block.ref_cnt)
+    plan = engine.scheduler.plan({}, lambda _: None, None, [other.request_id])
+    assert [save.blocks for save in plan.saves] == [[0, 1, 2, 3]]
+    assert [*plan.cancelled, *engine.step().cancelled] == []
+
+
+def test_a_preemption_for_a_reset_holds_no_block():
+    engine = Engine()
+    engine.scheduler.forget_cached()
+    engine.scheduler.preempting(engine.request, engine.tables)
+    assert not engine.scheduler.busy
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_blocks_whose_checkpoint_only_the_store_has_are_written_back_for_a_waiting_request(fails):
+    engine, turn = Engine(STATES), request(6 * BLOCK, request_id="next")
+    engine.request.num_computed_tokens = 0
+    engine.step(engine.request.num_tokens, [(1, 8, 4 * BLOCK)])
+    engine.step()
+    engine.report()
+    engine.finish()
+    keys, values = engine.scheduler._keys, engine.store.values
+    values.update(dict.fromkeys(keys.of(STATES.groups[1], chain(4), 3, 4), b""))
+    for _ in range(2):
+        assert engine.scheduler.matched(turn, 0, 0) is None
+        engine.step()
+    assert engine.saved == [0, 1, 2, 3]
+    values.update(dict.fromkeys([] if fails else keys.of(FULL, chain(4), 0, 4), b""))
+    engine.report(fails)
+    assert engine.scheduler.matched(turn, 0, 0) == (0 if fails else 4 * BLOCK)
+
+
+def test_a_request_waits_for_no_write_back_of_blocks_that_end_at_no_checkpoint():
+    engine = Engine(STATES)
+    engine.finish()
+    assert engine.scheduler.matched(request(6 * BLOCK, request_id="next"), 0, 0) == 0
+
+
+@pytest.mark.parametrize(("save_generated", "saved"), [(True, [8]), (False, [])])
+def test_the_state_at_an_outputs_end_is_saved(save_generated, saved):
+    def short_prompt(engine):
+        engine.request.num_prompt_tokens = BLOCK + 1
+
+    engine = Engine(STATES, before=short_prompt, save_generated=save_generated)
+    engine.finish([(1, 8, 4 * BLOCK)])
+    engine.step()
     assert engine.saved == saved
 
 

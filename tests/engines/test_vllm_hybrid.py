@@ -3,6 +3,7 @@
 "Right" is the answer of an engine without the connector, which has computed everything itself.
 """
 
+import random
 from typing import NamedTuple
 
 import pytest
@@ -19,10 +20,11 @@ from vllm_forks import (
     stored,
 )
 from vllm_models import NEMOTRON, QWEN, SLIDING
-from vllm_traffic import differences, first_turns, next_turns, serve
+from vllm_traffic import TOKENS, differences, first_turns, next_turns, random_tokens, serve
 
 from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
+from p2pkv.engine_versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -162,6 +164,30 @@ def test_a_prefix_that_two_prompts_share_gets_a_recurrent_state_of_its_own(etcd,
     ):
         answers = one_by_one(engine, prompts)
     assert [answer.cached for answer in answers] == [0, 0, 192]
+
+
+def block_tokens(llm):
+    return core_of(llm).scheduler.block_size
+
+
+@pytest.mark.skipif((version_of("vllm") or ()) < (0, 36), reason="vLLM keeps no such state")
+@pytest.mark.parametrize("name", ["Nemotron-H", "Qwen3.5", "Qwen3.5, fine hashes"])
+def test_the_next_turn_loads_the_recurrent_state_at_the_end_of_the_answer(etcd, tmp_path, name):
+    family, chance = FAMILIES[name], random.Random(0)
+    model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
+    arguments = {"max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20} | family.arguments
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        Engine(model, connector(cluster), **arguments) as engine,
+        Engine(model, None, **arguments) as plain,
+    ):
+        end = 2 * engine.do(block_tokens)
+        # An answer's last token is not computed, so the first one ends exactly at the block's end.
+        first = [random_tokens(chance, end - TOKENS + beyond) for beyond in (1, 2, TOKENS - 2)]
+        second = next_turns(2, first, one_by_one(engine, first))
+        loaded, right = one_by_one(engine, second), one_by_one(plain, second)
+    assert [answer.cached for answer in loaded] == [end] * 3
+    assert differences(loaded, right, family.tolerance) == []
 
 
 @pytest.mark.parametrize(

@@ -76,6 +76,12 @@ class Toucher:
         copies = 1 + max(map(len, table.backups), default=0) if table else 1
         return USABLE * sum(self._local_sizes().values()) / copies / max(1, self.cache_bytes)
 
+    @property
+    def has_disk(self) -> bool:
+        """Returns True if a local node has a disk."""
+        known = self._cache.client.router.welcomes.of
+        return any(known[node].abilities.disk for node in self._cache.host.nodes if node in known)
+
     def submit(self, describe: Callable[[], Prompts]) -> None:
         """Builds and sends the touches of prompts in the background."""
         self._jobs.submit(describe)

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from types import FrameType
 from typing import Any, Self, TypeVar
 
@@ -209,6 +210,26 @@ def window_managers(manager: Any) -> list[Any]:
 
     kinds = managers.SlidingWindowManager, managers.ChunkedLocalAttentionManager
     return [group for group in group_managers(manager) if isinstance(group, kinds)]
+
+
+def output_states(manager: Any, request: Any) -> list[tuple[int, int, int]]:
+    """Returns the recurrent states that vLLM is about to cache at a finishing request's last block
+    boundary, each as (group, block, tokens). It does so from version 0.36 on."""
+    states, name = [], request.request_id
+    for number, group in enumerate(group_managers(manager)):
+        if getattr(group, "keep_decode_resume_state", False):
+            tokens = max(0, request.num_computed_tokens - request.num_in_flight_tokens)
+            at = group._decode_resume_block_idx(name, tokens, request.num_prompt_tokens)
+            if at is None or at >= len(table := group.req_to_blocks.get(name, ())):
+                return []
+            states.append((number, table[at].block_id, (at + 1) * group.block_size))
+    return states
+
+
+def cached_prefix(pool: Any, hashes: Iterable[bytes], group: int) -> list[int]:
+    """Returns a group's blocks for the leading ``hashes`` that vLLM's prefix cache has."""
+    cached = (pool.get_cached_block(name, [group]) for name in hashes)
+    return [blocks[0].block_id for blocks in takewhile(bool, cached)]
 
 
 def is_running(request: Any) -> bool:

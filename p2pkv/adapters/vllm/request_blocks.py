@@ -338,7 +338,7 @@ class RequestBlocks:
     def announce(self, hashes: Sequence[bytes], tokens: int) -> None:
         """Announces to other engines that the blocks after ``tokens`` will be saved later."""
         group = self._layers.groups[0]
-        # No hit ends within the output of a recurrent model, so nobody should wait for one.
+        # A recurrent model's hit needs a state too, which is saved after the announced blocks.
         if group.kind is LayerKind.FULL and not self._layers.recurrent:
             chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             self._placer.announce(chain, known, self._name_behind(tokens))

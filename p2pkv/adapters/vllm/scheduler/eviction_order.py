@@ -4,8 +4,9 @@ The order is set by recency updates (*touches*), and depends on the mode that ``
 has chosen. With *inclusive* caching, the store duplicates the GPU's blocks. A prompt is touched
 when its request finishes, so that all its blocks age from then on. With *exclusive* caching, a
 request's stored full-attention blocks are marked as *redundant* as soon as it runs, so that the
-store evicts them first, and its new ones are not saved. Blocks that other engines need are exempt.
-``write_backs.py`` saves the others before vLLM evicts them.
+store evicts them first, and its new ones are not saved, unless a local disk would keep them.
+``write_backs.py`` saves them before vLLM evicts them. Blocks that other engines or several
+running requests need are exempt.
 
 A hybrid model has sliding-window or recurrent layers besides full attention. It can use
 full-attention blocks only together with a *checkpoint*: the windows or states at the prompt's end.
@@ -18,6 +19,7 @@ conversation then needs the prefix from the store.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -27,17 +29,20 @@ from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Hit, Policy
 from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.vllm import internals
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.block_states import ONLY_IN_ENGINE, BlockEvent
+from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
 from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import CachedBlock, RequestState, State, Tables, held
 from p2pkv.adapters.vllm.scheduler.write_back_selection import Selection, WriteBackSelector
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
-from p2pkv.protocol.wire import Touching
+from p2pkv.protocol.wire import Touching, TouchSpan
 
 
 class Parts(NamedTuple):
@@ -74,6 +79,9 @@ class EvictionOrder:
         self.policy.capacity = lambda: self._toucher.capacity
         self._pool = self._held_blocks.pool
         self._write_back_selector = WriteBackSelector(self._pool)
+        self._states, self._checkpoints = self._write_back_selector.states, Checkpoints()
+        full = {group.number: self._shards[group.number] for group in self._layers.full}
+        self._redundant = Ageing(Touching.REDUNDANT, self._toucher.engine, full)
         late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
         self.write_backs = WriteBacks(
             self._write_back_selector,
@@ -92,6 +100,7 @@ class EvictionOrder:
         """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
         self._ended.clear()
         self._write_back_selector.forget()
+        self._checkpoints.forget()
         self.write_backs.forget()
         self.policy.reset()
         self._was_reset = True
@@ -105,12 +114,35 @@ class EvictionOrder:
         step = self._block // self._layers.hash_tokens
         return self._names.of(tracked.request)[step - 1 :: step]
 
+    def completes_hit(self, tracked: RequestState, found: Found, own: int) -> bool:
+        """Returns True while a waiting request's blocks are being written back for its hit.
+
+        vLLM may have its full-attention blocks beyond its ``own`` tokens, and only the store their
+        checkpoint. vLLM cannot combine the two, but the next lookup finds both in the store.
+        """
+        layers, policy = self._layers, self.policy
+        if layers.plain or not (found.complete and policy.trusts_write_backs):
+            return False
+        hashes, stored = tracked.request.block_hashes, max(own, found.full_prefix)
+        usable = hashes[: found.question.tokens_max // layers.hash_tokens]
+        end = self._checkpoints.last(usable, stored // layers.hash_tokens)
+        blocks: list[int] = []
+        for group in layers.full if end else ():
+            each = group.block_tokens // layers.hash_tokens
+            names = hashes[(stored // group.block_tokens + 1) * each - 1 : end : each]
+            cached = internals.cached_prefix(self._pool, names, group.number)
+            if len(cached) < len(names):  # An earlier checkpoint may be within reach.
+                reach = (stored // group.block_tokens + len(cached)) * each
+                end = self._checkpoints.last(hashes[:reach], stored // layers.hash_tokens)
+            blocks += cached[: max(0, end // each - stored // group.block_tokens)]
+        return bool(end and blocks) and self.write_backs.complete_hit(blocks, tracked.written_back)
+
     def admitted(
         self, tracked: RequestState, own: int, found: Found | None, tables: Tables, *, is_new: bool
     ) -> None:
         """Reports a request's admission to the caching policy. ``own`` of its tokens were in vLLM's
         prefix cache."""
-        tracked.checkpoint = {}
+        tracked.checkpoint, tracked.written_back = {}, set()
         for table in tables:
             self._write_back_selector.note_taken(table)
         foreign = found.blocks.foreign_tokens(own) if found else 0
@@ -141,9 +173,29 @@ class EvictionOrder:
             blocks = self._layers.blocks(end - start) * self._layers.blocks_per_block
             self.write_backs.load_started(tracked, blocks)
 
+    def preempting(self, tracked: RequestState, tables: Tables) -> None:
+        """Writes back the blocks of a request that vLLM is about to free, and to reuse at once."""
+        stop = min(self._planner.savable_blocks(tracked), tracked.saved, tracked.computed)
+        if not (stop and tracked.has_run and tracked.is_redundant) or self._was_reset:
+            return
+        self.write_backs.released(tracked)
+        earlier = self._note_checkpoints(tracked, stop * self._block)
+        unsaved = self._planner.place_deferred(
+            tracked, tables, stop, self._write_back_selector.homes_of
+        )
+        self._add_candidates(tracked, tables, stop * self._block, None, unsaved, earlier)
+        if self.policy.trusts_write_backs:
+            # A hybrid model resumes at its prompt's checkpoint, and needs every block before that.
+            prompt = 0 if self._layers.plain else tracked.request.num_prompt_tokens // self._block
+            needed, rest = (
+                self._held_blocks.unshared(self._full_blocks(tables, *part))
+                for part in ((0, min(prompt, stop)), (prompt, stop if self._layers.plain else 0))
+            )
+            self.write_backs.keep_preempted(needed, rest)
+
     def preempted(self, tracked: RequestState) -> None:
-        """Reports a preempted request's saved blocks to the policy. They are not written back, so
-        it must count those that are missing when the request resumes."""
+        """Reports a preempted request's saved blocks to the policy. It must count those that are
+        missing when the request resumes."""
         self.write_backs.released(tracked)
         is_saved = tracked.origin is not None and not tracked.has_gap
         if is_saved and not (tracked.is_for_others or self._was_reset):
@@ -161,45 +213,83 @@ class EvictionOrder:
         states: Mapping[str, Sequence[State]],
         tables_of: TablesOf,
     ) -> None:
-        """Handles a step's requests: calls ``begins`` for new ones, and records their
+        """Handles a step's requests: decides which of their saves are deferred, and records their
         checkpoints."""
         has_checkpoints = self._has_checkpoints
         for tracked in running:
+            request, name = tracked.request, tracked.request.request_id
+            to_prefill = request.num_prompt_tokens - request.num_computed_tokens
             if not tracked.has_run:
                 self.begins(tracked, tables_of)
+            elif to_prefill > 0 and tracked.is_redundant and (tables := tables_of(name)):
+                start = request.num_computed_tokens // self._block
+                self._states.apply(
+                    BlockEvent.DEFER, self._full_blocks(tables, start, tracked.computed)
+                )
             if has_checkpoints:
-                request, name = tracked.request, tracked.request.request_id
                 if name in states:
                     self._note_states(tracked, states[name])
-                if 0 < request.num_prompt_tokens - request.num_computed_tokens <= tokens[name]:
+                if 0 < to_prefill <= tokens[name]:
                     self._note_windows(tracked, tables_of)
 
     def begins(self, tracked: RequestState, tables_of: TablesOf) -> None:
         """Handles a request's first step after admission. Under exclusive caching, this marks its
         stored blocks as redundant, and defers the saves of the others, unless other requests or
         engines need them."""
-        tracked.has_run, tracked.deferred = True, range(0)
+        tracked.has_run, tracked.is_redundant = True, False
+        tracked.exclusive = tracked.deferred = range(0)
         if not (self._may_be_redundant(tracked) and tracked.origin is not None):
             return
         if not (tables := tables_of(tracked.request.request_id)):
             return
-        tracked.is_redundant, stop = True, self._planner.savable_blocks(tracked)
+        stop = self._planner.savable_blocks(tracked)
         start = max(tracked.inclusive_blocks, self._used_by_others(tables, stop))
-        self._planner.defer(tracked, tables, start, self._write_back_selector.homes_of)
+        # vLLM keeps no sliding window at an output's end, so only the store can serve a hit there.
+        prompt = tracked.request.num_prompt_tokens // self._block
+        tracked.exclusive = range(start, prompt if self._layers.windows else sys.maxsize)
+        tracked.is_redundant = True
+        self._save_shared(tracked, tables, min(start, stop))
+        self._states.apply(BlockEvent.DEFER, self._full_blocks(tables, start, tracked.computed))
+        # A disk keeps the blocks that the memory evicts, so they outlast a crash of the engine.
+        if not self._toucher.has_disk or self._blocks_of(tracked).wants_offers:
+            self._planner.defer(tracked, tables, self._write_back_selector.dirty_homes_of)
         if shared := min(stop, tracked.inclusive_blocks):
             self._touch(tracked, 0, shared, Touching.USED)()
         if start < stop:
             self._touch(tracked, start, stop, Touching.REDUNDANT)()
 
+    def _save_shared(self, tracked: RequestState, tables: Tables, stop: int) -> None:
+        """Has a request save the blocks before ``stop`` that it shares with running requests, and
+        that only the engine has. A prefix in constant use would never be written back."""
+        only_here = self._states.among(self._full_blocks(tables, 0, stop), ONLY_IN_ENGINE)
+        if not (shared := set(only_here).difference(self._held_blocks.unshared(only_here))):
+            return
+        self._states.apply(BlockEvent.SAVE, shared)
+        first = next(at for at in range(stop) if shared & {*self._full_blocks(tables, at, at + 1)})
+        if tracked.there:
+            self._touch(tracked, first, stop, Touching.USED)()
+        else:  # No lookup has shown that the store lacks them.
+            tracked.saved = min(tracked.saved, first)
+
+    def _full_blocks(self, tables: Tables, start: int, stop: int) -> list[int]:
+        """Returns the ids of a request's full-attention blocks at positions ``start:stop``."""
+        blocks: list[int] = []
+        for group in self._layers.full:
+            each = self._block // group.block_tokens
+            blocks += tables[group.number][start * each : stop * each]
+        return blocks
+
     def _may_be_redundant(self, tracked: RequestState) -> bool:
         return self.policy.is_exclusive and not (tracked.foreign_prefix or tracked.is_for_others)
 
-    def of_save(self, tracked: RequestState, start: int) -> Ageing | None:
-        """Returns the recency update for a save that begins at block ``start``, or None for
-        none."""
+    def of_save(self, tracked: RequestState, start: int, first: int) -> Ageing | None:
+        """Returns the recency update for a save of blocks from position ``start`` on, of which
+        ``first`` is the first that the store lacks. None is for no update."""
+        if start in tracked.exclusive and not tracked.deferred:
+            return self._redundant
         if not self._layers.names_are_blocks:
             return None
-        before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), start)
+        before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), first)
         return Ageing(Touching.USED, self._toucher.engine, self._shards, before)
 
     def _note_states(self, tracked: RequestState, states: Iterable[State]) -> None:
@@ -239,45 +329,76 @@ class EvictionOrder:
             return 0
         homes_of = self._write_back_selector.homes_of
         unsaved = self._planner.place_deferred(tracked, tables, stop, homes_of)
+        earlier = self._note_checkpoints(tracked, stop * self._block)
         if not (tracked.is_redundant and self.policy.is_exclusive):
             start = self._used_by_others(tables, tracked.shared_blocks)
             self._ended[tracked.request.request_id] = self._touch(
                 tracked, start, stop, Touching.USED
             )
             self._send_touches()
+        if earlier and not tracked.is_redundant:
+            self._toucher.submit(lambda: [earlier])
         if tracked.is_redundant or (self.policy.may_become_exclusive and not tracked.is_for_others):
             in_use = self._used_by_others(tables, stop)
             self.policy.finished(self._block_names(tracked), stop * self._block, in_use)
-            self._prepare_write_back(tracked, tables, stop * self._block, offer, unsaved)
+            runs = self._add_candidates(
+                tracked, tables, stop * self._block, offer, unsaved, earlier
+            )
+            if tracked.is_redundant:
+                self._keep_usable(tracked, runs)
         return stop
 
-    def _prepare_write_back(
+    def _note_checkpoints(self, tracked: RequestState, tokens: int) -> Sequence[TouchSpan]:
+        """Notes where a finishing request's first ``tokens`` have checkpoints. Returns the earlier
+        one that must age with them."""
+        layers, request = self._layers, tracked.request
+        if layers.plain:
+            return ()
+        ends = self._planner.prompt_ends(tracked) if layers.windows else [tracked.last_state]
+        shared = request.shared_prefix_boundary, tracked.parts_at
+
+        def positions(some: Iterable[int]) -> set[int]:
+            hits = (end - end % layers.hit_tokens for end in some)
+            return {hit // layers.hash_tokens for hit in hits if hit < tokens + self._block}
+
+        spans = partial(self._blocks_of(tracked).checkpoint_spans, self._names.of(request), ends)
+        prompt = request.num_prompt_tokens // layers.hash_tokens
+        own = positions([*ends, tokens] if layers.windows or tracked.has_output_state else ends)
+        return self._checkpoints.finished(
+            request.block_hashes, prompt, own, positions(shared), spans
+        )
+
+    def _add_candidates(
         self,
         tracked: RequestState,
         tables: Tables,
         tokens: int,
         offer: int | None,
-        unsaved: list[int],
-    ) -> None:
-        late, names = self._write_back_selector, self._names.of(tracked.request)
-        runs = self._candidate_runs(tracked, tables, tokens)
+        unsaved: set[int],
+        earlier: Sequence[TouchSpan],
+    ) -> list[Run]:
+        """Registers a request's first ``tokens`` for a write-back, and returns their runs."""
+        runs, names = self._candidate_runs(tracked, tables, tokens), self._names.of(tracked.request)
         ends = [*self._planner.window_ends(tracked), tracked.last_state, tokens]
-        companions = self._blocks_of(tracked).checkpoint_spans(names, ends)
-        late.add(
+        companions = [*self._blocks_of(tracked).checkpoint_spans(names, ends), *earlier]
+        self._write_back_selector.add(
             runs,
             is_redundant=tracked.is_redundant,
             companions=companions,
             offer=offer,
             unsaved=unsaved,
         )
-        if not tracked.is_redundant:
-            return
+        if companions and tracked.is_redundant:
+            self._toucher.submit(lambda: [companions])
+        return runs
+
+    def _keep_usable(self, tracked: RequestState, runs: Sequence[Run]) -> None:
+        """Makes vLLM keep a finishing request's checkpoint as long as its ``runs``. Writes those
+        back if the checkpoint is gone, or if vLLM may evict them before a sweep."""
         checkpoint = [b for b in chain(*tracked.checkpoint.values()) if b.cached_as is not None]
         cached = [each.block for each in checkpoint if self._is_cached(each)]
-        late.note_taken(cached)
+        self._write_back_selector.note_taken(cached)
         self._held_blocks.refresh(cached)
-        if companions:
-            self._toucher.submit(lambda: [companions])
         if self.policy.trusts_write_backs:
             blocks = chain.from_iterable(run.blocks for run in runs)
             own = partial(self._held_blocks.unshared, blocks)
@@ -288,10 +409,10 @@ class EvictionOrder:
         layers, names, runs = self._layers, self._names.of(tracked.request), []
         for group in reversed(layers.groups):  # The windows come first, so they are evicted last.
             if group.kind is LayerKind.FULL:
-                # A dirty prefix that is still in use is registered again by its last request.
+                # A prefix that is still in use is registered again by its last request.
                 table = tables[group.number]
                 start = self._held_blocks.used_by_others(
-                    table[: self._write_back_selector.dirty_prefix(table)]
+                    table[: self._write_back_selector.safe_prefix(table)]
                 )
                 needed = layers.needed(group, start * group.block_tokens, tokens)
                 blocks = held(needed, table, self._held_blocks.null_block)

@@ -64,7 +64,7 @@ class SavePlanner:
         names: BlockNames,
         saving: InFlightSaves[InStore],
         pace: CostModel,
-        ageing_of: Callable[[RequestState, int], Ageing | None],
+        ageing_of: Callable[[RequestState, int, int], Ageing | None],
     ) -> None:
         self._eviction_position_of = ageing_of
         self._blocks_of = blocks_of
@@ -137,12 +137,10 @@ class SavePlanner:
         """Returns how many of the request's blocks are computed, and allowed in the store."""
         return min(tracked.request.num_computed_tokens, self._savable(tracked)[1]) // self._block
 
-    def defer(self, tracked: RequestState, tables: Tables, start: int, homes_of: HomesOf) -> None:
-        """Leaves the full-attention blocks from ``start`` on to their write-back. So it does with
-        earlier ones that are candidates already, unless they are never redundant."""
-        # vLLM keeps no sliding window at an output's end, so only the store can serve a hit there.
-        prompt = tracked.request.num_prompt_tokens // self._block
-        tracked.deferred = range(start, prompt if self._windows else sys.maxsize)
+    def defer(self, tracked: RequestState, tables: Tables, homes_of: HomesOf) -> None:
+        """Leaves a request's ``exclusive`` blocks to their write-back. So it does with earlier ones
+        that await theirs already, unless they are never redundant."""
+        tracked.deferred, start = tracked.exclusive, tracked.exclusive.start
         first = max(tracked.saved, tracked.inclusive_blocks)
         if not (tracked.there and first < start):
             return
@@ -158,17 +156,17 @@ class SavePlanner:
 
     def place_deferred(
         self, tracked: RequestState, tables: Tables, stop: int, homes_of: HomesOf
-    ) -> list[int]:
+    ) -> set[int]:
         """Gives homes and directory entries to a finishing request's deferred blocks before
         ``stop``. Other engines recognize a conversation that has moved to them by its entries.
 
         Returns the ids of the blocks that no earlier request has had.
         """
-        request, unsaved = tracked.request, list[int]()
+        request, unsaved = tracked.request, set[int]()
         start, stop = tracked.deferred.start, min(stop, tracked.deferred.stop)
         for group in self._layers.full if start < stop else ():
             _, blocks = self._homes_of_unsaved(tracked, tables, group, start, stop, homes_of)
-            new, unsaved = list(blocks), [*unsaved, *blocks.values()]
+            new, unsaved = list(blocks), unsaved.union(blocks.values())
             chain, step = self._names.savable(request), self._layers.name_tokens(group)
             # Each part gets an entry at its end, since the next prompt may leave the output out.
             output = bisect_left(new, request.num_prompt_tokens // step)
@@ -198,10 +196,13 @@ class SavePlanner:
     def window_ends(self, tracked: RequestState) -> list[int]:
         """Returns the token positions at which to save sliding windows, because a later prompt may
         resume there. The output's end is not known yet, so it is not included."""
-        request, limit = tracked.request, self._limit(tracked)
-        prompt = request.num_prompt_tokens
-        ends = [max(0, prompt - min(TEMPLATE_TOKENS, self._block)), prompt - 1, prompt]
-        ends += [request.shared_prefix_boundary, tracked.parts_at]
+        limit, shared = self._limit(tracked), tracked.request.shared_prefix_boundary
+        return [*self.prompt_ends(tracked), min(shared, limit), min(tracked.parts_at, limit)]
+
+    def prompt_ends(self, tracked: RequestState) -> list[int]:
+        """Returns those of the ``window_ends`` at which a prompt that extends this one resumes."""
+        prompt, limit = tracked.request.num_prompt_tokens, self._limit(tracked)
+        ends = max(0, prompt - min(TEMPLATE_TOKENS, self._block)), prompt - 1, prompt
         return [min(end, limit) for end in ends]
 
     def _unsaved(self, tracked: RequestState, group: LayerGroup, blocks: Held) -> Held:
@@ -209,9 +210,7 @@ class SavePlanner:
         there = tracked.there[self._layers.groups.index(group)] if tracked.there else ()
         return {name: b for name, b in blocks.items() if name >= len(there) or not there[name]}
 
-    def save_blocks(
-        self, running: Sequence[RequestState], scheduled: Mapping[str, int], tables_of: TablesOf
-    ) -> None:
+    def save_blocks(self, running: Sequence[RequestState], tables_of: TablesOf) -> None:
         """Plans the saves of attention-layer blocks that are ready to be saved after this step.
 
         If saves have reached their limit on pinned blocks, the remaining blocks are postponed to a
@@ -219,9 +218,7 @@ class SavePlanner:
         """
         endangered = self._endangered(running)
         for tracked in running:
-            request, is_endangered = tracked.request, tracked in endangered
-            tokens = request.num_computed_tokens + scheduled[request.request_id]
-            full = tracked.computed = tokens // self._block
+            full, is_endangered = tracked.computed, tracked in endangered
             if full > tracked.saved and (full > tracked.considered or is_endangered):
                 self._consider(tracked, tables_of, is_endangered=is_endangered)
 
@@ -380,7 +377,7 @@ class SavePlanner:
                 # stored last.
                 first = self._layers.groups[0].number
                 save.runs.sort(key=lambda run: run.group == first)
-            eviction_position = self._eviction_position_of(tracked, next(iter(wanted[0][1])))
+            eviction_position = self._eviction_position_of(tracked, start, next(iter(wanted[0][1])))
             save = save._replace(is_computed=is_computed, length=stop, ageing=eviction_position)
             self._in_flight_saves.add(save, note)
             for run in save.runs:
@@ -418,37 +415,54 @@ class SavePlanner:
     def save_states(
         self, tracked: RequestState, states: Sequence[State], step_tokens: int, tables_of: TablesOf
     ) -> None:
-        """Plans the saves of the recurrent states that vLLM keeps in this step.
-
-        If a state's position is inside a block, the partly filled attention-layer blocks are saved
-        with it, since a hit at that position needs both.
-        """
-        name, layers = tracked.request.request_id, self._layers
-        (chain, savable), tables = self._savable(tracked), tables_of(name)
+        """Plans the saves of the recurrent states that vLLM keeps in this step."""
+        request = tracked.request
+        tables = tables_of(request.request_id)
         for end in sorted({tokens for _, _, tokens in states}):
-            if end > savable or end % layers.hit_tokens or not tables:
-                continue
             offered = {number: block for number, block, tokens in states if tokens == end}
-            groups = (group for group in layers.groups if group.number in offered)
-            if not all(_is_certain(tracked.request, step_tokens, end, group) for group in groups):
+            groups = (group for group in self._layers.groups if group.number in offered)
+            is_certain = all(_is_certain(request, step_tokens, end, group) for group in groups)
+            if is_certain and tables and self._save_states_at(tracked, end, offered, tables):
+                tracked.last_state = max(tracked.last_state, end)
+
+    def save_output_states(
+        self, tracked: RequestState, states: Sequence[State], tables: Tables
+    ) -> None:
+        """Plans the save of the recurrent states that vLLM keeps at a finished output's end."""
+        ends = {tokens for _, _, tokens in states}
+        if len(ends) == 1 and (end := ends.pop()) <= tracked.saved * self._block:
+            offered = {number: block for number, block, _ in states}
+            tracked.has_output_state = self._save_states_at(tracked, end, offered, tables)
+
+    def _save_states_at(
+        self, tracked: RequestState, end: int, offered: Mapping[int, int], tables: Tables
+    ) -> bool:
+        """Saves the ``offered`` block of each recurrent group as its state after ``end`` tokens.
+        Returns True if the store has the states, or will.
+
+        If that position is inside a block, the partly filled attention-layer blocks are saved too,
+        since a hit there needs both.
+        """
+        layers, (chain, savable) = self._layers, self._savable(tracked)
+        if end > savable or end % layers.hit_tokens:
+            return False
+        wanted: list[tuple[LayerGroup, Held]] = []
+        for group in layers.groups:
+            if group.kind is not LayerKind.RECURRENT:
+                partial_block = layers.needed(group, end - end % self._block, end)
+                blocks = held(partial_block, tables[group.number], self._held_blocks.null_block)
+            elif group.number in offered:
+                blocks = {layers.needed(group, 0, end).names[-1]: offered[group.number]}
+            else:
                 continue
-            wanted: list[tuple[LayerGroup, Held]] = []
-            for group in layers.groups:
-                if group.kind is not LayerKind.RECURRENT:
-                    partial_block = layers.needed(group, end - end % self._block, end)
-                    blocks = held(partial_block, tables[group.number], self._held_blocks.null_block)
-                elif group.number in offered:
-                    blocks = {layers.needed(group, 0, end).names[-1]: offered[group.number]}
-                else:
-                    continue
-                if unsaved := self._unsaved(tracked, group, blocks):
-                    wanted.append((group, unsaved))
-            if wanted and not self._may_save():
-                self.unsaved[NotSaved.TOO_SLOW] += 1
-                continue
-            if wanted:
-                self._in_flight_saves.add_after_step(self._transfer(tracked, chain, wanted))
-            tracked.last_state = max(tracked.last_state, end)
+            if unsaved := self._unsaved(tracked, group, blocks):
+                wanted.append((group, unsaved))
+        if wanted and not self._may_save():
+            self.unsaved[NotSaved.TOO_SLOW] += 1
+            return False
+        if wanted:
+            self._in_flight_saves.add_after_step(self._transfer(tracked, chain, wanted))
+        return True
 
 
 def _is_certain(request: VllmRequest, step_tokens: int, end: int, group: LayerGroup) -> bool:

@@ -194,8 +194,8 @@ class ConnectorScheduler:
     def _blocks_of(self, tracked: RequestState) -> RequestBlocks:
         return self._lookups.blocks(tracked.lookups, self._keys)
 
-    def _eviction_position_of(self, tracked: RequestState, start: int) -> Ageing | None:
-        return self.ageing.of_save(tracked, start) if self.ageing else None
+    def _eviction_position_of(self, tracked: RequestState, start: int, first: int) -> Ageing | None:
+        return self.ageing.of_save(tracked, start, first) if self.ageing else None
 
     def forget_stored(self) -> None:
         """Forgets what was found or saved so far, since it is no longer in the store."""
@@ -302,6 +302,9 @@ class ConnectorScheduler:
         self._tried.add(request.request_id)
         free_tokens = self._held_blocks.free * self._block // self._layers.blocks_per_block
         tokens = self._matcher.matched(tracked, computed_tokens, now, free_tokens)
+        found = tracked.found
+        if found and self.ageing and self.ageing.completes_hit(tracked, found, computed_tokens):
+            tokens = None
         tracked.hit_tokens = computed_tokens + (tokens or 0)
         self._blocked = None if tokens is None else tracked
         return tokens
@@ -448,9 +451,12 @@ class ConnectorScheduler:
                 if tracked := self._tracked.get(name):
                     self._planner.save_states(tracked, offered, scheduled.get(name, 0), tables_of)
             running = list(filter(None, map(self._tracked.get, scheduled)))
+            for tracked in running:
+                tokens = tracked.request.num_computed_tokens + scheduled[tracked.request.request_id]
+                tracked.computed = tokens // self._block
             if self.ageing:
                 self.ageing.scheduled(running, scheduled, states or {}, tables_of)
-            self._planner.save_blocks(running, scheduled, tables_of)
+            self._planner.save_blocks(running, tables_of)
         if self.ageing:
             self.ageing.step([*loads, *self._in_flight_saves.planned], scheduled, self._now)
         self._waiting.end_step(self._now, blocked)
@@ -604,17 +610,26 @@ class ConnectorScheduler:
                 stored.append(Stored(request, start, _by_block(keys, shards), local))
         return stored
 
-    def save_last_window(self, request: VllmRequest, tables: Tables) -> None:
-        """Saves a request's remaining blocks and last sliding windows. Call it before
-        ``finished``."""
+    def save_last_window(
+        self, request: VllmRequest, tables: Tables, states: Sequence[State] = ()
+    ) -> None:
+        """Saves a request's remaining blocks, and the sliding windows and recurrent ``states`` at
+        its output's end. Call it before ``finished``."""
         if not (tracked := self._allocated(request.request_id)):
             return
         self._planner.save_rest(tracked, tables)
+        if self._writes and not tracked.has_gap:
+            self._planner.save_output_states(tracked, states, tables)
         if self.ageing:
             stop = self.ageing.ends(tracked, tables, self._disk_admission.defer(tracked, tables))
             if tracked.deferred:  # Its write-back no longer has the tokens that an event needs.
                 start = tracked.deferred.start
                 self._note_stored(InStore(request, self._blocks_of(tracked), start, stop))
+
+    def preempting(self, request: VllmRequest, tables: Tables) -> None:
+        """Notes that vLLM is about to free the blocks of a running request."""
+        if self.ageing and (tracked := self._allocated(request.request_id)):
+            self.ageing.preempting(tracked, tables)
 
     def proof(self, request: VllmRequest) -> str | None:
         """Returns the proof that lets a decode engine save this prompt's blocks, or None."""

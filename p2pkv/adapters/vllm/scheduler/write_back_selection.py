@@ -5,27 +5,30 @@ loaded ones are marked as *redundant*, so that the store evicts them first. They
 written back before vLLM drops them. ``write_backs.py`` decides when that happens.
 
 The blocks of a finished request become *candidates*. A candidate is *dirty* if its request ran
-under exclusive caching, and it has not been written back since. Candidates are selected for a
-write-back in three ways:
+under exclusive caching, and it has not been written back since (see ``block_states.py``).
+Candidates are selected for a write-back in four ways:
 
 * A *sweep* advances a cursor through vLLM's queue of free blocks, ahead of the evictions. With a
   hybrid model, it continues to the start of a conversation. Once vLLM has evicted the end, it
   cannot use the rest, for which it has no window or state. So the store must have all of it by
   then.
 * If vLLM might evict a finishing request's blocks before a sweep reaches them, they are written
-  back immediately (``WriteBacks.keep``).
+  back immediately (``WriteBacks.keep``). So are those of a request that is being preempted.
+* A waiting request of a hybrid model may be unable to use them, since only the store has their
+  checkpoint. They are then written back, so that it can load them (``WriteBacks.complete_hit``).
 * A *flush* runs before the engine stops or sleeps, if any candidate is dirty. It takes the
   candidates newest first, up to the store's estimated capacity.
 
-In the first two cases, the blocks leave the queue while they are written, and return just before
+In the first three cases, the blocks leave the queue while they are written, and return just before
 the cursor. Several such write-backs may be in flight.
 
 The following steps show that a write-back never stores a wrong block under a key:
 
-1. A block becomes a candidate only through a request that has finished, and was allowed to save it
-   at its end (``SavePlanner.savable_blocks``). The candidate keeps the key that the request found
-   or chose for the block. The worker checks each block for NaNs. It may write a conversation's end
-   before it finds one in the start, but a NaN spreads to every block that is computed from it.
+1. A block becomes a candidate only through a request that finishes or is preempted, and is then
+   allowed to save it (``SavePlanner.savable_blocks``). The candidate keeps the key that the request
+   found or chose for the block. The worker checks each block for NaNs. It may write a
+   conversation's end before it finds one in the start, but a NaN spreads to every block that is
+   computed from it.
 2. Candidates are full blocks of full attention or of a sliding window. This excludes recurrent
    states (vLLM moves them between blocks), partial blocks (vLLM fills them later), and the windows
    of a draft model for speculative decoding.
@@ -59,6 +62,14 @@ from typing import Any
 
 from p2pkv.adapters.vllm import patches
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.adapters.vllm.scheduler.block_states import (
+    DIRTY,
+    STORED,
+    UNSAVED,
+    UNWRITTEN,
+    BlockEvent,
+    BlockStates,
+)
 from p2pkv.adapters.vllm.scheduler.write_back_margin import Demand
 from p2pkv.protocol.wire import TouchSpan
 
@@ -124,10 +135,7 @@ class WriteBackSelector:
         self._pool = pool
         self._candidates: dict[int, Candidate] = {}
         """The candidates by block id, oldest first. They stay after a write-back, for a flush."""
-        self._unwritten: set[int] = set()
-        self._dirty: set[int] = set()
-        self._unsaved: set[int] = set()
-        """The dirty blocks that have never been saved since they were computed."""
+        self.states = BlockStates(len(pool.blocks))
         self._passed: OrderedDict[int, Any] = OrderedDict()
         """The hash objects of the blocks before the cursor, which need no write-back."""
         self._budget = STEP_BLOCKS_MAX
@@ -137,7 +145,7 @@ class WriteBackSelector:
 
     @property
     def has_dirty(self) -> bool:
-        return bool(self._dirty)
+        return self.states.has_any(DIRTY)
 
     def add(
         self,
@@ -146,7 +154,7 @@ class WriteBackSelector:
         is_redundant: bool,
         companions: Sequence[TouchSpan] = (),
         offer: int | None = None,
-        unsaved: Iterable[int] = (),
+        unsaved: Set[int] = frozenset(),
     ) -> None:
         """Registers the blocks of a finishing request, which still holds them, as candidates.
 
@@ -161,9 +169,10 @@ class WriteBackSelector:
                         self._drop(block)
                     candidates[block] = cached_as, name, place
                     added.append(block)
-        self._unwritten.update(added)
-        self._dirty.update(added if is_redundant else ())
-        self._unsaved.update(self._dirty.intersection(unsaved))
+        self.states.apply(
+            BlockEvent.FINISH_EXCLUSIVE if is_redundant else BlockEvent.FINISH_INCLUSIVE, added
+        )
+        self.states.apply(BlockEvent.FINISH_UNSAVED, filter(unsaved.__contains__, added))
         self.note_taken(added)
 
     def _valid(self, block: int) -> Candidate | None:
@@ -171,16 +180,18 @@ class WriteBackSelector:
         is_valid = candidate and candidate[0] is self._pool.blocks[block].block_hash
         return candidate if is_valid else None
 
-    def _drop(self, block: int) -> None:
-        self._dropped += block in self._dirty
-        self._unwritten.discard(block)
-        self._dirty.discard(block)
-        self._unsaved.discard(block)
+    def _is_dirty(self, block: int) -> bool:
+        return self.states.of(block) in DIRTY and self._valid(block) is not None
 
-    def dirty_prefix(self, blocks: Sequence[int]) -> int:
-        """Returns how many leading blocks are dirty candidates."""
-        count = len(list(takewhile(self._dirty.__contains__, blocks)))
-        return count if count and self._valid(blocks[count - 1]) else 0
+    def _drop(self, block: int) -> None:
+        self._dropped += self.states.of(block) in DIRTY
+        self.states.apply(BlockEvent.EVICT, [block])
+
+    def safe_prefix(self, blocks: Sequence[int]) -> int:
+        """Returns how many leading blocks are stored, or are due for a write-back."""
+        count = len(list(takewhile(UNWRITTEN.__contains__, map(self.states.of, blocks))))
+        last = blocks[count - 1] if count else None
+        return count if last is None or self.states.of(last) == STORED or self._valid(last) else 0
 
     def _all_valid(self, blocks: Iterable[int]) -> Selection:
         """Works like ``_valid`` for many blocks."""
@@ -190,6 +201,9 @@ class WriteBackSelector:
     def homes_of(self, blocks: Iterable[int]) -> dict[int, int]:
         """Returns the home under which each candidate among these blocks is written back."""
         return {block: found[2].run.home for block, found in self._all_valid(blocks).items()}
+
+    def dirty_homes_of(self, blocks: Iterable[int]) -> dict[int, int]:
+        return self.homes_of(self.states.among(blocks, DIRTY))
 
     def select(self, blocks: Iterable[int]) -> Selection:
         """Returns the candidates among these blocks, but only the first for each store key.
@@ -206,15 +220,15 @@ class WriteBackSelector:
     def newest_first(self) -> Selection:
         return self.select(reversed(self._candidates))
 
-    def take_unsaved(self, selection: Selection) -> set[int]:
-        """Returns the blocks that this write-back is the first to save."""
-        unsaved = self._unsaved.intersection(selection)
-        self._unsaved -= unsaved
+    def begin_write(self, selection: Selection) -> set[int]:
+        """Notes the start of a write-back. Returns the blocks that it is the first to save."""
+        unsaved = set(self.states.among(selection, {UNSAVED}))
+        self.states.apply(BlockEvent.BEGIN_WRITE, selection)
         return unsaved
 
     def note_reused(self, blocks: Iterable[int]) -> None:
         """Drops the dirty candidates among ``blocks`` that vLLM has evicted and reallocated."""
-        for block in self._dirty.intersection(blocks):
+        for block in self.states.among(blocks, DIRTY):
             if not self._valid(block):
                 self._drop(block)
 
@@ -224,7 +238,8 @@ class WriteBackSelector:
         return dropped
 
     def forget(self) -> None:
-        self._candidates, self._unwritten, self._dirty, self._unsaved = {}, set(), set(), set()
+        self._candidates = {}
+        self.states.clear()
         self.rewind()
 
     # -- the cursor
@@ -261,12 +276,12 @@ class WriteBackSelector:
         self._budget = STEP_BLOCKS_MAX
         if self._cursor():
             first = next(self._pool.free_block_queue.iter_blocks_after(None)).block_id
-            if first in self._dirty and first not in self._passed and self._valid(first):
+            if first not in self._passed and self._is_dirty(first):
                 self.rewind()  # Another connector has reordered the queue.
 
     def _continues(self, block: int | None, later: int) -> bool:
         """Returns True if a hit in a hybrid model needs both blocks, and ``later`` is dirty."""
-        if block is None or later not in self._dirty:
+        if block is None or self.states.of(later) not in DIRTY:
             return False
         one, other = self._valid(block), self._valid(later)
         return bool(
@@ -296,12 +311,12 @@ class WriteBackSelector:
         of a hybrid model's conversation that has some."""
         count, reused = demand.waiting + demand.prefills, demand.reused
         reach, clean = count + demand.headroom, self._margin(reused)
-        lacking, dirty = reach - clean, self._dirty
+        lacking, state_of = reach - clean, self.states.of
         for block in self._after_cursor(self._budget if lacking > 0 else 0):
             self._budget -= 1
             if (number := block.block_id) in reused:
                 continue
-            if number in dirty and self._valid(number):
+            if state_of(number) in DIRTY and self._valid(number):
                 return True
             if not (lacking := lacking - 1):
                 break
@@ -321,7 +336,8 @@ class WriteBackSelector:
         ``is_idle``, a long search delays no request, so the cursor may pass any number of blocks.
         """
         room, due, passing = min(room, STEP_BLOCKS_MAX), list[int](), dict[int, Any]()
-        eligible, reused = self._dirty if only_redundant else self._unwritten, demand.reused
+        eligible, state_of = DIRTY if only_redundant else UNWRITTEN, self.states.of
+        reused = demand.reused
         last = cursor.block_id if (cursor := self._cursor()) else None
         wanted = demand.margin - self._margin(reused) - demand.writing
         allowed = demand.margin_max - len(self._passed) - demand.writing
@@ -329,7 +345,7 @@ class WriteBackSelector:
             number = block.block_id
             if wanted <= 0 and not (len(passing) < allowed and self._continues(last, number)):
                 break
-            if number in eligible:
+            if state_of(number) in eligible:
                 if len(due) >= room:
                     break
                 due.append(number)
@@ -337,7 +353,7 @@ class WriteBackSelector:
             last, passing[number] = number, block.block_hash
         selection = self.select(reversed(due))
         self.note_reused(others := list(filterfalse(selection.__contains__, due)))
-        self._dirty.difference_update(others)  # The rest are duplicates.
+        self.states.apply(BlockEvent.SAVE, self._all_valid(others))  # The rest are duplicates.
         self._passed.update({b: passing[b] for b in filterfalse(selection.__contains__, passing)})
         return WriteBack(selection, list(passing))
 
@@ -360,9 +376,10 @@ class WriteBackSelector:
         }
         self.note_taken(moved)
         patches.move_free_blocks(self._pool, [pool[number] for number in moved], self._cursor())
+        self.states.apply(
+            BlockEvent.CANCEL_WRITE if write_back.is_cancelled else BlockEvent.END_WRITE, own
+        )
         if write_back.is_cancelled:
             self.rewind()
-            return
-        passed.update(moved)
-        self._unwritten.difference_update(own)
-        self._dirty.difference_update(own)
+        else:
+            passed.update(moved)
