@@ -22,7 +22,7 @@ class KeyPins:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._pins: dict[bytes, tuple[Object, dict[bytes, int]]] = {}
-        self._keys_by_bucket: dict[int, set[bytes]] = defaultdict(set)
+        self._keys_by_bucket: dict[int, dict[bytes, None]] = defaultdict(dict)
         self._ending: dict[int, set[tuple[bytes, bytes]]] = {}
         """The (owner, key) pairs of all pins, grouped by expiry time.
 
@@ -49,7 +49,7 @@ class KeyPins:
             until = max(until, self._remove(owner, item.key, owners))
             owners[owner] = until
             self._pins[item.key] = item, owners
-            self._keys_by_bucket[item.bucket].add(item.key)
+            self._keys_by_bucket[item.bucket][item.key] = None
             self._ending.setdefault(until, set()).add((owner, item.key))
             self._first_end = min(self._first_end, until)
             self._sweep()
@@ -76,7 +76,7 @@ class KeyPins:
     def _forget(self, key: bytes) -> None:
         """Drops the record of a key's pins, and leaves the store as it is."""
         item, owners = self._pins.pop(key)
-        self._keys_by_bucket[item.bucket].remove(key)
+        del self._keys_by_bucket[item.bucket][key]
         for owner in list(owners):
             self._remove(owner, key, owners)
 
