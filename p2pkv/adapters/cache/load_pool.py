@@ -19,7 +19,8 @@ class LoadPool(JobPool):
     def __init__(self, threads: int, limits: BacklogLimits) -> None:
         super().__init__("p2pkv-loads", threads, limits)
         self._local = JobPool("p2pkv-local-loads", threads, limits)
-        self._from_disk = JobPool("p2pkv-disk-loads", threads, limits)
+        # Concurrent loads would share the disk, and could all miss their deadlines.
+        self._from_disk = JobPool("p2pkv-disk-loads", 1, limits)
 
     def pool_for(self, *, is_local: bool, on_disk: bool = False) -> JobPool:
         """Returns the pool of a load. It is local if all its values are in this host's memory."""
