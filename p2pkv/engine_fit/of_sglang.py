@@ -255,7 +255,14 @@ _LATE_SAVES: list[FitRule] = [
         evictable_size() token_to_kv_pool_allocator""",
     ),
     Contains(f"{_SRT}.mem_cache.common", ("tree_cache.checkpoint(", "tree_cache.on_release(")),
-    Uses(f"{_PIPELINE}:BufferModePipeline", "flush_pending_writes()"),
+    Uses(
+        f"{_PIPELINE}:BufferModePipeline",
+        "flush_pending_writes() backup_pending(node_id) pending_write_queue write_staged_tokens_",
+    ),
+    Contains(
+        f"{_PIPELINE}:BufferModePipeline.flush_pending_writes",
+        ("intent.snapshot", "snapshot.node_id"),
+    ),
     Contains(
         f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache.check_hicache_events",
         ("self.buffer_pipeline.flush_pending_writes()",),

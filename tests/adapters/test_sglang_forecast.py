@@ -21,11 +21,31 @@ def exclusive():
     return forecast
 
 
+def test_a_match_by_a_waiting_request_makes_other_nodes_due_but_not_its_own_again():
+    forecast = exclusive()
+    for name in range(10):
+        forecast.released([(name, 100)], is_owed=True)
+    assert list(forecast.take_due(POOL, 0)) == [0]
+    forecast.matched([(0, 100)])
+    assert list(forecast.take_due(POOL, 0)) == [1]
+    assert list(forecast.take_due(POOL, POOL)) == list(range(2, 10))
+
+
+def test_only_older_nodes_are_evicted_before_one_that_is_being_written_back():
+    forecast = exclusive()
+    for name in range(10):
+        forecast.released([(name, 100)], is_owed=True)
+    due = forecast.take_due(POOL, 200)
+    assert [forecast.tokens_before(node, POOL) for node in due.values()] == [0, 100, 200]
+    forecast.matched([(0, 100)])
+    assert forecast.tokens_before(due[2], POOL) == 100
+
+
 def turned_over():
     forecast = exclusive()
     for name in range(8):
         forecast.released([(name, 100)], is_owed=False)
-        assert forecast.take_due(POOL, 0) == []
+        assert list(forecast.take_due(POOL, 0)) == []
     return forecast
 
 
@@ -33,28 +53,28 @@ def test_radix_nodes_are_written_back_in_release_order_and_tail_first():
     forecast = exclusive()
     forecast.released([("start", 100), ("end", 100)], is_owed=False)
     forecast.released([("later", 100)], is_owed=False)
-    assert forecast.take_due(POOL, 0) == []
-    assert forecast.take_due(POOL, POOL) == ["end", "start", "later"]
+    assert list(forecast.take_due(POOL, 0)) == []
+    assert list(forecast.take_due(POOL, POOL)) == ["end", "start", "later"]
 
 
 def test_more_is_written_back_when_running_or_waiting_requests_need_more_tokens():
     forecast = turned_over()
-    assert forecast.take_due(POOL - 150, 0) == [0]
-    assert forecast.take_due(POOL - 150, 200) == [1, 2]
+    assert list(forecast.take_due(POOL - 150, 0)) == [0]
+    assert list(forecast.take_due(POOL - 150, 200)) == [1, 2]
 
 
 def test_a_reused_radix_node_is_written_back_last():
     forecast = turned_over()
     assert forecast.held([0])
-    assert forecast.take_due(POOL - 150, 100) == [1]
+    assert list(forecast.take_due(POOL - 150, 100)) == [1]
     forecast.released([(0, 100)], is_owed=True)
-    assert forecast.take_due(POOL, POOL) == [2, 3, 4, 5, 6, 7, 0]
+    assert list(forecast.take_due(POOL, POOL)) == [2, 3, 4, 5, 6, 7, 0]
 
 
 def test_a_saturated_engine_writes_a_request_back_at_its_end():
     forecast = exclusive()
     forecast.released([("ended", 100)], is_owed=False)
-    assert forecast.take_due(150, 0) == ["ended"]
+    assert list(forecast.take_due(150, 0)) == ["ended"]
 
 
 def test_inclusive_caching_only_completes_write_backs_left_from_exclusive_caching():
@@ -62,7 +82,7 @@ def test_inclusive_caching_only_completes_write_backs_left_from_exclusive_cachin
     forecast.is_exclusive = False
     forecast.released([("begun before", 100)], is_owed=True)
     forecast.released([("later", 100)], is_owed=False)
-    assert forecast.take_due(POOL, POOL) == [*range(8), "begun before"]
+    assert list(forecast.take_due(POOL, POOL)) == [*range(8), "begun before"]
     forecast.released([("last", 100)], is_owed=False)
     assert forecast.take_newest(POOL) == []
 

@@ -297,8 +297,8 @@ class Scheduler:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
-        self.queue = WaitingQueue(scheduler)
         self.late_saves = PageWriteBacks(scheduler, lambda: self.queue.lacking)
+        self.queue: WaitingQueue = WaitingQueue(scheduler, self.late_saves)
         self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""

@@ -9,6 +9,11 @@ write-backs when ``forecast.py`` predicts an eviction. Exclusive caching needs S
 A write-back cannot store a wrong page: SGLang itself copies the pages, from radix tree nodes that
 it locks during the copy, and the backend treats them like any other save.
 
+SGLang has host memory for only a few copies at a time, and may evict the pages that wait for one. A
+lookup also misses evicted pages until the store has them. So no request is admitted while it would
+evict pages whose write-back is unfinished. That wait ends, since it lasts only while a copy is in
+flight, and since slow copies make the policy back off.
+
 All ranks must copy the same tree nodes, but each has its own policy and its own view of the store.
 So they vote, and all write back while any of them uses exclusive caching. This module wraps public
 methods of the scheduler, the radix cache and its buffer pipeline.
@@ -16,17 +21,19 @@ methods of the scheduler, the radix cache and its buffer pipeline.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
+from p2pkv import clock
 from p2pkv.adapters import logs
-from p2pkv.adapters.exclusive.policy import Hit, Policy
+from p2pkv.adapters.exclusive.policy import Hit, Policy, is_slow
 from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.sglang.draining import largest_of_ranks
-from p2pkv.adapters.sglang.forecast import EvictionForecast
+from p2pkv.adapters.sglang.forecast import Due, EvictionForecast
+from p2pkv.adapters.sglang.lookahead import MATCHES_MAX
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.used_pages import UsedPages, UsedSpan
@@ -47,6 +54,7 @@ class Backend(NamedTuple):
     foreign_pages: RecentPages
     reporter: StateReporter
     disk_pages: RecentPages
+    count_dropped: Callable[[int], None]
 
 
 class PageWriteBacks:
@@ -59,7 +67,7 @@ class PageWriteBacks:
     def __init__(self, scheduler: Any, wanted: Callable[[], int]) -> None:
         self._scheduler, self._wanted = scheduler, wanted
         self.backend: Backend | None = None
-        self._is_wrapped = self._has_failed = self._is_vote_due = False
+        self._is_wrapped = self._has_failed = self._is_vote_due = self._has_changed = False
         self._late = RecentPages()
         """The first page of each pending write-back batch, by which ``is_late`` recognizes it."""
         self._forks = RecentPages()
@@ -75,6 +83,15 @@ class PageWriteBacks:
         self._forecast: EvictionForecast | None = None
         self._policy, self.pool_tokens = Policy(1, 1, why), 0
         self._used = UsedPages()
+        self._writing: dict[Hashable, Due] = {}
+        """The tree nodes whose write-back is unfinished, oldest first."""
+        self._queued: set[Hashable] = set()
+        """Those of them that wait for host memory."""
+        self.host_tokens = 0
+        """The room that a write-back needs in the host pool, judging by the latest ones."""
+        self._delays_since: int | None = None
+        self._is_trusted = True
+        """False while the write-backs of any rank are too slow to wait for."""
 
     def _begin(self, disabled_by: str) -> None:
         cache = self._scheduler.tree_cache
@@ -134,6 +151,24 @@ class PageWriteBacks:
         return spans if self.is_exclusive else []
 
     # -- for the scheduler
+
+    @property
+    def delays_admissions(self) -> bool:
+        """Returns True if no request may start in this step. All ranks agree."""
+        return self._delays_since is not None
+
+    def next_requests(self) -> Iterator[Any]:
+        """Yields the first waiting requests that would fill the pool, if pages are written back."""
+        room = self.pool_tokens
+        for request in self._scheduler.waiting_queue[:MATCHES_MAX] if self.writes_back else ():
+            if room <= 0:
+                return
+            room -= len(request.origin_input_ids)
+            yield request
+
+    def note_match(self) -> None:
+        """Notes that a waiting request was matched against the radix cache."""
+        self._has_changed = True
 
     def report_request(self) -> None:
         if self.backend is not None:
@@ -223,14 +258,13 @@ class PageWriteBacks:
     def _released(self, forecast: EvictionForecast, request: Any) -> None:
         request.p2pkv_is_running = False  # A retracted request starts again.
         path = self._path_of(request)
-        sizes = [(node.node_id, node.path_end - node.path_start) for node in path]
-        forecast.released(sizes, is_owed=hasattr(request, "p2pkv_owes_save"))
+        forecast.released(_sizes(path), is_owed=hasattr(request, "p2pkv_owes_save"))
         self._policy.finished(self._names_of(self._pages_of(path)), self.pool_tokens)
 
     def _forget(self, _: EvictionForecast) -> None:
         self._forecast = EvictionForecast(self.pool_tokens)
         self._policy.reset()
-        self._used = UsedPages()
+        self._used, self._queued, self._writing = UsedPages(), set(), {}
 
     def _count_unheld(self) -> None:
         """Counts the free and evictable tokens before SGLang starts this step's copies.
@@ -244,26 +278,79 @@ class PageWriteBacks:
     def _step(self) -> None:
         if (forecast := self._forecast) is None:
             return
-        cache = self._scheduler.tree_cache
-        if self._is_vote_due:
-            self._is_vote_due = False
-            is_wanted, failed = largest_of_ranks(cache, self._policy.is_exclusive, self._has_failed)
-            if failed:
-                self.end("an error has occurred on some rank")
-                return
-            forecast.is_exclusive = bool(is_wanted)
-        if due := forecast.take_due(self._unheld, self._wanted()):
+        delays_since, self._delays_since = self._delays_since, None
+        if (self._is_vote_due or delays_since) and not self._vote(forecast):
+            self.end("an error has occurred on some rank")
+            return
+        if self._has_changed and forecast.is_exclusive:
+            self._has_changed = False
+            for request in self.next_requests():
+                self._matched(forecast, request)
+        pipeline, wanted = self._scheduler.tree_cache.buffer_pipeline, self._wanted()
+        if due := forecast.take_due(self._unheld, wanted):
+            self.host_tokens = max(node.tokens for node in due.values())
+            self._writing = {n: old for n, old in self._writing.items() if n not in due} | due
+            self._queued.update(due)
             self._write_back(due)
             # Copy now, so that the tree nodes are unlocked again when the next step evicts.
-            cache.buffer_pipeline.flush_pending_writes()
+            pipeline.flush_pending_writes()
+        if self._writing:
+            self._forget_finished()
+        oldest = next(iter(self._writing.values()), None)
+        is_at_risk = oldest and forecast.tokens_before(oldest, self._unheld) < max(1, wanted)
+        if is_at_risk and pipeline.write_staged_tokens_ and self._is_trusted:
+            self._delays_since = delays_since or clock.monotonic()
+            if is_slow((clock.monotonic() - self._delays_since) / clock.SECOND_NS, 0):
+                self._policy.write_back_failed()
+
+    def _vote(self, forecast: EvictionForecast) -> bool:
+        """Makes the ranks agree. Returns False if one of them has had an error."""
+        self._is_vote_due, policy, cache = False, self._policy, self._scheduler.tree_cache
+        is_wanted, is_any_slow, has_failed = largest_of_ranks(
+            cache, policy.is_exclusive, not policy.trusts_write_backs, self._has_failed
+        )
+        forecast.is_exclusive, self._is_trusted = bool(is_wanted), not is_any_slow
+        self.host_tokens *= forecast.is_exclusive
+        return not has_failed
+
+    def _matched(self, forecast: EvictionForecast, request: Any) -> None:
+        """Notes that a waiting request will probably lock its cached prefix, which becomes
+        redundant. If SGLang needs the room first, it is written back and then stays stored."""
+        path = self._path_to(request.last_node) if isinstance(request.last_node, int) else ()
+        is_writing = any(node.node_id in self._writing for node in path)
+        if is_writing or hasattr(request, "p2pkv_was_matched"):
+            forecast.matched(_sizes(path))
+        elif path:
+            request.p2pkv_was_matched = True
+            forecast.released(_sizes(path), is_owed=True)
+            if self.is_exclusive and (pages := self._pages_of(path)):
+                self._used.add((), pages)
+
+    def _forget_finished(self) -> None:
+        """Forgets the write-backs that have ended, and counts the pages evicted before theirs."""
+        cache = self._scheduler.tree_cache
+        pipeline, dropped = cache.buffer_pipeline, 0
+        waiting = {intent.snapshot.node_id for intent in pipeline.pending_write_queue}
+        for node in self._queued - waiting:
+            dropped += 0 if self._path_to(node) else self._writing[node].tokens
+        if dropped and self.backend:
+            self.backend.count_dropped(dropped // cache.page_size)
+        self._queued &= waiting
+        self._writing = {n: due for n, due in self._writing.items() if pipeline.backup_pending(n)}
+
+    def _path_to(self, node: Hashable) -> Sequence[Any]:
+        """Returns the tree nodes from the root to this one, or none if SGLang has evicted it."""
+        try:
+            (path,) = self._scheduler.tree_cache.tree_core.collect_path_info([node])
+        except KeyError:
+            return ()
+        return list(path)
 
     def _write_back(self, nodes: Iterable[Hashable]) -> None:
         cache = self._scheduler.tree_cache
         parents: dict[Any, Any] = {}
         for node in nodes:
-            try:
-                (path,) = cache.tree_core.collect_path_info([node])
-            except KeyError:  # SGLang has evicted it.
+            if not (path := self._path_to(node)):
                 continue
             parents[node], pages = path[-1].parent_id, cache.tree_core.get_hash_values(node)
             # SGLang skips the pages that it believes to be stored.
@@ -276,7 +363,7 @@ class PageWriteBacks:
 
     def _on_event(self, act: Callable[..., None], arguments: Sequence[Any]) -> None:
         if (forecast := self._forecast) is not None:
-            self._is_vote_due = True
+            self._is_vote_due = self._has_changed = True
             self._guarded(lambda: act(forecast, *arguments[:1]))
 
     def _guarded(self, call: Callable[[], object]) -> object:
@@ -296,3 +383,7 @@ class PageWriteBacks:
                 )
             self._has_failed = True
             return None
+
+
+def _sizes(path: Sequence[Any]) -> list[tuple[Hashable, int]]:
+    return [(node.node_id, node.path_end - node.path_start) for node in path]
