@@ -7,13 +7,14 @@ backlogged disk has admitted a prompt, its blocks become redundant only after th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
+from p2pkv import ring
 from p2pkv.config import Limits
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
-from p2pkv.protocol.wire import Kind
+from p2pkv.protocol.wire import Kind, Touching
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session, Sessions
 from p2pkv.store.store import Store
@@ -61,6 +62,9 @@ class Touches:
         A touch changes no value, so the node need not be the primary or hold leases.
         """
         self._check(body)
+        if any(span.how is Touching.UNWANTED for span in body.spans):
+            self._cancel_prefetches(body.spans)
+            return Kind.TOUCHED, wire.Touched(b""), ()
         found = self._store.touch(body.spans, body.engine, now)
         if not body.cache_bytes:
             return Kind.TOUCHED, wire.Touched(found), ()
@@ -69,6 +73,17 @@ class Touches:
         # A disk does not count, since it may be slow, failed or beyond its write budget.
         is_small = memory / max(1, self._copies()) < AMPLE * self.cache_bytes(slot)
         return Kind.TOUCHED, wire.Touched(found, is_small, used > FULL * memory), ()
+
+    def _cancel_prefetches(self, spans: Sequence[wire.TouchSpan]) -> None:
+        keys = [
+            head + span.tails[at : at + span.tail_bytes]
+            for span in spans
+            for head in span.heads
+            for at in range(0, len(span.tails), span.tail_bytes)
+        ]
+        if tier := self._store.tier:
+            buckets = ring.buckets_of(keys, self._store.bucket_count)
+            tier.loads.prefetches.cancel(set(zip(buckets, keys, strict=True)))
 
     def _check(self, body: wire.Touch) -> None:
         if any(len(span.tails) % span.tail_bytes for span in body.spans):

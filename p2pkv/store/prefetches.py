@@ -1,18 +1,18 @@
 """Schedules prefetches from disk, with backpressure.
 
 Prefetches are split into pieces, which are loaded in arrival order unless a get needs one sooner. A
-loaded value is *awaited* until its first read or a timeout (``TIMEOUT_NS``), and eviction skips it
-during that time. Awaited values may use only a limited part of the memory, so the queue advances
-only as fast as clients read the loaded values.
+loaded value is *awaited* until its first read, its cancellation or a timeout (``TIMEOUT_NS``), and
+eviction skips it during that time. Awaited values may use only a limited part of the memory, so the
+queue advances only as fast as clients read the loaded values.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from itertools import accumulate, filterfalse
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -46,6 +46,15 @@ class Piece(msgspec.Struct, eq=False):
     is_awaited: bool = False
 
 
+class _Loaded(NamedTuple):
+    """A loaded piece that may be unread."""
+
+    refs: bytes
+    size: int
+    deadline: int
+    last: Place
+
+
 class Prefetches:
     """The prefetch queue.
 
@@ -61,8 +70,7 @@ class Prefetches:
         self._urgent: deque[Piece] = deque()
         self._piece_of: dict[Place, Piece] = {}
         """The piece of each block that is queued or loading."""
-        self._awaited: deque[tuple[bytes, int, int]] = deque()
-        """The packed refs, the size and the deadline of each loaded piece that may be unread."""
+        self._awaited: deque[_Loaded] = deque()
         self._awaited_bytes = 0
         self.queued_bytes = 0
         """The size of the pieces that have not begun to load."""
@@ -133,7 +141,27 @@ class Prefetches:
         self._forget(piece)
         if piece.is_awaited:
             refs = self._call("await_load", load_address)
-            self._awaited.append((refs, piece.size, now + TIMEOUT_NS))
+            last = next(reversed(piece.sizes))
+            self._awaited.append(_Loaded(refs, piece.size, now + TIMEOUT_NS, last))
+
+    def cancel(self, places: Set[Place]) -> None:
+        """Drops the pieces that end with one of these blocks, since their reader has left."""
+        for piece in {self._piece_of[place] for place in places & self._piece_of.keys()}:
+            if next(reversed(piece.sizes)) not in places:
+                continue
+            if piece in self._queued:
+                del self._queued[piece]
+                self.queued_bytes -= piece.size
+                self._forget(piece)
+            elif piece.is_awaited:
+                piece.is_awaited = False
+                self._awaited_bytes -= piece.size
+        awaited, self._awaited = self._awaited, deque()
+        for loaded in awaited:
+            if loaded.last in places:
+                self._check(loaded, gives_up=True)
+            else:
+                self._awaited.append(loaded)
 
     def _forget(self, piece: Piece) -> None:
         for place in piece.sizes:
@@ -149,8 +177,11 @@ class Prefetches:
             if (dropped := dropped + len(piece.sizes)) >= 8 * PIECE_KEYS_MAX:
                 return  # Free no budget yet, or the other expired pieces would be loaded.
         for _ in range(min(CHECKS_MAX, len(self._awaited))):
-            refs, size, deadline = self._awaited.popleft()
-            if self._call("still_awaited", refs, int(deadline <= now)):
-                self._awaited.append((refs, size, deadline))
-            else:
-                self._awaited_bytes -= size
+            loaded = self._awaited.popleft()
+            self._check(loaded, gives_up=loaded.deadline <= now)
+
+    def _check(self, loaded: _Loaded, *, gives_up: bool) -> None:
+        if self._call("still_awaited", loaded.refs, int(gives_up)):
+            self._awaited.append(loaded)
+        else:
+            self._awaited_bytes -= loaded.size

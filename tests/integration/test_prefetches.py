@@ -73,3 +73,15 @@ def test_shared_memory_reads_let_the_prefetch_of_a_long_hit_continue(cluster, ca
     for key in keys:
         cluster.wait(lambda key=key: cache.host.has_in_memory([key])[0], "a value stays on disk")
         assert cache.client.get(key)
+
+
+def test_the_prefetches_of_aborted_requests_do_not_hold_up_the_next(cluster, cache):
+    where = {"etcd_endpoints": cluster.etcd.endpoints, "cluster": cluster.name}
+    *aborted, wanted = ([os.urandom(32) for _ in range(blocks)] for blocks in [8] * 6 + [4])
+    with closing(ModellessEngine(ArrayPages(9, MIB // 4, 1), **where)) as engine:
+        hit = set([engine.serve(names) for names in (*aborted, wanted)][-1].saved)
+        leave_on_disk(cluster)
+        for request in [engine.look_up(names)[0] for names in aborted]:
+            engine.finish(request)
+        engine.look_up(wanted)
+        cluster.wait(lambda: hit <= blocks_in_memory(cluster), "the hit stays on disk")

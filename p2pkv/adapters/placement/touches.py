@@ -13,12 +13,13 @@ from __future__ import annotations
 import math
 from binascii import hexlify
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from random import SystemRandom
 
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.cache.job_pool import JoinedJobs
+from p2pkv.adapters.cache.job_pool import Job, JoinedJobs
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -85,6 +86,17 @@ class Toucher:
     def submit(self, describe: Callable[[], Prompts]) -> None:
         """Builds and sends the touches of prompts in the background."""
         self._jobs.submit(describe)
+
+    def cancel_prefetch(self, describe: Callable[[], Prompts]) -> None:
+        """Sends spans of ``Touching.UNWANTED`` in the background."""
+
+        def send() -> None:
+            away = set(filter(None, self._cache.calls.health.failing))
+            timeout = self._cache.config.transfer_timeout_s
+            with suppress(P2PKVError):  # The prefetch then ends with its timeout.
+                self._cache.client.touch_prompts(describe(), self.engine, away, {}, timeout=timeout)
+
+        self._cache.offer_pool.submit(Job(send, lambda why: None))
 
     def _send_waiting(self, waiting: Sequence[Callable[[], Prompts]]) -> None:
         self.send([prompt for describe in waiting for prompt in describe()], self.engine)

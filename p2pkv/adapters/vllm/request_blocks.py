@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import filterfalse, islice
 from typing import Any
@@ -107,6 +107,23 @@ class RequestBlocks:
                 group, hashes, sorted(self._locations[group.number].on_disk.intersection(names))
             )
         return keys
+
+    def unwanted(self, hashes: Sequence[bytes], start: int, end: int) -> Prompts:
+        """Builds the cancellation of the prefetch for a load of tokens ``start:end``."""
+        spans: list[TouchSpan] = []
+        for group in self._layers.groups:
+            names = self._layers.needed(group, start, end).names
+            spans += self._spans(group, hashes, names, Touching.UNWANTED)
+        return [spans]
+
+    def _spans(
+        self, group: LayerGroup, hashes: Sequence[bytes], names: Sequence[int], how: Touching
+    ) -> Iterator[TouchSpan]:
+        """Yields the spans of those of a group's names that were found or saved."""
+        chain, known = self._keys.chain(group, hashes), self._locations[group.number]
+        for part, home in self._placer.spans(chain, known, known.with_home(names)):
+            some = picked(chain.names, part)
+            yield from spans_of(chain.shards, chain.first(part[0]), some, home, how)
 
     def in_memory(self, there: Presence, start: int = 0, end: int = 0) -> Presence:
         """Returns ``there`` without the blocks on disk, except those for tokens ``start:end``."""
@@ -258,14 +275,11 @@ class RequestBlocks:
         limit, steps = len(hashes) * layers.hash_tokens, (layers.hit_tokens, layers.block_tokens)
         hits = {end - end % step for end in ends for step in steps}
         for group in () if layers.names_are_blocks else layers.groups:
-            chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             names: set[int] = set()
             for end in (end for end in hits if 0 < end <= limit):
                 start = end - end % group.block_tokens if group.kind is LayerKind.FULL else 0
                 names.update(layers.needed(group, start, end).names)
-            for part, home in self._placer.spans(chain, known, known.with_home(sorted(names))):
-                some = picked(chain.names, part)
-                spans += spans_of(chain.shards, chain.first(part[0]), some, home, Touching.USED)
+            spans += self._spans(group, hashes, sorted(names), Touching.USED)
         return spans
 
     def known_runs(self, group: LayerGroup, hashes: Sequence[bytes], blocks: Held) -> list[Run]:

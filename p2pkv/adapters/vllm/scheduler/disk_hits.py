@@ -6,6 +6,8 @@ as missing, and so is saved or written back to memory as if the node had no disk
 
 from __future__ import annotations
 
+from functools import partial
+
 from p2pkv.adapters.cache.cost_model import budget_of_part
 from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.vllm.layer_groups import Presence
@@ -32,5 +34,6 @@ def prefetch_hit(disks: DiskPrefetcher, found: Found, there: Presence) -> Presen
     if is_too_far or not disks.prefetch(keys, within_s, spare_s):
         found.disk.declined_tokens = gain
         return None
+    found.disk.prefetches[start, end] = partial(blocks.unwanted, query.hashes, start, end)
     found.disk.memory_prefix = min(found.disk.memory_prefix, layers.full_prefix(without_disk))
     return blocks.in_memory(there, start, end)

@@ -27,7 +27,7 @@ from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Presence
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.disk_hits import prefetch_hit
-from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery, RequestLookups
+from p2pkv.adapters.vllm.scheduler.hits import DiskDecision, Found, LookupQuery, RequestLookups
 from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
@@ -238,6 +238,14 @@ class Lookups:
 
     # -- on any thread
 
+    def cancel_prefetches(self, disk: DiskDecision) -> None:
+        """Tells the nodes that a request will not load what they prefetch for it, which would
+        otherwise hold up other prefetches until its timeout."""
+        disk.is_unwanted = True
+        for tokens in list(disk.prefetches):
+            if describe := disk.prefetches.pop(tokens, None):
+                self._placer.toucher.cancel_prefetch(describe)
+
     def _look_up_locally(self, found: Found) -> bool:
         """Reads the shared indexes. Returns True if that has completed the lookup."""
         query, layers = found.question, found.question.layers
@@ -280,6 +288,8 @@ class Lookups:
             # A fetch hint asks for the blocks on disk, however long they take.
             if on_disk and not query.hinted_tokens:
                 there = prefetch_hit(self._disks, found, there)
+                if found.disk.is_unwanted:
+                    self.cancel_prefetches(found.disk)
         if there is None:
             blocks.forget_disks()
             there = find(skips_disks=True)

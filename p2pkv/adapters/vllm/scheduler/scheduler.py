@@ -346,6 +346,8 @@ class ConnectorScheduler:
             self._declined[tracked.declined[0]] += tracked.declined[1]
         own, found, self._blocked = tracked.own_blocks, tracked.found, None
         tracked.own_blocks = tracked.found = tracked.declined = tracked.awaits_saves_since = None
+        if not external_tokens:
+            self._lookups.cancel_prefetches(tracked.lookups.disk)
         tracked.lookups.forget_results()
         if found is not None:
             self._lookups.accept(found)
@@ -661,6 +663,7 @@ class ConnectorScheduler:
             self._in_flight_saves.end_shortage()
         if tracked is not None:
             self._waiting.remove(tracked, self._now)
+            self._lookups.cancel_prefetches(tracked.lookups.disk)
             if self._writes:
                 self._disk_admission.add(tracked, has_ended=True)
         self._loads.finished(name)
