@@ -77,7 +77,6 @@ class Engine:
     """Raises Failed if vLLM does not start. ``variables`` are added to its environment."""
 
     def __init__(self, model, transfer=None, *, variables=None, **arguments):
-        vllm_mixture.skip_recurrent_model(model)
         self._log = tempfile.NamedTemporaryFile("w+")  # noqa: SIM115 - closed with the engine
         self._pipe, theirs = multiprocessing.Pipe()
         arguments = ARGUMENTS | {"model": str(model), "kv_transfer_config": transfer} | arguments
@@ -230,6 +229,7 @@ def _serve(pipe, log, variables, arguments):
     with open(log, "ab") as file:
         os.dup2(file.fileno(), 1), os.dup2(file.fileno(), 2)
     os.environ.update(variables)
+    vllm_mixture.fit_recurrent_model(arguments["model"])
     if arguments.get("async_scheduling", True):
         require_async_scheduling()
     if "LMCache" in str(arguments["kv_transfer_config"]):

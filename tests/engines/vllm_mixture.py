@@ -1,6 +1,7 @@
-"""Skips the tests whose engines cannot run in the mixture that scripts/vllm-on-cpu makes."""
+"""Fits the tests' engines to the mixture that scripts/vllm-on-cpu makes, or skips them."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -13,12 +14,22 @@ def is_installed():
     return (folder_of("vllm") / "missing_operators.so").exists()
 
 
-def skip_recurrent_model(model):
-    """The older operators for recurrent layers take other arguments than the newer Python gives."""
-    if is_installed() and re.search(
-        "mamba|linear_attention", Path(model, "config.json").read_text()
-    ):
-        pytest.skip("vllm-on-cpu cannot compute recurrent states")
+def fit_recurrent_model(model):
+    """The older operators for recurrent layers keep no state from within a step, so the engine
+    must not ask for one."""
+    config = Path(model, "config.json").read_text()
+    if not (is_installed() and re.search("mamba|linear_attention", config)):
+        return
+    import torch
+    from vllm.model_executor.layers.mamba import abstract
+
+    def without_checkpoints(operator, *arguments):
+        assert arguments[-2] is None
+        return operator(*arguments[:-2])
+
+    abstract.get_kv_cache_checkpoint_alignment = lambda config: None
+    for name in "mamba_chunk_scan_fwd_cpu", "chunk_gated_delta_rule_cpu":
+        setattr(torch.ops._C, name, partial(without_checkpoints, getattr(torch.ops._C, name)))
 
 
 def skip_refused_feature(error):
