@@ -70,14 +70,13 @@ def fail_drives(deployment):
 
 
 def play(deployment, turns):
-    """With a slow disk, prefills take their time. Otherwise one read would hold its memory during
+    """Prefills take their time in all arms. Otherwise one slow read would hold its memory during
     hundreds of requests, and the more of them the faster the machine is."""
     (before,) = deployment.call_all("counts")
     deployment.finish(0, turns)
-    if deployment.settings.disk == "slow":
-        (after,) = deployment.call_all("counts")
-        computed = (after - before)["computed_blocks"] * BLOCK_BYTES
-        time.sleep(computed / (PREFILL_OVER_SLOW_READS * SLOW_READS))
+    (after,) = deployment.call_all("counts")
+    computed = (after - before)["computed_blocks"] * BLOCK_BYTES
+    time.sleep(computed / (PREFILL_OVER_SLOW_READS * SLOW_READS))
 
 
 def hit_rate(settings, folder):
