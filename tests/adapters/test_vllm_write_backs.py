@@ -290,6 +290,25 @@ def test_deferred_blocks_are_announced_to_routers_when_their_request_finishes():
     assert (stored.start, len(stored.keys)) == (0, 4)
 
 
+def test_deferred_blocks_get_directory_entries_when_their_request_finishes():
+    engine = Engine()
+    placer = engine.scheduler._lookups._placer
+    placer.by_host, placer._homes, placer._entries = True, mock.Mock(), mock.Mock()
+    placer._homes.choose.return_value, engine.store.survey_soon = 1, lambda: None
+    engine.finish()
+    [(entries,), _] = placer._entries.submit.call_args
+    assert set(entries.keys) == {0, 3}
+
+
+def test_an_aborted_load_no_longer_shrinks_the_margin_of_write_backs():
+    engine = Engine()
+    write_backs = engine.scheduler.ageing.write_backs
+    write_backs.load_started(engine.scheduler._tracked["r"], 50)
+    assert write_backs._demand.loading == 50
+    engine.finish()
+    assert write_backs._demand.loading == 0
+
+
 @pytest.fixture
 def offers():
     """The prompts that are offered to disks with a write backlog."""
