@@ -584,13 +584,17 @@ def test_only_a_write_back_stops_the_queue_and_running_requests_go_on(etcd, old,
             assert engine.do(held_blocks) == 0
 
 
-def lose_blocks_by_preemption(llm, prompt):
-    """Preempts a new request, whose blocks both caches then evict."""
+def preempt_and_evict(llm, prompt, writes_back):
+    """Preempts a new request. vLLM then evicts its blocks, and the node its redundant ones."""
     scheduler, request = core_of(llm).scheduler, add(llm, prompt, tokens=BLOCK - 8)
     manager, ours = scheduler.kv_cache_manager, scheduler.connector
     step_until(llm, lambda: request.num_output_tokens)
     (blocks,) = manager.get_block_ids(request.request_id)
-    with mock.patch.object(manager, "allocate_slots", return_value=None):
+    order = ours._scheduler.ageing
+    with (
+        mock.patch.object(manager, "allocate_slots", return_value=None),
+        mock.patch.object(order, "preempting", wraps=order.preempting if writes_back else None),
+    ):
         step_until(llm, lambda: request.num_preemptions and not ours._scheduler.busy)
     manager.evict_blocks(set(blocks))
     for number in range(2 * PROMPT_BLOCKS):  # A full node evicts redundant blocks first.
@@ -599,13 +603,16 @@ def lose_blocks_by_preemption(llm, prompt):
     drain(llm)
 
 
-def test_blocks_that_preemptions_lose_turn_exclusive_caching_off(etcd, old, right):
+@pytest.mark.parametrize(("writes_back", "wanted"), [(True, "exclusive"), (False, "no_gain")])
+def test_preemptions_turn_exclusive_caching_off_only_if_they_lose_blocks(
+    etcd, old, right, writes_back, wanted
+):
     with tight_store(etcd) as cluster, Engine(old, connector(cluster), **ENGINE) as engine:
         settle(engine, right)
         assert state(engine) == "exclusive"
         for prompt in prompts_of(1) + prompts_of(2)[:8]:
-            engine.do(lose_blocks_by_preemption, prompt)
-        assert state(engine) == "no_gain"
+            engine.do(preempt_and_evict, prompt, writes_back)
+        assert state(engine) == wanted
 
 
 # -- a stop and a sleep
