@@ -59,3 +59,9 @@ def test_the_last_checkpoint_of_a_prompt_is_found():
     last = chat.checkpoints.last
     assert [last(whole + chain(3)), last(prompt + chain(3)), last(SYSTEM + chain(3))] == [6, 4, 2]
     assert last(whole + chain(3), start=6) == 0
+
+
+def test_a_checkpoint_beyond_the_hashes_is_ignored():
+    checkpoints = Checkpoints()
+    checkpoints.finished(SYSTEM, 3, [1, 3], [0], tuple)
+    assert checkpoints.last(SYSTEM + chain(2)) == 1

@@ -67,9 +67,11 @@ class Checkpoints:
         is_kept = self._kept_turns > 0
         own_checkpoint = at_prompt() if is_kept and inherited is None else ()
         turn = _Turn(len(hashes), hashes[-1], inherited or own_checkpoint)
-        for end in filter(None, shared):
+        # With a draft model, the hashes may end before the prompt does.
+        is_hashed = range(1, len(hashes) + 1).__contains__
+        for end in filter(is_hashed, shared):
             self._note(hashes[end - 1], self._turns.get(hashes[end - 1]))
-        for end in filter(None, own):
+        for end in filter(is_hashed, own):
             self._note(hashes[end - 1], turn)
         return inherited if inherited and is_kept else ()
 
