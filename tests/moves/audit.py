@@ -105,6 +105,11 @@ class Audit:
         self._written = totals
         return Period(nodes, routes, self._checked, self.on_disk, puts, uses, written, crashed)
 
+    def in_memory(self, value):
+        """Returns the nodes that had a value in their memory at the last check."""
+        pairs = zip(self._deployment.placement[value.bucket], self._copies[value.key], strict=True)
+        return {name for name, copy in pairs if copy.size is not None and not copy.is_on_disk}
+
     def _note_values(self):
         placement, self._checked, self.on_disk = self._deployment.placement, self._model.all, {}
         for value in self._checked:

@@ -68,8 +68,8 @@ def read(deployment, values, copies):
     """Compares the bytes of the values, and the TTLs of those that this loads from a disk."""
     findings = []
     # Those in memory come first, since a load may evict a value that no disk has.
-    ordered = sorted(values, key=lambda v: (copies[v.key][0].is_on_disk, v.tenant))
-    for batch in _batches(ordered):
+    parts = ([v for v in values if copies[v.key][0].is_on_disk == on] for on in (False, True))
+    for batch in (each for part in parts for each in _batches(part)):
         found = deployment.clients[batch[0].tenant].batch_get([value.key for value in batch])
         now = time.monotonic()
         loaded = deployment.copies([v for v in batch if copies[v.key][0].is_on_disk])
@@ -88,7 +88,7 @@ def read(deployment, values, copies):
 
 def _batches(values):
     batch, size = [], 0
-    for value in values:
+    for value in sorted(values, key=lambda value: value.tenant):
         if batch and (size + value.size > READ_BYTES or value.tenant != batch[0].tenant):
             yield batch
             batch, size = [], 0

@@ -99,7 +99,7 @@ class Scenario:
         audit.check(no_event, self._evicting, stage := f"changing values before {stage}")
         if placement == self._deployment.placement:
             values = [value for value in self._model.all if value.key in retimed]
-            loaded = [v for v in values if set(on_disk[v.key]) - set(audit.on_disk.get(v.key, ()))]
+            loaded = [v for v in values if audit.in_memory(v).intersection(on_disk[v.key])]
             audit.report(stage, [Finding("`expire` has loaded", v) for v in loaded], placement)
 
     def _fill(self, number, event):
