@@ -135,7 +135,7 @@ def test_definitions_that_a_page_cites_exist(page: str) -> None:
 
 def test_each_constant_on_a_requests_path_has_a_row_whose_tests_exist() -> None:
     table = read("p2pkv/adapters/README.md").split("| needed by |")[1].split("\n\n")[0]
-    number = r"^([A-Z_, ]+) = (?:\d|clock\.seconds|[A-Z_]+ [-+*/] )"
+    number = r"^([A-Z][A-Z_, ]*) = (?:\d|clock\.seconds|[A-Z_]+ [-+*/] )"
     constants = set()
     for folder in ("cache", "exclusive", "nodes", "placement", "vllm/scheduler", "vllm/worker"):
         for file in (PACKAGE / "adapters" / folder).glob("*.py"):

@@ -115,7 +115,8 @@ class Results:
         rival = self._rows.get(f"{run.workload} {LAZY_OFFLOAD}", {}).get(run.seed)
         if row and rival:
             row["gil_over_lazy"] = round(row["gil_ms"] / rival["gil_ms"], 2)
-        if row and (ideal := self._rows.get(f"{run.workload} {IDEAL}", {}).get(run.seed)):
+        ideal = self._rows.get(f"{run.workload} {IDEAL}", {}).get(run.seed)
+        if row and ideal and ideal["computed"]:
             row["computed_over_ideal"] = round(row["computed"] / ideal["computed"], 3)
         return row, problem
 
