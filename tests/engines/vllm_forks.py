@@ -77,11 +77,12 @@ class Engine:
     """Raises Failed if vLLM does not start. ``variables`` are added to its environment."""
 
     def __init__(self, model, transfer=None, *, variables=None, **arguments):
+        is_recurrent = vllm_mixture.has_recurrent_layers(model)
         self._log = tempfile.NamedTemporaryFile("w+")  # noqa: SIM115 - closed with the engine
         self._pipe, theirs = multiprocessing.Pipe()
         arguments = ARGUMENTS | {"model": str(model), "kv_transfer_config": transfer} | arguments
         self._process = forks().Process(
-            target=_serve, args=(theirs, self._log.name, variables or {}, arguments)
+            target=_serve, args=(theirs, self._log.name, variables or {}, arguments, is_recurrent)
         )
         self._process.start()
         theirs.close()
@@ -222,14 +223,15 @@ def replace_values(cluster, change, keys):
 # -- in an engine's process
 
 
-def _serve(pipe, log, variables, arguments):
+def _serve(pipe, log, variables, arguments, is_recurrent):
     import cloudpickle
     import vllm.config
 
     with open(log, "ab") as file:
         os.dup2(file.fileno(), 1), os.dup2(file.fileno(), 2)
     os.environ.update(variables)
-    vllm_mixture.fit_recurrent_model(arguments["model"])
+    if is_recurrent:
+        vllm_mixture.fit_recurrent_operators()
     if arguments.get("async_scheduling", True):
         require_async_scheduling()
     if "LMCache" in str(arguments["kv_transfer_config"]):

@@ -14,12 +14,16 @@ def is_installed():
     return (folder_of("vllm") / "missing_operators.so").exists()
 
 
-def fit_recurrent_model(model):
+def has_recurrent_layers(model):
+    """Returns True if this is the mixture, and the model needs ``fit_recurrent_operators``."""
+    return is_installed() and bool(
+        re.search("mamba|linear_attention", Path(model, "config.json").read_text())
+    )
+
+
+def fit_recurrent_operators():
     """The older operators for recurrent layers keep no state from within a step, so the engine
     must not ask for one."""
-    config = Path(model, "config.json").read_text()
-    if not (is_installed() and re.search("mamba|linear_attention", config)):
-        return
     import torch
     from vllm.model_executor.layers.mamba import abstract
 
