@@ -174,6 +174,8 @@ class BlockingChannel(Channel):
 
 def _wait(wait: AwaitSignal) -> None:
     """Waits on a queue, since an interrupt can leave a ``threading.Event`` locked."""
+    if wait.signal.is_set:
+        return
     wakes: queue.SimpleQueue[None] = queue.SimpleQueue()
     wait.signal.on_set(partial(wakes.put, None))
     with suppress(queue.Empty):
@@ -295,7 +297,8 @@ class SocketDriver:
         except StopIteration as stop:  # The operation did not have to contact any node.
             return stop.value  # type: ignore[no-any-return]
         wait_s = self._config.timeout_s
-        if type(first) is Exchange and first.silence_ns:  # It has the call's deadline.
+        if type(first) is AwaitSignal or (type(first) is Exchange and first.silence_ns):
+            # Such an effect has the call's deadline.
             wait_s = (first.deadline_ns - monotonic()) / SECOND_NS
         return self._run_on(self._channels.take(wait_s), operation, first)
 

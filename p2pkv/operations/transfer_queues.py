@@ -30,6 +30,9 @@ MEMORY_DIVISOR = 2
 """Concurrent puts allocate at most a node's memory divided by this, so that a contiguous range is
 left for each of them. A larger value is put alone."""
 
+_ALWAYS_SET = Signal()
+_ALWAYS_SET.set()
+
 
 class _Transfer(msgspec.Struct, eq=False):
     allocated_bytes: int
@@ -55,6 +58,9 @@ class TransferQueues:
         owner = table.owner(bucket) if table and bucket < table.bucket_count else None
         if owner is None:
             return (yield from transfer)
+        # A blocking call gets its connection at its first effect, which must precede its place in
+        # the queue. Otherwise the calls that wait behind it could hold all connections.
+        yield AwaitSignal(_ALWAYS_SET, ctx.deadline)
         queue = self._queues.setdefault(owner.node, OrderedDict())
         entry = _Transfer(allocated_bytes, ctx.deadline, Signal())
         try:

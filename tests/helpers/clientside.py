@@ -17,6 +17,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import (
     DECLINED,
+    AwaitSignal,
     Exchange,
     Lost,
     Operation,
@@ -111,6 +112,8 @@ class Script:
     def send(self, result: Any) -> None:
         try:
             self.effect = self.operation.send(result)
+            while isinstance(self.effect, AwaitSignal) and self.effect.signal.is_set:
+                self.effect = self.operation.send(None)
             while any(request.in_place for request in getattr(self.effect, "requests", ())):
                 self.effect = self.operation.send([DECLINED])  # As a driver does over TCP.
         except StopIteration as stop:

@@ -24,6 +24,7 @@ from p2pkv.operations.routing import Router
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import (
     DECLINED,
+    AwaitSignal,
     Exchange,
     Lost,
     Operation,
@@ -553,6 +554,9 @@ class SimCluster:
                 elif isinstance(effect, Pause):
                     assert effect.duration_ns > 0
                     self.now += effect.duration_ns
+                    result = None
+                elif isinstance(effect, AwaitSignal):
+                    assert effect.signal.is_set, "no other operation runs that could set it"
                     result = None
                 else:
                     result = [SEED_ENDPOINT]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
@@ -33,12 +34,16 @@ from beyond_limits import (
     views,
 )
 from clusters import Cluster
-from every_way import LARGE, MIB
+from every_way import LARGE, LIMITS, MIB
 from support import client_of, figure
 from untimed import FOREVER_S
 
 from p2pkv import NodeThread
+from p2pkv.clock import monotonic, seconds
+from p2pkv.errors import DeadlineExceeded
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.protocol.requests import AwaitSignal, Operation, Signal
+from p2pkv.protocol.wire import PutOptions
 from p2pkv.transport.rdma.ucx_library import doctor
 
 HAS_UCX = doctor({"TLS": "tcp"}).usable
@@ -124,6 +129,33 @@ def test_concurrent_large_puts_do_not_compete_for_memory(run_check: Run) -> None
         assert figure(kv, "requests_alloc_total") - before == puts
 
     run_check(check, "AsyncClient-tcp-native", 3, evicts=True)
+
+
+def test_a_large_put_that_has_no_connection_yet_blocks_no_other(etcd: EtcdCluster) -> None:
+    """The node's memory admits one of the puts at a time, and the later one has the connection."""
+    value, resumed = bytes(SMALL_MEMORY // 3), Signal()
+    with (
+        Cluster(1, etcd=etcd, **CRAMPED) as cluster,
+        cluster.client(connections_max=1, limits=LIMITS) as kv,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        kv.put("first", b"")
+        channels = kv._driver._channels
+
+        def late_put() -> Operation[int]:
+            yield AwaitSignal(resumed, monotonic() + seconds(FOREVER_S))
+            return (yield from kv._ops.put("late", value, PutOptions(), None))
+
+        late = threads.submit(kv._driver.run, late_put())
+        try:
+            cluster.wait(lambda: not channels.idle, "the connection is in use")
+            early = threads.submit(kv.put, "early", value)
+            cluster.wait(lambda: channels.waiting, "the other put waits for it")
+            with pytest.raises(DeadlineExceeded, match="connections are in use"):
+                kv.put("impatient", value, timeout=0.01)
+        finally:
+            resumed.set()
+        assert late.result() == early.result() == 1
 
 
 def test_a_write_that_waits_for_the_disk_may_be_overtaken_by_any_number_of_others(
