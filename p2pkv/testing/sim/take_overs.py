@@ -147,7 +147,7 @@ class HostLife(DiskLife, VotingLife):
     def _adopt(self, news: News) -> None:
         replicas = (self.replicas.get(bucket) for bucket in news)
         before = [
-            (replica, replica.generation, self._after_commit(replica), _putting(replica))
+            (replica, replica.generation, self.prospect(replica.bucket), _putting(replica))
             for replica in replicas
             if replica and replica.provisional and replica.proposing
         ]
@@ -156,16 +156,6 @@ class HostLife(DiskLife, VotingLife):
             is_reset = replica.generation not in (0, generation)
             if is_reset and isinstance(self.auditor, KeepAuditor):
                 self.auditor.check_reset(self, replica.bucket, had, putting)
-
-    def _after_commit(self, replica: Replica) -> Content:
-        """Returns the replica's expected content once its prepared entries are committed.
-
-        Unlike ``prospect``, it omits disk-only values with a pending EXPIRE, which drops them.
-        """
-        entries, objects = replica.log.entries(), self.objects.store.objects(replica.bucket, 0)
-        expiring = {entry.op.key for entry in entries if entry.op.kind == OpKind.EXPIRE}
-        dropped = expiring - {item.key for item in objects} - _putting(replica)
-        return {k: held for k, held in self.prospect(replica.bucket).items() if k not in dropped}
 
 
 def _putting(replica: Replica) -> set[bytes]:
