@@ -50,10 +50,10 @@ def _is_aimed(seed: int) -> bool:
 
 
 class StopAuditor(Auditor):
-    """Also tracks the writes that a stopping primary commits although a follower lacks them.
+    """Also tracks the writes that a stopping primary commits although a replica lacks them.
 
     These writes were never acknowledged to a client. They become part of the expected state if the
-    next epoch resets the bucket. If the follower is promoted instead, the stopped node may bring
+    next epoch resets the bucket. If that replica is promoted instead, the stopped node may bring
     back only the write-once values among them when it returns.
     """
 
@@ -155,7 +155,7 @@ class KeepingLife(DiskLife):
         self.in_order &= not self.killed
         if self.in_order:
             store.dormant.freeze()
-            ahead = self.ahead_of_followers()
+            ahead = self.ahead_of_others()
             self.replicas.bequeath(self.now)
             self.replicas.settle(self.now)
             for bucket, prepared in ahead.items():
@@ -167,17 +167,18 @@ class KeepingLife(DiskLife):
         if self.in_order:
             store.close()
 
-    def ahead_of_followers(self) -> dict[int, list[LogEntry]]:
-        """Returns, by bucket, the logs in which this new primary is ahead of a live follower.
+    def ahead_of_others(self) -> dict[int, list[LogEntry]]:
+        """Returns, by bucket, the logs in which this new primary is ahead of a live replica.
 
-        If the node stopped now, ``bequeath`` would commit entries that the follower lacks.
+        That is a follower or an eligible member. If the node stopped now, ``bequeath`` would commit
+        entries that it lacks.
         """
         lives = self.auditor.lives
         return {
             bucket: replica.log.entries()
             for bucket, replica in self.replicas.by_bucket.items()
             if replica.log and not (replica.active or replica.inferior)
-            for member in replica.followers.keys() & lives.keys()
+            for member in lives.keys() & {*replica.followers, *replica.eligible}
             if (other := lives[member].replicas.get(bucket)) and other.log.last < replica.log.last
         }
 
@@ -306,7 +307,7 @@ class KeptMemory(Disks):
         self.world.after(2 * measures.SLOW_NS, self.network.mend, wires)
 
     def _stop_if_ahead(self, node: KeepingNode) -> None:
-        if node.life and node.life.ahead_of_followers():
+        if node.life and node.life.ahead_of_others():
             node.stop_now(node.life, self._may_stop)
 
     def _stop_some(self) -> None:
