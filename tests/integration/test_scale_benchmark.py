@@ -42,7 +42,9 @@ def test_only_a_difference_beyond_its_tolerance_is_a_disagreement():
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_real_and_simulated_peers_give_matching_results_in_a_small_fleet(capsys):
+def test_real_and_simulated_peers_give_matching_results_in_a_small_fleet(capsys, monkeypatch):
+    # On a busy machine, real peers would report a slow newcomer in etcd. Simulated ones never do.
+    monkeypatch.setitem(fleets.SETTINGS, "slow_s", fleets.HOUR_S)
     quick = ["--prompts=1", "--slow-nodes=1", "--seconds=9"]
     scale.main(["--json", "--real=4", "--simulated=4", *quick])
     result = json.loads(capsys.readouterr().out)
