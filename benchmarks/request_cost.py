@@ -3,20 +3,22 @@
     python benchmarks/request_cost.py [--workloads queued,saturated] [--seeds 0,1,2,3] [ARM...]
 
 It needs the Python of `scripts/test-engines --install vllm-on-cpu`, etcd, a C compiler and 4 GiB.
-An arm is none, lazy_offload, p2pkv, inclusive, ideal, or the folder of a built checkout. The arm
-ideal has no store, but an engine's cache as large as cache and store together. An arm may end in
-:NAME=VALUE settings of the environment. request_cost.md describes the method and the workloads.
+An arm is none, lazy_offload, p2pkv, inclusive, fair, ideal, or the folder of a built checkout. The
+arm fair has a store whose transfers take no time. The arm ideal has no store, but an engine's cache
+as large as cache and store together. An arm may end in :NAME=VALUE settings of the environment.
+request_cost.md describes the method and the workloads.
 
 These fields describe a run:
 
     exclusive      the share of requests that began under exclusive caching
     wrong          the blocks with wrong bytes, also before the measured requests
     gpu_s          the virtual time of the measured requests
+    ttft_mean_ms   their mean time to the first token, also virtual
     worst_step_ms  the most GIL time of any step
     steps, preemptions
     reference_us   the time in which vLLM has hashed a block, by which all CPU times are scaled
     gil_over_lazy  gil_ms over that of lazy_offload, if that arm came before
-    computed_over_ideal  likewise
+    computed_over_ideal, computed_over_fair, gpu_s_over_fair, ttft_over_fair  likewise
 
 These are per measured request:
 
@@ -53,7 +55,7 @@ from itertools import product
 from pathlib import Path
 
 from lib.cost import report
-from lib.cost.arms import LAZY_OFFLOAD, P2PKV, arm_of
+from lib.cost.arms import FAIR, LAZY_OFFLOAD, P2PKV, arm_of
 from lib.cost.running import Runner
 from lib.cost.workloads import WORKLOADS, Run
 from lib.options import chosen
@@ -149,8 +151,12 @@ def measure(runs: Sequence[Run], args: argparse.Namespace) -> dict[str, report.R
 
 
 def main(arguments: Sequence[str] = sys.argv[1:]) -> int:
-    args = make_parser().parse_intermixed_args(arguments)
+    parser = make_parser()
+    args = parser.parse_intermixed_args(arguments)
     runs = runs_of(args)
+    for run in runs:
+        if run.arm.kind == FAIR and WORKLOADS[run.workload].is_hybrid:
+            parser.error(f"{run.workload}: the arm {FAIR} needs a model with only full attention")
     try:
         check_needs(runs)
         rows = measure(runs, args)

@@ -82,7 +82,7 @@ def test_each_store_is_as_large_as_its_engines_cache_and_offloading_saves_output
     assert options("offloading")["offload_prompt_only"] is False
     assert "offload_prompt_only" not in options("offloading", WORKLOADS["prefixes"].setup)
     arms = [run.arm for run in workloads.runs(["turns"], None, 1, has_earlier=True)]
-    assert arms == ["p2pkv", "offloading", "lazy_offload", "none", "ideal", "p2pkv-before"]
+    assert arms == ["p2pkv", "offloading", "lazy_offload", "none", "fair", "ideal", "p2pkv-before"]
 
 
 class Completions(BaseHTTPRequestHandler):

@@ -62,6 +62,7 @@ def test_the_arms_take_turns_within_each_seed():
         ("--seeds=0,", "whole numbers"),
         ("--seed=0 --seeds=1", "not allowed"),
         ("--jobs=0", "from 1 on"),
+        ("--workloads=branching_window fair", "only full attention"),
     ],
 )
 def test_a_bad_option_is_a_usage_error(arguments, reason, capsys):
@@ -117,6 +118,14 @@ def test_seeds_give_means_of_the_same_shape_but_wrong_blocks_add_up():
     assert (mean["computed"], mean["wrong"], mean["gil_over_lazy"]) == (5, 1, 2)
     assert mean["parts"]["messages"] == {"put": 0.5}
     assert report.exit_code(results.means().values()) == 1
+
+
+def test_a_row_has_its_mean_ttft_and_its_ratios_to_the_fair_arm():
+    results = report.Results()
+    results.add(Run("queued", arm_of("fair")), counts(computed=100, gpu_s=8, ttft_s=2))
+    row, _ = results.add(Run("queued", arm_of("p2pkv")), counts(computed=150, gpu_s=10, ttft_s=4))
+    assert row["ttft_mean_ms"] == 400
+    assert [row[f"{name}_over_fair"] for name in ("computed", "gpu_s", "ttft")] == [1.5, 1.25, 2]
 
 
 def test_one_failed_seed_empties_the_row():

@@ -51,6 +51,14 @@ def test_p2pkv_recomputes_less_than_lazy_offload_and_more_than_the_ideal():
     assert 0 < sum(ours["parts"]["ms"].values()) < ours["gil_ms"]
 
 
+def test_the_fair_arm_has_the_hits_of_the_ideal_but_its_requests_queue():
+    done, rows = measure("fair", "ideal", "none")
+    assert done.returncode == 0, done.stderr
+    fair, ideal, none = rows.values()
+    assert fair["computed"] == pytest.approx(ideal["computed"], rel=0.1)
+    assert 0 < ideal["ttft_mean_ms"] < fair["ttft_mean_ms"] < none["ttft_mean_ms"]
+
+
 def test_a_checkout_that_loads_wrong_bytes_without_exclusive_caching_is_noticed(tmp_path):
     package = shutil.copytree(Path(p2pkv.__file__).parent, tmp_path / "p2pkv")
     with (package / "adapters/vllm/connector.py").open("a") as module:

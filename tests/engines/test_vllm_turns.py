@@ -49,7 +49,7 @@ def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     output = subprocess.check_output([sys.executable, BENCHMARKS / "engines.py", *options])
     rows = {row["arm"]: row for row in json.loads(output.splitlines()[-1])["rows"]}
     outcomes = {arm: (row["reason"], row["failed"]) for arm, row in rows.items()}
-    arms = "p2pkv", "offloading", "lazy_offload", "none", "ideal"
+    arms = "p2pkv", "offloading", "lazy_offload", "none", "fair", "ideal"
     assert outcomes == dict.fromkeys(arms, (None, 0))
     assert len({tuple(row["requests_by_engine"]) for row in rows.values()}) == 1
     assert sum(rows["none"]["requests_by_engine"]) == rows["none"]["requests"]

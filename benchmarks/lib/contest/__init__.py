@@ -6,5 +6,5 @@ the stores, ``serving`` starts and queries the engines, ``running`` interleaves 
 
 The round ``tight_memory`` has a driver of its own. ``workloads`` writes its conversations, and
 ``forked`` is its engine. The rounds ``busy`` and ``sglang`` have the packages ``busy`` and
-``busy_sglang``.
+``busy_sglang``. ``fair`` and ``fair_store`` are the connector and the store of the arm ``fair``.
 """

@@ -100,6 +100,11 @@ def lazy_offload_connection(memory_bytes: int) -> Connection:
     return Connection("PlainCopiesConnector", options, module="lib.contest.lazy_offload")
 
 
+def fair_connection(blocks: int, **server: Any) -> Connection:
+    """Engines share this store if they have the options of ``fair_store.start_server``."""
+    return Connection("FairConnector", {"blocks": blocks} | server, module="lib.contest.fair")
+
+
 class P2PKV:
     """One node on the engines' host, which takes its memory at once, as after ``p2pkv init``.
 

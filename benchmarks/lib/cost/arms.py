@@ -7,8 +7,8 @@ from argparse import ArgumentTypeError
 from pathlib import Path
 from typing import NamedTuple
 
-KINDS = "none", "lazy_offload", "p2pkv", "inclusive", "ideal"
-NONE, LAZY_OFFLOAD, P2PKV, INCLUSIVE, IDEAL = KINDS
+KINDS = "none", "lazy_offload", "p2pkv", "inclusive", "fair", "ideal"
+NONE, LAZY_OFFLOAD, P2PKV, INCLUSIVE, FAIR, IDEAL = KINDS
 
 
 class Arm(NamedTuple):

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from lib.contest import lazy_offload
-from lib.contest.arms import Connection, lazy_offload_connection
+from lib.contest.arms import Connection, fair_connection, lazy_offload_connection
 from lib.contest.busy.workloads import BLOCK_TOKENS, TOKEN_BYTES
 from lib.cost.meter import Meter
 from lib.cost.node_counts import HOST, TIMEOUT_S, Address
@@ -42,12 +42,21 @@ PRESENT = 1
 
 class NoStore:
     connection = Connection()
+    has_real_bytes = True
+    """Otherwise a hit leaves its blocks as they were, so they cannot be compared."""
 
     def finish_copies(self) -> None:
         """Waits for the copies that may still read the blocks which a new step reuses."""
 
     def settle(self) -> None:
         """Returns when no background job is left, also none that another job has started."""
+
+
+class Fair(NoStore):
+    has_real_bytes = False
+
+    def __init__(self, blocks: int) -> None:
+        self.connection = fair_connection(blocks)
 
 
 class LazyOffload(NoStore):

@@ -60,6 +60,8 @@ class Engine:
         self._system_blocks = system_tokens // BLOCK_TOKENS
         self._launched: deque[_Launched] = deque()
         self._progress: dict[str, _Progress] = {}
+        self._arrivals_s: dict[str, float] = {}
+        """The virtual time at which each request arrived, until it has its first token."""
         self._allocated: list[Any] = []
         manager = self.scheduler.kv_cache_manager
         self._groups = manager.coordinator.single_type_managers
@@ -90,6 +92,7 @@ class Engine:
         parts = (text[at : at + BLOCK_TOKENS] for at in range(0, len(text), BLOCK_TOKENS))
         sums = accumulate(parts, lambda before, part: zlib.crc32(part, before), initial=1)
         self._progress[name] = _Progress(list(sums)[1:])
+        self._arrivals_s[name] = self._time.now_s
         params = SamplingParams(max_tokens=answer_tokens, ignore_eos=True, detokenize=False)
         with self._meter:
             began_ns = self._meter.held_ns()
@@ -124,7 +127,13 @@ class Engine:
             self.scheduler.update_from_output(step, output)
         spent_ns = self._meter.gil_ns - began_ns
         self._counts["worst_step_ns"] = max(self._counts["worst_step_ns"], spent_ns)
+        self._count_first_tokens(output)
         self.after_step()
+
+    def _count_first_tokens(self, output: ModelRunnerOutput) -> None:
+        for name, sampled in zip(output.req_ids, output.sampled_token_ids, strict=True):
+            if sampled and name in self._arrivals_s:
+                self._counts["ttft_s"] += self._time.now_s - self._arrivals_s.pop(name)
 
     def _launch(self) -> bool:
         """Calls the connector as vLLM's model runner does. Returns True if the step has tokens."""
@@ -181,7 +190,7 @@ class Engine:
         is_admitted = progress.checked_at != request.num_preemptions
         progress.checked_at = request.num_preemptions
         for number, group in enumerate(self._groups) if is_admitted or stop > start else ():
-            if is_admitted:
+            if is_admitted and self._store.has_real_bytes:
                 read = max(0, group.get_num_skipped_tokens(end - new_tokens)) // BLOCK_TOKENS
                 shared = max(read, min(start, self._system_blocks))
                 for *span, stride in (read, shared, SHARED_STRIDE), (shared, start, OWN_STRIDE):

@@ -12,10 +12,10 @@ from typing import Any
 
 from lib.block_usage import BlockUsage
 from lib.contest.busy import turns
-from lib.contest.busy.workloads import BLOCK_TOKENS, random_tokens
+from lib.contest.busy.workloads import random_tokens
 from lib.cost import blocks, connectors
 from lib.cost.agents import Turn
-from lib.cost.arms import INCLUSIVE, LAZY_OFFLOAD
+from lib.cost.arms import FAIR, INCLUSIVE, LAZY_OFFLOAD
 from lib.cost.engine import Engine
 from lib.cost.llm import start_llm
 from lib.cost.meter import Meter
@@ -73,12 +73,13 @@ def _store_of(
         return connectors.P2PKV(meter, virtual, nodes, **options)
     if run.arm.kind == LAZY_OFFLOAD:
         return connectors.LazyOffload(meter, run.setup.memory_bytes)
+    if run.arm.kind == FAIR:
+        return connectors.Fair(run.store_blocks)
     return connectors.NoStore()
 
 
 def _usage_of(run: Run, engine: Engine, clients: Clients) -> BlockUsage:
-    store_blocks = run.setup.memory_bytes // (BLOCK_TOKENS * WORKLOADS[run.workload].token_bytes)
-    usage = BlockUsage(engine.scheduler, engine.worker._cache.client, store_blocks)
+    usage = BlockUsage(engine.scheduler, engine.worker._cache.client, run.store_blocks)
     clients.finished = lambda request: usage.note_prompt(request.block_hashes)
     return usage
 

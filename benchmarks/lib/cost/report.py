@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from lib import block_usage
-from lib.cost.arms import IDEAL, LAZY_OFFLOAD, P2PKV
+from lib.cost.arms import FAIR, IDEAL, LAZY_OFFLOAD, P2PKV
 from lib.cost.workloads import WORKLOADS, Run
 
 Row = dict[str, Any]
@@ -25,6 +25,14 @@ time."""
 EXCLUSIVE_SHARE_MIN = 0.9
 WRONG, FAILED = 1, 2
 """These are exit codes."""
+RATIOS = {
+    "gil_over_lazy": ("gil_ms", LAZY_OFFLOAD),
+    "computed_over_ideal": ("computed", IDEAL),
+    "computed_over_fair": ("computed", FAIR),
+    "gpu_s_over_fair": ("gpu_s", FAIR),
+    "ttft_over_fair": ("ttft_mean_ms", FAIR),
+}
+"""Each of these fields divides a row's figure by that of an arm which has run before."""
 
 
 def row_of(counts: Counter[str]) -> Row:
@@ -43,6 +51,7 @@ def row_of(counts: Counter[str]) -> Row:
         "exclusive": each(counts[f"{COUNTER}{STATE}exclusive"]),
         "wrong": counts["wrong"],
         "gpu_s": round(counts["gpu_s"], 1),
+        "ttft_mean_ms": each(counts["ttft_s"] * 1e3, 1),
         "computed": each(counts["computed"], 1),
         "prompt": each(counts["prompt_tokens"], 1),
         "gil_ms": each((counts["step_ns"] + counts["threads_ns"]) / ms),
@@ -112,12 +121,10 @@ class Results:
             row = row_of(outcome)
             problem = why_invalid(run, row)
         self._rows.setdefault(run.title, {})[run.seed] = {} if problem else row
-        rival = self._rows.get(f"{run.workload} {LAZY_OFFLOAD}", {}).get(run.seed)
-        if row and rival:
-            row["gil_over_lazy"] = round(row["gil_ms"] / rival["gil_ms"], 2)
-        ideal = self._rows.get(f"{run.workload} {IDEAL}", {}).get(run.seed)
-        if row and ideal and ideal["computed"]:
-            row["computed_over_ideal"] = round(row["computed"] / ideal["computed"], 3)
+        for name, (figure, arm) in RATIOS.items():
+            other = self._rows.get(f"{run.workload} {arm}", {}).get(run.seed)
+            if row and other and other[figure]:
+                row[name] = round(row[figure] / other[figure], 3)
         return row, problem
 
     def means(self) -> dict[str, Row]:

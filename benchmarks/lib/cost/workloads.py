@@ -31,6 +31,11 @@ class Workload(NamedTuple):
         """Returns the bytes of a token in the layers with full attention."""
         return BLOCK_BYTES // busy.BLOCK_TOKENS if self.agents_model else busy.TOKEN_BYTES
 
+    @property
+    def is_hybrid(self) -> bool:
+        """Returns True if the model has windows or recurrent layers."""
+        return self.agents_model not in ("", "full")
+
 
 _BOTH = busy.WORKLOADS["turns_saturated"].setup
 _SATURATED = _BOTH._replace(engines=1, memory_bytes=_BOTH.memory_bytes // 2, measured_turns=400)
@@ -88,9 +93,13 @@ class Run(NamedTuple):
         return setup._replace(measured_turns=self.requests or setup.measured_turns)
 
     @property
+    def store_blocks(self) -> int:
+        return self.setup.memory_bytes // (busy.BLOCK_TOKENS * WORKLOADS[self.workload].token_bytes)
+
+    @property
     def cache_tokens(self) -> int:
         """Returns the size of the engine's cache. The turns follow ``setup`` in all arms."""
-        store_tokens = self.setup.memory_bytes // WORKLOADS[self.workload].token_bytes
+        store_tokens = self.store_blocks * busy.BLOCK_TOKENS
         return self.setup.cache_tokens + (store_tokens if self.arm.kind == IDEAL else 0)
 
     def plan(self) -> agents.Plan:

@@ -17,6 +17,7 @@ from ..report import BASELINE, EARLIER, Row, percentile
 from . import NAME, cpu_bound
 from .steps import FORMULA, StepCounters
 from .workloads import (
+    FAIR,
     FAST_DISK,
     FILE_TIER,
     IDEAL,
@@ -37,6 +38,7 @@ SHOWN = {
     "found_share": "{:.3f}",
     "tokens_per_s": "{:,.0f}",
     "ttft_median_s": "{:.3f}",
+    "ttft_mean_s": "{:.3f}",
     "ttft_p99_s": "{:.3f}",
     "itl_p99_s": "{:.3f}",
     "stall_s": "{:.3f}",
@@ -116,10 +118,12 @@ STALL = Comparison("stall_s", "less", "at most", 0.05, in_every_pair=True)
 NO_REGRESSION = Comparison("tokens_per_s", "over", "at least", 0.97, other_arm=EARLIER)
 """The bound allows for the noise between two runs."""
 CPU_COSTS = [Comparison("cpu_ms_per_request", "less", other_arm=arm) for arm in ("", EARLIER)]
-TO_IDEAL = [
-    Comparison(name, "over", other_arm=IDEAL) for name in ("tokens_per_s", "prefill_tokens")
-]
-"""These have no bounds, since the ideal is a limit and not a rival."""
+LIMITS = {
+    FAIR: ("tokens_per_s", "ttft_mean_s", "prefill_tokens"),
+    IDEAL: ("tokens_per_s", "prefill_tokens"),
+}
+TO_LIMITS = [Comparison(name, "over", other_arm=arm) for arm in LIMITS for name in LIMITS[arm]]
+"""These have no bounds, since a limit is not a rival."""
 COMPARISONS = {
     "prefixes": [
         Comparison("found_share", "less", "at least", -0.01),
@@ -173,7 +177,7 @@ for _name, _workload in WORKLOADS.items():
         COMPARISONS[_name] += [
             Comparison("tokens_per_s", "over", other_arm=arm) for arm in SHARING_RIVALS
         ]
-        COMPARISONS[_name] += TO_IDEAL
+        COMPARISONS[_name] += TO_LIMITS
 DISK_COMPARISONS = {
     WORN_DISK: [Comparison("tokens_per_s", "over", "at least", 0.97, other_arm="p2pkv")],
     SLOW_DISK: [
@@ -244,6 +248,7 @@ def figures_of(
         "found_share": max(0.0, 1 - prefilled / sum(len(request.prompt) for request in sent)),
         "tokens_per_s": sum(len(prompt) + answer for prompt, answer in answered) / seconds,
         "ttft_median_s": percentile(ttfts, 50),
+        "ttft_mean_s": statistics.fmean(ttfts),
         "ttft_p99_s": percentile(ttfts, 99),
         "itl_p99_s": percentile(latencies, 99),
         "itl_median_s": percentile(latencies, 50),

@@ -1,4 +1,7 @@
-"""The stores of the arms other than p2pkv. Each engine holds an equal part of the memory."""
+"""The stores of the arms other than p2pkv.
+
+Each engine holds an equal part of the memory, except in ``fair``, whose store is undivided.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +14,18 @@ from typing import NamedTuple
 
 from lib.compare.processes import StoreFailed
 
+from .. import fair_store
 from ..arms import (
     Connection,
     Mooncake,
+    fair_connection,
     file_tier_connection,
     lazy_offload_connection,
     offloading_connection,
 )
 from .workloads import (
+    BLOCK_TOKENS,
+    FAIR,
     FILE_TIER,
     LAZY_OFFLOAD,
     MOONCAKE,
@@ -68,6 +75,10 @@ def start(stack: ExitStack, arm: str, setup: Setup, logs: Path) -> Rival:
         store = Mooncake(stack, logs, own_bytes)
         connection = partial(store.connection, save_decode_cache=setup.has_turns)
         return Rival(connection, own_bytes, [store.master_pid])
+    if arm == FAIR:
+        server = fair_store.start_server(stack) if setup.engines > 1 else {}
+        blocks = setup.memory_bytes // (BLOCK_TOKENS * TOKEN_BYTES)
+        return Rival(partial(fair_connection, blocks, **server))
     return Rival()
 
 

@@ -27,6 +27,7 @@ from .hosts import Host, new_host
 from .node import Nodes
 from .servers import Engine, ForkServer
 from .workloads import (
+    FAIR,
     OUR_ARMS,
     PREFIX_TOKENS,
     SHARING_RIVALS,
@@ -110,7 +111,7 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
             figures["link_bytes_per_s"] = nodes.slow_down()
         for engine in engines:
             engine.wait_until_up()
-        if run.arm in SHARING_RIVALS:
+        if run.arm in (*SHARING_RIVALS, FAIR):
             for saver, loader in permutations(engines, 2):
                 _check_sharing(saver, loader)
         with ThreadPoolExecutor(len(engines)) as threads:

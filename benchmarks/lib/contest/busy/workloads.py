@@ -31,13 +31,15 @@ PAUSE_S, PAUSE_EVERY_S = 1.0, 5.0
 OFFLOADING, LAZY_OFFLOAD = "offloading", "lazy_offload"
 IDEAL = "ideal"
 """This arm has no store, and each engine's own cache gets its part of the store's memory."""
+FAIR = "fair"
+"""This arm has the usual caches, and one store for all engines whose transfers take no time."""
 MOONCAKE, FILE_TIER, SLOW_FILE_TIER = "mooncake", "file_tier", "file_tier_slow"
 SHARING_RIVALS = (MOONCAKE, FILE_TIER, SLOW_FILE_TIER)
 """Engines share blocks through these stores. They run only if they are named."""
 DISK_ARMS = FAST_DISK, WORN_DISK, SLOW_DISK = "p2pkv_disk", "p2pkv_worn", "p2pkv_slow"
 """These nodes have a disk: a new one, one whose write budget is spent, or a single drive."""
 OUR_ARMS = ("p2pkv", EARLIER, *DISK_ARMS)
-ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv", *DISK_ARMS, IDEAL)
+ARMS = (BASELINE, OFFLOADING, LAZY_OFFLOAD, *SHARING_RIVALS, "p2pkv", *DISK_ARMS, FAIR, IDEAL)
 PAIRS = 5
 
 
@@ -146,9 +148,9 @@ WORKLOADS = {
     "two_engines": Workload(OFFLOADING, _TWO),
     "two_engines_sticky": Workload(OFFLOADING, _TWO._replace(is_sticky=True)),
     "two_hosts": Workload(OFFLOADING, _TWO._replace(shares_host=False)),
-    "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE, IDEAL)),
-    "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD, IDEAL)),
-    "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED, (IDEAL,)),
+    "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE, FAIR, IDEAL)),
+    "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD, FAIR, IDEAL)),
+    "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED, (FAIR, IDEAL)),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
 QUICK_WORKLOADS = [name for name in WORKLOADS if not name.startswith("turns_")]
