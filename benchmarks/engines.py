@@ -14,9 +14,11 @@ lmcache, mooncake, and p2pkv-prompts, which saves no generated tokens.
 
 The round busy cannot be combined with others. It measures the throughput of the newest supported
 vLLM with 200 concurrent requests, or with conversations behind a router, while a sleep simulates
-the GPU. Its arms are none, offloading, lazy_offload, p2pkv, and ideal, whose engines have the
-store's memory in their own caches; by default, a workload has p2pkv and the arms that it is
-compared with. slow_link, two_hosts and the turns workloads need root.
+the GPU. Its arms are none, offloading, lazy_offload, p2pkv, and two limits. In fair, the engines
+share a store whose transfers take no time. In ideal, they have the store's memory in their own
+caches. By default, a workload has p2pkv and the arms that it is compared with. The hits of
+turns_moving are compared with those of turns, and those of turns_ranks with turns_ranks_sticky, so
+name both. slow_link, two_hosts and the workloads with a router need root.
 
     scripts/test-engines --install vllm-on-cpu
     .venv-engines/layers/vllm-on-cpu/bin/python benchmarks/engines.py --quick --rounds busy

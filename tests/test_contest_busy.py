@@ -91,6 +91,26 @@ def test_the_ideal_is_compared_with_p2pkv_but_sets_no_target():
     assert "| turns_saturated | ideal |" in report.tables(rows)
 
 
+def test_the_fair_arm_is_the_limit_of_the_mean_ttft_too():
+    ttfts = {"p2pkv": 3, "fair": 2}
+    rows = [row("turns_ranks", arm, ttft_mean_s=s, prefill_tokens=1) for arm, s in ttfts.items()]
+    compared = {each["what"]: (*each["values"], each["met"]) for each in report.comparisons(rows)}
+    assert compared["ttft_mean_s over that of fair"] == (1.5, None)
+
+
+@pytest.mark.parametrize(("workload", "twin"), workloads.STICKY_TWINS.items())
+def test_hits_must_stay_within_five_points_of_sticky_routing(workload, twin):
+    for found, is_met in [(0.86, True), (0.84, False)]:
+        rows = [row(workload, "p2pkv", found_share=found), row(twin, "p2pkv", found_share=0.9)]
+        assert verdicts(rows)[f"found_share less that of {twin}"] is is_met
+
+
+def test_round_robin_has_targets_for_hits_and_for_throughput_over_mooncake():
+    ours = row("turns_round_robin", "p2pkv", found_share=0.8, tokens_per_s=129)
+    rows = [ours, row("turns_round_robin", "mooncake", tokens_per_s=100)]
+    assert verdicts(rows) == {"found_share": True, "tokens_per_s over that of mooncake": False}
+
+
 def test_arms_are_interleaved_and_an_arm_without_a_node_runs_once_for_all_faults():
     runs = workloads.runs(["slow_link", "pauses"], None, 2)
     pair = [("p2pkv", ["slow_link"]), ("none", ["slow_link", "pauses"]), ("p2pkv", ["pauses"])]
@@ -266,6 +286,7 @@ def test_results_cover_both_engines_and_a_truncated_output_counts_as_failed():
     wanted = {"failed": 1, "tokens_per_s": 50, "itl_p99_s": 0.5, "stall_s": 0.3, "preemptions": 3}
     assert {name: figures[name] for name in wanted} == wanted
     assert (figures["ttft_median_s"], figures["ttft_p99_s"]) == (0.4, 2.8)
+    assert figures["ttft_mean_s"] == pytest.approx(1.6)
     assert figures["found_share"] == pytest.approx(2 / 3)
     assert figures["metrics"] == {"p2pkv_lookups": 1e6}
 

@@ -7,13 +7,14 @@ import threading
 from collections import Counter
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "benchmarks"))
 
-from lib.contest.busy import rivals, turns, workloads
+from lib.contest.busy import report, rivals, turns, workloads
 from lib.contest.busy.chat import Chat, result_of
 from lib.contest.busy.hosts import new_host
 from lib.contest.busy.node import Nodes
@@ -85,6 +86,43 @@ def test_each_store_is_as_large_as_its_engines_cache_and_offloading_saves_output
     assert arms == ["p2pkv", "offloading", "lazy_offload", "none", "fair", "ideal", "p2pkv-before"]
 
 
+@pytest.mark.parametrize(("name", "twin"), workloads.STICKY_TWINS.items())
+def test_a_sticky_twin_differs_only_in_its_routing(name, twin):
+    setup, sticky = WORKLOADS[name].setup, WORKLOADS[twin].setup
+    assert setup != sticky == setup._replace(is_sticky=True, moved_share=0)
+    assert turns.plan_of(setup, 0) == turns.plan_of(TURNS, 0)
+    assert setup.memory_bytes == TURNS.memory_bytes
+
+
+def routes_of(workload, session):
+    setup = WORKLOADS[workload].setup
+    return [tuple(turns.headers_of(setup, session, number).values()) for number in range(21)]
+
+
+def test_a_moving_session_starts_like_a_sticky_one_and_gets_a_new_id_in_one_turn_of_five():
+    renamings = 0
+    for session in map(str, range(200)):
+        routes = routes_of("turns_moving", session)
+        assert set(routes_of("turns", session)) == {routes[0]}
+        changes = sum(before != after for before, after in pairwise(routes))
+        assert len(set(routes)) == 1 + changes
+        renamings += changes
+    assert renamings / (200 * 20) == pytest.approx(0.2, abs=0.02)
+
+
+def test_ranks_share_a_host_and_only_sticky_sessions_name_their_rank():
+    setup = WORKLOADS["turns_ranks"].setup
+    assert (setup.ranks, setup.has_hosts, setup.has_router) == (2, False, False)
+    assert set(routes_of("turns_ranks", "a")) == {()}
+    ranks = {frozenset(routes_of("turns_ranks_sticky", str(session))) for session in range(20)}
+    assert ranks == {frozenset({("0",)}), frozenset({("1",)})}
+
+
+def test_a_rank_has_only_its_own_counters():
+    page = 'vllm:a_total{engine="0",model_name="m"} 2.0\nvllm:a_total{engine="1"} 3.0\n'
+    assert [report.counters_in(page, rank)["a"] for rank in (0, 1, None)] == [2, 3, 5]
+
+
 class Completions(BaseHTTPRequestHandler):
     """Counts on from the prompt's length. Two lengths of the answer make it fail."""
 
@@ -112,7 +150,7 @@ def server():
 
 
 def test_a_turn_waits_for_the_previous_output_and_includes_it_in_its_prompt(server):
-    chat = Chat(server.url, [9], clients=4)
+    chat = Chat(server.url, [9], TURNS)
     exchanges = chat.play([Turn("a", [10], 2), Turn("a", [11], 1), Turn("b", [12], 3)])
     chat.play([Turn("a", [13], 1)])
     assert server.prompts == {
@@ -124,9 +162,18 @@ def test_a_turn_waits_for_the_previous_output_and_includes_it_in_its_prompt(serv
     assert sorted(map(len, result["itls"])) == [0, 1, 2]
 
 
+def test_the_client_counts_each_sessions_turns_for_its_routes(server):
+    chat = Chat(server.url, [], WORKLOADS["turns_moving"].setup)
+    for _ in range(21):
+        chat.play([Turn("a", [1], 1), Turn("b", [2], 1)])
+    routes = Counter(routes_of("turns_moving", "a") + routes_of("turns_moving", "b"))
+    assert {(name,): len(prompts) for name, prompts in server.prompts.items()} == routes
+    assert len(routes) > 2
+
+
 def test_a_rejected_turn_and_a_truncated_output_count_as_failed(server):
     sent = [Turn("a", [1], REFUSED_ANSWER_TOKENS), Turn("a", [2], BROKEN_ANSWER_TOKENS)]
-    result = result_of(Chat(server.url, [], clients=1).play(sent))
+    result = result_of(Chat(server.url, [], TURNS).play(sent))
     assert result["output_lens"] == [0, 0]
     assert "503" in result["errors"][0]
     assert result["errors"][1] == "the answer has 5 tokens instead of 6"

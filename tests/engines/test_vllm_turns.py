@@ -3,6 +3,11 @@
 import json
 import subprocess
 import sys
+import threading
+import urllib.request
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -40,14 +45,68 @@ def test_the_lazy_offload_copy_backend_round_trips_each_layer_of_a_block(monkeyp
     assert torch.equal(device, first[:, [2, 3, 2, 3]])
 
 
+class TellsItsPort(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(b"%d" % self.server.server_port)
+
+    def do_POST(self):
+        self.do_GET()
+
+
+def test_the_router_moves_about_one_turn_in_ten_of_turns_moving(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    from lib.contest.busy import router, turns, workloads
+    from lib.contest.serving import DIRECTLY
+
+    def port_of(session, number):
+        headers = turns.headers_of(workloads.WORKLOADS["turns_moving"].setup, session, number)
+        headers["Content-Type"] = "application/json"
+        post = urllib.request.Request(f"{url}/v1/completions", b'{"prompt": [1]}', headers)
+        with DIRECTLY.open(post, timeout=60) as response:
+            return response.read()
+
+    with ExitStack() as stack:
+        urls = []
+        for _ in range(2):
+            server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), TellsItsPort))
+            threading.Thread(target=server.serve_forever, args=[0.01]).start()
+            stack.callback(server.shutdown)
+            urls.append(f"http://127.0.0.1:{server.server_port}")
+        url = router.start_router(stack, urls, is_sticky=True, logs=tmp_path)
+        ports = [[port_of(f"session-0-{s}", number) for number in range(21)] for s in range(40)]
+    moved = [before != after for own in ports for before, after in pairwise(own)]
+    assert sum(moved) / len(moved) == pytest.approx(0.1, abs=0.04)
+
+
+def rows_of(*options):
+    command = [sys.executable, BENCHMARKS / "engines.py", "--quick", "--json", "--rounds=busy"]
+    return json.loads(subprocess.check_output([*command, *options]).splitlines()[-1])["rows"]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_vllms_balancer_moves_conversations_between_ranks_which_costs_the_fair_arm_no_hits():
+    rows = rows_of("--workloads=turns_ranks,turns_ranks_sticky", "--arms=none,fair")
+    for row in rows:
+        assert (row["reason"], row["failed"]) == (None, 0)
+        assert (
+            0 < min(row["requests_by_engine"]) < sum(row["requests_by_engine"]) == row["requests"]
+        )
+    none, fair, sticky_none, sticky_fair = (row["found_share"] for row in rows)
+    assert none < sticky_none - 0.1
+    assert fair > sticky_none + 0.1
+    assert fair == pytest.approx(sticky_fair, abs=0.05)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     if why := isolation.why_not():
         pytest.skip(why)
-    options = ["--quick", "--json", "--rounds=busy", "--workloads=turns"]
-    output = subprocess.check_output([sys.executable, BENCHMARKS / "engines.py", *options])
-    rows = {row["arm"]: row for row in json.loads(output.splitlines()[-1])["rows"]}
+    rows = {row["arm"]: row for row in rows_of("--workloads=turns")}
     outcomes = {arm: (row["reason"], row["failed"]) for arm, row in rows.items()}
     arms = "p2pkv", "offloading", "lazy_offload", "none", "fair", "ideal"
     assert outcomes == dict.fromkeys(arms, (None, 0))
@@ -61,4 +120,5 @@ def test_all_benchmark_arms_complete_every_turn_with_the_expected_hits():
     assert found["offloading"] == pytest.approx(found["none"], abs=0.05)
     assert found["lazy_offload"] > found["offloading"] + 0.1
     assert found["ideal"] > found["none"] + 0.1
+    assert found["fair"] > found["ideal"] - 0.03
     assert rows["p2pkv"]["metrics"]["p2pkv_loaded_blocks"] > 0

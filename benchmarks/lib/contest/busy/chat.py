@@ -12,6 +12,7 @@ import json
 import threading
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
@@ -19,10 +20,8 @@ from typing import Any, NamedTuple
 
 from ..serving import DIRECTLY
 from .servers import ANSWER_TIMEOUT_S
-from .turns import Turn
-from .workloads import MODEL, Request
-
-SESSION_HEADER = "X-Session-ID"
+from .turns import Turn, clients_of, headers_of
+from .workloads import MODEL, Request, Setup
 
 
 class Exchange(NamedTuple):
@@ -50,12 +49,11 @@ def result_of(exchanges: Sequence[Exchange]) -> dict[str, list[Any]]:
 class Chat:
     """Keeps the history of each session."""
 
-    def __init__(
-        self, url: str, system_prompt: list[int], clients: int, gpu_slowdown: float = 1.0
-    ) -> None:
-        self._timeout_s = ANSWER_TIMEOUT_S * gpu_slowdown
-        self._url, self._system_prompt, self._clients = url, system_prompt, clients
+    def __init__(self, url: str, system_prompt: list[int], setup: Setup) -> None:
+        self._timeout_s, self._clients = ANSWER_TIMEOUT_S * setup.gpu_slowdown, clients_of(setup)
+        self._url, self._system_prompt, self._setup = url, system_prompt, setup
         self._histories: dict[str, list[int]] = {}
+        self._turns_sent: Counter[str] = Counter()
 
     def play(self, turns: Sequence[Turn]) -> list[Exchange]:
         """Has each free client send the first of the turns whose session awaits no answer."""
@@ -94,9 +92,11 @@ class Chat:
     def _exchange(self, turn: Turn) -> Exchange:
         history = self._histories.get(turn.session, self._system_prompt)
         request = Request(history + turn.question, turn.answer_tokens)
+        headers = headers_of(self._setup, turn.session, self._turns_sent[turn.session])
+        self._turns_sent[turn.session] += 1
         answer, arrivals, error, began = [], [], "", time.perf_counter()
         try:
-            for tokens in self._stream(turn.session, request):
+            for tokens in self._stream(request, headers):
                 arrivals.append(time.perf_counter())
                 answer += tokens
         except (OSError, http.client.HTTPException, ValueError) as e:
@@ -106,7 +106,7 @@ class Chat:
         self._histories[turn.session] = request.prompt + answer
         return Exchange(request, answer, began, arrivals, time.perf_counter(), error)
 
-    def _stream(self, session: str, request: Request) -> Iterator[list[int]]:
+    def _stream(self, request: Request, headers: dict[str, str]) -> Iterator[list[int]]:
         """Yields the tokens of the answer as they arrive."""
         body = {
             "model": MODEL,
@@ -120,7 +120,7 @@ class Chat:
         post = urllib.request.Request(
             f"{self._url}/v1/completions",
             json.dumps(body).encode(),
-            {"Content-Type": "application/json", SESSION_HEADER: session},
+            {"Content-Type": "application/json"} | headers,
         )
         with DIRECTLY.open(post, timeout=self._timeout_s) as response:
             for line in response:

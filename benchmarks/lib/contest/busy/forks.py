@@ -51,8 +51,13 @@ def write_model(folder: str, vocabulary: int, tokens_max: int) -> None:
     LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
 
 
+def _counters_in(path: str) -> steps.StepCounters:
+    with open(path, "r+b") as file:
+        return steps.StepCounters.from_buffer(mmap.mmap(file.fileno(), 0))
+
+
 def serve(
-    counters_file: str,
+    counters_files: list[str],
     arguments: list[str],
     host: list[str] | None,
     variables: dict[str, str],
@@ -73,8 +78,7 @@ def serve(
     registry._run_in_subprocess = lambda look: look()
     forking = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: forking
-    with open(counters_file, "r+b") as file:
-        SimulatedGpu(steps.StepCounters.from_buffer(mmap.mmap(file.fileno(), 0))).install()
+    SimulatedGpu([_counters_in(file) for file in counters_files]).install()
     sys.argv = ["vllm", "serve", *arguments]
     main()
 

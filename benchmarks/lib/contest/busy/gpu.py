@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from vllm.distributed.kv_transfer import get_kv_transfer_group
@@ -47,8 +48,10 @@ class PendingOutput(AsyncModelRunnerOutput):
 
 
 class SimulatedGpu:
-    def __init__(self, counters: steps.StepCounters) -> None:
-        self._counters = counters
+    """Each data-parallel rank is a fork with a copy of this, and takes its own of the counters."""
+
+    def __init__(self, counters_by_rank: Sequence[steps.StepCounters]) -> None:
+        self._counters_by_rank, self._counters = counters_by_rank, counters_by_rank[0]
         self._scheduled: list[int] = []
         """The token count of each request in the step that is being launched."""
         self._in_flight = 0
@@ -63,6 +66,7 @@ class SimulatedGpu:
         def load_model(worker: Any, *arguments: Any, **keywords: Any) -> None:
             load(worker, *arguments, **keywords)
             type(worker.get_model()).forward = forward
+            self._counters = self._counters_by_rank[worker.parallel_config.data_parallel_index]
             self._counters.pid = os.getpid()
 
         def begin_step(scheduler: Any, *arguments: Any, **keywords: Any) -> Any:

@@ -22,11 +22,13 @@ from .workloads import (
     FILE_TIER,
     IDEAL,
     LAZY_OFFLOAD,
+    MOONCAKE,
     OFFLOADING,
     OUR_ARMS,
     SHARING_RIVALS,
     SLOW_DISK,
     SLOW_FILE_TIER,
+    STICKY_TWINS,
     TURNS_VARIANTS,
     WORKLOADS,
     WORN_DISK,
@@ -171,11 +173,23 @@ COMPARISONS["turns_large_store"] = [
     Comparison("ttft_median_s", "over", "at most", 1.0),
     Comparison("tokens_per_s", "over", other_arm=LAZY_OFFLOAD),
 ]
+COMPARISONS["turns_round_robin"] += [
+    Comparison("found_share", "itself", "at least", 0.8),
+    Comparison("tokens_per_s", "over", "at least", 1.3, other_arm=MOONCAKE),
+]
+for _name, _sticky in STICKY_TWINS.items():
+    COMPARISONS[_name] += [
+        Comparison("found_share", "less", "at least", -0.05, own_workload=_sticky),
+        Comparison("itl_p99_s", "over", own_workload=_sticky),
+    ]
 for _name, _workload in WORKLOADS.items():
     # Only p2pkv's node is slowed down or paused, so those workloads say nothing of other stores.
     if not (_workload.setup.has_slow_link or _workload.setup.has_pauses):
+        _compared = {each.other_arm for each in COMPARISONS[_name]}
         COMPARISONS[_name] += [
-            Comparison("tokens_per_s", "over", other_arm=arm) for arm in SHARING_RIVALS
+            Comparison("tokens_per_s", "over", other_arm=arm)
+            for arm in SHARING_RIVALS
+            if arm not in _compared
         ]
         COMPARISONS[_name] += TO_LIMITS
 DISK_COMPARISONS = {
@@ -199,11 +213,13 @@ BUSY = Layout(
 )
 
 
-def counters_in(exposition: str) -> Counter[str]:
+def counters_in(exposition: str, rank: int | None = None) -> Counter[str]:
     """Returns vLLM's counters on a page of metrics, each summed over its labels.
 
-    The connector's are also listed by reason or state.
+    The connector's are also listed by reason or state. ``rank`` selects a data-parallel engine.
     """
+    if rank is not None:
+        exposition = "\n".join(x for x in exposition.splitlines() if f'engine="{rank}"' in x)
     counts: Counter[str] = Counter()
     for name, value in re.findall(r"^vllm:(\w+)_total\{.*\} (\S+)$", exposition, re.MULTILINE):
         counts[name] += float(value)
@@ -312,6 +328,8 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
             if rival == arm:
                 continue
             theirs = groups.get((own_workload, arm) if own_workload else (workload, rival), {})
+            if relation == "itself":  # This needs no other run.
+                theirs = ours
             pairs = [(ours[pair], theirs[pair]) for pair in ours if pair in theirs]
             if not (values := [RELATIONS[relation](a[figure], b[figure]) for a, b in pairs]):
                 continue

@@ -25,7 +25,7 @@ from . import cores, report, rivals, router, turns, workloads
 from .chat import Chat, result_of
 from .hosts import Host, new_host
 from .node import Nodes
-from .servers import Engine, ForkServer
+from .servers import Engine, ForkServer, Server
 from .workloads import (
     FAIR,
     OUR_ARMS,
@@ -89,7 +89,7 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
     setup, figures = run.setup, {}
     with ExitStack() as stack:
         hosts = []
-        if setup.has_turns:
+        if setup.has_router:
             router.check_needs()
         if setup.has_hosts:
             hosts = [new_host(stack, f"host-{number}") for number in range(setup.engines)]
@@ -98,19 +98,20 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
             if run.arm in OUR_ARMS
             else None
         )
-        rival, engines = rivals.start(stack, run.arm, setup, logs), []
-        for number in range(setup.engines):
+        rival, servers = rivals.start(stack, run.arm, setup, logs), []
+        for number in range(setup.engines // setup.ranks):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
             connection, log = _connection(rival, nodes, host), logs / f"vllm-{number}.log"
             gpu = setup.cache_tokens_of(run.arm), setup.gpu_slowdown
-            engines.append(Engine(stack, forks, connection, *gpu, log, host, port))
+            servers.append(Server(stack, forks, connection, *gpu, log, host, port, setup.ranks))
+        engines = [engine for server in servers for engine in server.engines]
         if nodes:
             nodes.fill()
         if setup.has_slow_link:
             _store_prefixes(nodes, forks, setup, seed, logs)
             figures["link_bytes_per_s"] = nodes.slow_down()
-        for engine in engines:
-            engine.wait_until_up()
+        for server in servers:
+            server.wait_until_up()
         if run.arm in (*SHARING_RIVALS, FAIR):
             for saver, loader in permutations(engines, 2):
                 _check_sharing(saver, loader)
@@ -155,7 +156,8 @@ def _prepare(run: Run, rival: rivals.Rival, engine: Engine) -> None:
     if rival.filler_bytes:
         with engine.without_sleep():
             for number in range(rival.filler_bytes // (PREFIX_TOKENS * TOKEN_BYTES) + 1):
-                engine.ask(random_tokens(f"filler {engine.url} {number}", PREFIX_TOKENS))
+                seed = f"filler {engine.url} {engine.rank} {number}"
+                engine.ask(random_tokens(seed, PREFIX_TOKENS))
     _warm_up(engine, until_it_saves=run.arm in OUR_ARMS)
     if not engine.counters.overlaps:
         raise StoreFailed("vLLM has turned asynchronous scheduling off; see its log with --logs")
@@ -165,8 +167,9 @@ def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, lo
     """Has another engine compute the prefixes, until it finds them all in the store."""
     with ExitStack() as stack:
         connection, log = nodes.connection(cache=PATIENT), logs / "vllm-storing.log"
-        engine = Engine(stack, forks, connection, setup.cache_tokens, setup.gpu_slowdown, log)
-        engine.wait_until_up()
+        server = Server(stack, forks, connection, setup.cache_tokens, setup.gpu_slowdown, log)
+        server.wait_until_up()
+        (engine,) = server.engines
         _warm_up(engine, until_it_saves=True)
         stack.enter_context(engine.without_sleep())
         deadline = time.monotonic() + PREPARE_TIMEOUT_S
@@ -203,9 +206,9 @@ def _begin_conversations(
     stack: ExitStack, engines: Sequence[Engine], setup: Setup, seed: int, logs: Path
 ) -> Callable[[], Sent]:
     """Plays the turns that are not measured. Returns the function that plays the others."""
-    url = router.start_router(stack, [engine.url for engine in engines], setup.is_sticky, logs)
-    chat = Chat(url, turns.system_prompt(setup, seed), turns.clients_of(setup), setup.gpu_slowdown)
-    plan = turns.plan_of(setup, seed)
+    urls = [engine.url for engine in engines]
+    url = router.start_router(stack, urls, setup.is_sticky, logs) if setup.has_router else urls[0]
+    chat, plan = Chat(url, turns.system_prompt(setup, seed), setup), turns.plan_of(setup, seed)
     for exchange in chat.play([*plan.opening, *plan.settling]):
         if exchange.error:
             raise StoreFailed(f"a turn failed before the measurement: {exchange.error}")

@@ -24,10 +24,13 @@ from ..serving import DIRECTLY, ENVIRONMENT, START_TIMEOUT_S, UNWANTED_VARIABLES
 from .hosts import Host
 from .report import counters_in
 from .steps import StepCounters
+from .turns import RANK_HEADER
 from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES
 
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.05
+ANY_NUMA_NODE = {"VLLM_CPU_SIM_MULTI_NUMA": "0"}
+"""Unless this variable has some value, vLLM on a CPU needs a NUMA node for each rank."""
 
 C = TypeVar("C", bound=StepCounters)
 
@@ -111,8 +114,8 @@ class ForkServer:
         return fork
 
 
-class Engine:
-    """One server, which is started at once and ended by the stack."""
+class Server:
+    """One ``vllm serve`` with an engine for each rank. It starts at once, and the stack ends it."""
 
     def __init__(
         self,
@@ -124,13 +127,17 @@ class Engine:
         log: Path,
         host: Host | None = None,
         port: int = 0,
+        ranks: int = 1,
     ) -> None:
         self._port = port or free_port()
         # An engine of the last run keeps its port until the kernel has freed its memory.
         wait_for(lambda: not connects(self._port), f"port {self._port} is free")
         self.url = f"http://127.0.0.1:{self._port}"
-        counters_file = log.with_suffix(".counters")
-        self.counters = mapped(StepCounters, counters_file, gpu_slowdown)
+        files = [log.with_suffix(f".{rank}.counters") for rank in range(ranks)]
+        self.engines = [
+            Engine(self.url, mapped(StepCounters, file, gpu_slowdown), rank if ranks > 1 else None)
+            for rank, file in enumerate(files)
+        ]
         arguments = [
             forks.model,
             f"--served-model-name={MODEL}",
@@ -148,27 +155,40 @@ class Engine:
         ]
         if transfer := connection.transfer_config():
             arguments.append(f"--kv-transfer-config={json.dumps(transfer)}")
-        needs = connection.environment or {}, connection.stand_ins
-        self._fork = forks.fork(stack, "serve", log, str(counters_file), arguments, host, *needs)
+        variables = connection.environment or {}
+        if ranks > 1:
+            # By default each rank would add an API server, which takes cores from the engines.
+            arguments += [f"--data-parallel-size={ranks}", "--api-server-count=1"]
+            variables = variables | ANY_NUMA_NODE
+        needs = host, variables, connection.stand_ins
+        self._fork = forks.fork(stack, "serve", log, list(map(str, files)), arguments, *needs)
 
     def wait_until_up(self) -> None:
         failure = "vllm serve did not start"
         self._fork.wait_for(lambda: connects(self._port), failure, START_TIMEOUT_S)
 
+
+class Engine:
+    """One scheduler with its cache. It has a ``rank`` if its server has several."""
+
+    def __init__(self, url: str, counters: StepCounters, rank: int | None) -> None:
+        self.url, self.counters, self.rank = url, counters, rank
+
     def ask(self, prompt: list[int], answer_tokens: int = 1) -> None:
         """Sends a request that is not measured."""
         body = {"prompt": prompt, "max_tokens": answer_tokens, "temperature": 0, "ignore_eos": True}
+        route = {} if self.rank is None else {RANK_HEADER: str(self.rank)}
         request = urllib.request.Request(
             f"{self.url}/v1/completions",
             json.dumps(body).encode(),
-            {"Content-Type": "application/json"},
+            {"Content-Type": "application/json"} | route,
         )
         with DIRECTLY.open(request, timeout=ANSWER_TIMEOUT_S * self.counters.slowdown) as response:
             response.read()
 
     def metrics(self) -> dict[str, float]:
         with DIRECTLY.open(f"{self.url}/metrics", timeout=ANSWER_TIMEOUT_S) as response:
-            return counters_in(response.read().decode())
+            return counters_in(response.read().decode(), self.rank)
 
     @contextmanager
     def without_sleep(self) -> Iterator[None]:

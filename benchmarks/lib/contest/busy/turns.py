@@ -1,4 +1,4 @@
-"""The conversations of the workload ``turns``, and the order of their turns. Does no I/O.
+"""The conversations of the workload ``turns``, with their turns' order and routes. Does no I/O.
 
 The sizes are about a twentieth of those of coding agents on a host with eight GPUs. The section
 "Conversations behind a router" of benchmarks/engines.md compares them.
@@ -18,6 +18,10 @@ from .workloads import MODEL_TOKENS_MAX, VOCABULARY, Setup
 
 OPENING_SHARE_MIN = 1.7
 """The opening has this multiple of the caches, so that it also fills the less busy engine's."""
+SESSION_HEADER = "X-Session-ID"
+"""A sticky router hashes this header."""
+RANK_HEADER = "X-data-parallel-rank"
+"""With this header, a request bypasses vLLM's own balancer."""
 
 
 class Turn(NamedTuple):
@@ -56,6 +60,19 @@ def clients_of(setup: Setup) -> int:
 
 def system_prompt(setup: Setup, seed: int) -> list[int]:
     return _tokens(random.Random(f"system {seed}"), setup.conversations.system_tokens)
+
+
+def headers_of(setup: Setup, session: str, earlier_turns: int) -> dict[str, str]:
+    """Returns the headers by which a turn is routed. They are the same in all arms."""
+    chance = random.Random(f"routes {session}")
+    if setup.is_data_parallel:
+        return {RANK_HEADER: str(chance.randrange(setup.engines))} if setup.is_sticky else {}
+    if not setup.moved_share:
+        return {SESSION_HEADER: session}
+    # A session moves by getting a new id, which the router may also hash to the same engine.
+    renamed_share = setup.moved_share * setup.engines / (setup.engines - 1)
+    renamings = sum(chance.random() < renamed_share for _ in range(earlier_turns))
+    return {SESSION_HEADER: f"{session}-{renamings}" if renamings else session}
 
 
 def plan_of(setup: Setup, seed: int) -> Plan:

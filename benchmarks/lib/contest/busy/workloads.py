@@ -69,6 +69,10 @@ class Setup(NamedTuple):
     """The store has this much memory for all engines together."""
     engines: int = 1
     is_sticky: bool = False
+    moved_share: float = 0.0
+    """A sticky router sends this share of the turns to another engine, which then keeps them."""
+    is_data_parallel: bool = False
+    """The engines are the ranks of one server, which has no router in front of it."""
     has_slow_link: bool = False
     has_pauses: bool = False
     open_share: float = 0.0
@@ -81,7 +85,7 @@ class Setup(NamedTuple):
     """Nearly every open conversation has a turn among these, so the opening no longer shows."""
     measured_turns: int = 200
     shares_host: bool = True
-    """Otherwise each engine has a host of its own, as it always does with conversations."""
+    """Otherwise each engine has a host of its own, as it always does behind a router."""
     gpu_slowdown: float = 1.0
     """The GPU is this many times slower, as are the links and drives that are scaled to it."""
 
@@ -91,13 +95,22 @@ class Setup(NamedTuple):
 
     @property
     def has_turns(self) -> bool:
-        """Returns True if a router sends the engines turns of conversations."""
+        """Returns True if the requests are turns of conversations."""
         return self.open_share > 0
+
+    @property
+    def has_router(self) -> bool:
+        return self.has_turns and not self.is_data_parallel
+
+    @property
+    def ranks(self) -> int:
+        """Returns the number of engines in each server."""
+        return self.engines if self.is_data_parallel else 1
 
     @property
     def has_hosts(self) -> bool:
         """Returns True if the engines are on hosts of their own."""
-        return self.has_turns or not self.shares_host
+        return self.has_router or not self.shares_host
 
     def cache_tokens_of(self, arm: str) -> int:
         """Returns the size of each engine's own cache in this arm."""
@@ -137,9 +150,14 @@ TURNS_VARIANTS = {
     "turns_few": _TURNS._replace(open_share=1.2),
     "turns_many": _TURNS._replace(open_share=3.0),
     "turns_round_robin": _TURNS._replace(is_sticky=False),
+    "turns_moving": _TURNS._replace(moved_share=0.1),
+    "turns_ranks": _TURNS._replace(is_data_parallel=True, is_sticky=False),
+    "turns_ranks_sticky": _TURNS._replace(is_data_parallel=True),
     # This store evicts no conversation, so only the engines' caches need to settle.
     "turns_large_store": _TURNS._replace(memory_bytes=4 * _TURNS.memory_bytes, settling_turns=40),
 }
+STICKY_TWINS = {"turns_moving": "turns", "turns_ranks": "turns_ranks_sticky"}
+"""Each of these workloads differs from its twin only in that conversations change engines."""
 WORKLOADS = {
     "prefixes": Workload(OFFLOADING, Setup()),
     "decode": Workload(BASELINE, Setup(has_prefixes=False, cache_tokens=112_000), (OFFLOADING,)),
