@@ -2,6 +2,7 @@
 
     python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] [--json]
     python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] --quick --arms p2pkv,lazy_offload
+    python benchmarks/two_caches.py --trace TRACE.jsonl[.xz] --round-robin --link-gb-per-s 25
 
 It needs a Python with vLLM, and neither a model nor a GPU. Each host has a node, and an engine with
 vLLM's own scheduler and block pool and with our connector. Sizes are those of Llama 3 70B, whose
@@ -51,7 +52,7 @@ from lib.earlier import package_of, variables_with
 from lib.playback import report
 from lib.playback.hosts import EngineFailed, Hosts, write_model
 from lib.playback.player import Player
-from lib.playback.scale import ARMS, MODELS, P2PKV, SHORT_IN_FLIGHT, Case, Conditions
+from lib.playback.scale import ARMS, MODELS, NEXT_HOST, P2PKV, SHORT_IN_FLIGHT, Case, Conditions
 from lib.playback.turns import Turn, for_fleet, read_turns
 from lib.traces import read_or_exit
 
@@ -93,7 +94,7 @@ def measure(
         counts = Player(turns, hosts.engines, conditions, case.engine_blocks).play()
         row = report.row_of(case, counts, hosts.stored_blocks(), time.monotonic() - began)
         row["disk"] = hosts.disk_figures()
-    return {"arm": arm, "model": conditions.model} | row
+    return {"arm": arm, "model": conditions.model, "link_gb_per_s": conditions.link_gb_per_s} | row
 
 
 def rows_of(
@@ -123,18 +124,28 @@ def arms_of(text: str) -> list[str]:
     return arms
 
 
+def number_of(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
 def case_of(text: str) -> Case:
     try:
-        numbers = [float(field) for field in text.split(",")]
-        case = Case(*(int(number) if number.is_integer() else number for number in numbers))
+        hosts, engine_gb, store_gib, moves, *disk_tb = text.split(",")
+        case = Case(
+            *map(number_of, (hosts, engine_gb, store_gib)),
+            NEXT_HOST if moves == NEXT_HOST else number_of(moves),
+            *map(number_of, disk_tb),
+        )
     except (TypeError, ValueError):
         raise argparse.ArgumentTypeError(f"{text!r}: must be four or five numbers") from None
     is_sized = 0 < case.engine_gb < math.inf and STORE_GIB_MIN <= case.store_gib < math.inf
     is_sized &= case.disk_tb == 0 or DISK_TB_MIN <= case.disk_tb < math.inf
-    if not (isinstance(case.hosts, int) and case.hosts >= 1 and is_sized and 0 <= case.moves <= 1):
+    is_routed = case.moves == NEXT_HOST or 0 <= case.moves <= 1
+    if not (isinstance(case.hosts, int) and case.hosts >= 1 and is_sized and is_routed):
         raise argparse.ArgumentTypeError(
             f"{text!r}: needs whole hosts, an engine's cache, a store of at least {STORE_GIB_MIN} "
-            f"GiB, moves from 0 to 1, and no disk or at least {DISK_TB_MIN} TB"
+            f"GiB, moves from 0 to 1 or {NEXT_HOST}, and no disk or at least {DISK_TB_MIN} TB"
         )
     return case
 
@@ -166,13 +177,15 @@ def make_parser() -> argparse.ArgumentParser:
         type=case_of,
         action="append",
         metavar="HOSTS,ENGINE_GB,STORE_GIB,MOVES[,DISK_TB]",
-        help="may be repeated; MOVES is the chance that a turn goes to any host",
+        help="may be repeated; MOVES is the chance that a turn goes to any host, or the word "
+        f"{NEXT_HOST}, with which each turn of a session goes to the next host",
     )
     add("--arms", type=arms_of, default=[P2PKV], help=f"some of {','.join(ARMS)}")
     add("--model", choices=MODELS, default=usual.model, help="the kinds of layers")
     add("--short-outputs", action="store_true", help="outputs of 4 tokens, 4 requests at a time")
     add("--quick", action="store_true", help=f"one row, and {QUICK_REQUESTS} requests")
     add("--disks", action="store_true", help="one host without a disk, and with 4 and 30 TB")
+    add("--round-robin", action="store_true", help="two hosts, between which each turn moves")
     add("--usage", action="store_true", help="account for the blocks of both caches")
     add("--requests", type=positive, help="replay only this many requests")
     add("--crowded", action="store_true", help="running requests hold 0.9 of an engine's cache")
@@ -189,7 +202,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--link-gb-per-s",
         type=positive,
         default=usual.link_gb_per_s,
-        help="bandwidth of saves and loads",
+        help="bandwidth of a host's saves and of its loads, with any node (default: %(default)g)",
     )
     add("--commit", help="a commit or a checkout's folder, whose p2pkv is measured")
     add("--logs", type=Path, help="a folder for the engines' logs")
@@ -213,6 +226,8 @@ def main(arguments: Sequence[str] = sys.argv[1:]) -> None:
     args = parser.parse_args(arguments)
     if args.disks:
         args.row = [*(args.row or ()), report.CASES[1], *report.DISK_CASES]
+    if args.round_robin:
+        args.row = [*(args.row or ()), report.ROUND_ROBIN_CASE]
     if args.quick:
         args.row, args.requests = args.row or [report.CASES[1]], args.requests or QUICK_REQUESTS
     args.row = args.row or report.CASES + (() if args.short_outputs else report.MOVING_CASES)

@@ -28,6 +28,7 @@ from lib.compare.work import RUN, Work
 from lib.playback import report as playback_report
 from lib.playback.decoding import Decoding
 from lib.playback.scale import Conditions
+from lib.playback.turns import Turn, for_fleet
 from memory import advice, tenants
 from pictures import readme_picture
 from restarts import lost_node, restart
@@ -240,6 +241,31 @@ def test_two_caches_judges_p2pkv_by_the_other_arms(lazy_offload, inclusive, met)
     found = {"lazy_offload": lazy_offload, "inclusive": inclusive}
     others = {arm: {"found_share": share} for arm, share in found.items()}
     assert playback_report.verdict(row, "agentic", Conditions(), others)["met"] is met
+
+
+@pytest.mark.parametrize(("moves", "moved_share"), [("0", 0), ("1", 0.5), ("next", 1)])
+def test_two_caches_moves_turns_between_two_hosts_as_its_row_says(moves, moved_share) -> None:
+    case = two_caches.case_of(f"2,450,512,{moves}")
+    trace = [Turn(at_s, at_s % 4, [at_s % 4], 1) for at_s in range(4000)]
+    hosts, moved = {}, []
+    for turn in for_fleet(trace, case.hosts, case.moves):
+        if turn.session in hosts:
+            moved.append(turn.host != hosts[turn.session])
+        hosts[turn.session] = turn.host
+    assert sum(moved) / len(moved) == pytest.approx(moved_share, abs=0.05)
+
+
+@pytest.mark.parametrize("row", ["2,450,next,0", "2,450,512,2", "2,450,512", "2,450,512,next,1,1"])
+def test_two_caches_refuses_a_bad_row(row, capsys) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        two_caches.main(["--trace=any", f"--row={row}"])
+    assert f"--row: '{row}'" in capsys.readouterr().err
+
+
+def test_two_caches_has_a_target_for_round_robin_only_over_the_fast_link() -> None:
+    row = two_caches.case_of("2,450,512,next")._asdict() | {"found_share": 0.83, "wrong": 0}
+    assert playback_report.verdict(row, "agentic", Conditions(), {})["met"] is False
+    assert playback_report.verdict(row, "agentic", Conditions(link_gb_per_s=25), {}) == {}
 
 
 def test_two_caches_says_how_to_get_vllm(tmp_path: Path, monkeypatch) -> None:

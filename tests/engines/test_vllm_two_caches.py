@@ -73,6 +73,14 @@ def test_a_large_store_hits_on_reused_prefixes_with_one_or_two_hosts(trace):
     assert two["found_share"] > 0.8
 
 
+def test_under_round_robin_each_turn_loads_what_the_other_host_has_computed(trace):
+    code, (row,) = play(trace, "--short-outputs", "--round-robin", "--link-gb-per-s=50")
+    assert (code, row["moves"], row["link_gb_per_s"]) == (0, "next", 50)
+    assert row["found_share"] > 0.8
+    # The engines' caches hold all conversations, so a session that stayed would load nothing.
+    assert row["connector"]["loaded_blocks"] > SESSIONS * TURNS
+
+
 @pytest.mark.parametrize("model", ["full", "window", "recurrent"])
 def test_long_outputs_saturate_the_engine_and_every_arm_loads_right_blocks(trace, model):
     if version_of("vllm") < (0, 36):

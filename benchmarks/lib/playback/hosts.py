@@ -179,7 +179,7 @@ class Hosts:
         sizes = blocks, longest, TUNED_BATCH_STEPS if arm == LAZY_TUNED else 1
         self.engines = []
         for name in (f"n{number}" for number in range(case.hosts)):
-            log = logs / f"{'_'.join(f'{field:g}' for field in case)}_{arm}_{name}.log"
+            log = logs / f"{'_'.join(map(str, case))}_{arm}_{name}.log"
             transfer = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
             transfer |= self._connector(case, options | {"host": name})
             engine = EngineProcess(

@@ -11,6 +11,7 @@ from lib.playback.scale import (
     BLOCK_BYTES,
     INCLUSIVE,
     LAZY_OFFLOAD,
+    NEXT_HOST,
     SHORT_IN_FLIGHT,
     Case,
     Conditions,
@@ -28,6 +29,8 @@ CASES = (
 )
 DISK_CASES = Case(1, 450, 512, 0, 4), Case(1, 450, 512, 0, 30)
 MOVING_CASES = Case(2, 450, 1024, 0.07), Case(2, 450, 1024, 0.15)
+ROUND_ROBIN_CASE, ROUND_ROBIN_FOUND_MIN = Case(2, 450, 512, NEXT_HOST), 0.84
+"""This target is for the agentic trace."""
 SHORT_OUTPUTS = Conditions(in_flight=SHORT_IN_FLIGHT, short_outputs=True)
 FOUND_MIN = {
     "agentic": (0.57, 0.74, 0.92, 0.94, 0.881),
@@ -47,6 +50,7 @@ AMPLE_SAVED_MAX = 1.2
 BELOW_INCLUSIVE_MAX = 0.01
 COLUMNS = (
     *Case._fields,
+    "link_gb_per_s",
     "model",
     "arm",
     "found_share",
@@ -93,6 +97,8 @@ def _found_minimums(
     if conditions == SHORT_OUTPUTS:
         targets = zip(CASES, FOUND_MIN.get(trace, ()), strict=False)
         yield from (found for each, found in targets if each == case)
+    if (trace, case, conditions) == ("agentic", ROUND_ROBIN_CASE, Conditions()):
+        yield ROUND_ROBIN_FOUND_MIN
     if INCLUSIVE in others:
         yield others[INCLUSIVE]["found_share"] - BELOW_INCLUSIVE_MAX
     if LAZY_OFFLOAD in others and trace == "agentic":

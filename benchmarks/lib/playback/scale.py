@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 REAL_BLOCK_BYTES = 160 << 20
 """Llama 3 70B needs this much for a block of the trace."""
@@ -26,6 +26,10 @@ also decides how far ahead of the evictions it saves."""
 ARMS = "p2pkv", "inclusive", "lazy_offload", "lazy_tuned", "ideal"
 P2PKV, INCLUSIVE, LAZY_OFFLOAD, LAZY_TUNED, IDEAL = ARMS
 MODELS = "full", "window", "recurrent"
+NEXT_HOST: Final = "next"
+Moves = float | Literal["next"]
+"""The chance that a turn is sent to any host, and not to that of the turn before it. With
+``NEXT_HOST``, each session goes round the hosts, one turn at a time."""
 
 
 class Case(NamedTuple):
@@ -34,8 +38,7 @@ class Case(NamedTuple):
     hosts: int
     engine_gb: float
     store_gib: float
-    moves: float
-    """The chance that a turn is sent to any host, and not to that of the turn before it."""
+    moves: Moves
     disk_tb: float = 0
 
     @property

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from lib.playback.scale import NEXT_HOST, Moves
 from lib.traces import TRACE_BLOCK_TOKENS, read_rows
 
 
@@ -44,10 +45,10 @@ def read_turns(path: Path) -> Iterator[Turn]:
             yield Turn(at_s, session, blocks, max(1, row.output_length))
 
 
-def for_fleet(trace: Sequence[Turn], hosts: int, moves: float) -> list[Turn]:
+def for_fleet(trace: Sequence[Turn], hosts: int, moves: Moves) -> list[Turn]:
     """Returns a copy of the trace for each host, with blocks of its own and shifted in time.
 
-    New sessions go to the hosts in turn. With the chance ``moves``, a turn goes to any host.
+    New sessions go to the hosts in turn, and then change hosts as ``moves`` says.
     """
     span, turns = trace[-1].at_s + 1, []
     for copy in range(hosts):
@@ -61,6 +62,10 @@ def for_fleet(trace: Sequence[Turn], hosts: int, moves: float) -> list[Turn]:
     chance, routed = random.Random(1), []
     for turn in turns:
         home = homes.get(turn.session, len(homes) % hosts)
-        homes[turn.session] = chance.randrange(hosts) if chance.random() < moves else home
-        routed.append(turn._replace(host=homes[turn.session]))
+        if moves == NEXT_HOST:
+            home = (home + 1) % hosts
+        elif chance.random() < moves:
+            home = chance.randrange(hosts)
+        homes[turn.session] = home
+        routed.append(turn._replace(host=home))
     return routed
