@@ -62,7 +62,8 @@ enum p2pkv_touching {
     P2PKV_TOUCH_SHARED,
     P2PKV_TOUCH_SAVED_LATE,
     P2PKV_TOUCH_BEFORE,
-    P2PKV_TOUCH_UNWANTED
+    P2PKV_TOUCH_UNWANTED,
+    P2PKV_TOUCH_TAKEN
 };
 
 /* Each enum below gives the positions of a body's fields, and ends with their number. A sender may

@@ -127,6 +127,18 @@ def test_a_shared_block_never_becomes_redundant_but_its_successor_does(kv, how, 
     assert kv.stats.redundant_bytes == 0
 
 
+@pytest.mark.parametrize(("how", "redundant"), [(Touching.SAVED_LATE, 1), (Touching.SHARED, 0)])
+def test_an_engine_takes_a_block_unless_another_cannot_recall_it(kv, how, redundant):
+    kv.fill([b"a00"])
+    touch(kv, span(b"a", 1), engine=ONE)
+    touch(kv, span(b"a", 1, how), engine=OTHER)
+    for later in Touching.TAKEN, Touching.REDUNDANT:
+        touch(kv, span(b"a", 1, later), engine=ONE)
+        assert kv.stats.redundant_bytes == redundant * 4 * KIB
+    touch(kv, span(b"a", 1, Touching.REDUNDANT), engine=OTHER)
+    assert kv.stats.redundant_bytes == 0
+
+
 @pytest.mark.parametrize("pin", [SOFT_PIN, HARD_PIN])
 def test_a_pinned_block_is_not_redundant(kv, pin):
     kv.fill([b"a00"], flags=pin)

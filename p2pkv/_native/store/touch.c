@@ -9,13 +9,15 @@
  *
  * Touches also implement the node's side of exclusive caching. A *redundant* block is one that its
  * engine still caches, and will write back before evicting it. Redundant blocks have their own
- * ring, which is emptied before the main ring. A block is never redundant once a second engine has
- * touched it, since that engine cannot load it from the first. */
+ * ring, which is emptied before the main ring. A block is not redundant once a second engine has
+ * touched it, since that engine cannot load it from the first. That ends when an engine *takes* the
+ * block, which it does after it has told the others where to recall it from. */
 
 #include "private.h"
 
-/* The `engine` field of a value's header is set to this once several engines have touched it. */
-static const uint64_t SEVERAL = UINT64_MAX;
+/* The `engine` field of a value's header is set to SEVERAL once several engines have touched it,
+ * and to SHARED once one of them has said that it cannot recall the value. */
+static const uint64_t SEVERAL = UINT64_MAX - 1, SHARED = UINT64_MAX;
 
 void object_set_redundant(Store *store, uint32_t id, bool redundant, uint32_t before) {
     object_leave_ring(store, id);
@@ -23,19 +25,24 @@ void object_set_redundant(Store *store, uint32_t id, bool redundant, uint32_t be
     object_enter_ring(store, id, before);
 }
 
-/* Notes who has touched a value. Returns true if no other engine has. */
+/* Notes who has touched a value. Returns true if no other engine needs it. */
 static bool is_only_engine(Store *store, uint32_t id, const struct p2pkv_touches *touches) {
     uint64_t *engine = &header_of(store, id)->engine;
-    bool is_only = touches->how != P2PKV_TOUCH_SHARED && (!*engine || *engine == touches->engine);
-    *engine = is_only ? touches->engine : SEVERAL;
-    return is_only;
+    if (touches->how == P2PKV_TOUCH_SHARED || *engine == SHARED)
+        *engine = SHARED;
+    else if (!*engine || touches->how == P2PKV_TOUCH_TAKEN)
+        *engine = touches->engine;
+    else if (*engine != touches->engine)
+        *engine = SEVERAL;
+    return *engine == touches->engine;
 }
 
 static void move(Store *store, struct p2pkv_touches *touches, uint32_t id) {
     struct record *record = &store->records[id];
     if (touches->how == P2PKV_TOUCH_SAVED_LATE && !header_of(store, id)->engine)
         curve_note(store, id, USE_NO_MISS);
-    bool may_go = is_only_engine(store, id, touches) && touches->how == P2PKV_TOUCH_REDUNDANT;
+    bool is_cached = touches->how == P2PKV_TOUCH_REDUNDANT || touches->how == P2PKV_TOUCH_TAKEN;
+    bool may_go = is_only_engine(store, id, touches) && is_cached;
     /* Clear the reference bit, since the move below already gives credit for past reads. A read
      * still qualifies the value for the disk. */
     if (!is_awaited(store, id) && clear_reference_bit(store, id) && !tier_is_fresh(store, id))
