@@ -7,7 +7,14 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS, TIER_COUNTS
+from p2pkv.adapters.vllm.tally import (
+    BY_OUTCOME,
+    BY_REASON,
+    BY_STATE,
+    COUNTS,
+    ENCODER_COUNTS,
+    TIER_COUNTS,
+)
 from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 from p2pkv.protocol.vllm_usage import COMMON
 
@@ -77,6 +84,8 @@ def page() -> str:
     by_reason = {name: f"{text}, {reasons}" for name, text in BY_REASON.items()}
     states = "by [`state`](exclusive-caching.md#check-whether-it-is-on)"
     by_state = {name: f"{text}, {states}" for name, text in BY_STATE.items()}
+    outcomes = "by [`outcome`](exclusive-caching.md#conversations-that-move)"
+    by_state |= {name: f"{text}, {outcomes}" for name, text in BY_OUTCOME.items()}
     counts = COUNTS | by_reason | by_state | ENCODER_COUNTS | TIER_COUNTS
     vllm = {
         "on a node": [f"`{PREFIX}{COMMON.get(name, f'vllm_{name}_total')}`" for name in counts],

@@ -285,6 +285,8 @@ class Monitor:
             shm_free_bytes=shm.f_bavail * shm.f_frsize if shm.f_blocks else None,
             shm_device=os.fstat(arena.fd).st_dev,
             engines=self._engines.busiest(now),
+            recalls=self._vllm.total("recalls"),
+            recall_s=self._vllm.total("recall_seconds") / 1e6,
             curve=self._parts.store.curve(now),
             dead=event_log.dead,
             settled_per_s=event_log.settled_per_s(now),

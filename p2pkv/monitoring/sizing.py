@@ -63,7 +63,7 @@ def sizing(seen: Observation) -> Sizing:
     nodes, curve = [seen.nodes[who] for who in curves], MissRatioCurve.together([*curves.values()])
     memory = sum(n.metric("memory_limit_bytes") - n.metric("memory_missing_bytes") for n in nodes)
     caches = int(sum(node.metric("engine_cache_bytes") for node in nodes))
-    beside_engines = list(_beside_engines(seen.engines, memory, caches))
+    beside_engines = [*_beside_engines(seen.engines, memory, caches), *_recalls(seen)]
     if reason := _why_no_estimate(nodes, curve):
         message = " ".join([reason, *beside_engines])
         return Sizing(message, copies=_copies(seen, []), engine_cache_bytes=caches)
@@ -106,6 +106,16 @@ def _beside_engines(engines: Collection[EngineUsage], memory: float, caches: int
         yield (
             "Exclusive caching was off for all requests so far, so the nodes also hold the blocks "
             "of those caches. Each engine logs the reason."
+        )
+
+
+def _recalls(seen: Observation) -> Iterator[str]:
+    reports = [response.report for response in seen.nodes.values()]
+    if recalls := sum(report.recalls for report in reports):
+        mean_s = sum(report.recall_s for report in reports) / recalls
+        yield (
+            f"Conversations move between engines: requests have waited for {recalls:,} recalls, "
+            f"{mean_s:.2f} s on average. Sticky routing would save that wait, and the transfers."
         )
 
 

@@ -47,6 +47,11 @@ class VllmCounters:
             known.update(self._counts.get(key, ()))
             _put(self._counts, key, known)
 
+    def total(self, counter: str) -> int:
+        """Returns a counter's sum over all tenants, models and labels, in its report's unit."""
+        names = [name for name, series in SERIES.items() if series.counter == counter]
+        return sum(counts[name] for counts in self._counts.values() for name in names)
+
     def snapshot(self, now: int) -> VllmSnapshot:
         ages = {key: max(0, now - then) / SECOND_NS for key, then in self._nonfinite_ns.items()}
         return VllmSnapshot(dict(self._counts), ages)

@@ -21,7 +21,7 @@ _UNLABELLED = (
     "hit_blocks", "missed_blocks", "unsearched_blocks", "declined_blocks",
     "loaded_blocks", "load_seconds", "load_failed_blocks",
     "saved_blocks", "saved_bytes", "save_seconds", "save_failed_blocks",
-    "late_saved_blocks", "late_dropped_blocks", "entries_failed", "staged_bytes",
+    "late_saved_blocks", "late_dropped_blocks", "recall_seconds", "entries_failed", "staged_bytes",
     "rdma_direct_bytes", "rdma_copied_bytes", "rdma_fallbacks", "rdma_refused_buffers",
     "hints", "hints_ignored", "retained_bytes", "released_bytes", "retain_refused_values",
     "encoder_hits", "encoder_misses", "encoder_loaded_bytes", *_NONFINITE,
@@ -38,6 +38,7 @@ _LABELLED = {
     ("exclusive_caching_requests", "state"): (
         "exclusive", "no_misses", "no_gain", "backoff", "large_store", "no_node", "disabled",
     ),
+    ("recalls", "outcome"): ("written", "not_held", "refused", "unreachable", "timed_out"),
 }
 # fmt: on
 COMMON = {

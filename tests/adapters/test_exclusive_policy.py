@@ -319,3 +319,36 @@ def test_a_prefix_that_was_always_in_use_is_known_as_shared_when_a_request_runs_
         policy.finished(prompt, PROMPT, in_use=4)
     policy.admitted(prompts[-1], None)
     assert policy.shared_tokens(prompts[-1]) == 4 * BLOCK
+
+
+class RoundRobin(Host):
+    """Each conversation comes from another engine, which has used it one round ago."""
+
+    def __init__(self):
+        super().__init__()
+        self.now = count(1)
+
+    def rounds(self, times, *, can_recall=True, fails=False):
+        for _ in range(24 * times):
+            prompt, now = next(self.new), next(self.now)
+            found = PROMPT * (self.policy.is_exclusive and can_recall and not fails)
+            hit = Hit(0, found, PROMPT, max(1, now - 24) * can_recall, recall_failed=fails)
+            self.policy.admitted(names(prompt), hit, 0, now)
+            self.policy.finished(names(prompt), PROMPT)
+            self.states.append(self.policy.state)
+
+
+@pytest.mark.parametrize("can_recall", [True, False])
+def test_moved_conversations_turn_exclusive_caching_on_only_if_they_can_be_recalled(can_recall):
+    host = RoundRobin()
+    host.rounds(50, can_recall=can_recall)
+    assert host.changes == [State.NO_MISSES, *[State.EXCLUSIVE] * can_recall]
+
+
+def test_failed_recalls_end_exclusive_caching_until_they_stop():
+    host = RoundRobin()
+    host.rounds(5)
+    host.rounds(5, fails=True)
+    assert not host.policy.is_exclusive
+    host.rounds(5)
+    assert host.policy.is_exclusive

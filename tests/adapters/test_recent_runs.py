@@ -34,4 +34,4 @@ def test_a_conversation_on_another_host_is_not_taken_for_a_shared_prefix(prompts
     for letters in prompts:
         chain = Chain([SHARD], [letter.encode() * 32 for letter in letters], 1)
         recent.note(Search(chain, range(len(letters)), found), OwnHomes(), 0)
-    assert recent.recall(chain, 1, BlockLocations(), 0) == recalled
+    assert recent.known_prefix(chain, 1, BlockLocations(), 0) == recalled

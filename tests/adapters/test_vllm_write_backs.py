@@ -22,6 +22,7 @@ from vllmside import (
 )
 
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
+from p2pkv.adapters.exclusive.recalls import Outcome, Recall, Recalls
 from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
@@ -46,6 +47,8 @@ class FixedPolicy(Policy):
 class Engine:
     """Runs one request. Its blocks are numbered from 0, one group of layers after the other."""
 
+    recalls = None
+
     def __init__(self, layers=PLAIN, ranks=1, blocks=4, *, before=lambda engine: None, **options):
         self.pool, self.layers, self.ranks = Pool(200), layers, ranks
         for number, block in enumerate(self.pool.blocks):
@@ -63,7 +66,7 @@ class Engine:
             self.pool,
             layers,
             ranks,
-            caching=Caching(self.toucher, self.policy, mock.Mock()),
+            caching=Caching(self.toucher, self.policy, mock.Mock(), self.recalls),
         )
         self.request, self.unused, self.saves = request(blocks * BLOCK + 1), count(), []
         before(self)
@@ -88,7 +91,9 @@ class Engine:
     def step(self, tokens=0, states=()):
         scheduled = {self.request.request_id: tokens} if tokens else {}
         offered = {self.request.request_id: states} if states else None
-        plan = self.scheduler.plan(scheduled, lambda _: self.tables, offered, [])
+        plan = self.scheduler.plan(
+            scheduled, lambda _: self.tables, offered, [], serves_recalls=True
+        )
         self.request.num_computed_tokens += tokens
         self.saves += plan.saves
         return plan
@@ -528,3 +533,77 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
         assert not worker.take_saved().failed
     assert sorted(map(int, store.values.values())) == [0, 2, 3]
     assert tally.take()["nonfinite_blocks"] == 1
+
+
+# -- recalls
+
+
+class HolderEngine(Engine):
+    def __init__(self, *arguments, **options):
+        self.answers = []
+        self.recalls = Recalls(1, lambda _, answer: self.answers.append(answer.outcome), None)
+        super().__init__(*arguments, **options)
+
+    def recall(self, start=0, digest=None, names=None, within_ns=SECOND_NS):
+        names = names or self.request.block_hashes[start:]
+        digest = digest or self.scheduler._keys.digest
+        self.recalls.received(Recall(2, 1, digest, start * BLOCK, names, within_ns), None, 0)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_recall_is_answered_once_its_blocks_are_written_back(is_running):
+    engine = HolderEngine()
+    if not is_running:
+        engine.finish()
+    engine.recall(start=1)
+    engine.step(int(is_running))
+    engine.step()
+    assert (engine.saved, engine.answers) == ([1, 2, 3], [])
+    engine.report()
+    engine.step()
+    assert (engine.saved, engine.answers) == ([], [Outcome.WRITTEN])
+
+
+def test_a_recall_of_a_hybrid_model_also_writes_the_windows_back():
+    engine = HolderEngine(HYBRID)
+    engine.report()
+    engine.finish()
+    engine.report()
+    engine.recall()
+    engine.step()
+    assert engine.saved == [*engine.tables[0][:4], *engine.tables[1][2:4]]
+
+
+@pytest.mark.parametrize("how", ["digest", "hashes", "reused", "reset"])
+def test_a_recall_writes_only_blocks_that_the_engine_still_has_under_those_keys(how):
+    engine = HolderEngine()
+    engine.finish()
+    engine.recall(digest="other" * (how == "digest"), names=[b"other"] * (how == "hashes"))
+    if how == "reused":
+        engine.reuse(0)
+    elif how == "reset":
+        engine.scheduler.forget_cached()
+    engine.step()
+    assert (engine.saved, engine.answers) == ([], [Outcome.NOT_HELD])
+
+
+def test_recalls_pin_no_blocks_that_running_requests_need_and_end_at_their_deadline():
+    engine = HolderEngine()
+    engine.finish()
+    engine.pool.get_num_free_blocks = lambda: 0
+    for _ in range(3):
+        engine.recall()
+    engine.step()
+    assert (engine.saved, engine.answers) == ([], [])
+    engine.scheduler.time_prefills({}, SECOND_NS)
+    engine.step()
+    assert (engine.saved, engine.answers) == ([], [Outcome.TIMED_OUT] * 3)
+
+
+def test_a_flood_of_recalls_writes_each_block_once_at_a_time():
+    engine = HolderEngine()
+    engine.finish()
+    for _ in range(50):
+        engine.recall()
+    engine.step()
+    assert engine.saved == [0, 1, 2, 3]

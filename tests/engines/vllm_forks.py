@@ -258,7 +258,7 @@ def _serve(pipe, log, variables, arguments, is_recurrent):
         except EOFError:
             break
     if llm is not None:
-        core_of(llm).shutdown()
+        llm.llm_engine.engine_core.shutdown()
     os._exit(0)
 
 

@@ -11,14 +11,16 @@ from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 from p2pkv.types import Member
 
 
-def node(rate, asked=5000, name="a", loaded=0, engines=(), **figures):
+def node(rate, asked=5000, name="a", loaded=0, engines=(), recalls=0, **figures):
     """``rate`` gives the hit rate for a factor of the memory; with None there is no curve."""
     found = rate and [asked * rate(step / PRESENT) for step in range(STEPS + 1)]
     curve = rate and MissRatioCurve(asked, found, asked, asked, loaded)
     usual = {"memory_limit_bytes": 16 << 30, "objects_evicted_total": 1, "metadata_limit_bytes": 9}
     return NodeResponse(
         NodeStats(Member(name, 1), {}, usual | figures),
-        report=NodeReport(curve=curve, engines=list(engines)),
+        report=NodeReport(
+            curve=curve, engines=list(engines), recalls=recalls, recall_s=recalls / 4
+        ),
     )
 
 
@@ -54,6 +56,7 @@ def rising(factor):
         (beside_engine(inclusive_requests=9), "Exclusive caching was off for all requests"),
         (beside_engine(exclusive_requests=1, inclusive_requests=9), "on for 10% of the requests"),
         (beside_engine(exclusive_requests=1), "together hold up to 24.0 GiB"),
+        (node(rising, recalls=1200), "1,200 recalls, 0.25 s on average. Sticky routing"),
         (node(None), "No estimate is available"),
     ],
 )

@@ -3,6 +3,7 @@
 import pytest
 
 from p2pkv.adapters.exclusive.policy import State
+from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS, Tally
 from p2pkv.clock import seconds
@@ -20,6 +21,8 @@ def test_each_counter_and_label_value_is_reported_in_exactly_one_way():
         tally.skip(reason, 1)
     for state in State:
         tally.count_state(state)
+    for outcome in Outcome:
+        tally.count_recall(outcome, 1)
     reported = [name.removeprefix("vllm_") for name in SERIES]
     assert sorted(tally.take()) == sorted([*reported, *COMMON])
 
@@ -62,3 +65,11 @@ def test_a_tenant_with_many_models_evicts_only_its_own_idle_ones():
     assert totals["quiet", "m"] == {"vllm_lookups": 1}
     assert totals["busy", "m"] == {"vllm_lookups": 3 * KEPT_MAX}
     assert ("quiet", "m", "p") in ages
+
+
+def test_a_total_covers_all_models_and_labels():
+    counters, tally = VllmCounters(), Tally()
+    for model, outcome in ("a", Outcome.WRITTEN), ("b", Outcome.TIMED_OUT):
+        tally.count_recall(outcome, 250_000_000)
+        counters.take(Usage("f", model, tally.take_usage()), 0)
+    assert [counters.total(name) for name in ("recalls", "recall_seconds")] == [2, 500_000]

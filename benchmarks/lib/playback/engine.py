@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,9 +21,11 @@ import vllm.entrypoints.llm
 import vllm.model_executor.models.llama
 from vllm.model_executor.models import registry
 from vllm.platforms import CpuArchEnum, current_platform
+from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request, RequestStatus
 
 from lib.block_usage import BlockUsage
+from lib.playback.mail import Mail
 from lib.playback.scale import (
     ANSWER_TOKENS,
     BLOCK_BYTES,
@@ -32,7 +35,7 @@ from lib.playback.scale import (
     Conditions,
 )
 from lib.playback.timing import VirtualTime
-from lib.playback.turns import Turn
+from lib.playback.turns import Report, Turn
 from lib.playback.worker import TOKEN
 from lib.traces import TRACE_BLOCK_TOKENS
 from p2pkv.adapters.vllm import connector, scheduler
@@ -45,6 +48,8 @@ if not hasattr(torch.ops._C, "init_cpu_memory_env"):  # This is a wheel for GPUs
     type(current_platform).get_cpu_architecture = classmethod(lambda cls: CpuArchEnum.OTHER)
 # Lookups do not spend real time on waiting for the launch of their step.
 connector.LAUNCH_S = 1e-9
+# The connector recalls blocks only in a server, whose loop it can wake. Here the player does that.
+EngineCore.input_queue = SimpleNamespace(put=lambda request: None)
 # A killed engine would leave the semaphore of vLLM's progress bars behind.
 tqdm.tqdm.set_lock(threading.RLock())
 
@@ -127,6 +132,8 @@ class Engine:
         self._time.replace_clocks()
         self._worker = core.model_executor.driver_worker.worker
         self._worker.attach(core.scheduler, self._time, conditions)
+        self._mail = Mail(core.scheduler.connector)
+        self._mail.hold()
         self._counts = self._worker.counts
         self._is_crowded = conditions.is_crowded
         self._short_outputs = conditions.short_outputs
@@ -147,24 +154,28 @@ class Engine:
         """Keeps the virtual time in the first bytes of this file, for the node's disk."""
         self._published_ns = np.memmap(file, np.uint64, "r+")
 
-    def run(
-        self, now_s: float, arrivals: list[tuple[int, Turn]], until_s: float
-    ) -> tuple[float, bool, dict[int, int]]:
-        """Takes new requests, and steps until one is answered or the time has come.
-
-        Returns the engine's time, whether it has work left, and the blocks that were computed for
-        each answered request.
-        """
+    def run(self, now_s: float, arrivals: list[tuple[int, Turn]], until_s: float) -> Report:
+        """Takes new requests, and steps until one is answered, the engine has sent a message, or
+        the time has come."""
         time, worker, scheduler = self._time, self._worker, self._scheduler
         time.now_s, worker.until_s = max(time.now_s, now_s), until_s
         for number, turn in arrivals:
             self._add(str(number), turn)
         answers: dict[int, int] = {}
-        while scheduler.has_requests() and time.now_s < until_s and not answers:
+        has_posted = False
+        while scheduler.has_requests() and time.now_s < until_s and not (answers or has_posted):
             self._step()
+            has_posted = self._mail.take_posted()
             while worker.answered:
                 answers |= self._answered(worker.answered.pop(0))
-        return time.now_s, scheduler.has_requests(), answers
+        return Report(time.now_s, scheduler.has_requests(), answers, has_posted)
+
+    def deliver_mail(self, now_s: float) -> bool:
+        """Takes the other engines' messages, and returns True if the engine then has work."""
+        self._time.now_s = max(self._time.now_s, now_s)
+        self._mail.deliver()
+        self._worker.transfers.settle()
+        return bool(self._scheduler.has_requests())
 
     def _step(self) -> None:
         began_s = self._time.now_s

@@ -132,7 +132,11 @@ class Player:
 
     def _run(self, host: Host, until_s: float) -> None:
         arrivals, host.arrivals = [(n, self._turns[n]) for n in host.arrivals], []
-        host.now_s, host.has_work, answers = host.engine.call("run", host.now_s, arrivals, until_s)
+        report = host.engine.call("run", host.now_s, arrivals, until_s)
+        host.now_s, host.has_work, answers, has_posted = report
+        for other in (each for each in self._hosts if has_posted and each is not host):
+            other.now_s = other.now_s if other.has_work else max(other.now_s, host.now_s)
+            other.has_work |= other.engine.call("deliver_mail", other.now_s)
         earliest_s = min(each.now_s for each in self._hosts if each.has_work or each is host)
         self._now_s = max(self._now_s, earliest_s)
         for number, computed in answers.items():

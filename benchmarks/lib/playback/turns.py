@@ -24,6 +24,17 @@ class Turn(NamedTuple):
         return (self.output_tokens - 1) // TRACE_BLOCK_TOKENS
 
 
+class Report(NamedTuple):
+    """What an engine reports after some steps."""
+
+    now_s: float
+    has_work: bool
+    answers: dict[int, int]
+    """The blocks that were computed for each turn that it has answered."""
+    has_posted: bool
+    """True if it has sent a message to another engine."""
+
+
 def read_turns(path: Path) -> Iterator[Turn]:
     """Yields the requests that fill a block, with times from the trace's start.
 

@@ -145,9 +145,13 @@ class CostModel:
         """Returns the measured prefill seconds per block, or None with too few samples."""
         return self.block_s if self._prefills >= SAMPLES_MIN else None
 
+    @property
+    def always_loads(self) -> bool:
+        return self._given == 0
+
     def budget_s(self, blocks: int) -> float | None:
         """Returns the seconds that loading these blocks may take, or None for no limit."""
-        cost = None if self._given == 0 else self.cost_s(self._block_bytes)
+        cost = None if self.always_loads else self.cost_s(self._block_bytes)
         return None if cost is None else blocks * cost + MARGIN_S
 
     def pays(self, blocks: int, now: int, local: int = 0) -> bool:

@@ -9,4 +9,7 @@ even save its new blocks. Before the engine evicts a block from the GPU, it save
 ``policy.py`` chooses between the two modes, from the reuse distances that ``history.py`` measures.
 ``reporting.py`` logs and counts that choice. The adapters of vLLM and SGLang report events to the
 policy, and perform the write-backs.
+
+A conversation that moves to another engine is *recalled* from the first one's GPU. ``recalls.py``
+has the decisions of that protocol, and ``mailbox.py`` carries its messages.
 """

@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 import sys
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import count, pairwise
 from typing import NamedTuple
@@ -55,6 +56,8 @@ class History:
         self._last_use: dict[bytes, tuple[int, CacheMode]] = {}
         self._stack: list[tuple[int, bytes]] = []
         """The LRU stack, with the oldest block first."""
+        self._times: deque[tuple[int, int]] = deque(maxlen=self._size_max)
+        """The wall-clock time of recent prompts, each with the tick before its blocks."""
         self._successors: dict[bytes, tuple[bytes, ...]] = {}
         """For each sampled block, the last two distinct samples that followed it in a prompt. Two
         successors mean that prompts diverge after the block.
@@ -75,6 +78,20 @@ class History:
             _, stored = self._last_use.get(name, (0, CacheMode.UNCACHED))
             if stored is not CacheMode.UNCACHED:
                 yield Reuse(end, self._distance(name), stored)
+
+    def note_time(self, now_ns: int) -> None:
+        """Records the time of the uses that follow."""
+        if self._times and self._stack and self._stack[-1][0] < self._times[-1][1]:
+            self._times.pop()  # That prompt had no sample.
+        self._times.append((now_ns, next(self._ticks)))
+
+    def distance_since(self, time_ns: int) -> int | None:
+        """Returns the reuse distance of a block that another engine has used at this time, or None
+        if the history does not reach back that far."""
+        times, stack = self._times, self._stack
+        if not 0 < (at := bisect_left(times, (time_ns, 0))) < len(times):
+            return None
+        return (len(stack) - bisect_left(stack, (times[at][1], b""))) * self.sample_tokens
 
     def use(self, samples: Samples, stored_tokens: int, stored: CacheMode) -> None:
         """Records the use of a prompt, whose first ``stored_tokens`` are cached."""
@@ -118,3 +135,4 @@ class History:
         self._successors.clear()
         self._last_use.clear()
         self._stack.clear()
+        self._times.clear()

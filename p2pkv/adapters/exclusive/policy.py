@@ -14,9 +14,11 @@ counts:
 * *Demand* is a leaky bucket. Reuse within the extension fills it, and every prompt drains it
   slightly, so it empties when that reuse stops.
 * The *balance* is the hits gained minus the hits lost. Hits are lost when a block is evicted
-  without a write-back, and when a conversation moves to another engine, since no engine can load
-  from another's GPU. An engine cannot see the conversations that leave, so it counts those that
-  arrive.
+  without a write-back, and when a conversation moves to an engine that cannot recall it. An engine
+  cannot see the conversations that leave, so it counts those that arrive.
+
+A conversation that can be recalled counts as if this engine had served its last turn. Its reuse
+distance is what this engine has used since that turn's directory entry was written.
 
 The counts grow only while a local node is full. Exclusive caching starts once both have reached a
 tenth of the engine's cache size, and stops when either falls to zero. Whatever the counts, it stays
@@ -37,7 +39,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse
+from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse, Samples
 
 THRESHOLD = 0.1
 """Exclusive caching starts when demand and balance reach this fraction of the engine's cache."""
@@ -98,6 +100,10 @@ class Hit(NamedTuple):
     """The position of the last directory entry that the lookup read, if another engine wrote that
     entry, and 0 otherwise. It reveals a conversation that has moved to this engine.
     """
+    moved_ns: int = 0
+    """The wall-clock time at which that engine has used the blocks, or 0 unless the two engines can
+    recall blocks from each other."""
+    recall_failed: bool = False
 
 
 def is_slow(elapsed_s: float, prefill_s: float) -> bool:
@@ -170,8 +176,11 @@ class Policy:
         """Misses are charged to the last trial until this many more tokens have been loaded or
         computed, which is enough to replace the store's contents."""
 
-    def admitted(self, names: Sequence[bytes], hit: Hit | None, in_use: int = 0) -> None:
-        """Reports that a request starts, or resumes. ``hit`` is None if its lookup failed."""
+    def admitted(
+        self, names: Sequence[bytes], hit: Hit | None, in_use: int = 0, now_ns: int = 0
+    ) -> None:
+        """Reports that a request starts, or resumes. ``hit`` is None if its lookup failed. An
+        engine that recalls blocks passes the wall-clock time."""
         if not self.may_become_exclusive:
             return
         tokens, samples = len(names) * self._block_tokens, self._history.sample(names, in_use)
@@ -179,10 +188,11 @@ class Policy:
         self._backoff_left -= tokens
         self._horizon_age += tokens
         self._trial_left -= tokens - (hit.own if hit else 0)
+        self._history.note_time(now_ns)
         was_exclusive = self.is_exclusive
         if hit is not None and self.store is StoreState.FULL:
             beyond_own = samples[bisect_right(samples, hit.own, key=itemgetter(0)) :]
-            self._weigh(list(self._history.reuses(beyond_own)), hit, tokens)
+            self._weigh(beyond_own, hit, tokens)
         threshold = THRESHOLD * self._cache
         self._demand = min(max(0, self._demand), threshold)
         self._balance = min(max(-self._cache, self._balance), self._cache)
@@ -221,13 +231,29 @@ class Policy:
     def _is_horizon_fresh(self) -> bool:
         return self._horizon_age < DRAIN * self._cache
 
-    def _weigh(self, reuses: Sequence[Reuse], hit: Hit, prompt_tokens: int) -> None:
-        known = max(hit.own, reuses[-1].end if reuses else 0)
-        if hit.foreign > known:
-            # A lookup reads few entries past a miss, so assume that the whole prompt has moved.
-            moved = hit.found if hit.foreign <= hit.found else prompt_tokens
+    def _weigh(self, samples: Samples, hit: Hit, prompt_tokens: int) -> None:
+        reuses = list(self._history.reuses(samples))
+        # A lookup reads few entries past a miss, so assume that the whole prompt has moved.
+        moved = hit.found if hit.foreign <= hit.found else prompt_tokens
+        if hit.recall_failed:
+            self._balance -= moved - hit.found
+        elif hit.moved_ns:
+            self._weigh_reuses(self._with_moved(reuses, samples, hit.moved_ns, moved), hit)
+        elif hit.foreign > max(hit.own, reuses[-1].end if reuses else 0):
             self._balance -= moved - hit.own
-            return
+        else:
+            self._weigh_reuses(reuses, hit)
+
+    def _with_moved(
+        self, own: Sequence[Reuse], samples: Samples, moved_ns: int, tokens: int
+    ) -> list[Reuse]:
+        """Returns the reuses of a prompt whose first ``tokens`` another engine has used."""
+        if (distance := self._history.distance_since(moved_ns)) is None:
+            return []
+        reuses = {end: Reuse(end, distance, self._stored) for end, _ in samples if end <= tokens}
+        return [*(reuses | {each.end: each for each in own if each.distance < distance}).values()]
+
+    def _weigh_reuses(self, reuses: Sequence[Reuse], hit: Hit) -> None:
         is_exclusive, gains = self.is_exclusive, []
         for end, distance, stored in reuses:
             is_hit, was_exclusive = end <= hit.found, stored is CacheMode.EXCLUSIVE

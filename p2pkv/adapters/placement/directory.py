@@ -13,7 +13,7 @@ get their own entries. An entry records:
   before it, so that these blocks can be found even if an earlier entry is lost;
 * that the rest of the run may have the same home as this block;
 * which engine wrote it, so that an engine can recognize a prompt that has moved to it from another
-  engine.
+  engine, and whether blocks can be recalled from that engine.
 
 vLLM's connector saves generated tokens in batches, so a full block may wait long for its save. The
 first block of a batch therefore gets an entry as soon as it is full, which *announces* the save.
@@ -46,6 +46,8 @@ SPANS_MAX = 48
 HOMES_MAX = 4
 """The maximum number of candidate locations from directory entries that are queried per block."""
 FORMAT = 1
+RECALLS = 0, 1
+"""This span says that an entry's engine takes part in recalls."""
 ANNOUNCED_NS = 120 * 10**9
 """An announced save is expected for this long. Afterwards, a missing block counts as evicted."""
 
@@ -64,6 +66,7 @@ class DirectoryEntry(NamedTuple):
     blocks, and homes from 40,000 up mark blocks saved while the writer's local node was
     unavailable. If the first span's count is 0, the entry announces generated blocks that will be
     saved later. If the last span's count is 0, its home field holds the writing engine's random id.
+    The span before that may be ``RECALLS``.
     """
 
     written_ns: int
@@ -73,20 +76,30 @@ class DirectoryEntry(NamedTuple):
 
     @classmethod
     def of(
-        cls, homes: Sequence[int], now_ns: int, *, announces: bool = False, engine: int = 0
+        cls,
+        homes: Sequence[int],
+        now_ns: int,
+        *,
+        announces: bool = False,
+        engine: int = 0,
+        recalls: bool = False,
     ) -> DirectoryEntry:
         """Builds a block's entry. ``homes`` lists its predecessors' homes, and then its own."""
         spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
         if announces:
             spans.insert(0, (0, homes[-1]))
-        spans = [*spans[: SPANS_MAX - 1], (0, engine)] if engine else spans[:SPANS_MAX]
-        return cls(min(now_ns, (1 << 64) - 1), spans)
+        writer = [*[RECALLS] * recalls, (0, engine)] if engine else []
+        return cls(min(now_ns, (1 << 64) - 1), spans[: SPANS_MAX - len(writer)] + writer)
 
     @property
     def engine(self) -> int:
         """Returns the id of the engine that wrote the entry, or 0 if the entry has none."""
         length, number = self.spans[-1]
         return 0 if length else number
+
+    @property
+    def recalls(self) -> bool:
+        return len(self.spans) > 2 and self.spans[-2] == RECALLS
 
     def announces(self, now_ns: int) -> bool:
         return self.spans[0][0] == 0 and abs(now_ns - self.written_ns) < ANNOUNCED_NS

@@ -65,7 +65,9 @@ class EntryWriter:
             now = max(time.time_ns(), known.newest_ns + 1)
             for at, key in keys.items():
                 homes = known.homes(range(max(0, at - RUNS_BACK * run), at + 1))
-                entry = DirectoryEntry.of(homes, now, announces=announces, engine=self._engine)
+                entry = DirectoryEntry.of(
+                    homes, now, announces=announces, engine=self._engine, recalls=known.recalls
+                )
                 values[key] = entry.encode()
             stale_keys.update(keys[at] for at in stale)
             vital_keys += [keys[at] for at in vital]

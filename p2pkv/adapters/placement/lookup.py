@@ -327,7 +327,7 @@ def _note_entries(plan: SearchPlan, read: dict[range, dict[int, Any]]) -> None:
                 if type(value) is NotAsked and at not in into.found:
                     into.errors.setdefault(at, value)
     into.newest_ns = max([into.newest_ns, *[entry.written_ns for entry in entries.values()]])
-    into.last_entry = max([into.last_entry, *[(at, e.engine) for at, e in entries.items()]])
+    into.read = into.read | entries
     into.announced.update(at for at, entry in entries.items() if entry.announces(now_ns))
     plan.note_entries(responded, entries)
 

@@ -71,7 +71,7 @@ class RecentRuns:
                     self._runs[name] = _Run(now + KEPT_NS, some, entries, lookups, queried_by)
         _trim(self._runs, lambda run: run.until <= now)
 
-    def recall(self, chain: Chain, own: int, into: BlockLocations, now: int) -> int:
+    def known_prefix(self, chain: Chain, own: int, into: BlockLocations, now: int) -> int:
         """Copies the cached results for a chain's prefix to ``into``, and returns its length.
 
         Only the first ``own`` blocks, which are in the engine's own cache, can skip the lookup.

@@ -372,7 +372,7 @@ class SearchPlan:
         # Read ``check`` instead of the next run, so that a local hit contacts only four nodes.
         if check and check not in first:
             return list(dict.fromkeys([*first, check]))
-        if not first and self.end_of_hit <= self._end_at_read:
+        if not (first or self._may_be_held) and self.end_of_hit <= self._end_at_read:
             return []  # The previous directory read did not extend the hit.
         runs = [run for run in self._near(with_whole=True) if run not in self._read]
         if not runs or self._reads < NEAR_READS:
@@ -384,6 +384,13 @@ class SearchPlan:
             return runs + rest[RUNS_BACK - 1 :: RUNS_BACK]
         end = max(self._entries, default=0) + RUNS_BACK * self.search.chain.run
         return runs + [run for run in rest if run.start < end]
+
+    @property
+    def _may_be_held(self) -> bool:
+        """Returns True if the last entry is before the end of the hit, and its engine may have the
+        rest. The next run's entries would show that."""
+        last = max(self._entries, default=-1)
+        return 0 <= last < self.end_of_hit and self._entries[last].recalls and self._reads == 1
 
     def needs_spares(self, run: range) -> bool:
         """Returns True if the spare copies of this run's directory entries should be read too.

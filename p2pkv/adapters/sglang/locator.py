@@ -77,7 +77,7 @@ class _LastSeen(NamedTuple):
     again."""
 
 
-_Recall = Callable[[Sequence[PieceName]], list[_LastSeen | None]]
+_LastSeenOf = Callable[[Sequence[PieceName]], list[_LastSeen | None]]
 
 
 def _start_of(span: PageSpan, run: int, runs_back: int) -> int:
@@ -92,7 +92,7 @@ class _SpanSearch:
     """
 
     def __init__(
-        self, span: PageSpan, run: int, runs_back: int, recall: _Recall, **more: Any
+        self, span: PageSpan, run: int, runs_back: int, last_seen: _LastSeenOf, **more: Any
     ) -> None:
         start = _start_of(span, run, runs_back)
         cut = start - start % math.lcm(run, span.pieces[0].blocks_per_group)
@@ -100,7 +100,7 @@ class _SpanSearch:
         blocks = range(start - cut, len(hashes))
         self.positions = range(len(span.ahead) - cut, len(hashes))
         before = span._replace(pages=span.ahead[start - 1 : start] if start else ())
-        seen = recall(before.piece_names()) or [None] * len(span.pieces)
+        seen = last_seen(before.piece_names()) or [None] * len(span.pieces)
         self.searches = [
             Search(
                 Chain([piece], hashes, run),
@@ -163,7 +163,7 @@ class PageLocator:
     def _prepare(
         self, spans: Sequence[PageSpan], runs_back: int = 0, **more: Any
     ) -> tuple[list[_SpanSearch], list[Search]]:
-        found = [_SpanSearch(span, self._run, runs_back, self._recall, **more) for span in spans]
+        found = [_SpanSearch(span, self._run, runs_back, self._last_seen, **more) for span in spans]
         return found, [search for each in found for search in each.searches]
 
     def _find(
@@ -212,7 +212,7 @@ class PageLocator:
         search: Callable[[], None],
     ) -> None:
         # Ranks must agree on where the hit ends, so the search does not stop at the first window.
-        plans = self._placer.find_local(searches, lambda: False, recalls=False, marks=False)
+        plans = self._placer.find_local(searches, lambda: False, trusts_recent=False, marks=False)
         local = hit()
         tail = (len(pages) - local) * self.page_tokens
         if tail and len(pages) == BATCH_PAGES:  # The prompt may continue in the next batch.
@@ -234,7 +234,7 @@ class PageLocator:
             self._note_returned(known[-1])
         pieces, keys, outcomes = span.piece_names(), search.keys(self._placer), search.outcomes()
         seen = []
-        for at, last in enumerate(self._recall(pieces)):
+        for at, last in enumerate(self._last_seen(pieces)):
             if outcomes[at] is True:
                 seen.append(_LastSeen(keys[at], True))
             else:
@@ -253,7 +253,7 @@ class PageLocator:
         Remembered keys take precedence, because the span's position may be wrong: SGLang can skip a
         hit's first pages without adding them to the prefix. It can also load without a lookup.
         """
-        seen = self._recall(span.piece_names())
+        seen = self._last_seen(span.piece_names())
         known = [last.key if last and last.is_there else b"" for last in seen]
         if all(known):
             return known
@@ -272,7 +272,7 @@ class PageLocator:
     def keys_to_save(self, span: PageSpan) -> tuple[list[bytes], list[bool]]:
         """Returns the keys, and for each whether its value is in memory already."""
         pieces = span.piece_names()
-        seen = [last for last in self._recall(pieces) if last]
+        seen = [last for last in self._last_seen(pieces) if last]
         self._cache.note_computed([last.key for last in seen])
         if span.is_anchored and (continued := self._continue_at_home(span, seen)):
             keys, outcomes = continued, [False] * len(pieces)
@@ -320,13 +320,13 @@ class PageLocator:
         if any(last.is_there or last.is_retained or last.was_saved_before for last in seen):
             return []
         count, each = len(span.ahead) - _start_of(span, self._run, 1), len(span.pieces)
-        known = self._recall(span._replace(pages=span.ahead[-count:]).piece_names())
+        known = self._last_seen(span._replace(pages=span.ahead[-count:]).piece_names())
         keys = [last.key for last in known if last and last.is_there]
         if len(keys) < len(known) or any(last and last.was_saved_before for last in known[-each:]):
             return []
         if not all(self._placer.are_local(keys[-each:])):
             return []
-        found = _SpanSearch(span, self._run, 1, self._recall)
+        found = _SpanSearch(span, self._run, 1, self._last_seen)
         before = range(found.positions.start - count, found.positions.start)
         for piece, search in enumerate(found.searches):
             search.into.found.update(zip(before, map(home_of, keys[piece::each]), strict=True))
@@ -338,7 +338,7 @@ class PageLocator:
 
         With ``needs_all``, missing pages are included too, so that the nodes can detect the gap.
         """
-        keys = [last.key for last in self._recall(span.piece_names()) if last and last.is_there]
+        keys = [last.key for last in self._last_seen(span.piece_names()) if last and last.is_there]
         if len(keys) < len(span.pages) * len(span.pieces):
             (found,) = self._find([span._replace(has_gaps=not needs_all)])
             pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
@@ -393,14 +393,14 @@ class PageLocator:
 
     def last_keys(self, span: PageSpan) -> list[bytes]:
         """Returns the key that each value had last, or empty bytes if that is forgotten."""
-        return [last.key if last else b"" for last in self._recall(span.piece_names())]
+        return [last.key if last else b"" for last in self._last_seen(span.piece_names())]
 
     def last_key(self, span: PageSpan) -> bytes:
         """Returns the last known key of the span's first value, or else its hash-placed key."""
-        last = self._recall(span.piece_names())[0]
+        last = self._last_seen(span.piece_names())[0]
         return last.key if last else span.hashed_keys()[0]
 
-    def _recall(self, pieces: Sequence[PieceName]) -> list[_LastSeen | None]:
+    def _last_seen(self, pieces: Sequence[PieceName]) -> list[_LastSeen | None]:
         with self._lock:
             return list(map(self._seen.get, pieces))
 

@@ -62,12 +62,21 @@ class EngineCoreAccess:
     def idle(self) -> bool:
         return not self._core.scheduler.get_num_unfinished_requests()
 
-    def wake_after(self, seconds: float) -> None:
-        """Wakes the server's idle loop after ``seconds``. Does nothing for an in-process engine."""
+    @property
+    def can_wake(self) -> bool:
+        """Returns False for an in-process engine, which runs steps only for its own requests."""
+        return hasattr(self._core, "input_queue")
+
+    def wake(self) -> None:
+        """Makes the server's idle loop ask the connector for work. Any thread may call it."""
         from vllm.v1.engine import EngineCoreRequestType
 
-        if (queue := getattr(self._core, "input_queue", None)) is not None:
-            timer = threading.Timer(seconds, queue.put, [(EngineCoreRequestType.WAKEUP, None)])
+        self._core.input_queue.put((EngineCoreRequestType.WAKEUP, None))
+
+    def wake_after(self, seconds: float) -> None:
+        """Wakes the server's idle loop after ``seconds``. Does nothing for an in-process engine."""
+        if self.can_wake:
+            timer = threading.Timer(seconds, self.wake)
             timer.daemon = True
             timer.start()
 

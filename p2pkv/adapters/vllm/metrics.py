@@ -11,9 +11,10 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
-from p2pkv.adapters.vllm.tally import BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS
+from p2pkv.adapters.vllm.tally import BY_OUTCOME, BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS
 
 LABELS = dict.fromkeys(BY_REASON, ("reason",)) | dict.fromkeys(BY_STATE, ("state",))
+LABELS |= dict.fromkeys(BY_OUTCOME, ("outcome",))
 
 
 class Stats(KVConnectorStats):
@@ -40,9 +41,9 @@ class Stats(KVConnectorStats):
 
 
 class PromMetrics(KVConnectorPromMetrics):
-    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS, BY_REASON and BY_STATE."""
+    """A counter ``vllm:p2pkv_<name>`` for each of COUNTS, BY_REASON, BY_STATE and BY_OUTCOME."""
 
-    _counts = COUNTS | BY_REASON | BY_STATE
+    _counts = COUNTS | BY_REASON | BY_STATE | BY_OUTCOME
 
     def __init__(
         self,

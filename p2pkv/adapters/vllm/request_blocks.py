@@ -15,7 +15,7 @@ from typing import Any
 
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import BlockLocations
-from p2pkv.adapters.placement.directory import NOWHERE
+from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.touches import spans_of
@@ -70,6 +70,23 @@ class RequestBlocks:
         has_hit = partial(self._has_hit, searches, tokens_max, request_tokens)
         plans = self._placer.find_local(searches, has_hit, **options)
         return _presence(searches), plans
+
+    def find_checkpoint(
+        self, hashes: Sequence[bytes], start: int, end: int, request_tokens: int
+    ) -> int:
+        """Returns the longest hit between the tokens ``start`` and ``end`` that the stored windows
+        and states would allow if the store had all full-attention blocks, or 0."""
+        layers, searches, wanted = self._layers, self._searches(hashes, 0), []
+        for group, search in zip(layers.groups, searches, strict=True):
+            size = layers.name_tokens(group)
+            if group.kind is LayerKind.FULL:
+                search.into.found.update(dict.fromkeys(range(end // size), HASHED))
+            else:
+                blocks = range(group.skipped(start) // size, end // size)
+                wanted.append(search._replace(blocks=blocks, own=None))
+        self._placer.find(wanted, trusts_recent=False, compute_s=None, prefetch=False)
+        tokens = layers.longest_hit(_presence(searches), end, request_tokens)
+        return tokens if tokens > start else 0
 
     def _searches(self, hashes: Sequence[bytes], own_tokens: int) -> list[Search]:
         searches = []
@@ -246,7 +263,7 @@ class RequestBlocks:
         the node with a popular system prompt is not contacted for every request. All three
         positions are in units of ``LayerGroups.block_tokens``.
         """
-        prompts, is_redundant = [], how is Touching.REDUNDANT
+        prompts, is_redundant = [], how in (Touching.REDUNDANT, Touching.TAKEN)
         for group in self._layers.full if is_redundant else self._layers.groups:
             chain, known = self._keys.chain(group, hashes), self._locations[group.number]
             each = self._layers.block_tokens // self._layers.name_tokens(group)
@@ -305,6 +322,31 @@ class RequestBlocks:
         blocks = self._placer.foreign_blocks(self._locations[group.number])
         tokens = blocks * self._layers.name_tokens(group)
         return tokens if tokens > own_tokens else 0
+
+    def holder(self, tokens: int) -> DirectoryEntry | None:
+        """See ``Placer.holder``, which this applies to the blocks after ``tokens``."""
+        group = self._layers.groups[0]
+        start = tokens // self._layers.name_tokens(group)
+        return self._placer.holder(self._locations[group.number], start)
+
+    def add_entries_of(self, earlier: RequestBlocks) -> None:
+        """Adds the directory entries that an earlier lookup of the same request has read."""
+        number = self._layers.groups[0].number
+        known, read = self._locations[number], earlier._locations[number].read
+        known.read = read | known.read
+        known.entries.update(read)
+
+    def allow_recalls(self) -> None:
+        """Makes new directory entries say that their blocks can be recalled from this engine."""
+        self._locations[self._layers.groups[0].number].recalls = True
+
+    def take_over(self, hashes: Sequence[bytes], start: int, end: int) -> None:
+        """See ``Placer.take_over``, which this applies to the tokens ``start:end``."""
+        group = self._layers.groups[0]
+        chain, size = self._keys.chain(group, hashes), self._layers.name_tokens(group)
+        self._placer.take_over(
+            chain, self._locations[group.number], range(start // size, end // size)
+        )
 
     def end_of_run(self, tokens: int) -> int:
         """Rounds a token position up to a run boundary, and converts it to blocks."""

@@ -10,10 +10,12 @@ import socket
 import threading
 from collections.abc import Iterable, Mapping
 
+from p2pkv.adapters.exclusive import recalls
 from p2pkv.adapters.exclusive.policy import State
 from p2pkv.adapters.exclusive.reporting import METRIC, METRIC_HELP
 from p2pkv.adapters.hints import retention
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
+from p2pkv.clock import SECOND_NS
 from p2pkv.protocol.vllm_usage import to_report
 
 RDMA_COUNTS = {
@@ -43,6 +45,7 @@ COUNTS = {
     "save_failed_blocks": "Blocks that the store rejected, or that were dropped before saving",
     "late_saved_blocks": "Saved blocks that were written back for exclusive caching",
     "late_dropped_blocks": "Blocks that vLLM evicted before they could be written back",
+    "recall_seconds": "Time that requests have waited for recalls from other engines",
     "nonfinite_blocks": "Blocks not saved because they or earlier blocks had NaNs or infinities",
     "entries_failed": "Directory entries that were rejected or dropped",
     "staged_bytes": "Bytes of loads and saves that went through a worker's buffers in host memory",
@@ -58,6 +61,8 @@ BY_REASON = {
 """Counters with a ``reason`` label. Their keys in a ``Tally`` are ``name:reason``."""
 BY_STATE = {METRIC: METRIC_HELP}
 """Counters with a ``state`` label. Their keys in a ``Tally`` are ``name:state``."""
+BY_OUTCOME = {recalls.METRIC: recalls.METRIC_HELP}
+"""Counters with an ``outcome`` label. Their keys in a ``Tally`` are ``name:outcome``."""
 ENCODER_COUNTS = {
     "encoder_hits": "Multimodal inputs that were not encoded, because the store had their output",
     "encoder_misses": "Multimodal inputs that the engine has encoded itself",
@@ -106,6 +111,9 @@ class Tally:
 
     def count_state(self, state: State) -> None:
         self.add(**{f"{METRIC}:{state}": 1})
+
+    def count_recall(self, outcome: recalls.Outcome, waited_ns: int) -> None:
+        self.add(**{f"{recalls.METRIC}:{outcome}": 1}, recall_seconds=waited_ns / SECOND_NS)
 
     @property
     def is_empty(self) -> bool:

@@ -8,54 +8,41 @@ store evicts them first, and its new ones are not saved, unless a local disk wou
 ``write_backs.py`` saves them before vLLM evicts them. Blocks that other engines or several
 running requests need are exempt.
 
-A hybrid model has sliding-window or recurrent layers besides full attention. It can use
-full-attention blocks only together with a *checkpoint*: the windows or states at the prompt's end.
-vLLM releases the checkpoint during decoding and would evict it first. Under exclusive caching,
-neither vLLM's cache nor the store would then have a complete hit. So when the request finishes, its
-checkpoint is marked as recently used in both. With a hybrid model, a prefix that conversations
-share is also never marked as redundant: vLLM may have no checkpoint at the prefix's end, and each
-conversation then needs the prefix from the store.
+With a hybrid model, a prefix that conversations share is never marked as redundant: vLLM may have
+no checkpoint (see ``candidates.py``) at the prefix's end, and each conversation then needs the
+prefix from the store.
+
+When a conversation has moved here from an engine that can recall it, this engine takes it over: it
+rewrites the directory entries, and treats the blocks as its own.
 """
 
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Hit, Policy
+from p2pkv.adapters.exclusive.recalls import Recalls
 from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.touches import Toucher
-from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.metadata import Ageing, Transfer
 from p2pkv.adapters.vllm.scheduler.block_states import ONLY_IN_ENGINE, BlockEvent
-from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
+from p2pkv.adapters.vllm.scheduler.candidates import Candidates, Parts
 from p2pkv.adapters.vllm.scheduler.hits import Found
-from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
-from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
-from p2pkv.adapters.vllm.scheduler.tracking import CachedBlock, RequestState, State, Tables, held
+from p2pkv.adapters.vllm.scheduler.recalling import RecallHolder
+from p2pkv.adapters.vllm.scheduler.save_planning import TablesOf
+from p2pkv.adapters.vllm.scheduler.split_hits import SplitHits
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState, State, Tables
 from p2pkv.adapters.vllm.scheduler.write_back_selection import Selection, WriteBackSelector
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
-from p2pkv.protocol.wire import Touching, TouchSpan
+from p2pkv.protocol.wire import Touching
 
 
-class Parts(NamedTuple):
-    """The parts of the connector's scheduler that ``EvictionOrder`` works with."""
-
-    layers: LayerGroups
-    names: BlockNames
-    planner: SavePlanner
-    saving: InFlightSaves[InStore]
-    pace: CostModel
-    blocks_of: Callable[[RequestState], RequestBlocks]
-    shards: dict[int, list[int]]
-    """The shards of a block on all ranks, by the number of the group of layers."""
+MOVING_REQUESTS = 64
 
 
 class Caching(NamedTuple):
@@ -64,6 +51,9 @@ class Caching(NamedTuple):
     toucher: Toucher
     policy: Policy
     reporter: StateReporter
+    recalls: Recalls | None = None
+    can_recall: Callable[[], bool] = lambda: False
+    """Returns True while the engine's mailbox is open."""
 
 
 class EvictionOrder:
@@ -75,11 +65,11 @@ class EvictionOrder:
             parts.shards,
         )
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
-        self._toucher, self.policy, self._reporter = caching
+        self._toucher, self.policy, self._reporter, recalls, self._can_recall = caching
         self.policy.capacity = lambda: self._toucher.capacity
         self._pool = self._held_blocks.pool
         self._write_back_selector = WriteBackSelector(self._pool)
-        self._states, self._checkpoints = self._write_back_selector.states, Checkpoints()
+        self._states = self._write_back_selector.states
         full = {group.number: self._shards[group.number] for group in self._layers.full}
         self._redundant = Ageing(Touching.REDUNDANT, self._toucher.engine, full)
         late = Ageing(Touching.SAVED_LATE, self._toucher.engine, self._shards)
@@ -91,8 +81,19 @@ class EvictionOrder:
             parts.pace,
             late,
         )
+        self._candidates = Candidates(
+            parts, self._write_back_selector, self.write_backs, self._toucher, self.policy
+        )
+        self._split_hits = SplitHits(
+            self._layers, self._pool, self._candidates.checkpoints, self.write_backs
+        )
+        self._holder = recalls and RecallHolder(
+            recalls, self._layers, self._write_back_selector, self.write_backs
+        )
         self._ended: dict[str, Callable[[], None]] = {}
         """Sends the recency update of each finished request whose last saves are in flight."""
+        self._moving_left = 0
+        """Conversations count as moving between engines for this many more requests."""
         self._was_reset = False
         """True until the step after a reset, whose preemptions say nothing about capacity."""
 
@@ -100,8 +101,10 @@ class EvictionOrder:
         """Forgets all that was to be written back, since vLLM's cache or its keys have changed."""
         self._ended.clear()
         self._write_back_selector.forget()
-        self._checkpoints.forget()
+        self._candidates.checkpoints.forget()
         self.write_backs.forget()
+        if self._holder:
+            self._holder.forget()
         self.policy.reset()
         self._was_reset = True
 
@@ -115,27 +118,9 @@ class EvictionOrder:
         return self._names.of(tracked.request)[step - 1 :: step]
 
     def completes_hit(self, tracked: RequestState, found: Found, own: int) -> bool:
-        """Returns True while a waiting request's blocks are being written back for its hit.
-
-        vLLM may have its full-attention blocks beyond its ``own`` tokens, and only the store their
-        checkpoint. vLLM cannot combine the two, but the next lookup finds both in the store.
-        """
-        layers, policy = self._layers, self.policy
-        if layers.plain or not (found.complete and policy.trusts_write_backs):
-            return False
-        hashes, stored = tracked.request.block_hashes, max(own, found.full_prefix)
-        usable = hashes[: found.question.tokens_max // layers.hash_tokens]
-        end = self._checkpoints.last(usable, stored // layers.hash_tokens)
-        blocks: list[int] = []
-        for group in layers.full if end else ():
-            each = group.block_tokens // layers.hash_tokens
-            names = hashes[(stored // group.block_tokens + 1) * each - 1 : end : each]
-            cached = internals.cached_prefix(self._pool, names, group.number)
-            if len(cached) < len(names):  # An earlier checkpoint may be within reach.
-                reach = (stored // group.block_tokens + len(cached)) * each
-                end = self._checkpoints.last(hashes[:reach], stored // layers.hash_tokens)
-            blocks += cached[: max(0, end // each - stored // group.block_tokens)]
-        return bool(end and blocks) and self.write_backs.complete_hit(blocks, tracked.written_back)
+        """Returns True while a request waits for blocks that it can use only by loading them."""
+        is_possible = found.complete and self.policy.trusts_write_backs
+        return is_possible and self._split_hits.must_wait(tracked, found, own)
 
     def admitted(
         self, tracked: RequestState, own: int, found: Found | None, tables: Tables, *, is_new: bool
@@ -145,22 +130,42 @@ class EvictionOrder:
         tracked.checkpoint, tracked.written_back = {}, set()
         for table in tables:
             self._write_back_selector.note_taken(table)
-        foreign = found.blocks.foreign_tokens(own) if found else 0
-        if is_new and found:
-            tracked.foreign_prefix = found.blocks.end_of_run(foreign)
-        names, hit, own_blocks = self._block_names(tracked), None, own // self._block
-        if found and found.complete:
-            hit = Hit(own, max(own, min(found.full_prefix, found.disk.memory_prefix)), foreign)
-        elif own >= len(names) * self._block:
-            hit = Hit(own, own)
-        self.policy.store = self._toucher.store
-        in_use = self._used_by_others(tables, own_blocks) if self.policy.may_become_exclusive else 0
-        self.policy.admitted(names, None if tracked.is_for_others else hit, in_use)
+        names, policy = self._block_names(tracked), self.policy
+        hit = self._hit_of(tracked, own, found, is_new=is_new)
+        if not (found and found.complete):
+            hit = Hit(own, own) if own >= len(names) * self._block else None
+        policy.store = self._toucher.store
+        own_blocks = own // self._block
+        in_use = self._used_by_others(tables, own_blocks) if policy.may_become_exclusive else 0
+        policy.admitted(names, None if tracked.is_for_others else hit, in_use, time.time_ns())
         if is_new:
-            self._reporter.count_request(self.policy)
-        if is_new and self._has_checkpoints:
-            tracked.inclusive_blocks = self.policy.shared_tokens(names, in_use) // self._block
+            self._reporter.count_request(policy)
+        self._moving_left = MOVING_REQUESTS if tracked.has_moved else self._moving_left - 1
+        if is_new and (self._has_checkpoints or self._moving_left > 0):
+            tracked.inclusive_blocks = policy.shared_tokens(names, in_use) // self._block
         self.write_backs.admitted(tracked)
+
+    def _hit_of(
+        self, tracked: RequestState, own: int, found: Found | None, *, is_new: bool
+    ) -> Hit | None:
+        """Describes a request's hit, and notes whether its conversation has moved here."""
+        if can_recall := self._can_recall():
+            self._blocks_of(tracked).allow_recalls()
+        if found is None:
+            return None
+        foreign = found.blocks.foreign_tokens(own)
+        entry = found.blocks.holder(own) if foreign and can_recall else None
+        tracked.has_moved = bool(entry) and self.policy.may_become_exclusive
+        if is_new:
+            tracked.foreign_prefix = 0 if entry else found.blocks.end_of_run(foreign)
+        outcome = tracked.recalls and tracked.recalls.outcome
+        return Hit(
+            own,
+            max(own, min(found.full_prefix, found.disk.memory_prefix)),
+            foreign,
+            entry.written_ns if entry else 0,
+            recall_failed=bool(outcome and outcome.has_failed),
+        )
 
     def load_started(self, tracked: RequestState, found: Found, start: int, end: int) -> None:
         """Reports the load of a request's tokens ``start:end``.
@@ -179,11 +184,11 @@ class EvictionOrder:
         if not (stop and tracked.has_run and tracked.is_redundant) or self._was_reset:
             return
         self.write_backs.released(tracked)
-        earlier = self._note_checkpoints(tracked, stop * self._block)
+        earlier = self._candidates.note_checkpoints(tracked, stop * self._block)
         unsaved = self._planner.place_deferred(
             tracked, tables, stop, self._write_back_selector.homes_of
         )
-        self._add_candidates(tracked, tables, stop * self._block, None, unsaved, earlier)
+        self._candidates.add(tracked, tables, stop * self._block, None, unsaved, earlier)
         if self.policy.trusts_write_backs:
             # A hybrid model resumes at its prompt's checkpoint, and needs every block before that.
             prompt = 0 if self._layers.plain else tracked.request.num_prompt_tokens // self._block
@@ -228,9 +233,9 @@ class EvictionOrder:
                 )
             if has_checkpoints:
                 if name in states:
-                    self._note_states(tracked, states[name])
+                    self._candidates.note_states(tracked, states[name])
                 if 0 < to_prefill <= tokens[name]:
-                    self._note_windows(tracked, tables_of)
+                    self._candidates.note_windows(tracked, tables_of)
 
     def begins(self, tracked: RequestState, tables_of: TablesOf) -> None:
         """Handles a request's first step after admission. Under exclusive caching, this marks its
@@ -238,6 +243,8 @@ class EvictionOrder:
         engines need them."""
         tracked.has_run, tracked.is_redundant = True, False
         tracked.exclusive = tracked.deferred = range(0)
+        if tracked.has_moved and tracked.origin is not None:
+            self._take_over(tracked, self._planner.savable_blocks(tracked))
         if not (self._may_be_redundant(tracked) and tracked.origin is not None):
             return
         if not (tables := tables_of(tracked.request.request_id)):
@@ -256,7 +263,14 @@ class EvictionOrder:
         if shared := min(stop, tracked.inclusive_blocks):
             self._touch(tracked, 0, shared, Touching.USED)()
         if start < stop:
-            self._touch(tracked, start, stop, Touching.REDUNDANT)()
+            self._touch(
+                tracked, start, stop, Touching.TAKEN if tracked.has_moved else Touching.REDUNDANT
+            )()
+
+    def _take_over(self, tracked: RequestState, stop: int) -> None:
+        """Makes the directory name this engine for a request's unshared blocks before ``stop``."""
+        start, names = tracked.inclusive_blocks * self._block, self._names.of(tracked.request)
+        self._blocks_of(tracked).take_over(names, start, stop * self._block)
 
     def _save_shared(self, tracked: RequestState, tables: Tables, stop: int) -> None:
         """Has a request save the blocks before ``stop`` that it shares with running requests, and
@@ -292,31 +306,6 @@ class EvictionOrder:
         before = self._blocks_of(tracked).run_before(self._names.of(tracked.request), first)
         return Ageing(Touching.USED, self._toucher.engine, self._shards, before)
 
-    def _note_states(self, tracked: RequestState, states: Iterable[State]) -> None:
-        """Records the latest recurrent states of a prompt as its checkpoint."""
-        for number, block, tokens in sorted(states, key=lambda state: state[2]):
-            if tokens <= tracked.request.num_prompt_tokens:
-                tracked.checkpoint[number] = [self._cached(-1, block)]
-
-    def _note_windows(self, tracked: RequestState, tables_of: TablesOf) -> None:
-        """Records the windows at a prompt's end as its checkpoint."""
-        request, layers = tracked.request, self._layers
-        if not (layers.windows and (tables := tables_of(request.request_id))):
-            return
-        prompt, null = request.num_prompt_tokens, self._held_blocks.null_block
-        for group in layers.windows:
-            blocks: dict[int, int] = {}
-            for end in (prompt - 1, prompt):
-                window = layers.needed(group, 0, end - end % self._block)
-                blocks |= held(window, tables[group.number], null)
-            tracked.checkpoint[group.number] = [self._cached(*item) for item in blocks.items()]
-
-    def _cached(self, name: int, block: int) -> CachedBlock:
-        return CachedBlock(name, block, self._pool.blocks[block].block_hash)
-
-    def _is_cached(self, each: CachedBlock) -> bool:
-        return each.cached_as is self._pool.blocks[each.block].block_hash is not None
-
     def ends(self, tracked: RequestState, tables: Tables, offer: int | None) -> int:
         """Prepares a finished request's write-back, and schedules its recency update to run after
         its saves. Returns how many of its blocks are saved, or will be.
@@ -329,7 +318,10 @@ class EvictionOrder:
             return 0
         homes_of = self._write_back_selector.homes_of
         unsaved = self._planner.place_deferred(tracked, tables, stop, homes_of)
-        earlier = self._note_checkpoints(tracked, stop * self._block)
+        if self._moving_left > 0 and not tracked.has_moved:
+            # Its lookup may have read no entry, although another engine has taken its hit over.
+            self._take_over(tracked, min(stop, tracked.reused_tokens // self._block))
+        earlier = self._candidates.note_checkpoints(tracked, stop * self._block)
         if not (tracked.is_redundant and self.policy.is_exclusive):
             start = self._used_by_others(tables, tracked.shared_blocks)
             self._ended[tracked.request.request_id] = self._touch(
@@ -341,93 +333,12 @@ class EvictionOrder:
         if tracked.is_redundant or (self.policy.may_become_exclusive and not tracked.is_for_others):
             in_use = self._used_by_others(tables, stop)
             self.policy.finished(self._block_names(tracked), stop * self._block, in_use)
-            runs = self._add_candidates(
+            runs = self._candidates.add(
                 tracked, tables, stop * self._block, offer, unsaved, earlier
             )
             if tracked.is_redundant:
-                self._keep_usable(tracked, runs)
+                self._candidates.keep_usable(tracked, runs)
         return stop
-
-    def _note_checkpoints(self, tracked: RequestState, tokens: int) -> Sequence[TouchSpan]:
-        """Notes where a finishing request's first ``tokens`` have checkpoints. Returns the earlier
-        one that must age with them."""
-        layers, request = self._layers, tracked.request
-        if layers.plain:
-            return ()
-        ends = self._planner.prompt_ends(tracked) if layers.windows else [tracked.last_state]
-        shared = request.shared_prefix_boundary, tracked.parts_at
-
-        def positions(some: Iterable[int]) -> set[int]:
-            hits = (end - end % layers.hit_tokens for end in some)
-            return {hit // layers.hash_tokens for hit in hits if hit < tokens + self._block}
-
-        spans = partial(self._blocks_of(tracked).checkpoint_spans, self._names.of(request), ends)
-        prompt = request.num_prompt_tokens // layers.hash_tokens
-        own = positions([*ends, tokens] if layers.windows or tracked.has_output_state else ends)
-        return self._checkpoints.finished(
-            request.block_hashes, prompt, own, positions(shared), spans
-        )
-
-    def _add_candidates(
-        self,
-        tracked: RequestState,
-        tables: Tables,
-        tokens: int,
-        offer: int | None,
-        unsaved: set[int],
-        earlier: Sequence[TouchSpan],
-    ) -> list[Run]:
-        """Registers a request's first ``tokens`` for a write-back, and returns their runs."""
-        runs, names = self._candidate_runs(tracked, tables, tokens), self._names.of(tracked.request)
-        ends = [*self._planner.window_ends(tracked), tracked.last_state, tokens]
-        companions = [*self._blocks_of(tracked).checkpoint_spans(names, ends), *earlier]
-        self._write_back_selector.add(
-            runs,
-            is_redundant=tracked.is_redundant,
-            companions=companions,
-            offer=offer,
-            unsaved=unsaved,
-        )
-        if companions and tracked.is_redundant:
-            self._toucher.submit(lambda: [companions])
-        return runs
-
-    def _keep_usable(self, tracked: RequestState, runs: Sequence[Run]) -> None:
-        """Makes vLLM keep a finishing request's checkpoint as long as its ``runs``. Writes those
-        back if the checkpoint is gone, or if vLLM may evict them before a sweep."""
-        checkpoint = [b for b in chain(*tracked.checkpoint.values()) if b.cached_as is not None]
-        cached = [each.block for each in checkpoint if self._is_cached(each)]
-        self._write_back_selector.note_taken(cached)
-        self._held_blocks.refresh(cached)
-        if self.policy.trusts_write_backs:
-            blocks = chain.from_iterable(run.blocks for run in runs)
-            own = partial(self._held_blocks.unshared, blocks)
-            self.write_backs.keep(own, is_urgent=len(cached) < len(checkpoint))
-
-    def _candidate_runs(self, tracked: RequestState, tables: Tables, tokens: int) -> list[Run]:
-        """Returns the request's found or saved full blocks among its first ``tokens``."""
-        layers, names, runs = self._layers, self._names.of(tracked.request), []
-        for group in reversed(layers.groups):  # The windows come first, so they are evicted last.
-            if group.kind is LayerKind.FULL:
-                # A prefix that is still in use is registered again by its last request.
-                table = tables[group.number]
-                start = self._held_blocks.used_by_others(
-                    table[: self._write_back_selector.safe_prefix(table)]
-                )
-                needed = layers.needed(group, start * group.block_tokens, tokens)
-                blocks = held(needed, table, self._held_blocks.null_block)
-            elif group.kind is not LayerKind.LOCAL:
-                continue
-            else:
-                window = filter(self._is_cached, tracked.checkpoint.get(group.number, ()))
-                names_max = tokens // layers.name_tokens(group)
-                blocks = {each.name: each.block for each in window if each.name < names_max}
-            if (step := layers.name_tokens(group)) < group.block_tokens:
-                pool = self._pool.blocks  # A block may still be cached under a partial hash.
-                ends = {at: pool[block].block_hash_num_tokens for at, block in blocks.items()}
-                blocks = {at: b for at, b in blocks.items() if ends[at] == (at + 1) * step}
-            runs += self._blocks_of(tracked).known_runs(group, names, blocks)
-        return runs
 
     def _used_by_others(self, tables: Tables, stop: int) -> int:
         """Returns how many of a request's blocks before ``stop`` other requests hold too."""
@@ -446,7 +357,8 @@ class EvictionOrder:
         request, blocks = tracked.request, self._blocks_of(tracked)
         hashes = list(self._names.of(request)[: stop * self._block // self._layers.hash_tokens])
         shared = stop if tracked.is_for_others else tracked.foreign_prefix
-        describe = partial(blocks.to_touch, hashes, start, tracked.shared_blocks, shared, how)
+        own = 0 if how is Touching.TAKEN else tracked.shared_blocks
+        describe = partial(blocks.to_touch, hashes, start, own, shared, how)
         return partial(self._toucher.submit, describe)
 
     def saves_failed(self, jobs: Collection[int], requests: Iterable[str]) -> None:
@@ -467,6 +379,15 @@ class EvictionOrder:
             self._ended.pop(name)()
 
     # -- the engine
+
+    def serve_recalls(
+        self, digest: str, running: Sequence[RequestState], tables_of: TablesOf, now: int
+    ) -> None:
+        """Starts the write-backs that other engines with this fingerprint ``digest`` wait for."""
+
+        if self._holder:
+            offer = partial(self._candidates.add_running, running, tables_of)
+            self._holder.step(digest, offer, now)
 
     def step(self, transfers: Iterable[Transfer], tokens: Mapping[str, int], now: int) -> None:
         """Starts due write-backs at the end of a step.

@@ -121,8 +121,12 @@ class Lookups:
                 break
         if (last := self._last(record)) and self._holds(last, question):
             return last
-        self._deferred_tokens += max(1, question.tokens_max - question.own_tokens)
+        self.defer(question.tokens_max - question.own_tokens)
         return None
+
+    def defer(self, tokens: int) -> None:
+        """Notes that a request which needs this many tokens waits for a later step."""
+        self._deferred_tokens += max(1, tokens)
 
     def _holds(self, found: Found, question: LookupQuery) -> bool:
         """Returns True unless the question has changed, or a write-back may extend the hit."""
@@ -151,8 +155,8 @@ class Lookups:
         self._of_step.add(found)
         began = time.perf_counter()
         # A fetch hint asks for the blocks on disk, so its search is never skipped.
-        reads_indexes = (
-            self._placer.reads_indexes(question.compute_s) and not question.hinted_tokens
+        reads_indexes = self._placer.reads_indexes(question.compute_s) and not (
+            question.hinted_tokens or question.gpu_tokens
         )
         is_inline = reads_indexes and is_due and self._fits_inline(question)
         with suppress(P2PKVError):  # The search gets the same error, and reports a miss.
@@ -254,7 +258,7 @@ class Lookups:
             query.own_tokens,
             query.tokens_max,
             query.request_tokens,
-            recalls=not query.asks_all,
+            trusts_recent=not query.asks_all,
             marks=layers.plain,
         )
         if not plans:
@@ -278,7 +282,7 @@ class Lookups:
             query.own_tokens,
             query.tokens_max,
             query.request_tokens,
-            recalls=not query.asks_all,
+            trusts_recent=not query.asks_all,
             compute_s=query.compute_s,
             prefetch=layers.plain,
         )
@@ -294,8 +298,13 @@ class Lookups:
             blocks.forget_disks()
             there = find(skips_disks=True)
         self._conclude(found, there, on_disk)
+        if query.gpu_tokens > found.full_prefix:
+            found.checkpoint = RequestBlocks(self._placer, query.keys).find_checkpoint(
+                query.hashes, found.full_prefix, query.gpu_tokens, query.request_tokens
+            )
         if (local := found.local_tokens) is not None:
             has_found = found.tokens > max(local, query.own_tokens) or found.is_announced
+            has_found |= bool(found.holder)
             tail, is_foreign = query.tokens_max - local, blocks.foreign_tokens(0) > 0
             self._placer.note_search(tail, has_found=has_found, is_foreign=is_foreign)
 
@@ -313,6 +322,8 @@ class Lookups:
         found.waits_for_own_node = bool(errors) and blocks.wait_for_own_node(query.hashes)
         behind = max(found.full_prefix, query.own_tokens)
         found.is_announced = behind < query.tokens_max and blocks.is_announced(behind)
+        if behind < query.tokens_max and (entry := blocks.holder(behind)):
+            found.holder = entry.engine
         length = len(query.hashes) * layers.hash_tokens // layers.block_tokens
         hits = (found.full_prefix if layers.plain else found.tokens) // layers.block_tokens
         found.outcomes = [True] * hits + [errors.get(at, False) for at in range(hits, length)]

@@ -14,6 +14,7 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery
 from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
 from p2pkv.clock import SECOND_NS
 
@@ -45,7 +46,9 @@ class Matcher:
         *,
         writes: bool,
         refused: Callable[[str, str], None],
+        requester: RecallRequester | None = None,
     ) -> None:
+        self._requester = requester
         self.keys = keys
         self._lookups, self._loads, self._options = lookups, loads, options
         self._layers, self._block = keys.layers, keys.layers.block_tokens
@@ -94,6 +97,7 @@ class Matcher:
             hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
             asks_all=tracked.is_for_others,
             request_tokens=request.num_tokens,
+            gpu_tokens=tracked.lookups.gpu_tokens,
         )
 
     def matched(self, tracked: RequestState, own: int, now: int, free_tokens: int) -> int | None:
@@ -109,6 +113,9 @@ class Matcher:
             return 0
         if self._loads.should_wait(tracked, own, usable):
             return None
+        if (requester := self._requester) and requester.is_waiting(tracked, now):
+            self._lookups.defer(usable - own)
+            return None
         if not (record.last or record.in_flight or self._lookups.may_ask(free_tokens)):
             return None  # Most requests of a long queue return here.
         if (
@@ -121,6 +128,9 @@ class Matcher:
             record, self._make_query(tracked, chain, own), now, free_tokens
         )
         if found is None or self._next_query_at(tracked, found) is not None:
+            return None
+        if requester and requester.asks(tracked, found, own, now):
+            self._lookups.defer(usable - own)
             return None
         tracked.found = found
         self._request_shared_state(request, found, own, usable)

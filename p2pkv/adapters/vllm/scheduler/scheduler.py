@@ -27,8 +27,9 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.vllm.scheduler.candidates import Parts
 from p2pkv.adapters.vllm.scheduler.disk_admission import RequestDiskAdmission
-from p2pkv.adapters.vllm.scheduler.eviction_order import Caching, EvictionOrder, Parts
+from p2pkv.adapters.vllm.scheduler.eviction_order import Caching, EvictionOrder
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
 from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
@@ -37,6 +38,7 @@ from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PAR
 from p2pkv.adapters.vllm.scheduler.other_connectors import LoadersOf, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.output_saving import OutputHistory
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
+from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import (
@@ -161,6 +163,8 @@ class ConnectorScheduler:
         self._disk_admission = RequestDiskAdmission(
             layers, names, held_blocks, self._planner.window_ends
         )
+        recalls = caching.recalls if caching else None
+        self._requester = RecallRequester(recalls, layers, pace) if recalls else None
         self._matcher = Matcher(
             lookups,
             self._loads,
@@ -170,6 +174,7 @@ class ConnectorScheduler:
             pace,
             writes=writes,
             refused=refused,
+            requester=self._requester,
         )
         self._waiting = WaitingRequests(lookups, self._matcher)
 
@@ -365,6 +370,8 @@ class ConnectorScheduler:
             tracked.has_returned = 2 * seen > request.num_prompt_tokens
         if self.ageing:
             self.ageing.admitted(tracked, start, found, tables, is_new=is_new)
+        if self._requester:
+            self._requester.end(tracked)
         # vLLM does not report a hit in its own cache that is shorter than a block.
         reuses = own > 0 or self._layers.hit_tokens < self._block
         tracked.origin = self._names.admit(request, reuses=reuses, own_hashes=self._hashes(start))
@@ -432,6 +439,8 @@ class ConnectorScheduler:
         tables_of: TablesOf,
         states: Mapping[str, Sequence[State]] | None = None,
         preempted: Collection[str] = (),
+        *,
+        serves_recalls: bool = False,
     ) -> StepPlan:
         """Returns the loads and saves for a step.
 
@@ -459,6 +468,8 @@ class ConnectorScheduler:
             if self.ageing:
                 self.ageing.scheduled(running, scheduled, states or {}, tables_of)
             self._planner.save_blocks(running, tables_of)
+            if self.ageing and serves_recalls:
+                self.ageing.serve_recalls(self._keys.digest, running, tables_of, self._now)
         if self.ageing:
             self.ageing.step([*loads, *self._in_flight_saves.planned], scheduled, self._now)
         self._waiting.end_step(self._now, blocked)
@@ -663,6 +674,8 @@ class ConnectorScheduler:
             self._in_flight_saves.end_shortage()
         if tracked is not None:
             self._waiting.remove(tracked, self._now)
+            if self._requester:
+                self._requester.end(tracked)
             self._lookups.cancel_prefetches(tracked.lookups.disk)
             if self._writes:
                 self._disk_admission.add(tracked, has_ended=True)

@@ -14,8 +14,9 @@ Candidates are selected for a write-back in four ways:
   then.
 * If vLLM might evict a finishing request's blocks before a sweep reaches them, they are written
   back immediately (``WriteBacks.keep``). So are those of a request that is being preempted.
-* A waiting request of a hybrid model may be unable to use them, since only the store has their
-  checkpoint. They are then written back, so that it can load them (``WriteBacks.complete_hit``).
+* A waiting request may be unable to use them, since only the store has their checkpoint or a block
+  before them, or since it is on another engine, which recalls them. They are then written back, so
+  that it can load them (``WriteBacks.write_now``).
 * A *flush* runs before the engine stops or sleeps, if any candidate is dirty. It takes the
   candidates newest first, up to the store's estimated capacity.
 
@@ -24,9 +25,9 @@ the cursor. Several such write-backs may be in flight.
 
 The following steps show that a write-back never stores a wrong block under a key:
 
-1. A block becomes a candidate only through a request that finishes or is preempted, and is then
-   allowed to save it (``SavePlanner.savable_blocks``). The candidate keeps the key that the request
-   found or chose for the block. The worker checks each block for NaNs. It may write a
+1. A block becomes a candidate only through a request that finishes, is preempted or is recalled,
+   and is then allowed to save it (``SavePlanner.savable_blocks``). The candidate keeps the key that
+   the request found or chose for the block. The worker checks each block for NaNs. It may write a
    conversation's end before it finds one in the start, but a NaN spreads to every block that is
    computed from it.
 2. Candidates are full blocks of full attention or of a sliding window. This excludes recurrent
@@ -87,6 +88,8 @@ class _Place:
     """The stored windows and states of the run's conversation, which must age with it."""
     offer: int | None
     """Identifies the conversation's disk admission request; see ``RequestDiskAdmission.defer``."""
+    windows: Sequence[int] = ()
+    """The blocks of the sliding windows at the end of the conversation's last prompt."""
 
 
 Candidate = tuple[Any, bytes, _Place]
@@ -135,6 +138,8 @@ class WriteBackSelector:
         self._pool = pool
         self._candidates: dict[int, Candidate] = {}
         """The candidates by block id, oldest first. They stay after a write-back, for a flush."""
+        self._by_name: dict[tuple[int, bytes], int] | None = None
+        """Their ids by layer group and name. Only recalls need this, so the first one builds it."""
         self.states = BlockStates(len(pool.blocks))
         self._passed: OrderedDict[int, Any] = OrderedDict()
         """The hash objects of the blocks before the cursor, which need no write-back."""
@@ -155,19 +160,25 @@ class WriteBackSelector:
         companions: Sequence[TouchSpan] = (),
         offer: int | None = None,
         unsaved: Set[int] = frozenset(),
+        windows: Sequence[int] = (),
     ) -> None:
         """Registers the blocks of a finishing request, which still holds them, as candidates.
 
         The request has computed the ``unsaved`` ones, and deferred their saves.
         """
         candidates, pool, added = self._candidates, self._pool.blocks, []
+        by_name = self._by_name
         for run in reversed(runs):
-            place = _Place(run._replace(hashes=[], blocks=[]), companions, offer)
+            place = _Place(run._replace(hashes=[], blocks=[]), companions, offer, windows)
             for block, name in zip(run.blocks[::-1], run.hashes[::-1], strict=True):
                 if (cached_as := pool[block].block_hash) is not None:
                     if (former := candidates.pop(block, None)) and former[0] is not cached_as:
                         self._drop(block)
                     candidates[block] = cached_as, name, place
+                    if by_name is not None:
+                        if former and by_name.get(key := (former[2].run.group, former[1])) == block:
+                            del by_name[key]
+                        by_name[run.group, name] = block
                     added.append(block)
         self.states.apply(
             BlockEvent.FINISH_EXCLUSIVE if is_redundant else BlockEvent.FINISH_INCLUSIVE, added
@@ -179,6 +190,16 @@ class WriteBackSelector:
         candidate = self._candidates.get(block)
         is_valid = candidate and candidate[0] is self._pool.blocks[block].block_hash
         return candidate if is_valid else None
+
+    def named(self, group: int, names: Iterable[bytes]) -> list[int]:
+        """Returns the candidates for the leading ``names`` of a layer group that have one."""
+        if self._by_name is None:
+            self._by_name = {(c[2].run.group, c[1]): block for block, c in self._candidates.items()}
+        found = (self._by_name.get((group, name), -1) for name in names)
+        return list(takewhile(self._valid, found))
+
+    def windows_at(self, block: int) -> Sequence[int]:
+        return self._candidates[block][2].windows
 
     def _is_dirty(self, block: int) -> bool:
         return self.states.of(block) in DIRTY and self._valid(block) is not None
@@ -238,7 +259,7 @@ class WriteBackSelector:
         return dropped
 
     def forget(self) -> None:
-        self._candidates = {}
+        self._candidates, self._by_name = {}, None
         self.states.clear()
         self.rewind()
 

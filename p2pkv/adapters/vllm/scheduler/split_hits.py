@@ -1,0 +1,63 @@
+"""Completes hits whose blocks are split between vLLM's cache and the store.
+
+vLLM takes one prefix from its own cache, and loads all the rest. So it cannot use its
+full-attention blocks if only the store has their checkpoint, or a block before them. Those blocks
+are written back, and the request's next lookup finds the whole hit in the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
+from p2pkv.adapters.vllm import internals
+from p2pkv.adapters.vllm.layer_groups import LayerGroups
+from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
+from p2pkv.adapters.vllm.scheduler.hits import Found
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
+from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks, WriteState
+
+
+class SplitHits:
+    def __init__(
+        self, layers: LayerGroups, pool: Any, checkpoints: Checkpoints, write_backs: WriteBacks
+    ) -> None:
+        self._layers, self._pool = layers, pool
+        self._checkpoints, self._write_backs = checkpoints, write_backs
+
+    def must_wait(self, tracked: RequestState, found: Found, own: int) -> bool:
+        """Returns True while a request waits for that write-back, or for a lookup that tells
+        whether the store has a checkpoint. ``own`` of its tokens are a hit in vLLM's cache."""
+        layers, hashes, record = self._layers, tracked.request.block_hashes, tracked.lookups
+        start = max(own, found.full_prefix)
+        if not layers.full or (layers.plain and start == own):
+            return False
+        cached = self._cached(hashes, start, found.question.tokens_max)
+        end = reach = min(
+            (start // group.block_tokens + len(blocks)) * group.block_tokens
+            for group, blocks in zip(layers.full, cached, strict=True)
+        )
+        if not layers.plain:
+            size = layers.hash_tokens
+            end = self._checkpoints.last(hashes[: reach // size], start // size) * size
+            end = max(end, found.checkpoint if found.checkpoint <= reach else 0)
+            # Another engine may have saved a checkpoint that this one does not know.
+            if reach - max(start, end) > SHORT_TOKENS and not record.gpu_tokens:
+                record.gpu_tokens, record.last, record.in_flight = reach, None, None
+                return True
+        due: list[int] = []
+        for group, blocks in zip(layers.full, cached, strict=True):
+            due += blocks[: max(0, end // group.block_tokens - start // group.block_tokens)]
+        state = due and self._write_backs.write_now(due, tracked.written_back)
+        return state is WriteState.WRITING
+
+    def _cached(self, hashes: Sequence[bytes], start: int, end: int) -> list[list[int]]:
+        """Returns each full-attention group's leading blocks in vLLM for tokens ``start:end``."""
+        cached = []
+        for group in self._layers.full:
+            each = group.block_tokens // self._layers.hash_tokens
+            first, stop = start // group.block_tokens + 1, end // self._layers.hash_tokens
+            names = hashes[first * each - 1 : stop : each]
+            cached.append(internals.cached_prefix(self._pool, names, group.number))
+        return cached

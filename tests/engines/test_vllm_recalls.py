@@ -1,0 +1,127 @@
+"""Real engines, each in a server's loop, between which every prompt moves at every turn.
+
+The prompts fit only into the store and both engines together. Each answer is compared with that of
+an engine without any cache.
+"""
+
+import multiprocessing
+import os
+import random
+import signal
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+
+import pytest
+import vllm_models
+from clusters import Cluster
+from test_vllm_hybrid import FAMILIES
+from vllm_forks import BLOCK, Engine, connector
+from vllm_traffic import TOKENS, answer_of, differences, random_tokens, with_logprobs
+
+pytestmark = pytest.mark.timeout(1800)
+
+BLOCKS, BLOCK_BYTES = 128, 32 << 10
+PROMPTS, PROMPT_BLOCKS, AT_ONCE = 28, 8, 4
+ENGINE = {"num_gpu_blocks_override": BLOCKS + 1, "max_model_len": 512}
+SERVER = {"variables": {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"}}
+
+
+def generate(llm, prompts, salt=None):
+    asked = [{"prompt_token_ids": prompt, "cache_salt": salt} for prompt in prompts]
+    return list(map(answer_of, llm.generate(asked, with_logprobs(TOKENS), use_tqdm=False)))
+
+
+def recalls(llm):
+    ours = (metric for metric in llm.get_metrics() if metric.name == "vllm:p2pkv_recalls")
+    return Counter({metric.labels["outcome"]: metric.value for metric in ours})
+
+
+def signal_core(llm, number):
+    (core,) = [child for child in multiprocessing.active_children() if "EngineCore" in child.name]
+    os.kill(core.pid, number)
+
+
+class Pair:
+    def __init__(self, cluster, engines, prompts, right, tolerance):
+        self.engines, self._prompts, self._right, self._tolerance = (
+            engines,
+            prompts,
+            right,
+            tolerance,
+        )
+        self.cluster, self.rounds = cluster, 0
+
+    def ask(self, engine, start, count=AT_ONCE, salt=None):
+        """Returns the fraction of these prompts' blocks that was not computed."""
+        some = slice(start, start + count)
+        answers = self.engines[engine].do(generate, self._prompts[some], salt)
+        assert differences(answers, self._right[some], self._tolerance) == []
+        return sum(answer.cached for answer in answers) / (count * PROMPT_BLOCKS * BLOCK)
+
+    def round(self):
+        """Sends each prompt to the engine that has not had it in the last round."""
+        self.rounds += 1
+        starts = enumerate(range(0, PROMPTS, AT_ONCE), self.rounds)
+        return sum(self.ask(at % 2, start) for at, start in starts) * AT_ONCE / PROMPTS
+
+
+@contextmanager
+def pair_of(etcd, model, tolerance=0.01, stored_blocks=160, **arguments):
+    chance = random.Random(0)
+    prompts = [random_tokens(chance, PROMPT_BLOCKS * BLOCK + 3) for _ in range(PROMPTS)]
+    with Engine(model, enable_prefix_caching=False, max_num_seqs=PROMPTS) as plain:
+        right = plain.do(generate, prompts)
+    with ExitStack() as stack:
+        memory = stored_blocks * BLOCK_BYTES
+        cluster = stack.enter_context(Cluster(1, etcd=etcd, memory_limit_bytes=memory))
+        engines = [
+            stack.enter_context(Engine(model, connector(cluster), **ENGINE | SERVER | arguments))
+            for _ in range(2)
+        ]
+        pair = Pair(cluster, engines, prompts, right, tolerance)
+        for _ in range(4):
+            pair.round()
+        yield pair
+
+
+def test_moved_prompts_are_recalled_unless_their_holder_sleeps_or_hangs(etcd, tmp_path):
+    with pair_of(etcd, vllm_models.tiny(tmp_path)) as pair:
+        assert pair.round() > 0.9
+        assert all(engine.do(recalls)["written"] for engine in pair.engines)
+        holder, requester = pair.engines
+        # The second request outlasts the saves of the first.
+        assert pair.ask(0, 0, salt="new") == pair.ask(0, AT_ONCE, 1, "new") == 0
+        with pair.cluster.client() as kv:
+            kv.delete_range("kv:")
+
+        def recall(prompt, salt="new"):
+            before = requester.do(recalls)
+            return pair.ask(1, prompt, 1, salt), dict(requester.do(recalls) - before)
+
+        assert recall(0, salt="other") == (0, {})
+        holder.do(lambda llm: llm.sleep(level=0))
+        assert recall(0) == (0, {"refused": 1})
+        holder.do(lambda llm: llm.wake_up())
+        assert recall(1) == (1, {"written": 1})
+        holder.do(signal_core, signal.SIGSTOP)
+        try:
+            assert recall(2) == (0, {"timed_out": 1})
+            assert recall(3) == (0, {"unreachable": 1})
+        finally:
+            holder.do(signal_core, signal.SIGCONT)
+
+
+def test_prompts_are_recalled_from_two_ranks(etcd, tmp_path):
+    ranks = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+    with pair_of(etcd, vllm_models.tiny(tmp_path), **ranks) as pair:
+        assert pair.round() > 0.9
+        assert all(engine.do(recalls)["written"] for engine in pair.engines)
+
+
+def test_a_hybrid_models_prompts_are_recalled(etcd, tmp_path):
+    family = FAMILIES["Gemma 3"]
+    model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
+    arguments = family.arguments | {"num_gpu_blocks_override": 2 * BLOCKS + 1}
+    with pair_of(etcd, model, family.tolerance, 64, **arguments) as pair:
+        pair.round()
+        assert all(engine.do(recalls)["written"] for engine in pair.engines)
