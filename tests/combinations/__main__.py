@@ -1,6 +1,7 @@
 """Plays seeds, and reports their failures and the pairs of choices that they have covered."""
 
 import json
+import math
 import os
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -34,6 +35,13 @@ def main():
     parser = seed_runs.parser_of(command, __doc__, known_choices(), example, jobs=2)
     parser.add_argument("--pairs", type=Path, help="writes the seeds of each pair to this file")
     parser.add_argument("--disks", action="store_true", help="compares the hit rates with disks")
+    parser.add_argument(
+        "--over-ideal",
+        type=float,
+        default=math.inf,
+        metavar="RATIO",
+        help="the recorded ratio of computed tokens, which the seeds may exceed by 5 %%",
+    )
     args, folder = parser.parse_args(), Path(tempfile.mkdtemp(prefix="p2pkv-combinations-"))
     chosen, pool = seed_runs.chosen_seeds(args), ThreadPoolExecutor(args.jobs)
     try:
@@ -41,7 +49,10 @@ def main():
             command += " --disks"
             failed = [seed for seed in chosen if not disks.compare(seed, folder, pool)]
         else:
-            scenarios = [Scenario(draw(seed, args.fixed), folder / str(seed)) for seed in chosen]
+            scenarios = [
+                Scenario(draw(seed, args.fixed), folder / str(seed), args.over_ideal)
+                for seed in chosen
+            ]
             failed = seed_runs.play(scenarios, pool, command, args)
             report_pairs(scenarios, args.pairs)
     finally:

@@ -1,24 +1,17 @@
-"""Starts a seed's etcd, nodes and engines, and passes requests between clients and engines."""
-
-import threading
-import time
-from contextlib import closing
-from typing import NamedTuple
+"""Starts a seed's etcd and nodes, and engines that use them."""
 
 from clusters import SOON_RESET, SOON_SLOW, Cluster
 from keyside import NEW, key_file
-from lib.playback.hosts import EngineProcess, write_model
 from lib.playback.scale import BLOCK_BYTES
 from lib.slow_drives import slow_drives
 
+from combinations.fleet import ENGINE_MODULE, PATIENCE_S, Fleet
+from combinations.records import Elsewhere
 from combinations.settings import TENANT_SHARE
+from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.cluster import unsettled
 
-PATIENCE_S = 120.0
-"""Nothing in a correct run takes this long, however busy the machine is."""
 TTL_S = 5.0
-STEPS = 4
-"""The engines take turns, of this many steps each."""
 CACHE = {
     "lookup_timeout_s": 0.3,
     "transfer_timeout_s": 0.5,
@@ -26,29 +19,14 @@ CACHE = {
     "compute_bytes_per_s": 1000,  # Without a model, computing would always beat loading.
 }
 PREFILL_OVER_SLOW_READS = 4
-ENGINE_MODULE = "combinations.engine"
-
-_forking = threading.Lock()
 
 
-class Progress(NamedTuple):
-    """An engine's report after some steps."""
-
-    responses: list = ()
-    open: list = ()
-    loading: list = ()
-    """The requests whose loads are in flight, and have not read the store yet."""
-    is_saving: bool = False
-    is_busy: bool = False
-    is_exclusive: bool = False
-
-
-class Deployment:
-    """``folder`` is the seed's own, and its parent keeps the models for all seeds."""
-
-    def __init__(self, stack, settings, folder, slow_reads=None):
-        self._slow_reads = slow_reads
-        self.settings, self._folder, self._chance = settings, folder, settings.random("cluster")
+class Deployment(Fleet):
+    def __init__(self, stack, settings, folder, models, *, slow_reads=None, late_saves=True):
+        super().__init__(stack, settings, folder, models)
+        self._options = []
+        self._slow_reads, self._late_saves = slow_reads, late_saves
+        self._chance, self._is_virtual, self._records = settings.random("cluster"), False, []
         self._cache_bytes = settings.layout.blocks * BLOCK_BYTES * settings.shards
         self._unit = self._cache_bytes * settings.hosts.count("n0") * settings.copies
         caches = self._chance.uniform(1.1, 1.6) if settings.memory == "tight" else 30
@@ -62,15 +40,19 @@ class Deployment:
         self.cluster.wait_copied()
         self.tenants = [settings.tenant_of(engine) for engine in range(len(settings.hosts))]
         keys = {tenant: self._key_of(tenant) for tenant in sorted(set(self.tenants))}
-        self.logs = [folder / f"engine-{engine}.log" for engine in range(len(self.tenants))]
-        self.engines, self.clients = [], []
+        self.clients = []
         """Each engine has a client here with the same key."""
         for number, tenant in enumerate(self.tenants):
-            self.engines.append(stack.enter_context(closing(self._engine(number, keys[tenant]))))
+            self.add_engine(ENGINE_MODULE, tenant, self._transfer(number, keys[tenant]))
             client = self.cluster.client(path="tcp", **keys[tenant])
             self.clients.append(stack.enter_context(client))
         self.admin = stack.enter_context(self.cluster.client(path="tcp"))
-        self.progress = [Progress() for _ in self.engines]
+
+    @property
+    def blocks_per_engine(self):
+        """Returns how many blocks of each engine fit into its host's node."""
+        caches = self.node_bytes / self._unit * BLOCK_BYTES / extent_bytes(BLOCK_BYTES)
+        return int(caches * self.settings.layout.blocks)
 
     # -- nodes
 
@@ -131,17 +113,37 @@ class Deployment:
 
     # -- engines
 
-    def _engine(self, number, key):
-        settings = self.settings
-        kind, layers = settings.layers, None
-        if settings.model != "tiny":  # The worker gives each layer the shape of one group.
-            kind, layers = "full", len(settings.layout.groups)
-        model = self._folder.parent / f"{kind}-{layers}-{settings.shards}"
-        arguments = model, self._transfer(number, key), settings, self.tenants[number]
-        with _forking:
-            if not model.exists():
-                write_model(model, kind, settings.shards, layers, module=ENGINE_MODULE)
-            return EngineProcess(self.logs[number], *arguments, module=ENGINE_MODULE)
+    def use_virtual_time(self):
+        self._is_virtual = True
+        self.call_all("use_virtual_time")
+
+    def use_real_time(self):
+        self._is_virtual = False
+        self.call_all("use_real_time")
+
+    def records(self):
+        """Returns all that the engines have recorded, as pairs of an engine and a record."""
+        for engine, records in enumerate(self.call_all("take_records")):
+            self._records += [(engine, record) for record in records]
+        return self._records
+
+    def run(self, engine, arrivals=(), aborts=()):
+        responses, progress = super().run(engine, arrivals, aborts), self.progress[engine]
+        for other, process in enumerate(self.engines):
+            if other != engine and self.tenants[other] == self.tenants[engine]:
+                for at, text in progress.missed:
+                    self._records.append((engine, Elsewhere(at, process.call("in_gpu", text))))
+                if progress.has_posted:
+                    process.call("deliver_mail")
+        return responses
+
+    def kill(self, engine):
+        self.records()
+        # No event goes on during the start, so a cluster that is down would stay down.
+        self._options[engine]["connect_timeout_s"] = PATIENCE_S if self._is_virtual else 1.0
+        super().kill(engine)
+        if self._is_virtual:
+            self.engines[engine].call("use_virtual_time")
 
     def _transfer(self, number, key):
         settings, chance = self.settings, self.settings.random("connector")
@@ -154,8 +156,10 @@ class Deployment:
             "ttl_s": TTL_S if settings.ttl == "short" else None,
             "blocks_per_group": settings.run_blocks,
             "handover_timeout_s": 0.5,
+            "late_saves": self._late_saves,
             "cache": CACHE,
         }
+        self._options.append(options)
         if self._slow_reads:
             options["cache"] = CACHE | {
                 "compute_bytes_per_s": PREFILL_OVER_SLOW_READS * self._slow_reads
@@ -167,23 +171,6 @@ class Deployment:
         size = self._cache_bytes // 2
         members = [ours, _connector("OffloadingConnector", "kv_both", {"cpu_bytes_to_use": size})]
         return _connector("MultiConnector", "kv_both", {"connectors": chance.sample(members, 2)})
-
-    def call_all(self, method, *arguments):
-        return [engine.call(method, *arguments) for engine in self.engines]
-
-    def run(self, engine, arrivals=(), aborts=()):
-        """Lets an engine run a few steps, and returns its responses."""
-        self.progress[engine] = self.engines[engine].call("run", arrivals, aborts, STEPS)
-        return self.progress[engine].responses
-
-    def finish(self, engine, arrivals=()):
-        """Runs an engine until it is idle, and returns its responses."""
-        responses, deadline = self.run(engine, arrivals), time.monotonic() + PATIENCE_S
-        while self.progress[engine].is_busy:
-            assert time.monotonic() < deadline, f"hang: {self.call_all('describe')}"
-            time.sleep(0.001)
-            responses += self.run(engine)
-        return responses
 
 
 def _connector(name, role, options):

@@ -80,9 +80,8 @@ def play(deployment, turns):
 
 
 def hit_rate(settings, folder):
-    folder.mkdir()
     with ExitStack() as stack:
-        deployment = Deployment(stack, settings, folder, SLOW_READS)
+        deployment = Deployment(stack, settings, folder, folder.parent, slow_reads=SLOW_READS)
         deployment.call_all("wait_patiently")
         if settings.disk == "failed":
             fail_drives(deployment)

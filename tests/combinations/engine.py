@@ -1,40 +1,32 @@
-"""An engine's process, which checks every step of vLLM's core. Needs vLLM."""
+"""An engine's process with the connector, which checks every step of vLLM's core. Needs vLLM."""
 
-import faulthandler
-import math
+import sys
 import time
 import weakref
-from collections import Counter
 from gc import collect as collect_garbage  # ``vllm_stand_ins`` disables ``gc.collect``.
+from types import SimpleNamespace
 
 import msgspec
 import vllm
-from lib.playback.engine import shrink_limits, start_llm
-from lib.playback.scale import Conditions
-from lib.playback.timing import VirtualTime
-from lib.playback.worker import TOKEN
-from vllm.renderers.base import BaseRenderer
+from lib.playback.mail import Mail
+from lib.playback.timing import ON_VIRTUAL_TIME
 from vllm.v1.core.kv_cache_manager import KVCacheManager
-from vllm.v1.engine.core import EngineCore
-from vllm.v1.request import Request
-from vllm_async import require_async_scheduling
 
-from combinations.deployment import PATIENCE_S, Progress
-from combinations.traffic import Response
-from combinations.worker import STOP_TOKEN, Worker, plan_of
+from combinations import plain_engine
+from combinations.fleet import PATIENCE_S
+from combinations.recorder import Recorder, record_entries
+from combinations.worker import plan_of
+from p2pkv import clock
 from p2pkv.adapters.exclusive import policy
-from p2pkv.adapters.placement.entry_writer import EntryWriter
 
 HANG_STEPS, HANG_S = 300, 3.0
 """An engine hangs if it has computed nothing for this many steps and seconds, although it has
 requests and no job is in flight. That outlasts ``handover_timeout_s``, the longest timer."""
+TIME_SCALE = 0.1
+"""A step of the playback stands for ten, but here it computes a single token."""
+RECALLS, RECALL_WAIT_S = "p2pkv.adapters.exclusive.recalls", 0.5
+"""Earlier releases lack this module."""
 TIMEOUTS = "lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s"
-
-EngineCore.preprocess_add_request = lambda core, request: (request, 0)
-BaseRenderer.warmup = lambda *arguments, **keywords: None  # It would log a traceback.
-vllm.entrypoints.llm.log_non_default_args = lambda *arguments: None  # It imports the API server.
-for _name in "NemotronHForCausalLM", "TransformersForCausalLM":  # Each fork would import these.
-    vllm.ModelRegistry._try_load_model_cls(_name)
 
 
 class AdmissionDelays:
@@ -65,67 +57,49 @@ def _set(owner, name, value):
     (msgspec.structs.force_setattr if is_frozen else setattr)(owner, name, value)
 
 
-def _record_entries():
-    """Returns a list that collects the key and value of each directory entry that p2pkv sends.
-
-    An entry that a full queue has dropped has the value None.
-    """
-    entries, put, drop = [], EntryWriter._put, EntryWriter._drop
-
-    def record_put(writer, values, stale):
-        entries.extend(values.items())
-        return put(writer, values, stale)
-
-    def record_drop(writer, waiting, why):
-        entries.extend((key, None) for each in waiting for key in each.keys.values())
-        drop(writer, waiting, why)
-
-    EntryWriter._put, EntryWriter._drop = record_put, record_drop
-    return entries
+def _negate_weights(worker):
+    for weights in worker.model_runner.model.parameters():
+        weights.data.neg_()
 
 
-class Engine:
-    """A tenant's blocks have other bytes than another's for the same tokens."""
+class Clock:
+    """The connector's clock. It follows the real time or the engine's, and never goes back."""
 
-    def __init__(self, model, transfer, settings, tenant):
-        sizes, self._layout, self._salt = settings.engine, settings.layout, tenant.encode()
-        if settings.model == "tiny":
-            shrink_limits()
-        else:
-            Worker.real_groups = self._layout.groups
-        self._entries = _record_entries()
-        if is_async := settings.scheduling == "async":
-            require_async_scheduling()
-        self._delays = AdmissionDelays()
-        self._llm = start_llm(
-            model,
-            self._layout.blocks,
-            settings.shards,
-            worker_cls="combinations.worker.Worker",
-            kv_transfer_config=transfer,
-            async_scheduling=is_async,
-            scheduling_policy=settings.policy,
-            enable_prefix_caching=True,
-            max_model_len=settings.tokens_max,
-            max_num_seqs=sizes.requests_max,
-            max_num_batched_tokens=sizes.step_tokens,
-        )
-        self._core = core = self._llm.llm_engine.engine_core.engine_core
-        self._scheduler, self._worker = core.scheduler, core.model_executor.driver_worker.worker
-        link = Conditions(link_gb_per_s=sizes.link_gb_per_s, short_outputs=True)
-        self._worker.attach(core.scheduler, VirtualTime(), link)
-        self._worker.until_s = math.inf
-        self._transfers, self._counts = self._worker.transfers, self._worker.counts
+    def __init__(self):
+        self._read, self._offset = clock.monotonic, 0
+        own = SimpleNamespace(**vars(clock) | {"monotonic": lambda: self._read() + self._offset})
+        for name, module in list(sys.modules.items()):
+            if name.startswith(ON_VIRTUAL_TIME) and vars(module).get("clock") is clock:
+                module.clock = own
+
+    def follow(self, read):
+        self._read, self._offset = read, self._read() + self._offset - read()
+
+
+class Engine(plain_engine.Engine):
+    def __init__(self, model, settings, tenant, transfer):
+        self._entries, self._delays = record_entries(), AdmissionDelays()
+        super().__init__(model, settings, settings.layout.blocks, tenant, transfer)
+        scheduler, self._clock = self._scheduler, Clock()
         self._ours = self._transfers.scheduler._scheduler
-        self._pool = core.scheduler.kv_cache_manager.block_pool
-        self._delays.watch(core.scheduler.kv_cache_manager)
-        schedule = core.scheduler.schedule
-        core.scheduler.schedule = lambda *arguments: self._checked(schedule(*arguments))
-        self._open, self._alive, self._sent_saves = {}, weakref.WeakSet(), set()
+        self._delays.watch(scheduler.kv_cache_manager)
+        self._recorder = Recorder(scheduler, self._transfers.scheduler, settings)
+        self._mail = Mail(self._transfers.scheduler)
+        self._recalls = getattr(self._transfers.scheduler, "_recalls", None)
+        if self._recalls:  # Without a model, computing would take forever.
+            sys.modules[RECALLS].WAIT_MAX_S = RECALL_WAIT_S
+        schedule = scheduler.schedule
+
+        def schedule_and_check(*arguments):
+            self._recorder.before_step()
+            self._recorder.after_step(step := schedule(*arguments))
+            return self._checked(step)
+
+        scheduler.schedule = schedule_and_check
+        self._alive, self._sent_saves = weakref.WeakSet(), set()
         self._active_at = 0, time.monotonic()
         self._timers = []
         self._check_layout()
-        assert (core.batch_queue is not None) == is_async
         assert self._ours._keys.shards(self._ours._layers.groups[0]) == settings.shards
 
     def _check_layout(self):
@@ -135,63 +109,35 @@ class Engine:
             assert group.skipped(end) == (end - wanted.window + 1 if wanted.window else 0)
 
     def run(self, arrivals, aborts, steps):
-        faulthandler.dump_traceback_later(PATIENCE_S, exit=True)  # A step may never return.
-        for turn in arrivals:
-            self._add(turn)
-        for name in aborts:
-            self._core.abort_requests([self._open.pop(name).request_id])
-        responses = []
-        while steps and self._has_work:
-            steps -= 1
-            for outputs in (self._core.step_fn()[0] or {}).values():
-                responses += [self._response(each) for each in outputs.outputs if each.finished]
-        faulthandler.cancel_dump_traceback_later()
-        return Progress(
-            responses,
-            open=list(self._open),
-            loading=list(self._transfers.loads),
-            is_saving=bool(self._transfers.saves),
-            is_busy=self._has_work or not self._transfers.are_idle(),
+        progress, transfers = super().run(arrivals, aborts, steps), self._transfers
+        transfers.settle()
+        missed, self._recorder.missed = self._recorder.missed, []
+        recalls = self._recalls and self._recalls.recalls
+        return progress._replace(
+            is_recalling=bool(recalls and (recalls.accepted or recalls._in_flight)),
+            has_posted=self._mail.take_posted(),
+            missed=missed,
+            loading=list(transfers.loads),
+            is_saving=bool(transfers.saves),
+            is_busy=progress.is_busy or not transfers.are_idle(),
             is_exclusive=self._ours.ageing.policy.is_exclusive,
         )
 
-    @property
-    def _has_work(self):
-        return bool(self._scheduler.has_requests() or self._core.batch_queue)
+    def deliver_mail(self):
+        self._mail.deliver()
+        self._transfers.settle()
+
+    def in_gpu(self, text):
+        return self._recorder.in_gpu(text).gpu
 
     def _add(self, turn):
-        text = turn.prompt + turn.answer
-        hashes, each = self._layout.hashes(text), self._layout.hash_tokens
-        # Some requests end at their limit, which an asynchronous scheduler foresees.
-        spare_tokens = 0 if len(turn.answer) == 1 or len(text) % 2 else 500
-        request = self._open[turn.name] = Request(
-            request_id=turn.name,
-            prompt_token_ids=[TOKEN] * len(turn.prompt),
-            sampling_params=vllm.SamplingParams(
-                max_tokens=len(turn.answer) + spare_tokens,
-                stop_token_ids=[STOP_TOKEN],
-                detokenize=False,
-                extra_args=turn.params and {"kv_transfer_params": turn.params},
-            ),
-            pooling_params=None,
-            priority=turn.priority,
-            block_hasher=lambda r: hashes[len(r.block_hashes) : r.num_tokens // each],
-        )
-        request.contents, request.end = (
-            self._layout.hashes(text, self._salt) if self._salt else hashes,
-            len(text),
-        )
-        request.hit_tokens = None
-        self._alive.add(request)
-        self._core.add_request(*self._core.preprocess_add_request(request))
+        super()._add(turn)
+        self._alive.add(self._open[turn.name])
+        self._transfers.settle()
 
     def _response(self, output):
-        request = self._open.pop(output.request_id)
-        assert request.num_tokens == request.end, f"a request has ended as {request.status.name}"
-        self._counts.update(
-            requests=1, prompt_tokens=request.num_prompt_tokens, hit_tokens=request.hit_tokens
-        )
-        return Response(request.request_id, request.hit_tokens, output.kv_transfer_params)
+        self._recorder.answered(self._open[output.request_id])
+        return super()._response(output)
 
     def _checked(self, step):
         counts, now = self._counts, time.monotonic()
@@ -211,10 +157,6 @@ class Engine:
             time.sleep(0.01)
         return step
 
-    def describe(self):
-        states = Counter(request.status.name for request in self._open.values())
-        return f"{self._pool.get_num_free_blocks()} blocks are free; requests: {dict(states)}"
-
     # -- events
 
     def hold_loads(self):
@@ -232,6 +174,28 @@ class Engine:
             self._reset_other_connectors()
         return is_reset
 
+    def pause(self):
+        self._core.pause_scheduler(mode="keep", clear_cache=False)
+
+    def resume(self):
+        self._core.resume_scheduler()
+
+    def negate_weights(self):
+        """Updates the weights as a trainer does. A second call restores them."""
+        self._transfers.release_all()
+        self._core.collective_rpc(_negate_weights)
+        self._salt = self._salt[:-1] if self._salt.endswith(b"-") else self._salt + b"-"
+        self._counts["preemptions"] -= len(self._scheduler.running)
+        assert self._core.reset_prefix_cache(True, False)
+        self._reset_other_connectors()
+        for request in self._open.values():
+            request.contents = self._layout.hashes(
+                request.turn.prompt + request.turn.answer, self._salt
+            )
+
+    def key_prefix(self):
+        return self._ours.prefix
+
     def _reset_other_connectors(self):
         for member in getattr(self._scheduler.connector, "sub_connectors", ()):
             if member is not self._transfers.scheduler:
@@ -243,6 +207,8 @@ class Engine:
         """From now on, a busy machine causes no timeout, no save backlog and no expiry."""
         saver, entries = self._transfers.saver, self._ours._lookups._placer._entries
         timers = [(saver, "_behind_s"), (policy, "SLOW_MIN_S")]
+        if self._recalls:
+            timers += [(sys.modules[RECALLS], name) for name in ("WAIT_MAX_S", "UNTIMED_WAIT_S")]
         if entries._ttl_s:
             timers += [(saver._options, "ttl_s"), (entries, "_ttl_s")]
         for cache in self._transfers.caches:
@@ -251,12 +217,27 @@ class Engine:
         for owner, name in timers:
             _set(owner, name, 10 * PATIENCE_S if "ttl" in name else PATIENCE_S)
 
-    def restore_timers(self):
+    def use_virtual_time(self):
+        """From now on, the machine's speed affects no decision, and admissions are recorded."""
+        self.wait_patiently()
+        lookups = self._ours._lookups
+        self._timers.append((lookups, "_wait_s", lookups._wait_s))
+        lookups._wait_s = lookups._wait_left_s = PATIENCE_S
+        self._clock.follow(lambda: clock.seconds(self._time.now_s * TIME_SCALE))
+        self._transfers.settles = self._recorder.is_on = True
+        self._mail.hold()
+
+    def use_real_time(self):
+        self._mail.release()
         for timer in self._timers:
             _set(*timer)
+        self._ours._lookups.end_step()
+        self._clock.follow(clock.monotonic)
+        self._transfers.settles = self._recorder.is_on = False
 
-    def sent_entries(self, names):
-        return [(key, value) for key, value in self._entries if key.partition(b"}")[2] in names]
+    def take_records(self):
+        entries, self._entries[:] = self._entries[:], []
+        return [*self._recorder.take(), *entries]
 
     def has_open_breakers(self):
         return any(cache.calls.health.failing for cache in self._transfers.caches)
@@ -282,6 +263,7 @@ class Engine:
             "loads": len(transfers.loader._queued) + len(transfers.loader._finished),
             "saves": len(transfers.saver._in_flight) + len(ours._held_blocks.jobs),
             "write-backs": len(ours.ageing.write_backs._in_flight) + len(ours.ageing._ended),
+            "recalls": self._recalls and len(self._recalls.recalls._in_flight),
             "lookups": len(ours._lookups._running),
         }
         return {name: count for name, count in held.items() if count}
@@ -291,7 +273,3 @@ class Engine:
         members = getattr(self._scheduler.connector, "sub_connectors", ())
         schedulers = (getattr(member, "connector_scheduler", None) for member in members)
         return set().union(*(getattr(each, "_draining_req_ids", ()) for each in schedulers))
-
-    def counts(self):
-        self._counts.update(self._transfers.take_counts())
-        return self._counts

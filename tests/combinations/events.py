@@ -4,6 +4,7 @@ An event is a generator, which yields whenever the engines should run on. It ret
 really happened. Node events follow each other, and cache events overlap them.
 """
 
+import os
 import resource
 import signal
 import subprocess
@@ -14,9 +15,9 @@ from contextlib import suppress
 from clusters import SOON_FENCE
 from lib.playback.scale import BLOCK_BYTES
 
-from combinations.deployment import PATIENCE_S
+from combinations.fleet import PATIENCE_S
 from combinations.hits import stored_blocks
-from combinations.settings import EXCLUSIVE
+from combinations.settings import ENGINE_EVENTS, EXCLUSIVE
 from p2pkv import P2PKVError
 
 POLL_S = 0.03
@@ -55,6 +56,8 @@ class Events:
         for name in self._names:
             yield from self._serve(1, lambda engine: engine.loading)
             yield from self._serve(1, lambda engine: engine.loading or engine.is_saving)
+            if name in ENGINE_EVENTS and self._deployment.settings.moves:
+                yield from self._serve(1, lambda engine: engine.is_recalling)
             is_exclusive = any(engine.is_exclusive for engine in self._deployment.progress)
             if (yield from getattr(self, name)()):
                 self.occurred.append([name, EXCLUSIVE] if is_exclusive else [name])
@@ -197,6 +200,38 @@ class Events:
         is_reset = engine.call("reset", self._chance.random() < 0.3)
         yield
         return is_reset
+
+    def kill(self):
+        self._deployment.kill(self._chance.randrange(len(self._deployment.engines)))
+        yield
+        return True
+
+    def hang(self):
+        deployment = self._deployment
+        engine = self._chance.randrange(len(deployment.engines))
+        pid = deployment.engines[engine]._process.pid
+        deployment.stopped.add(engine)
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            yield from sleep(self._chance.choice([0.2, 1.5]))
+        finally:
+            os.kill(pid, signal.SIGCONT)
+            deployment.stopped.clear()
+        return True
+
+    def engine_pause(self):
+        (engine := self._chance.choice(self._deployment.engines)).call("pause")
+        yield from sleep(0.5)
+        engine.call("resume")
+        return True
+
+    def weight_update(self):
+        """One engine has other weights for a while."""
+        engine = self._chance.choice(self._deployment.engines)
+        for _ in range(2):
+            engine.call("negate_weights")
+            yield from self._serve(1)
+        return True
 
     def burst(self):
         """Another client writes as much as a tight cluster holds."""

@@ -85,6 +85,13 @@ class Layout(NamedTuple):
         full = self.names(text, 0)[: end // self.block_tokens]
         return [(0, name) for name in full] + self.checkpoint(text, end)
 
+    def servable(self, text, blocks):
+        """Returns the longest hit for which these blocks suffice."""
+        names, size = self.names(text, 0), self.block_tokens
+        full = next((at for at, name in enumerate(names) if (0, name) not in blocks), len(names))
+        ends = range(min(full * size, self.longest_hit(text)), 0, -size)
+        return next((end for end in ends if blocks.issuperset(self.checkpoint(text, end))), 0)
+
 
 def _tiny(*groups):
     return Layout((Group(BLOCK_TOKENS), *groups), 512, (1024, 2048, 2048))

@@ -7,49 +7,47 @@ from contextlib import ExitStack, closing
 
 from lib.playback.hosts import EngineFailed
 
-from combinations import lru
-from combinations.deployment import PATIENCE_S, Deployment
+from combinations.arms import Comparison, Computed
+from combinations.deployment import Deployment
 from combinations.events import Events
+from combinations.fleet import Proxy
 from combinations.hits import needless_misses
 from combinations.settings import CACHE_EVENTS, EXCLUSIVE, NODE_EVENTS, pairs_of
 from combinations.traffic import Traffic
 from p2pkv.testing.waiting import wait_for
 
-WARM_UP_CACHES, SAMPLE_CACHES = 8, 10
-"""Before the events, each engine serves this many times its cache, to fill the nodes and turn
-exclusive caching on, and then to have its hits counted."""
-SAMPLES_MAX = 4
-
 
 class Scenario:
-    def __init__(self, settings, folder):
+    def __init__(self, settings, folder, over_ideal):
+        self._over_ideal = over_ideal
         self.settings, self.folder = settings, folder
         self.failures, self.counts, self.seconds = [], Counter(), 0.0
-        self.hit_rates = lru.HitRates(0, 0)
+        self.computed, self.causes = Computed(), {}
         self.pairs = set()
         """The pairs of choices that have really occurred together."""
 
     def summary(self):
-        counts, rates = self.counts, self.hit_rates
+        counts, computed = self.counts, self.computed
         return (
             f"{counts['requests']} requests, "
             f"{counts['exclusive_caching_requests:exclusive']} with exclusive caching, "
-            f"{rates.measured:.0%} hits before the events (LRU: {rates.expected:.0%}), "
+            f"{computed.defaults:.1%} computed before the events (inclusive: "
+            f"{computed.inclusive:.1%}; {computed.over_ideal:.3f} times the ideal), "
+            f"{counts['recalls:written']} recalls, "
             f"{counts['failed_loads']} failed loads, {counts['checked_hits']} hits checked, "
             f"{counts['misses_without_entries']} of which lacked directory entries"
-        )
+        ) + "".join(f"\n    {count} misses: {cause}" for cause, count in self.causes.items())
 
     def play(self):
         began = time.monotonic()
-        self.folder.mkdir()
         try:
             with ExitStack() as stack:
-                self._play(stack, Deployment(stack, self.settings, self.folder))
+                self._play(stack, Deployment(stack, self.settings, self.folder, self.folder.parent))
         except EngineFailed as error:
             self.failures.append(str(error).strip().splitlines()[-1])
         except Exception:
             self.failures.append(traceback.format_exc(limit=-2))
-        for log in self.folder.glob("*.log"):
+        for log in self.folder.rglob("*.log"):
             if not self.failures and "Traceback" in log.read_text(errors="replace"):
                 self.failures.append(f"{log.name} has a traceback")
         self.seconds = time.monotonic() - began
@@ -57,15 +55,19 @@ class Scenario:
 
     def _play(self, stack, deployment):
         traffic = Traffic(self.settings)
-        deployment.call_all("wait_patiently")
-        _serve(deployment, traffic, [self._check_hit_rate(deployment, traffic)], drains=False)
-        deployment.call_all("restore_timers")
+        comparison = Comparison(deployment, traffic, self.folder)
+        self.computed, self.causes = comparison.computed, comparison.causes
+        self.failures += comparison.failures
+        if self.computed.over_ideal > 1.05 * self._over_ideal:
+            self.failures.append(
+                f"it has computed {self._over_ideal} times the ideal's tokens before"
+            )
         lanes = [
             Events(deployment, traffic, NODE_EVENTS),
             Events(deployment, traffic, CACHE_EVENTS, last="idle_bursts"),
         ]
         _serve(deployment, traffic, [stack.enter_context(closing(lane.run())) for lane in lanes])
-        self.counts = sum(deployment.call_all("counts"), Counter())
+        self.counts = deployment.counts()
         running = [node for node in deployment.cluster if node.running]
         deployment.cluster.wait(lambda: deployment.is_settled(running), "no bucket moves")
         deployment.cluster.wait_copied()
@@ -77,30 +79,12 @@ class Scenario:
         wait_for(lambda: not any(deployment.call_all("has_open_breakers")), "the breakers close")
         prompts = [conversation.turn.prompt for conversation in traffic.idle]
         self.failures += needless_misses(deployment, prompts, self.counts)
-        counts = sum(deployment.call_all("counts"), Counter())
+        counts = deployment.counts()
         if counts["wrong"]:
             self.failures.append(f"{counts['wrong']} blocks were wrong")
         if steps := counts["endless_delays"]:
             self.failures.append(f"in {steps} steps, nothing would have ended an admission's delay")
         self._note_pairs(deployment, traffic, [event for lane in lanes for event in lane.occurred])
-
-    def _check_hit_rate(self, deployment, traffic):
-        """Lets the traffic run without events, and compares its hits with an LRU cache's.
-
-        A sample may have only a few dozen requests, so one that falls short is enlarged.
-        """
-        yield from traffic.serve(WARM_UP_CACHES)
-        warm_up = len(traffic.served)
-        for _ in range(SAMPLES_MAX):
-            yield from traffic.serve(SAMPLE_CACHES)
-            rates = lru.hit_rates(self.settings, deployment.node_bytes, traffic.served, warm_up)
-            self.hit_rates = rates
-            if rates.measured >= rates.expected - lru.MARGIN:
-                return
-        self.failures.append(
-            f"without events, the hit rate is {rates.measured:.0%} instead of "
-            f"{rates.expected:.0%}: {deployment.call_all('counts')}"
-        )
 
     def _note_pairs(self, deployment, traffic, events):
         was_on = {
@@ -116,15 +100,15 @@ class Scenario:
             self.pairs |= pairs_of([*lasting, EXCLUSIVE])
 
 
-def _serve(deployment, traffic, lanes, *, drains=True):
-    """Sends requests until the ``lanes`` have ended. If it ``drains``, it awaits all responses."""
-    deadline = time.monotonic() + PATIENCE_S
-    while lanes or (drains and traffic.open):
+def _serve(deployment, traffic, lanes):
+    """Sends requests until the ``lanes`` have ended, and awaits all responses."""
+    proxy = Proxy(deployment)
+    while lanes or traffic.open:
         for engine, progress in enumerate(deployment.progress):
-            aborts = traffic.aborts(progress.open) if progress.responses or progress.loading else []
-            arrivals = traffic.arrivals(engine, is_ending=not lanes)
-            for response in deployment.run(engine, arrivals, aborts):
-                traffic.answered(engine, response)
-                deadline = time.monotonic() + PATIENCE_S
-        assert time.monotonic() < deadline, f"hang: {deployment.call_all('describe')}"
+            may_abort = (
+                progress.responses or progress.loading
+            ) and engine not in deployment.stopped
+            aborts = traffic.aborts(progress.open) if may_abort else []
+            for name in proxy.run(engine, traffic.arrivals(engine, is_ending=not lanes), aborts):
+                traffic.answered(name)
         lanes = [lane for lane in lanes if next(lane, "ended") != "ended"]

@@ -30,11 +30,15 @@ FEATURES = {
     "sizes": ("equal", "unequal"),
     "histories": ("quarter", "whole"),
     "turns": ("short", "long"),
+    "chats": ("plain", "agents", "agents"),
+    "answers": ("short", "short", "short", "long"),
 }
 """A seed draws one value of each. A repeated value is more likely."""
 TRAFFIC = "system_prompt", "repeats", "moves", "aborts", "preemptions"
 NODE_EVENTS = "pause", "death", "restart", "drain", "join", "fence", "etcd_outage", "drive_failure"
-CACHE_EVENTS = "lost_blocks", "failed_loads", "reset", "burst"
+_LATER_EVENTS = "kill", "hang", "engine_pause", "weight_update"
+ENGINE_EVENTS = "reset", *_LATER_EVENTS
+CACHE_EVENTS = "lost_blocks", "failed_loads", "reset", "burst", *_LATER_EVENTS
 CHANCES = {
     **dict.fromkeys(TRAFFIC, 0.45),
     **dict.fromkeys(NODE_EVENTS, 0.3),
@@ -43,7 +47,8 @@ CHANCES = {
     "idle_bursts": 0.6,
 }
 OWN_GENERATORS = {"sizes": "node sizes"} | {
-    name: name for name in ("model", "histories", "turns", "idle_bursts")
+    name: name
+    for name in ("model", "histories", "turns", "idle_bursts", "chats", "answers", *_LATER_EVENTS)
 }
 """With its own generator, a later choice leaves the other draws of a seed as they were."""
 EXCLUSIVE = "exclusive_caching"
@@ -52,7 +57,7 @@ EXCLUSIVE = "exclusive_caching"
 CONFLICTS = {
     **{f"model={name}": ("layers=full", "layers=recurrent") for name in REAL},
     "shards=2": ("model=deepseek_v4",),  # It has one KV head.
-    "engines=one": ("roles=prefill_decode", "tenants=per_engine", "moves"),
+    "engines=one": ("roles=prefill_decode", "tenants=per_engine", "moves", "hang"),
     "roles=prefill_decode": ("tenants=per_engine", "moves"),
     "layers=recurrent": ("shards=2",),  # Such a model has one shard per rank.
     "nodes=1": ("copies=2", "drain", "sizes=unequal"),

@@ -1,17 +1,18 @@
-"""The playback's worker, with the connector's own threads and the real clock. Needs vLLM."""
+"""The playback's worker, with the connector's own threads. Needs vLLM."""
 
 import time
 from collections import Counter
 from functools import partial
 
-from lib.playback.connectors import P2PKVTransfers
+from lib.playback.connectors import NoTransfers, P2PKVTransfers
 from lib.playback.timing import pools_in
 from lib.playback.worker import TOKEN, PlaybackWorker
-from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 from vllm.v1.worker.utils import allocate_kv_cache
 from vllm_layouts import reshape_layer
 from vllm_neighbours import WorkerThatOffloads
 
+from combinations.fleet import PATIENCE_S
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.vllm.connector import PlanMetadata, _our_connectors
 
@@ -39,6 +40,8 @@ class DelayedTransfers:
         self.loads, self.saves = {}, {}
         """Maps each transfer on a link to the function that starts it."""
         self.holds_loads = False
+        self.settles = False
+        """If True, jobs end at fixed points of a step instead of overlapping it."""
         start, submit = self.loader.start, self.saver._submit
 
         def delay(link, waiting, name, begin):
@@ -65,6 +68,7 @@ class DelayedTransfers:
     def _release(self, waiting, name):
         if name in waiting and not (self.holds_loads and waiting is self.loads):
             waiting.pop(name)()
+            self.settle()
 
     def release_all(self):
         self.holds_loads = False
@@ -77,7 +81,9 @@ class DelayedTransfers:
         return P2PKVTransfers.planned_blocks(PlanMetadata(plan_of(metadata)))
 
     def settle(self):
-        """Does nothing, since the jobs overlap the steps."""
+        """Waits until no job is left, also none that another job has started."""
+        while self.settles and not all(pool.idle(0) for pool in self._pools):
+            assert all(pool.idle(PATIENCE_S) for pool in self._pools), "a job has not ended"
 
     def are_idle(self, timeout_s=0.0):
         """Waits for the threads, and returns True if no job is left."""
@@ -98,7 +104,8 @@ class DelayedTransfers:
 
 
 class Worker(PlaybackWorker, WorkerThatOffloads):
-    """``Engine`` gives each request the attributes ``contents``, ``end`` and ``hit_tokens``."""
+    """``Engine`` gives each request the attributes ``contents``, ``end``, ``hit_tokens`` and
+    ``known_tokens``, which are those of its prompt and those that it has computed before."""
 
     real_groups = ()
     """If set, the model's layers get these shapes, one each."""
@@ -116,17 +123,19 @@ class Worker(PlaybackWorker, WorkerThatOffloads):
         for name, layer in self.vllm_config.compilation_config.static_forward_context.items():
             layer.kv_cache = caches[name]
         self.model_runner.kv_caches = list(caches.values())
-        get_kv_transfer_group().register_kv_caches(caches)
+        if has_kv_transfer_group():
+            get_kv_transfer_group().register_kv_caches(caches)
 
     def _kind_of_transfers(self):
-        return DelayedTransfers
+        return DelayedTransfers if self.connector else NoTransfers
 
     def _hashes_of(self, request):
         return request.contents
 
     def execute_model(self, step):
         self._output = super().execute_model(step)
-        self.transfers.are_idle(STEP_S)
+        if self.connector:
+            self.transfers.are_idle(STEP_S)
         return None if step.total_num_scheduled_tokens else self._output
 
     def sample_tokens(self, grammar_output):
@@ -136,6 +145,8 @@ class Worker(PlaybackWorker, WorkerThatOffloads):
         end = request.num_computed_tokens
         if request.hit_tokens is None:
             request.hit_tokens = end - new_tokens
+        self.counts["prefill_tokens"] += max(0, min(end, request.known_tokens) - end + new_tokens)
+        request.known_tokens = max(request.known_tokens, end)
         # A late load could overwrite any block, so all are compared again before the last token.
         if end + 1 == request.end:
             for table in self._scheduler.kv_cache_manager.get_block_ids(request.request_id):
