@@ -205,6 +205,8 @@ class Admissions:
         earlier = [a for a in earlier if a.is_output_wanted or len(a.prompt) >= ideal]
         if not earlier:
             return "an answer was not saved, since the previous ones had gone unused"
+        if self._settings.layers == "recurrent" and all(len(a.prompt) == ideal for a in earlier):
+            return "a state at a prompt's very end is not saved, which is uncertain with drafts"
         ends = (text for a in earlier for text in (a.prompt, a.prompt + a.answer))
         if layout.groups[1:] and ideal not in map(layout.longest_hit, ends):
             return "no earlier prompt or answer ends there, so it has no checkpoint"

@@ -148,13 +148,16 @@ class Events:
         return (yield from self._recovery())
 
     def drive_failure(self):
-        """Makes the node's writes to files fail."""
+        """Makes the node's writes to files fail. The engines stand still meanwhile, since the limit
+        would also end a node that takes more shared memory."""
         pid, deployment = self._victim().pid, self._deployment
+        time.sleep(0.5)
         limits = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
         # A disk without a write budget writes only to invalidate a block.
         self._delete(0, lambda block: self._chance.random() < 0.1)
-        yield from sleep(0.5)
+        time.sleep(0.3)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, limits)
+        yield
         return deployment.metric("disk_errno") > 0
 
     # -- cache events
