@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 
 from combinations import directory
 from combinations.records import Admission, Answer, Elsewhere, Entry, Save, whole_blocks
+from p2pkv.adapters.keys import OVERFLOW_HOME_MIN, home_of
 from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
 
 
@@ -143,7 +144,9 @@ class Admissions:
             gpu &= own
             yield "no checkpoint is searched for a few blocks in the GPU", gpu, stored
         if layout.longest_hit(text) - admission.hit <= SHORT_TOKENS:
-            stored = stored & local if settings.disk == "none" else set()
+            # Only the directory leads to the blocks that another host has put on this one.
+            guessed = {block for block in local if home_of(block.key) < OVERFLOW_HOME_MIN}
+            stored = stored & guessed if settings.disk == "none" else set()
             yield "a short tail is not in local memory", gpu, stored
         # A lookup spares the node of a shared prefix, and so may skip the entries of that prefix.
         sent = directory.sent_for(self._entries, text, layout)
@@ -207,6 +210,8 @@ class Admissions:
             return "an answer was not saved, since the previous ones had gone unused"
         if self._settings.layers == "recurrent" and all(len(a.prompt) == ideal for a in earlier):
             return "a state at a prompt's very end is not saved, which is uncertain with drafts"
+        if self._settings.layers == "recurrent" and all(a.has_lacked_room for a in earlier):
+            return "a state was dropped, since saves had pinned their share of the GPU"
         ends = (text for a in earlier for text in (a.prompt, a.prompt + a.answer))
         if layout.groups[1:] and ideal not in map(layout.longest_hit, ends):
             return "no earlier prompt or answer ends there, so it has no checkpoint"

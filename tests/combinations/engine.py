@@ -165,6 +165,11 @@ class Engine(plain_engine.Engine):
     def release_transfers(self):
         self._transfers.release_all()
 
+    def may_reset(self):
+        """vLLM fails a reset while its own offloading loads a request."""
+        loading = (name for name, each in self._open.items() if "REMOTE_KVS" in each.status.name)
+        return all(name in self._ours._loads._unreported for name in loading)
+
     def reset(self, clears_store):
         self._transfers.release_all()  # The connector waits only for what its threads have.
         self._counts["preemptions"] -= len(self._scheduler.running)

@@ -198,8 +198,13 @@ class Events:
         shares = self._chance.choice([[1], [1], [1, 0.1, 0]])
         return (yield from self._fail_loads(lambda: self._chance.choice(shares))) > 1
 
+    def _until_resettable(self, engine):
+        if self._deployment.settings.connector == "multi":
+            yield from until(lambda: engine.call("may_reset"), "vLLM's offloading loads nothing")
+
     def reset(self):
         engine = self._chance.choice(self._deployment.engines)
+        yield from self._until_resettable(engine)
         is_reset = engine.call("reset", self._chance.random() < 0.3)
         yield
         return is_reset
@@ -232,6 +237,7 @@ class Events:
         """One engine has other weights for a while."""
         engine = self._chance.choice(self._deployment.engines)
         for _ in range(2):
+            yield from self._until_resettable(engine)
             engine.call("negate_weights")
             yield from self._serve(1)
         return True

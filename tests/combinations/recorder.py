@@ -38,6 +38,7 @@ class Recorder:
         self.is_on, self.records = False, []
         self._saves, self._loads, self._shared, self._admitted = {}, {}, {}, []
         self._unwanted_outputs, self.missed = set(), []
+        self._lacked_room = set()
         self._lookup_times = WeakKeyDictionary()
         allocate, begin = self._manager.allocate_slots, self._ours._lookups.begin
 
@@ -142,6 +143,8 @@ class Recorder:
             self._saves[save.job] = Save(time.monotonic(), blocks, save.is_late)
             self.records.append(self._saves[save.job])
         running = [self._scheduler.requests[name] for name in step.num_scheduled_tokens]
+        if 4 * sum(len(save.blocks) for save in self._saves.values()) >= self._layout.blocks:
+            self._lacked_room.update(step.num_scheduled_tokens)
         for request in (each for each in running if each.hit_tokens is None):
             own = set(self._computed(request))
             others = (self._computed(each) for each in running if each is not request)
@@ -159,7 +162,15 @@ class Recorder:
             name, turn = request.request_id, request.turn
             shared, is_wanted = self._shared.pop(name), name not in self._unwanted_outputs
             self.records.append(
-                Answer(time.monotonic(), name, turn.prompt, turn.answer, shared, is_wanted)
+                Answer(
+                    time.monotonic(),
+                    name,
+                    turn.prompt,
+                    turn.answer,
+                    shared,
+                    is_wanted,
+                    name in self._lacked_room,
+                )
             )
 
     def take(self):

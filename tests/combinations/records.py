@@ -103,3 +103,5 @@ class Answer(NamedTuple):
     """Another request has computed in the same step, and with this many of its blocks."""
     is_output_wanted: bool
     """False if the connector has predicted that no prompt will repeat the answer."""
+    has_lacked_room: bool
+    """True if saves have pinned a quarter of the GPU's cache in one of its steps."""
