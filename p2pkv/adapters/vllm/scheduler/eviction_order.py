@@ -41,7 +41,6 @@ from p2pkv.adapters.vllm.scheduler.write_back_selection import Selection, WriteB
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks
 from p2pkv.protocol.wire import Touching
 
-
 MOVING_REQUESTS = 64
 
 
