@@ -33,7 +33,8 @@ SECTIONS = {
     "busy": [
         f"{BUSY} turns_saturated,turns_queued --arms p2pkv,lazy_offload,ideal",
         f"{BUSY} turns_large_store --arms p2pkv,offloading",
-        f"{BUSY} turns_round_robin,two_hosts --arms p2pkv,mooncake,offloading",
+        f"{BUSY} turns_round_robin --arms p2pkv,mooncake",
+        f"{BUSY} two_hosts --arms p2pkv,mooncake,offloading",
         f"{BUSY} decode --arms p2pkv,none",
     ],
     "busy_disks": [

@@ -23,8 +23,8 @@ def test_a_lease_expires_first_at_its_holder_despite_clock_drift(limit):
     slow_holder_ns = leases.grant(1, b"k", limit, NOW) / (1 - RATE_ERROR)
     fast_primary_ns = (end - NOW) / (1 + RATE_ERROR)
     assert 0.9 * fast_primary_ns < slow_holder_ns <= fast_primary_ns
-    assert leases.known_prefix(1, b"k", end - 1)
-    assert not leases.known_prefix(1, b"k", end)
+    assert leases.recall(1, b"k", end - 1)
+    assert not leases.recall(1, b"k", end)
 
 
 @pytest.mark.parametrize("limit", [0, NOW])
@@ -37,21 +37,21 @@ def test_no_lease_is_granted_once_its_limit_has_passed(limit):
 def test_a_shorter_lease_does_not_shorten_an_earlier_one():
     leases = leased(b"k")
     leases.grant(1, b"k", NOW + 2, NOW + 1)
-    assert leases.known_prefix(1, b"k", END - 1)
+    assert leases.recall(1, b"k", END - 1)
 
 
 def test_a_write_waits_only_if_it_changes_a_key_during_its_lease():
     leases = leased(b"k")
-    assert not leases.known_prefix(2, b"k", NOW)
-    assert not leases.known_prefix(1, b"other", NOW)
-    assert not leases.known_prefix(1, b"k", NOW, after_ns=HOT_LEASE_NS)
+    assert not leases.recall(2, b"k", NOW)
+    assert not leases.recall(1, b"other", NOW)
+    assert not leases.recall(1, b"k", NOW, after_ns=HOT_LEASE_NS)
     assert not leases.is_recalled(b"k", NOW)
-    assert leases.known_prefix(1, b"k", NOW, after_ns=HOT_LEASE_NS - 1)
+    assert leases.recall(1, b"k", NOW, after_ns=HOT_LEASE_NS - 1)
 
 
 def test_a_recall_outlasts_the_lease_and_then_expires():
     leases = leased(b"k")
-    leases.known_prefix(1, b"k", NOW)
+    leases.recall(1, b"k", NOW)
     leases.prune(END)
     assert leases.is_recalled(b"k", END)
     assert not leases.is_recalled(b"k", NOW + RECALL_NS)

@@ -51,7 +51,7 @@ OPERATIONS = {
         "vllm.scheduler.write_backs:WriteBacks.step",
         "vllm.scheduler.write_backs:WriteBacks.must_wait",
         "vllm.scheduler.write_backs:WriteBacks.keep",
-        "vllm.scheduler.eviction_order:EvictionOrder._add_candidates",
+        "vllm.scheduler.candidates:Candidates.add",
         "vllm.scheduler.write_back_selection:WriteBackSelector.add",
         "vllm.scheduler.write_back_selection:WriteBackSelector.give_back",
     ],
