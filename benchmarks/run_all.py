@@ -50,6 +50,11 @@ SECTIONS = {
         *(f"{REPLAY} {ALL_ARMS} {ROW} --model {model}" for model in ("window", "recurrent")),
         f"{REPLAY} --arms p2pkv,lazy_tuned {ROW} --link-gb-per-s 25",
         f"{REPLAY} {ROW},4 {ROW},30",
+        f"{REPLAY} --row 2,450,512,1 --row 2,450,512,next",
+    ],
+    "branching": [
+        f"request_cost.py p2pkv ideal --workloads branching_{model},branching_{model}_ample"
+        for model in ("full", "window", "recurrent")
     ],
     "large_hit": [
         "engines.py --quick --json --rounds large_hit --requests 40 "
