@@ -36,6 +36,10 @@ def recalls(llm):
     return Counter({metric.labels["outcome"]: metric.value for metric in ours})
 
 
+def recall_seconds(llm):
+    return sum(each.value for each in llm.get_metrics() if each.name == "vllm:p2pkv_recall_seconds")
+
+
 def signal_core(llm, number):
     (core,) = [child for child in multiprocessing.active_children() if "EngineCore" in child.name]
     os.kill(core.pid, number)
@@ -106,7 +110,9 @@ def test_moved_prompts_are_recalled_unless_their_holder_sleeps_or_hangs(etcd, tm
         holder.do(signal_core, signal.SIGSTOP)
         try:
             assert recall(2) == (0, {"timed_out": 1})
-            assert recall(3) == (0, {"unreachable": 1})
+            waited = requester.do(recall_seconds)
+            assert recall(3) == (0, {"timed_out": 1})
+            assert requester.do(recall_seconds) == waited > 0
         finally:
             holder.do(signal_core, signal.SIGCONT)
 
