@@ -13,6 +13,7 @@ from typing import Any, Self, TypeVar, overload
 from msgspec.structs import replace
 
 from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
+from p2pkv.clock import Seconds
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.coalescing import Coalescer
 from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS
@@ -119,11 +120,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """See ``Client.put``."""
         options = put_options(
@@ -142,15 +143,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
-    async def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
+    async def get(self, key: Key, *, timeout: Seconds | None = None) -> bytes | None: ...
 
     @overload
     async def get(
-        self, key: Key, *, timeout: float | None = None, zero_copy: bool
+        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool
     ) -> bytes | memoryview | None: ...
 
     async def get(
-        self, key: Key, *, timeout: float | None = None, zero_copy: bool = False
+        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool = False
     ) -> bytes | memoryview | None:
         """See ``Client.get``."""
         if zero_copy:
@@ -173,11 +174,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int:
         """See ``Client.put_from``."""
@@ -203,7 +204,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         *,
         offset: int = 0,
         length: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int | None:
         """See ``Client.get_into``."""
@@ -223,7 +224,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         )
 
     async def get_range(
-        self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
+        self, key: Key, offset: int, length: int | None = None, *, timeout: Seconds | None = None
     ) -> bytes | None:
         """See ``Client.get_range``."""
         if self._driver.time_slice_is_over():
@@ -235,7 +236,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return await self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
 
-    async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
+    async def exists(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """See ``Client.exists``."""
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
@@ -246,7 +247,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return await self._finish(done, self._ops.exists(key, timeout, done))
 
-    async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
+    async def delete(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """See ``Client.delete``."""
         with self._driver.removing(timeout) as left_s:
             if self._driver.time_slice_is_over():
@@ -258,7 +259,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                 return done[0]  # type: ignore[no-any-return]
             return await self._finish(done, self._ops.delete(key, left_s, done))
 
-    async def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
+    async def expire(
+        self, key: Key, ttl: Seconds | None, *, timeout: Seconds | None = None
+    ) -> None:
         """See ``Client.expire``."""
         with self._driver.removing(timeout) as left_s:
             await self._driver.run(self._ops.expire(key, ttl, left_s))
@@ -271,11 +274,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[int]:
         """See ``Client.batch_put``."""
         options = put_options(
@@ -287,7 +290,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return all_of(await self._run_steps(steps))
         return await self._transfer(ValueBatch(PUT, keys, values, options), timeout)
 
-    async def _transfer(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+    async def _transfer(self, batch: ValueBatch, timeout: Seconds | None) -> list[Any]:
         """See ``Client._transfer``."""
         if not self._lanes.may_split(batch):
             return await self._transfer_whole(batch, timeout)
@@ -303,7 +306,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         with split.transferring(items) as (batch, timeout, results):
             results += await self._transfer_whole(batch, timeout)
 
-    async def _transfer_whole(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+    async def _transfer_whole(self, batch: ValueBatch, timeout: Seconds | None) -> list[Any]:
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = batch.begin(self._direct, timeout)
@@ -315,21 +318,21 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     @overload
     async def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None, within: float | None = None
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None, within: Seconds | None = None
     ) -> list[bytes | None]: ...
 
     @overload
     async def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None, zero_copy: bool
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None, zero_copy: bool
     ) -> Sequence[bytes | memoryview | None]: ...
 
     async def batch_get(
         self,
         keys: Iterable[Key],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         zero_copy: bool = False,
-        within: float | None = None,
+        within: Seconds | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """See ``Client.batch_get``."""
         keys, options = key_list(keys), get_options(within)
@@ -346,11 +349,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> list[int]:
         """See ``Client.batch_put_from``."""
@@ -366,7 +369,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._put_parts(keys, values, options, timeout)
 
     async def _put_parts(
-        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
+        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: Seconds | None
     ) -> list[int]:
         return await self._transfer(ValueBatch(PUT_PARTS, keys, values, options), timeout)
 
@@ -376,8 +379,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         targets: Iterable[Any],
         *,
         ranges: Iterable[tuple[int, int | None]] | None = None,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> list[int | None]:
         """See ``Client.batch_get_into``."""
@@ -393,13 +396,13 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self,
         keys: list[Any],
         targets: list[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         return await self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
-    async def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
+    async def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
         try:
             return await self._transfer(ValueBatch(GET, keys, make), timeout)
         except BatchError as e:
@@ -410,7 +413,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys: Iterable[Key],
         ranges: Iterable[tuple[int, int | None]],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> list[bytes | None]:
         """See ``Client.batch_get_range``."""
         keys, ranges = key_list(keys), listed("ranges", ranges)
@@ -428,8 +431,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys: Iterable[Key],
         *,
         prefetch: bool = False,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
         keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
@@ -443,7 +446,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
     async def batch_delete(
-        self, keys: Iterable[Key], *, timeout: float | None = None
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None
     ) -> list[bool]:
         """See ``Client.batch_delete``."""
         keys = key_list(keys)
@@ -462,8 +465,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys: Sequence[Key],
         *,
         prefetch: bool = False,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """See ``Client.match_prefix``."""
         keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
@@ -476,16 +479,16 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return matched(done)
         return await self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
-    async def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
+    async def locate_prefix(self, keys: Sequence[Key], *, timeout: Seconds | None = None) -> Prefix:
         """See ``Client.locate_prefix``."""
         return await self._driver.run(self._ops.locate_prefix(keys, timeout))
 
-    async def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
+    async def prefetch(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> int:
         """See ``Client.prefetch``."""
         return await self._driver.run(self._ops.prefetch(keys, timeout))
 
     async def scan(
-        self, prefix: Key = b"", *, page: int = 256, timeout: float | None = None
+        self, prefix: Key = b"", *, page: int = 256, timeout: Seconds | None = None
     ) -> AsyncIterator[tuple[bytes, bytes]]:
         """See ``Client.scan``."""
         async for listing in self._listings(prefix, page, PAGES_LISTED, timeout):
@@ -497,7 +500,7 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                         yield key, value
 
     async def scan_keys(
-        self, prefix: Key = b"", *, page: int = 4096, timeout: float | None = None
+        self, prefix: Key = b"", *, page: int = 4096, timeout: Seconds | None = None
     ) -> AsyncIterator[tuple[bytes, int]]:
         """See ``Client.scan_keys``."""
         async for keys, sizes in self._listings(prefix, page, 1, timeout):
@@ -505,41 +508,41 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                 yield item
 
     async def _listings(
-        self, prefix: Key, page: int, pages: int, timeout: float | None
+        self, prefix: Key, page: int, pages: int, timeout: Seconds | None
     ) -> AsyncIterator[Listing]:
         cursor = self._ops.scan_cursor(prefix, page, pages)
         while not cursor.done:
             yield await self._driver.run(self._ops.scan_page(cursor, timeout))
 
-    async def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
+    async def delete_range(self, prefix: Key, *, timeout: Seconds | None = None) -> int:
         """See ``Client.delete_range``."""
         with self._driver.removing(timeout):
             return await self._driver.run(self._ops.delete_range(prefix, timeout))
 
     async def pin(
-        self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
+        self, keys: Iterable[Key], *, ttl: Seconds = PIN_TTL_S, timeout: Seconds | None = None
     ) -> list[bool]:
         """See ``Client.pin``."""
         return await self._driver.run(self._ops.pin(keys, ttl, timeout))
 
-    async def unpin(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
+    async def unpin(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
         """See ``Client.unpin``."""
         return await self._driver.run(self._ops.unpin(keys, timeout))
 
     async def stats(
-        self, *, timeout: float | None = None, nodes: Iterable[str] = ()
+        self, *, timeout: Seconds | None = None, nodes: Iterable[str] = ()
     ) -> dict[str, wire.NodeStats]:
         """See ``Client.stats``."""
         return await self._driver.run(self._ops.stats(timeout, nodes))
 
     async def drain(
-        self, node: str, *, draining: bool = True, timeout: float | None = None
+        self, node: str, *, draining: bool = True, timeout: Seconds | None = None
     ) -> None:
         """See ``Client.drain``."""
         await self._driver.run(self._ops.drain(node, draining, timeout))
 
     async def scrub(
-        self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: float | None = None
+        self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: Seconds | None = None
     ) -> dict[str, wire.Scrubbed]:
         """See ``Client.scrub``."""
         return await self._driver.run(self._ops.scrub(nodes, bytes_per_s, timeout))

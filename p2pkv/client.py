@@ -23,6 +23,7 @@ from weakref import finalize
 from msgspec.structs import replace
 
 from p2pkv import clock
+from p2pkv.clock import Seconds
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
 from p2pkv.config import replace as replace_config
 from p2pkv.config.client_settings import ClientSettings
@@ -98,7 +99,7 @@ def client_config(
     etcd_endpoints: Sequence[str] | str | None,
     seeds: Sequence[str] | str | None,
     etcd: EtcdConfig | None,
-    timeout: float,
+    timeout: Seconds,
     **more: Any,
 ) -> ClientConfig:
     """Build a ClientConfig from the arguments of Client or AsyncClient. Raises ConfigError."""
@@ -109,6 +110,7 @@ def client_config(
         and given.setdefault("timeout_s", timeout) is not timeout
     ):
         raise ConfigError("timeout and timeout_s are aliases: pass only one", "timeout_s")
+    given |= {name: clock.in_seconds(value) for name, value in given.items() if name.endswith("_s")}
     given |= {"etcd": etcd, "seeds": _addresses(seeds)}
     if getattr(etcd, "endpoints", USUAL_ENDPOINTS) is USUAL_ENDPOINTS:
         given["etcd.endpoints"] = _addresses(etcd_endpoints)
@@ -162,7 +164,7 @@ class BaseClient(PerProcess):
         seeds: Sequence[str] | str | None = None,
         *,
         cluster: str = CLUSTER,
-        timeout: float = TIMEOUT_S,
+        timeout: Seconds = TIMEOUT_S,
         etcd: EtcdConfig | None = None,
         path: str = PATH,
         near_cache_bytes: int = 0,
@@ -367,7 +369,7 @@ class Client(BaseClient, TensorCalls):
     A key is a str (encoded as UTF-8) or bytes, of 1 to 1,024 bytes. A value is any contiguous
     buffer of up to ``limits.value_bytes_max`` bytes. Wherever a call takes a buffer, it also takes
     an ``(address, length)`` pair within memory that was passed to ``register_buffer``. A call's
-    ``timeout`` is in seconds, and defaults to the client's.
+    ``timeout`` defaults to the client's. Every duration is a number of seconds or a ``timedelta``.
 
     With a tenant's ``key_file``, all calls concern only that tenant's keys, of up to 1,010 bytes.
 
@@ -415,11 +417,11 @@ class Client(BaseClient, TensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store a value, replacing the old one. Returns the number of copies, or 0 if not stored.
 
@@ -455,15 +457,15 @@ class Client(BaseClient, TensorCalls):
         return self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
-    def get(self, key: Key, *, timeout: float | None = None) -> bytes | None: ...
+    def get(self, key: Key, *, timeout: Seconds | None = None) -> bytes | None: ...
 
     @overload
     def get(
-        self, key: Key, *, timeout: float | None = None, zero_copy: bool
+        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool
     ) -> bytes | memoryview | None: ...
 
     def get(
-        self, key: Key, *, timeout: float | None = None, zero_copy: bool = False
+        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool = False
     ) -> bytes | memoryview | None:
         """Return the value, or None if the key does not exist. ``batch_get`` explains
         ``zero_copy``."""
@@ -483,11 +485,11 @@ class Client(BaseClient, TensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int:
         """Store the concatenation of several buffers as one value, with the options of ``put``.
@@ -513,7 +515,7 @@ class Client(BaseClient, TensorCalls):
         *,
         offset: int = 0,
         length: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int | None:
         """Copy the value into a writable buffer. Returns the bytes copied, or None for a miss.
@@ -535,7 +537,7 @@ class Client(BaseClient, TensorCalls):
         return self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
 
     def get_range(
-        self, key: Key, offset: int, length: int | None = None, *, timeout: float | None = None
+        self, key: Key, offset: int, length: int | None = None, *, timeout: Seconds | None = None
     ) -> bytes | None:
         """Return ``length`` bytes of the value from ``offset`` on, or None for a miss.
 
@@ -547,14 +549,14 @@ class Client(BaseClient, TensorCalls):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
 
-    def exists(self, key: Key, *, timeout: float | None = None) -> bool:
+    def exists(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """Return whether the key exists. This neither pins the key nor counts as a use of it."""
         done = self._direct.read(EXISTS, [key], None, timeout)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return self._finish(done, self._ops.exists(key, timeout, done))
 
-    def delete(self, key: Key, *, timeout: float | None = None) -> bool:
+    def delete(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """Delete the key. Returns whether it existed."""
         with self._driver.removing(timeout) as left_s:
             done = self._direct.delete([key], left_s)
@@ -562,7 +564,7 @@ class Client(BaseClient, TensorCalls):
                 return done[0]  # type: ignore[no-any-return]
             return self._finish(done, self._ops.delete(key, left_s, done))
 
-    def expire(self, key: Key, ttl: float | None, *, timeout: float | None = None) -> None:
+    def expire(self, key: Key, ttl: Seconds | None, *, timeout: Seconds | None = None) -> None:
         """Make the key expire after ``ttl`` seconds, or never if ``ttl`` is None.
 
         Raises Miss if the key does not exist.
@@ -597,11 +599,11 @@ class Client(BaseClient, TensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[int]:
         """Store many values, given as a mapping or as pairs of key and value. Returns what ``put``
         would return for each, in order."""
@@ -614,7 +616,7 @@ class Client(BaseClient, TensorCalls):
             return all_of(self._run_steps(steps))
         return self._transfer(ValueBatch(PUT, keys, values, options), timeout)
 
-    def _transfer(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+    def _transfer(self, batch: ValueBatch, timeout: Seconds | None) -> list[Any]:
         """Put or get a batch, in several parts at once if it is large."""
         if not self._lanes.may_split(batch):
             return self._transfer_whole(batch, timeout)
@@ -630,7 +632,7 @@ class Client(BaseClient, TensorCalls):
         with split.transferring(items) as (batch, timeout, results):
             results += self._transfer_whole(batch, timeout)
 
-    def _transfer_whole(self, batch: ValueBatch, timeout: float | None) -> list[Any]:
+    def _transfer_whole(self, batch: ValueBatch, timeout: Seconds | None) -> list[Any]:
         done = batch.begin(self._direct, timeout)
         if isinstance(done, list):
             return done
@@ -638,21 +640,21 @@ class Client(BaseClient, TensorCalls):
 
     @overload
     def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None, within: float | None = None
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None, within: Seconds | None = None
     ) -> list[bytes | None]: ...
 
     @overload
     def batch_get(
-        self, keys: Iterable[Key], *, timeout: float | None = None, zero_copy: bool
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None, zero_copy: bool
     ) -> Sequence[bytes | memoryview | None]: ...
 
     def batch_get(
         self,
         keys: Iterable[Key],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         zero_copy: bool = False,
-        within: float | None = None,
+        within: Seconds | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """Return the values in the order of the keys, with None for each key that does not exist.
 
@@ -683,11 +685,11 @@ class Client(BaseClient, TensorCalls):
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         min_replicas: int = 0,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> list[int]:
         """Store many values, each given as the parts that ``put_from`` takes. Returns the number of
@@ -704,7 +706,7 @@ class Client(BaseClient, TensorCalls):
         return self._put_parts(keys, values, options, timeout)
 
     def _put_parts(
-        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: float | None
+        self, keys: list[Any], values: list[Any], options: wire.PutOptions, timeout: Seconds | None
     ) -> list[int]:
         return self._transfer(ValueBatch(PUT_PARTS, keys, values, options), timeout)
 
@@ -714,8 +716,8 @@ class Client(BaseClient, TensorCalls):
         targets: Iterable[Any],
         *,
         ranges: Iterable[tuple[int, int | None]] | None = None,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
         stream: Any = None,
     ) -> list[int | None]:
         """Copy many values into ``targets``, which has a buffer or a sequence of them for each key.
@@ -741,13 +743,13 @@ class Client(BaseClient, TensorCalls):
         self,
         keys: list[Any],
         targets: list[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         options: wire.Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         return self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
-    def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
+    def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
         try:
             return self._transfer(ValueBatch(GET, keys, make), timeout)
         except BatchError as e:
@@ -758,7 +760,7 @@ class Client(BaseClient, TensorCalls):
         keys: Iterable[Key],
         ranges: Iterable[tuple[int, int | None]],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> list[bytes | None]:
         """Return a range of each value, as ``get_range`` does. ``ranges`` gives an ``(offset,
         length)`` for each key."""
@@ -773,8 +775,8 @@ class Client(BaseClient, TensorCalls):
         keys: Iterable[Key],
         *,
         prefetch: bool = False,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[bool]:
         """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
         keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
@@ -783,7 +785,7 @@ class Client(BaseClient, TensorCalls):
             return done
         return self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
-    def batch_delete(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
+    def batch_delete(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
         """Delete many keys. Returns whether each one existed."""
         keys = key_list(keys)
         with self._driver.removing(timeout) as left_s:
@@ -797,8 +799,8 @@ class Client(BaseClient, TensorCalls):
         keys: Sequence[Key],
         *,
         prefetch: bool = False,
-        within: float | None = None,
-        timeout: float | None = None,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Return how many of the keys exist, counting from the first one up to the first miss.
 
@@ -811,7 +813,7 @@ class Client(BaseClient, TensorCalls):
             return matched(done)
         return self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
-    def locate_prefix(self, keys: Sequence[Key], *, timeout: float | None = None) -> Prefix:
+    def locate_prefix(self, keys: Sequence[Key], *, timeout: Seconds | None = None) -> Prefix:
         """Match a prefix as ``match_prefix`` does, in one round trip, for request routers.
 
         The result also names the nodes that serve the matched keys, how many of them each node
@@ -819,7 +821,7 @@ class Client(BaseClient, TensorCalls):
         """
         return self._driver.run(self._ops.locate_prefix(keys, timeout))
 
-    def prefetch(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
+    def prefetch(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> int:
         """Mark keys as recently used, and load their values ahead of time. Returns how many exist.
 
         The nodes begin to load the values from disk, and the call does not wait for that. A client
@@ -831,7 +833,7 @@ class Client(BaseClient, TensorCalls):
     # -- ranges
 
     def scan(
-        self, prefix: Key = b"", *, page: int = 256, timeout: float | None = None
+        self, prefix: Key = b"", *, page: int = 256, timeout: Seconds | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield every key that has the prefix, with its value, in no particular order.
 
@@ -846,20 +848,20 @@ class Client(BaseClient, TensorCalls):
                         yield key, value
 
     def scan_keys(
-        self, prefix: Key = b"", *, page: int = 4096, timeout: float | None = None
+        self, prefix: Key = b"", *, page: int = 4096, timeout: Seconds | None = None
     ) -> Iterator[tuple[bytes, int]]:
         """Yield the same keys as ``scan``, each with the size of its value."""
         for keys, sizes in self._listings(prefix, page, 1, timeout):
             yield from zip(keys, sizes, strict=True)
 
     def _listings(
-        self, prefix: Key, page: int, pages: int, timeout: float | None
+        self, prefix: Key, page: int, pages: int, timeout: Seconds | None
     ) -> Iterator[Listing]:
         cursor = self._ops.scan_cursor(prefix, page, pages)
         while not cursor.done:
             yield self._driver.run(self._ops.scan_page(cursor, timeout))
 
-    def delete_range(self, prefix: Key, *, timeout: float | None = None) -> int:
+    def delete_range(self, prefix: Key, *, timeout: Seconds | None = None) -> int:
         """Delete every key that has the prefix. Returns how many keys were deleted.
 
         An empty prefix matches all keys, except that a client with the cluster key skips tenants'
@@ -871,7 +873,7 @@ class Client(BaseClient, TensorCalls):
     # -- pins and administration
 
     def pin(
-        self, keys: Iterable[Key], *, ttl: float = PIN_TTL_S, timeout: float | None = None
+        self, keys: Iterable[Key], *, ttl: Seconds = PIN_TTL_S, timeout: Seconds | None = None
     ) -> list[bool]:
         """Protect keys from eviction for ``ttl`` seconds. Returns whether each key exists.
 
@@ -880,7 +882,7 @@ class Client(BaseClient, TensorCalls):
         """
         return self._driver.run(self._ops.pin(keys, ttl, timeout))
 
-    def unpin(self, keys: Iterable[Key], *, timeout: float | None = None) -> list[bool]:
+    def unpin(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
         """Remove this client's pins on the keys. Returns whether each key exists.
 
         Soft and hard pins set by any client's ``put`` are removed too. A pin from another client's
@@ -889,7 +891,7 @@ class Client(BaseClient, TensorCalls):
         return self._driver.run(self._ops.unpin(keys, timeout))
 
     def stats(
-        self, *, timeout: float | None = None, nodes: Iterable[str] = ()
+        self, *, timeout: Seconds | None = None, nodes: Iterable[str] = ()
     ) -> dict[str, wire.NodeStats]:
         """Return the labels and metrics of each node that responds, keyed by ``node@boot``.
 
@@ -897,13 +899,13 @@ class Client(BaseClient, TensorCalls):
         """
         return self._driver.run(self._ops.stats(timeout, nodes))
 
-    def report_usage(self, usage: wire.Usage, *, timeout: float | None = None) -> bool:
+    def report_usage(self, usage: wire.Usage, *, timeout: Seconds | None = None) -> bool:
         """Add an adapter's usage to the cluster's engine metrics. Returns False if no node has
         accepted the report."""
         return self._driver.run(self._ops.report_usage(usage, timeout))
 
     def offer_prompt(
-        self, prompt: PromptOffer, behind: Container[Member], *, timeout: float | None = None
+        self, prompt: PromptOffer, behind: Container[Member], *, timeout: Seconds | None = None
     ) -> bool:
         """Request disk admission for an adapter's prompt. Returns True if it was admitted.
 
@@ -920,7 +922,7 @@ class Client(BaseClient, TensorCalls):
         away: Container[Member],
         caches: Mapping[Member, int],
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> TouchResult:
         """Update the eviction order of an adapter's blocks on their nodes.
 
@@ -929,14 +931,14 @@ class Client(BaseClient, TensorCalls):
         context, in_memory = self._ops.context(timeout), self._saves_blocks
         return self._driver.run(touch(context, prompts, engine, away, caches, in_memory))
 
-    def removals(self, cursor: RemovalCursor, *, timeout: float | None = None) -> RemovedKeys:
+    def removals(self, cursor: RemovalCursor, *, timeout: Seconds | None = None) -> RemovedKeys:
         """Return the keys that may have been removed since the last call with this cursor.
 
         This call is meant for adapters.
         """
         return self._driver.run(follow(self._ops.context(timeout), cursor))
 
-    def drain(self, node: str, *, draining: bool = True, timeout: float | None = None) -> None:
+    def drain(self, node: str, *, draining: bool = True, timeout: Seconds | None = None) -> None:
         """Make the node with this id hand all its buckets and copies to the other nodes.
 
         The node does so in the background. With ``draining=False``, it accepts buckets again.
@@ -946,7 +948,7 @@ class Client(BaseClient, TensorCalls):
         self._driver.run(self._ops.drain(node, draining, timeout))
 
     def scrub(
-        self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: float | None = None
+        self, nodes: Iterable[str] = (), *, bytes_per_s: int = 0, timeout: Seconds | None = None
     ) -> dict[str, wire.Scrubbed]:
         """Make the nodes with these ids, or all nodes, compare their values with their checksums.
 

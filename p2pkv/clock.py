@@ -10,11 +10,15 @@ from __future__ import annotations
 import os
 import time
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Final, Protocol
 
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1_000_000_000
+
+Seconds = float | timedelta
+"""A duration, as the public calls take it."""
 
 
 class Clock(Protocol):
@@ -76,6 +80,11 @@ def ahead_ns(name: str, offset: int | None) -> int | None:
     here = 0 if ours == _OF_THE_HOST else offset_ns()
     there = 0 if name == _OF_THE_HOST else offset
     return None if here is None or there is None else there - here
+
+
+def in_seconds(duration: Seconds) -> float:
+    """Converts a timedelta to seconds. Anything else is returned as it is."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def seconds(value: float) -> int:

@@ -12,6 +12,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from p2pkv.client import TIMEOUT_S, Client
+from p2pkv.clock import Seconds
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.host.finalizers import defer_if_on_own_thread
@@ -81,11 +82,11 @@ class NodeThread:
         await node.start()
         self._node = node
 
-    def client(self, timeout: float = TIMEOUT_S) -> Client:
+    def client(self, timeout: Seconds = TIMEOUT_S) -> Client:
         """Return a thread-safe blocking client. See ``Node.client``."""
         return self.node._client(Client, timeout)
 
-    def drain(self, timeout_s: float | None = None) -> bool:
+    def drain(self, timeout_s: Seconds | None = None) -> bool:
         """Hand all buckets over to the other nodes. See ``Node.drain``."""
         node = self._own_node()
         if self._ended_at_exit or defer_if_on_own_thread(lambda: self.drain(timeout_s)):

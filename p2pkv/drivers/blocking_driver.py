@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds, monotonic
 from p2pkv.config import ClientConfig
 from p2pkv.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.drivers.channel import Channel, Shared
@@ -273,7 +273,7 @@ class SocketDriver:
             raise ClosedClient(self._aborted or "the client is closed")
 
     @contextmanager
-    def removing(self, timeout: float | None) -> Iterator[float | None]:
+    def removing(self, timeout: Seconds | None) -> Iterator[Seconds | None]:
         """Wait until a removal may take a channel (``delete_queue``), and yield the time left."""
         self._require_open()
         permits = self._removal_permits

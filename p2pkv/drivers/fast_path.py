@@ -21,7 +21,7 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv._native.library import ffi
-from p2pkv.clock import MILLISECOND_NS
+from p2pkv.clock import MILLISECOND_NS, Seconds
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.shared_index import ANY_BYTES, LocalIndexes
@@ -110,7 +110,7 @@ class FastPath:
         keys: list[Any],
         values: list[Any],
         options: PutOptions,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> Outcome:
         """Begins a PUT or PUT_PARTS, whose results are the number of copies of each value.
 
@@ -130,7 +130,7 @@ class FastPath:
             return None
         return self._request(kind, keys, values, None, _pack(options), wait_ns)
 
-    def delete(self, keys: list[Any], timeout: float | None) -> Outcome:
+    def delete(self, keys: list[Any], timeout: Seconds | None) -> Outcome:
         """Begins a DELETE, under the conditions of ``put``. A result is True if the key existed."""
         if self._tenant:
             keys = self._stored(keys)
@@ -147,7 +147,7 @@ class FastPath:
         kind: int,
         keys: list[Any],
         targets: Buffers,
-        timeout: float | None,
+        timeout: Seconds | None,
         options: Get | Exists | None = None,
         ranges: list[Any] | None = None,
     ) -> Outcome:
@@ -236,7 +236,7 @@ def _are_distinct(keys: list[Any]) -> bool:
         return False
 
 
-def _wait_ns(timeout: float) -> int:
+def _wait_ns(timeout: Seconds) -> int:
     return nanoseconds("timeout", timeout) // TIME_PARTS
 
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from p2pkv import ring
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds, monotonic
 from p2pkv.drivers.blocking_driver import SocketDriver, stopping_at
 from p2pkv.drivers.fast_path import GET, FastPath
 from p2pkv.drivers.value_batch import ValueBatch
@@ -192,7 +192,7 @@ class Lanes:
     def may_split(self, batch: ValueBatch) -> bool:
         return bool(self._config.lanes > 1 or self._router.encrypted) and len(batch.keys) > 1
 
-    def split(self, ops: Operations, batch: ValueBatch, timeout: float | None) -> Split | None:
+    def split(self, ops: Operations, batch: ValueBatch, timeout: Seconds | None) -> Split | None:
         """Returns the batch in parts, or None if it is better transferred whole.
 
         Raises InvalidArgument, as an operation does, before any request is sent.
@@ -247,7 +247,7 @@ class Lanes:
         """Offers the parts to the threads. ``direct`` replaces the driver's own fast path."""
         driver = self._blocking()
 
-        def transfer(batch: ValueBatch, timeout: float) -> list[Any]:
+        def transfer(batch: ValueBatch, timeout: Seconds) -> list[Any]:
             self._busy.add(thread := threading.get_ident())
             try:
                 done = batch.begin(direct or driver.direct, timeout)

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv import _native
+from p2pkv.clock import Seconds
 from p2pkv.drivers.fast_path import GET, PUT, PUT_PARTS, Buffers, FastPath, Outcome
 from p2pkv.operations.calls import Operations
 from p2pkv.protocol.requests import Operation, PartialResult
@@ -24,14 +25,14 @@ class ValueBatch(msgspec.Struct):
     options: Any = None
     ranges: list[Any] | None = None
 
-    def begin(self, direct: FastPath, timeout: float | None) -> Outcome:
+    def begin(self, direct: FastPath, timeout: Seconds | None) -> Outcome:
         buffers: Any = self.buffers
         if self.kind == GET:
             return direct.read(GET, self.keys, buffers, timeout, self.options, self.ranges)
         return direct.put(self.kind, self.keys, buffers, self.options, timeout)
 
     def rest(
-        self, ops: Operations, timeout: float | None, begun: PartialResult | None
+        self, ops: Operations, timeout: Seconds | None, begun: PartialResult | None
     ) -> Operation[list[Any]]:
         """Returns the operation that does what ``begin`` has left."""
         keys, buffers, options = self.keys, self.buffers, self.options

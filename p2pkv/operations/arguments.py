@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from p2pkv.clock import Seconds, in_seconds
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import InvalidArgument, TooLarge
 from p2pkv.host.interrupts import raise_if_interrupt
@@ -254,19 +255,20 @@ def checked_usage(usage: Any) -> Usage:
         raise InvalidArgument(f"usage: {e}") from None
 
 
-def milliseconds(name: str, seconds: float) -> int:
+def milliseconds(name: str, seconds: Seconds) -> int:
     """Returns a time to live in whole milliseconds, at least 1. Raises InvalidArgument."""
     return max(1, round(_within(name, seconds, TTL_S_MAX) * 1000))
 
 
-def nanoseconds(name: str, seconds: float) -> int:
+def nanoseconds(name: str, seconds: Seconds) -> int:
     """Returns a timeout in nanoseconds. Raises InvalidArgument."""
     return round(_within(name, seconds, TIMEOUT_S_MAX) * 1_000_000_000)
 
 
-def _within(name: str, seconds: float, bound: float) -> float:
-    if seconds is True:
+def _within(name: str, given: Seconds, bound: float) -> float:
+    if given is True:
         raise InvalidArgument(f"{name} = True: must be a number of seconds")
+    seconds = given if type(given) is float else in_seconds(given)
     try:
         fits = 0 < seconds < bound and float(seconds) > 0
     except (TypeError, ValueError) as e:
@@ -274,7 +276,7 @@ def _within(name: str, seconds: float, bound: float) -> float:
         fits = False
     if not fits:
         raise InvalidArgument(
-            f"{name} = {seconds!r}: must be more than 0 and less than {bound:.0e} seconds"
+            f"{name} = {given!r}: must be more than 0 and less than {bound:.0e} seconds"
         )
     return float(seconds)
 
@@ -294,10 +296,10 @@ def put_options(
     write_once: bool,
     soft_pin: bool | PinRules,
     hard_pin: bool,
-    ttl: float | None,
+    ttl: Seconds | None,
     min_replicas: int,
     batch: bool,
-    cost: float | None,
+    cost: Seconds | None,
 ) -> PutOptions:
     """Turns the arguments of a public put into the struct that all layers below pass on.
 
@@ -327,7 +329,7 @@ def put_options(
     )
 
 
-def get_options(within: float | None) -> Get | None:
+def get_options(within: Seconds | None) -> Get | None:
     """Returns a get's body without its keys, or None if it has no options.
 
     Raises InvalidArgument.
@@ -335,7 +337,7 @@ def get_options(within: float | None) -> Get | None:
     return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
-def lookup_options(prefetch: bool, within: float | None, reads: CacheReads) -> Exists | None:
+def lookup_options(prefetch: bool, within: Seconds | None, reads: CacheReads) -> Exists | None:
     """Returns a lookup's body without its keys, or None if it has no options.
 
     Raises InvalidArgument.

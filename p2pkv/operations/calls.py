@@ -20,7 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pkv import ring
-from p2pkv.clock import MILLISECOND_NS
+from p2pkv.clock import MILLISECOND_NS, Seconds
 from p2pkv.config import ClientConfig, config_sources
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
 from p2pkv.operations import large_values, scans
@@ -126,7 +126,7 @@ class Operations:
         self._timeout_ns = nanoseconds("timeout_s", config.timeout_s)
         self._timeout_chosen = "timeout_s" in config_sources.origins(config)
 
-    def context(self, timeout: float | None, begun: PartialResult | None = None) -> CallContext:
+    def context(self, timeout: Seconds | None, begun: PartialResult | None = None) -> CallContext:
         wait = self._timeout_ns if timeout is None else nanoseconds("timeout", timeout)
         waits = self._timeout_chosen or timeout is not None
         ctx = CallContext(
@@ -164,7 +164,7 @@ class Operations:
     # -- get
 
     def get(
-        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
+        self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
     ) -> Operation[bytes | None]:
         keys = [self.stored_key(key)]
         value: bytes | None = only((yield from self._get(keys, None, timeout, begun)))
@@ -209,7 +209,7 @@ class Operations:
         return list(map(found.get, owners))
 
     def batch_locate(
-        self, keys: list[bytes], timeout: float | None, options: Get | None
+        self, keys: list[bytes], timeout: Seconds | None, options: Get | None
     ) -> Operation[list[Any]]:
         """Requests value locations from remote nodes. Returns the results of ``LocateBatch``."""
         ctx = self.context(timeout)
@@ -222,7 +222,7 @@ class Operations:
         self,
         key: Key,
         target: Any,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         offset: int = 0,
         length: int | None = None,
         begun: PartialResult | None = None,
@@ -238,7 +238,7 @@ class Operations:
     def batch_get(
         self,
         keys: Iterable[Key],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
         options: Get | None = None,
     ) -> Operation[list[bytes | None]]:
@@ -249,7 +249,7 @@ class Operations:
         self,
         keys: Iterable[Key],
         targets: Iterable[Any],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         ranges: Iterable[Any] | None = None,
         begun: PartialResult | None = None,
         options: Get | None = None,
@@ -269,7 +269,7 @@ class Operations:
         key: Key,
         offset: int,
         length: int | None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[bytes | None]:
         keys, ranges = [self.stored_key(key)], [(offset, length)]
@@ -282,7 +282,7 @@ class Operations:
         self,
         keys: Iterable[Key],
         ranges: Iterable[Any],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = self.stored_keys(keys)
@@ -292,7 +292,7 @@ class Operations:
         self,
         keys: list[bytes],
         make: Make,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[list[memoryview | None]]:
         """Reads each value into the writable memory that ``make(size)`` returns for it."""
@@ -302,7 +302,7 @@ class Operations:
         return all_of((yield from self._run_get(ctx, op, begun, make)))
 
     def batch_get_views(
-        self, keys: Iterable[Key], timeout: float | None = None, options: Get | None = None
+        self, keys: Iterable[Key], timeout: Seconds | None = None, options: Get | None = None
     ) -> Operation[list[memoryview | None]]:
         """Returns read-only views, which point into a local node's memory where possible."""
         if options is not None:
@@ -311,13 +311,13 @@ class Operations:
             )
         return all_of((yield from self._views(self.stored_keys(keys), timeout)))
 
-    def get_view(self, key: Key, timeout: float | None = None) -> Operation[memoryview | None]:
+    def get_view(self, key: Key, timeout: Seconds | None = None) -> Operation[memoryview | None]:
         """Returns a view of one value, as ``batch_get_views`` does."""
         results = yield from self._views([self.stored_key(key)], timeout)
         view: memoryview | None = only(results)
         return view
 
-    def _views(self, keys: list[bytes], timeout: float | None) -> Operation[list[Any]]:
+    def _views(self, keys: list[bytes], timeout: Seconds | None) -> Operation[list[Any]]:
         if self._reading == Checksums.ALL or (self._reading and not all(self.memories(keys))):
             values = yield from self._get(keys, None, timeout, None)  # Only copies are verified.
         else:
@@ -338,7 +338,7 @@ class Operations:
         self,
         keys: list[bytes],
         targets: list[Parts] | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         begun: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
@@ -357,7 +357,7 @@ class Operations:
         keys: list[bytes],
         targets: list[Parts] | None,
         ranges: Iterable[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         partial_result: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
@@ -438,7 +438,7 @@ class Operations:
         key: Key,
         value: Any,
         options: PutOptions,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[int]:
         data, view = self.stored_key(key), encode_value(value, self.limits, self.memory)
@@ -449,7 +449,7 @@ class Operations:
         key: Key,
         parts: Any,
         options: PutOptions,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[int]:
         data, value = self.stored_key(key), encode_parts(parts, self.limits, self.memory)
@@ -459,7 +459,7 @@ class Operations:
         self,
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
         options: PutOptions,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[list[int]]:
         keys, values = pairs_of(items)
@@ -472,7 +472,7 @@ class Operations:
         keys: Iterable[Key],
         values: Iterable[Any],
         options: PutOptions,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[list[int]]:
         encoded, memory = self.stored_keys(keys), self.memory
@@ -487,7 +487,7 @@ class Operations:
         sizes: list[int],
         source: Source,
         options: PutOptions,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Operation[list[int | None]]:
         """Puts values from outside host memory. A result of None means that the caller must copy
         that value to host memory and put it again."""
@@ -500,7 +500,7 @@ class Operations:
         return all_of(op.results)
 
     def put_slice(
-        self, keys: list[bytes], size: int, source: Source, options: PutOptions, timeout: float
+        self, keys: list[bytes], size: int, source: Source, options: PutOptions, timeout: Seconds
     ) -> Operation[list[Any]]:
         """Puts write-once values of one size with one allocation and one commit on each node.
 
@@ -518,7 +518,7 @@ class Operations:
         keys: list[bytes],
         values: Sequence[Parts],
         options: PutOptions,
-        timeout: float | None,
+        timeout: Seconds | None,
         partial_result: PartialResult | None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, partial_result)
@@ -537,14 +537,14 @@ class Operations:
     # -- existence checks, deletes, pins and expiry
 
     def exists(
-        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
+        self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
     ) -> Operation[bool]:
         return bool(only((yield from self._exists([self.stored_key(key)], timeout, begun))))
 
     def batch_exists(
         self,
         keys: Iterable[Key],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
         options: Exists | None = None,
     ) -> Operation[list[bool]]:
@@ -553,7 +553,7 @@ class Operations:
             all_of((yield from self._exists(encoded, timeout, begun, options))) if encoded else []
         )
 
-    def prefetch(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[int]:
+    def prefetch(self, keys: Iterable[Key], timeout: Seconds | None = None) -> Operation[int]:
         if self.router.near is None:
             return sum(
                 (
@@ -568,7 +568,7 @@ class Operations:
     def _exists(
         self,
         keys: list[bytes],
-        timeout: float | None,
+        timeout: Seconds | None,
         begun: PartialResult | None,
         options: Exists | None = None,
     ) -> Operation[list[Any]]:
@@ -579,20 +579,23 @@ class Operations:
         return lambda keys: replace(options or Exists([]), keys=keys, any_copy=self.any_copy)
 
     def batch_delete(
-        self, keys: Iterable[Key], timeout: float | None = None, begun: PartialResult | None = None
+        self,
+        keys: Iterable[Key],
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[bool]]:
         encoded = self.stored_keys(keys)
         return all_of((yield from self._flags(Kind.DELETE, encoded, wire.Delete, timeout, begun)))
 
     def delete(
-        self, key: Key, timeout: float | None = None, begun: PartialResult | None = None
+        self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
     ) -> Operation[bool]:
         data = self.stored_key(key)
         results = yield from self._flags(Kind.DELETE, [data], wire.Delete, timeout, begun)
         return bool(only(results))
 
     def pin(
-        self, keys: Iterable[Key], ttl: float, timeout: float | None = None
+        self, keys: Iterable[Key], ttl: Seconds, timeout: Seconds | None = None
     ) -> Operation[list[bool]]:
         ms = milliseconds("ttl", ttl)
         encoded = self.stored_keys(keys)
@@ -600,11 +603,13 @@ class Operations:
             (yield from self._flags(Kind.PIN, encoded, lambda k: wire.Pin(k, ms), timeout))
         )
 
-    def unpin(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[list[bool]]:
+    def unpin(self, keys: Iterable[Key], timeout: Seconds | None = None) -> Operation[list[bool]]:
         encoded = self.stored_keys(keys)
         return all_of((yield from self._flags(Kind.UNPIN, encoded, wire.Unpin, timeout)))
 
-    def expire(self, key: Key, ttl: float | None, timeout: float | None = None) -> Operation[None]:
+    def expire(
+        self, key: Key, ttl: Seconds | None, timeout: Seconds | None = None
+    ) -> Operation[None]:
         ms = 0 if ttl is None else milliseconds("ttl", ttl)
         data = self.stored_key(key)
         results = yield from self._flags(Kind.EXPIRE, [data], lambda k: wire.Expire(k, ms), timeout)
@@ -616,7 +621,7 @@ class Operations:
         kind: Kind,
         keys: list[bytes],
         body: Callable[[list[bytes]], wire.Body],
-        timeout: float | None,
+        timeout: Seconds | None,
         partial_result: PartialResult | None = None,
     ) -> Operation[list[Any]]:
         ctx = self.context(timeout, partial_result)
@@ -634,7 +639,7 @@ class Operations:
     def match_prefix(
         self,
         keys: Iterable[Key],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         begun: PartialResult | None = None,
         options: Exists | None = None,
     ) -> Operation[int]:
@@ -645,7 +650,9 @@ class Operations:
         yield from keyed(ctx, op, begun=begun)
         return op.count()
 
-    def locate_prefix(self, keys: Iterable[Key], timeout: float | None = None) -> Operation[Prefix]:
+    def locate_prefix(
+        self, keys: Iterable[Key], timeout: Seconds | None = None
+    ) -> Operation[Prefix]:
         encoded, ctx = self.stored_keys(keys), self.context(timeout)
         op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), self._lookup(None))
         op.any_copy = self.any_copy
@@ -659,13 +666,13 @@ class Operations:
         return ScanCursor(stored, page, min(pages * page, most))
 
     def scan_page(
-        self, cursor: ScanCursor, timeout: float | None = None
+        self, cursor: ScanCursor, timeout: Seconds | None = None
     ) -> Operation[scans.Listing]:
         """Returns the next keys with their sizes, and sets ``cursor.done`` at the end."""
         keys, sizes = yield from scans.scan_page(self.context(timeout), cursor)
         return self.given_keys(keys), sizes
 
-    def delete_range(self, prefix: Key, timeout: float | None = None) -> Operation[int]:
+    def delete_range(self, prefix: Key, timeout: Seconds | None = None) -> Operation[int]:
         """Deletes every key with the prefix, and returns how many there were."""
         cursor = self.scan_cursor(prefix, self.limits.scan_keys_max)
         delete, near = scans.delete_range(self.context(timeout), cursor), self.router.near
@@ -693,7 +700,7 @@ class Operations:
         response = yield from ctx.ask(Request(member, Kind.DRAIN_WITHIN, body))
         return isinstance(response, Reply) and response.kind == Kind.PONG
 
-    def drain(self, node: str, draining: bool, timeout: float | None = None) -> Operation[None]:
+    def drain(self, node: str, draining: bool, timeout: Seconds | None = None) -> Operation[None]:
         """Makes a node hand over all its buckets, or lets it take buckets again."""
         ctx = self.context(timeout)
         (member,) = yield from self._chosen(ctx, node_names("node", [node]))
@@ -704,7 +711,7 @@ class Operations:
             raise Unreachable(f"node {node!r} did not accept the drain request ({why}): try again")
 
     def scrub(
-        self, nodes: Iterable[str], bytes_per_s: int, timeout: float | None = None
+        self, nodes: Iterable[str], bytes_per_s: int, timeout: Seconds | None = None
     ) -> Operation[dict[str, wire.Scrubbed]]:
         """Starts a scrub on the named nodes, or on all if ``nodes`` is empty.
 
@@ -722,7 +729,7 @@ class Operations:
             if isinstance(a, Reply) and a.kind == Kind.SCRUBBED
         }
 
-    def report_usage(self, usage: wire.Usage, timeout: float | None = None) -> Operation[bool]:
+    def report_usage(self, usage: wire.Usage, timeout: Seconds | None = None) -> Operation[bool]:
         """Sends a usage report to one node, and returns whether it may have been counted.
 
         A local node is preferred. After a failure, the next report goes to another node.
@@ -743,7 +750,7 @@ class Operations:
         return isinstance(response, Lost) and request.sent and not response.unconnected
 
     def stats(
-        self, timeout: float | None = None, nodes: Iterable[str] = ()
+        self, timeout: Seconds | None = None, nodes: Iterable[str] = ()
     ) -> Operation[dict[str, wire.NodeStats]]:
         """Returns the statistics of each node that responds, by ``node@boot``."""
         ctx, wanted = self.context(timeout), {nodes} if isinstance(nodes, str) else set(nodes)

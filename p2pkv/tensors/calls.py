@@ -13,6 +13,7 @@ from functools import partial
 from operator import call
 from typing import Any, TypeVar
 
+from p2pkv.clock import Seconds
 from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
@@ -127,7 +128,7 @@ def _put_tensors(
     keys: list[Any],
     values: list[Any],
     options: PutOptions,
-    timeout: float | None,
+    timeout: Seconds | None,
 ) -> Steps[list[Any]]:
     """Puts tensors that ``value_of`` has prepared. Returns each key's copy count or error."""
     if all(type(value) is list for value in values):
@@ -148,7 +149,7 @@ def _get_tensors(
     client: TensorCalls | AsyncTensorCalls,
     keys: list[bytes],
     wanted: WantedTensors,
-    timeout: float | None,
+    timeout: Seconds | None,
     as_caller: Callable[..., Any] = call,
 ) -> Steps[list[Any]]:
     """Gets tensors, directly where possible and otherwise through pinned staging buffers.
@@ -243,7 +244,7 @@ class TensorCalls:
     _driver: SocketDriver
 
     def _put_parts(
-        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None
     ) -> list[int]:
         """The client implements this as the body of ``batch_put_from``."""
         raise NotImplementedError
@@ -252,14 +253,14 @@ class TensorCalls:
         self,
         keys: list[Any],
         targets: list[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
 
-    def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
+    def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
         """Implemented by the client: reads values into buffers allocated by ``make(size)``.
 
         Returns each key's buffer, None for a miss, or its error.
@@ -289,10 +290,10 @@ class TensorCalls:
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Store a tensor with its dtype, shape and strides, using the options of ``put``.
 
@@ -325,10 +326,10 @@ class TensorCalls:
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[int]:
         """Store many tensors, given as a mapping or as pairs of key and tensor.
 
@@ -350,7 +351,7 @@ class TensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Any:
         """Return the tensor, or None if the key does not exist.
 
@@ -382,7 +383,7 @@ class TensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> list[Any]:
         """Return the tensors in the order of the keys, with None for each missing key.
 
@@ -404,7 +405,7 @@ class TensorCalls:
         device: Any,
         like: Any,
         framework: str | None,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> list[Any]:
         encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
@@ -418,7 +419,7 @@ class AsyncTensorCalls:
     _driver: AsyncDriver
 
     async def _put_parts(
-        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None
     ) -> list[int]:
         """The client implements this as the body of ``batch_put_from``."""
         raise NotImplementedError
@@ -427,14 +428,14 @@ class AsyncTensorCalls:
         self,
         keys: list[Any],
         targets: list[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> list[int | None]:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
 
-    async def _read_new(self, keys: list[Any], make: Make, timeout: float | None) -> list[Any]:
+    async def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
         """Implemented by the client: reads values into buffers allocated by ``make(size)``.
 
         Returns each key's buffer, None for a miss, or its error.
@@ -467,10 +468,10 @@ class AsyncTensorCalls:
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """See ``Client.put_tensor``."""
         options = put_options(
@@ -493,10 +494,10 @@ class AsyncTensorCalls:
         write_once: bool = False,
         soft_pin: bool = False,
         hard_pin: bool = False,
-        ttl: float | None = None,
+        ttl: Seconds | None = None,
         batch: bool = False,
-        cost: float | None = None,
-        timeout: float | None = None,
+        cost: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> list[int]:
         """See ``Client.batch_put_tensor``."""
         options = put_options(
@@ -514,7 +515,7 @@ class AsyncTensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Any:
         """See ``Client.get_tensor``."""
         if name := _host_framework(out, device, like, framework):
@@ -531,7 +532,7 @@ class AsyncTensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> list[Any]:
         """See ``Client.batch_get_tensor``."""
         if name := _host_framework(outs, device, like, framework):
@@ -547,7 +548,7 @@ class AsyncTensorCalls:
         device: Any,
         like: Any,
         framework: str | None,
-        timeout: float | None,
+        timeout: Seconds | None,
     ) -> list[Any]:
         encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds
 from p2pkv.errors import BatchError, ClosedClient, InvalidArgument
 from p2pkv.operations.arguments import check_value_size, encode_ranges, nanoseconds
 from p2pkv.operations.batches import NOT_LOCATED
@@ -44,14 +44,14 @@ class StepClient(Protocol):
     _driver: Any
 
     def _put_parts(
-        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: float | None
+        self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None
     ) -> Any: ...
 
     def _read_into(
         self,
         keys: list[Any],
         targets: list[Any],
-        timeout: float | None,
+        timeout: Seconds | None,
         options: Get | None = None,
         ranges: list[Any] | None = None,
     ) -> Any: ...
@@ -63,7 +63,9 @@ class StepClient(Protocol):
 class TimeLeft:
     """Tracks one call's remaining timeout across its steps. Raises InvalidArgument if invalid."""
 
-    def __init__(self, ops: Operations, timeout: float | None, options: Get | None = None) -> None:
+    def __init__(
+        self, ops: Operations, timeout: Seconds | None, options: Get | None = None
+    ) -> None:
         self._clock, self._timeout, self._options = ops.clock, timeout, options
         self._whole_ns = nanoseconds(
             "timeout", ops.config.timeout_s if timeout is None else timeout
@@ -71,7 +73,7 @@ class TimeLeft:
         self._began_ns = ops.clock()
         self._first = True
 
-    def timeout(self) -> float | None:
+    def timeout(self) -> Seconds | None:
         """Returns the timeout of the next step. The first step gets the caller's own."""
         first, self._first = self._first, False
         left_ns = self._began_ns + self._whole_ns - self._clock()
@@ -149,7 +151,7 @@ def put(
     keys: list[bytes],
     buffers: DeviceBuffers,
     options: PutOptions,
-    timeout: Callable[[], float | None],
+    timeout: Callable[[], Seconds | None],
 ) -> Steps[list[Any]]:
     """Puts values directly, or else staged. Returns each key's stored copy count or error."""
     ops = client._ops
@@ -184,7 +186,7 @@ def put_parts(
     keys: list[Any],
     buffers: DeviceBuffers,
     options: PutOptions,
-    timeout: float | None,
+    timeout: Seconds | None,
 ) -> Steps[list[Any]]:
     """Checks the arguments of ``batch_put_from``, and returns its steps."""
     ops = client._ops
@@ -254,7 +256,7 @@ def get_parts(
     buffers: DeviceBuffers,
     ranges: list[Any] | None,
     options: Get | None,
-    timeout: float | None,
+    timeout: Seconds | None,
 ) -> Steps[list[Any]]:
     """Does ``batch_get_into``, and returns the bytes copied, None or the error for each key."""
     ops = client._ops
