@@ -44,7 +44,7 @@ from p2pkv.server.traffic import Flows, TrafficFlow
 from p2pkv.store.objects import RemovalReason
 from p2pkv.transport.guard import Refusal
 from p2pkv.transport.rdma.remote_memory import LOCATE_MIN
-from p2pkv.transport.shared_memory import SHARED_PUT_MIN
+from p2pkv.transport.shared_memory import RDMA_VALUE_MIN, SHARED_PUT_MIN
 
 TICK_S = 0.1
 POLL_TIMEOUT_S = 1.0
@@ -337,7 +337,8 @@ def _large_tcp_bytes(flows: Flows) -> int:
     Small gets and puts always use TCP, so their largest size is deducted for each.
     """
     gets, puts = (flows.get((operation, "tcp"), TrafficFlow()) for operation in ("get", "put"))
-    return gets.bytes - gets.keys * LOCATE_MIN + puts.bytes - puts.requests * SHARED_PUT_MIN
+    small_puts = puts.requests * SHARED_PUT_MIN + puts.keys * RDMA_VALUE_MIN
+    return gets.bytes - gets.keys * LOCATE_MIN + puts.bytes - small_puts
 
 
 def _document(content: NodeReport | KeyTrace) -> Response:

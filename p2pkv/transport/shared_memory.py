@@ -54,6 +54,7 @@ from p2pkv.transport.stream import inline_sizes, is_here
 
 log = logging.getLogger("p2pkv.client")
 
+RDMA_VALUE_MIN: int = lib.P2PKV_PUT_METHOD_RDMA_VALUE_MIN
 SHARED_PUT_MIN: int = lib.P2PKV_PUT_METHOD_ALLOC_MIN
 """Puts of fewer bytes go over the connection, which takes one round trip instead of two."""
 

@@ -107,6 +107,13 @@ def test_batches_go_by_ucx_into_the_callers_buffers(kv: Any) -> None:
     assert buffers == list(values.values())
 
 
+def test_a_large_batch_of_small_values_takes_the_socket(kv: Any) -> None:
+    values = some_values(new_seed(), [200] * 3000)
+    allocated = figure(kv, "ucx_values_allocated_total")
+    assert kv.batch_put(values) == [1] * len(values)
+    assert figure(kv, "ucx_values_allocated_total") == allocated
+
+
 def test_ranges_and_scattered_parts_are_read_by_ucx(kv: Any) -> None:
     value = random.Random(new_seed()).randbytes(6 * MiB)
     kv.put_from("parts", [value[:100], value[100 : 3 * MiB], value[3 * MiB :]])

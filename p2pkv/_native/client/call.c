@@ -110,7 +110,7 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
  * large or needs a new reservation. */
 static int begin_put(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
-    sub->put_method = p2pkv_client_put_method(connection, sub->bytes, sub->extents);
+    sub->put_method = p2pkv_client_put_method(connection, sub->bytes, sub->extents, sub->count);
     int filled = sub->put_method == P2PKV_PUT_METHOD_FILL;
     sub->by_rdma = sub->put_method == P2PKV_PUT_METHOD_ALLOC && may_move(call, connection);
     /* ALLOC and COMMIT take two round trips. A call on an event loop (`sleep_ns` is 0) must not

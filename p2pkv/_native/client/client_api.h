@@ -86,11 +86,11 @@ enum {
     P2PKV_PUT_METHOD_ALLOC
 };
 
-/* Returns the transfer method (P2PKV_PUT_METHOD_*) for a put whose values total `bytes`, and occupy
- * `extents` bytes of the arena including headers and padding. Pass 0 for `extents` to rule out
- * using the reservation. */
+/* Returns the transfer method (P2PKV_PUT_METHOD_*) for a put whose `count` values total `bytes`,
+ * and occupy `extents` bytes of the arena including headers and padding. Pass 0 for `extents` to
+ * rule out using the reservation. */
 P2PKV_EXPORT int p2pkv_client_put_method(const p2pkv_client_connection *connection, uint64_t bytes,
-                                         uint64_t extents);
+                                         uint64_t extents, uint64_t count);
 
 /* Records the size of a put that is being sent. Returns how many bytes the client should request as
  * the reservation for the next put. */
@@ -107,6 +107,8 @@ enum {
     P2PKV_PUT_METHOD_FILL_MIN = 2048,
     /* A put of fewer bytes than this is not worth the extra round trip of an ALLOC. */
     P2PKV_PUT_METHOD_ALLOC_MIN = 131072,
+    /* RDMA needs a write for each value, so values that are smaller on average take the socket. */
+    P2PKV_PUT_METHOD_RDMA_VALUE_MIN = 8192,
     /* This many puts go without a reservation after the node has rejected one. */
     P2PKV_PUT_METHOD_PASSES = 64
 };

@@ -22,7 +22,7 @@ static uint64_t reservation_max(const p2pkv_client_connection *connection) {
 }
 
 int p2pkv_client_put_method(const p2pkv_client_connection *connection, uint64_t bytes,
-                            uint64_t extents) {
+                            uint64_t extents, uint64_t count) {
     const p2pkv_client_reservation *reserved = &connection->room;
     if (connection->arena && extents && !reserved->request && bytes >= P2PKV_PUT_METHOD_FILL_MIN) {
         if (extents <= reserved->size)
@@ -35,8 +35,8 @@ int p2pkv_client_put_method(const p2pkv_client_connection *connection, uint64_t 
     }
     int worth =
         bytes >= P2PKV_PUT_METHOD_ALLOC_MIN && bytes <= connection->arena_bytes / ALLOC_DIVISOR;
-    return worth && (connection->arena || takes_route(connection)) ? P2PKV_PUT_METHOD_ALLOC
-                                                                   : P2PKV_PUT_METHOD_SEND;
+    int by_rdma = takes_route(connection) && bytes >= count * P2PKV_PUT_METHOD_RDMA_VALUE_MIN;
+    return worth && (connection->arena || by_rdma) ? P2PKV_PUT_METHOD_ALLOC : P2PKV_PUT_METHOD_SEND;
 }
 
 uint64_t p2pkv_client_note_put(p2pkv_client_connection *connection, uint64_t bytes,
