@@ -35,9 +35,9 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     found, and with code 4 if its primary does not respond.
 
     With --json: {"key", "key_hex", "bucket", "epoch", "generation", "found", "transport", "events",
-    "nodes": [{"member", "role", "error", "bytes", "options", "expires_s", "written_s", "read_s",
-    "left_s", "reason"}]}. "expires_s" is in seconds from now; other times are seconds ago. A tenant
-    gets no "epoch" and no "events".
+    "nodes": [{"member", "role", "error", "bytes", "options", "expires_s", "pinned_s", "written_s",
+    "loaded_s", "read_s", "left_s", "reason"}]}. "expires_s" and "pinned_s" are in seconds from now;
+    other times are seconds ago. A tenant gets no "epoch" and no "events".
     """
     from p2pkv.commands import measure
     from p2pkv.operations.arguments import encode_key
@@ -121,7 +121,7 @@ def _report(result: _QueryResult) -> dict[str, Any]:
     for who, traced in traces.items():
         if HOT_COPY in traced.options:
             roles.setdefault(who, "holder")
-        elif traced.written_s is not None:
+        elif traced.bytes is not None or traced.left_s is not None:
             roles.setdefault(who, "formerly" if traced.bytes is None else "not in sync")
     nodes = [_node(who, role, result) for who, role in roles.items()]
     return {
@@ -160,11 +160,14 @@ def _lines(report: dict[str, Any]) -> Iterator[str]:
 def _facts(node: dict[str, Any]) -> Iterator[str]:
     if node["bytes"] is not None:
         yield from (size(node["bytes"]), *node["options"])
-    if node["written_s"] is None:
-        if node["bytes"] is None:
-            yield "no record of this key (never stored, or removed long ago)"
-        return
-    yield f"written {_ago(node['written_s'])}"
+    elif node["written_s"] is node["loaded_s"] is node["left_s"] is None:
+        yield "no record of this key (never stored, or removed long ago)"
+    if node["pinned_s"] is not None:
+        yield f"pinned for another {duration(node['pinned_s'])}"
+    if node["written_s"] is not None:
+        yield f"written {_ago(node['written_s'])}"
+    if node["loaded_s"] is not None:
+        yield f"loaded from disk {_ago(node['loaded_s'])}"
     if node["read_s"] is not None:
         yield f"last read {_ago(node['read_s'])}"
     if node["expires_s"] is not None:

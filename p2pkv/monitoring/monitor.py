@@ -301,17 +301,20 @@ class Monitor:
         store = self._parts.store
         bucket = ring.bucket_of(body.key, self._parts.cluster_view.bucket_count)
         trace = KeyTrace(events=[] if session.tenant else self._event_log.of_bucket(bucket))
-        if found := store.find(bucket, body.key, now):
-            trace.bytes = found.size
-            trace.options = [name for name, flag in _OPTIONS.items() if found.flags & flag]
-            if found.expires_at:
-                trace.expires_s = (found.expires_at - now) / clock.SECOND_NS
-        elif there := store.presence([bucket], [body.key], now)[0]:
-            trace.bytes, trace.options = there.size, ["on disk"]
+        found = store.find(bucket, body.key, now)
+        block = None if found or not store.tier else store.tier.disk.find(bucket, body.key, now)
+        if value := found or (store.presence([bucket], [body.key], now)[0] and block):
+            trace.bytes, trace.options = value.size, [] if found else ["on disk"]
+            trace.options += [name for name, flag in _OPTIONS.items() if value.flags & flag]
+            if value.expires_at:
+                trace.expires_s = (value.expires_at - now) / clock.SECOND_NS
+            if (pin_ends := self._parts.sessions.pins.last_end(body.key)) > now:
+                trace.pinned_s = (pin_ends - now) / clock.SECOND_NS
         elif copy := store.find(store.hot_bucket, body.key, now):
             trace.bytes, trace.options = copy.size, [HOT_COPY]
         if past := store.history(bucket, body.key, now):
             trace.written_s, trace.read_s, trace.left_s = past.written_s, past.read_s, past.left_s
+            trace.loaded_s = past.loaded_s
             trace.reason = "" if past.reason is None else past.reason.name.lower()
         return _document(trace)
 

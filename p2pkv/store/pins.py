@@ -114,6 +114,11 @@ class KeyPins:
         item, owners = self._pins[key]
         return owners.get(owner, 0) if self._store.state_of(item) is ObjectState.COMMITTED else 0
 
+    def last_end(self, key: bytes) -> int:
+        """Returns when the last pin on the key ends, or 0 if it has none."""
+        owners = self._pins[key][1] if key in self._pins else ()
+        return max((self.end_of(owner, key) for owner in owners), default=0)
+
     def _sweep(self) -> None:
         """Drops the pins of removed objects, so that pins never far outnumber objects."""
         if len(self._pins) > self._sweep_at:

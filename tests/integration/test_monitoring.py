@@ -270,6 +270,10 @@ def test_trace_shows_a_keys_replicas_transport_and_history(cluster):
             assert words in text
         kv.get("traced")
         assert "last read" in trace()[1]
+        kv.pin(["traced"], ttl=1800)
+        assert "pinned for another" in trace()[1]
+        kv.unpin(["traced"])
+        cluster.wait(lambda: "pinned for" not in trace()[1], "both copies are unpinned")
         kv.delete("traced")
     result = run(cluster, "trace", "traced", "--json")
     way = json.loads(result.stdout)

@@ -175,7 +175,8 @@ static void note_departure(Store *store, uint32_t id, const struct p2pkv_key *ke
     uint64_t written = min(header_of(store, id)->written_at, store->now);
     uint64_t age = (store->now - written) / SECOND;
     if (reason != P2PKV_OVERWRITTEN)
-        remember_departure(store, key, reason, written / SECOND);
+        remember_departure(store, key, reason,
+                           store->records[id].flags & LOADED ? UNKNOWN_SECOND : written / SECOND);
     /* Evicting a redundant block loses no data, so its short lifetime does not indicate a memory
      * shortage. */
     if (reason == P2PKV_EVICTED && store->records[id].redundant) {
@@ -350,7 +351,7 @@ enum p2pkv_status p2pkv_delete(Store *store, const struct p2pkv_key *key, enum p
     if (status && p2pkv_is_on_disk(store, key, NULL, now)) {
         const struct departure *last = departure_of(store, key);
         remember_departure(store, key, reason,
-                           is_departure_of(last, key) ? last->written : store->now / SECOND);
+                           is_departure_of(last, key) ? last->written : UNKNOWN_SECOND);
         note_removal(store, key, reason);
         status = P2PKV_OK;
     }

@@ -192,10 +192,13 @@ struct lost {
     uint64_t ages[P2PKV_REASONS][AGES];
 };
 
+/* The disk does not record when a value was written. */
+#define UNKNOWN_SECOND UINT32_MAX
+
 /* This records when and why a key left the store. A later key with the same slot in a small hash
  * table replaces it. Times are in seconds. */
 struct departure {
-    uint32_t hash, written, left;
+    uint32_t hash, written, left; /* `written` may be UNKNOWN_SECOND. */
     /* The tenant's slot is compared too, since one tenant could craft a key whose hash collides
      * with another tenant's key. */
     uint16_t reason, tenant;

@@ -432,6 +432,13 @@ METHOD(release) {
     EACH give(c, p2pkv_release(store, number(c)));
 }
 
+static void give_if(struct call *c, bool is_known, uint64_t value) {
+    if (is_known)
+        give(c, value);
+    else
+        p2pkv_add_nil(&c->out);
+}
+
 /* Returns how long ago a key was written, and read or removed (objects.KeyAges), or None if the
  * store does not know. */
 METHOD(history) {
@@ -441,12 +448,18 @@ METHOD(history) {
     uint32_t id = table_find(store, &key);
     if (id) {
         uint16_t mark = p2pkv_reference_bits(store->index)[id];
-        const uint64_t ago[] = {second - min(second, header_of(store, id)->written_at / SECOND),
-                                (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX};
-        p2pkv_add_uints(&c->out, ago, mark && mark != P2PKV_AWAITED ? 2 : 1);
+        uint64_t age = second - min(second, header_of(store, id)->written_at / SECOND);
+        bool is_loaded = store->records[id].flags & LOADED;
+        p2pkv_add_array(&c->out, 5);
+        give_if(c, !is_loaded, age);
+        give_if(c, mark && mark != P2PKV_AWAITED,
+                (p2pkv_second(now) + UINT16_MAX - mark) % UINT16_MAX);
+        p2pkv_add_nil(&c->out), p2pkv_add_nil(&c->out);
+        give_if(c, is_loaded, age);
     } else if (is_departure_of(gone, &key)) {
         p2pkv_add_array(&c->out, 4);
-        give(c, second - min(second, gone->written)), p2pkv_add_nil(&c->out);
+        give_if(c, gone->written != UNKNOWN_SECOND, second - min(second, gone->written));
+        p2pkv_add_nil(&c->out);
         give(c, second - min(second, gone->left)), give(c, gone->reason);
     }
 }
