@@ -21,12 +21,16 @@ from p2pkv.drivers.lanes import Lanes, Split
 from p2pkv.drivers.value_batch import ValueBatch
 from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.operations.arguments import (
+    DELETING,
+    UNPINNING,
     Key,
+    expire_options,
     get_options,
     key_list,
     listed,
     lookup_options,
     pairs_of,
+    pin_options,
     put_options,
 )
 from p2pkv.operations.batches import Make, matched
@@ -143,27 +147,40 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         return await self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
-    async def get(self, key: Key, *, timeout: Seconds | None = None) -> bytes | None: ...
+    async def get(
+        self, key: Key, *, timeout: Seconds | None = None, within: Seconds | None = None
+    ) -> bytes | None: ...
 
     @overload
     async def get(
-        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool
+        self,
+        key: Key,
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool,
+        within: Seconds | None = None,
     ) -> bytes | memoryview | None: ...
 
     async def get(
-        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool = False
+        self,
+        key: Key,
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool = False,
+        within: Seconds | None = None,
     ) -> bytes | memoryview | None:
         """See ``Client.get``."""
+        options = None if within is None else get_options(within)
         if zero_copy:
-            return await self._driver.run(self._ops.get_view(key, timeout))
+            return await self._driver.run(self._ops.get_view(key, timeout, options))
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, [key], None, timeout)
+        done = self._direct.read(GET, [key], None, timeout, options)
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.get(key, timeout, done))
+        return await self._finish(done, self._ops.get(key, timeout, done, options))
 
     async def put_from(
         self,
@@ -204,55 +221,69 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         *,
         offset: int = 0,
         length: int | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int | None:
         """See ``Client.get_into``."""
         ranges = None if offset == 0 and length is None else [(offset, length)]
+        options = get_options(within)
         if self._memory.device_pools and (gpu := of_parts([target], self._memory, True, stream)):
-            steps = get_parts(self, [key], gpu, ranges, None, timeout)
+            steps = get_parts(self, [key], gpu, ranges, options, timeout)
             return only(await self._run_steps(steps))  # type: ignore[no-any-return]
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, [key], [target], timeout, None, ranges)
+        done = self._direct.read(GET, [key], [target], timeout, options, ranges)
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
         return await self._finish(
-            done, self._ops.get_into(key, target, timeout, offset, length, done)
+            done, self._ops.get_into(key, target, timeout, offset, length, done, options)
         )
 
     async def get_range(
-        self, key: Key, offset: int, length: int | None = None, *, timeout: Seconds | None = None
+        self,
+        key: Key,
+        offset: int,
+        length: int | None = None,
+        *,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> bytes | None:
         """See ``Client.get_range``."""
+        options = get_options(within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, [key], None, timeout, None, [(offset, length)])
+        done = self._direct.read(GET, [key], None, timeout, options, [(offset, length)])
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
+        return await self._finish(
+            done, self._ops.get_range(key, offset, length, timeout, done, options)
+        )
 
-    async def exists(self, key: Key, *, timeout: Seconds | None = None) -> bool:
+    async def exists(
+        self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> bool:
         """See ``Client.exists``."""
+        options = None if within is None else lookup_options(False, within, self._ops.reads)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(EXISTS, [key], None, timeout)
+        done = self._direct.read(EXISTS, [key], None, timeout, options)
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.exists(key, timeout, done))
+        return await self._finish(done, self._ops.exists(key, timeout, done, options))
 
     async def delete(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """See ``Client.delete``."""
         with self._driver.removing(timeout) as left_s:
             if self._driver.time_slice_is_over():
                 await self._driver.let_others_run()
-            done = self._direct.delete([key], left_s)
+            done = self._direct.change(DELETING, [key], left_s)
             if type(done) is PartialResult and done.coalesced:
                 done = await done.coalesced
             if isinstance(done, list):
@@ -264,7 +295,21 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> None:
         """See ``Client.expire``."""
         with self._driver.removing(timeout) as left_s:
-            await self._driver.run(self._ops.expire(key, ttl, left_s))
+            if self._driver.time_slice_is_over():
+                await self._driver.let_others_run()
+            done = self._direct.change(expire_options(ttl), [key], left_s)
+            if type(done) is PartialResult and done.coalesced:
+                done = await done.coalesced
+            if not isinstance(done, list):
+                await self._finish(done, self._ops.expire(key, ttl, left_s, done))
+            elif not done[0]:
+                raise self._ops.miss_of(key)
+
+    async def ttl(
+        self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> float | None:
+        """See ``Client.ttl``."""
+        return await self._driver.run(self._ops.ttl(key, timeout, within))
 
     async def batch_put(
         self,
@@ -323,7 +368,12 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     @overload
     async def batch_get(
-        self, keys: Iterable[Key], *, timeout: Seconds | None = None, zero_copy: bool
+        self,
+        keys: Iterable[Key],
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool,
+        within: Seconds | None = None,
     ) -> Sequence[bytes | memoryview | None]: ...
 
     async def batch_get(
@@ -402,9 +452,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> list[int | None]:
         return await self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
-    async def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
+    async def _read_new(
+        self, keys: list[Any], make: Make, timeout: Seconds | None, options: wire.Get | None
+    ) -> list[Any]:
         try:
-            return await self._transfer(ValueBatch(GET, keys, make), timeout)
+            return await self._transfer(ValueBatch(GET, keys, make, options), timeout)
         except BatchError as e:
             return e.results
 
@@ -413,18 +465,21 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys: Iterable[Key],
         ranges: Iterable[tuple[int, int | None]],
         *,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[bytes | None]:
         """See ``Client.batch_get_range``."""
-        keys, ranges = key_list(keys), listed("ranges", ranges)
+        keys, ranges, options = key_list(keys), listed("ranges", ranges), get_options(within)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
-        done = self._direct.read(GET, keys, None, timeout, None, ranges)
+        done = self._direct.read(GET, keys, None, timeout, options, ranges)
         if type(done) is PartialResult and done.coalesced:
             done = await done.coalesced
         if isinstance(done, list):
             return done
-        return await self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done))
+        return await self._finish(
+            done, self._ops.batch_get_range(keys, ranges, timeout, done, options)
+        )
 
     async def batch_exists(
         self,
@@ -435,7 +490,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         timeout: Seconds | None = None,
     ) -> list[bool]:
         """See ``Client.batch_exists``."""
-        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
+        keys = key_list(keys)
+        options = lookup_options(prefetch, within, self._ops.reads, self._refreshes)
         if self._driver.time_slice_is_over():
             await self._driver.let_others_run()
         done = self._direct.read(EXISTS, keys, None, timeout, options)
@@ -453,12 +509,33 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         with self._driver.removing(timeout) as left_s:
             if self._driver.time_slice_is_over():
                 await self._driver.let_others_run()
-            done = self._direct.delete(keys, left_s)
+            done = self._direct.change(DELETING, keys, left_s)
             if type(done) is PartialResult and done.coalesced:
                 done = await done.coalesced
             if isinstance(done, list):
                 return done
             return await self._finish(done, self._ops.batch_delete(keys, left_s, done))
+
+    async def batch_expire(
+        self, keys: Iterable[Key], ttl: Seconds | None, *, timeout: Seconds | None = None
+    ) -> list[bool]:
+        """See ``Client.batch_expire``."""
+        keys = key_list(keys)
+        with self._driver.removing(timeout) as left_s:
+            if self._driver.time_slice_is_over():
+                await self._driver.let_others_run()
+            done = self._direct.change(expire_options(ttl), keys, left_s)
+            if type(done) is PartialResult and done.coalesced:
+                done = await done.coalesced
+            if isinstance(done, list):
+                return done
+            return await self._finish(done, self._ops.batch_expire(keys, ttl, left_s, done))
+
+    async def batch_ttl(
+        self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> list[float | None]:
+        """See ``Client.batch_ttl``."""
+        return await self._driver.run(self._ops.batch_ttl(keys, timeout, within))
 
     async def match_prefix(
         self,
@@ -479,13 +556,18 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return matched(done)
         return await self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
-    async def locate_prefix(self, keys: Sequence[Key], *, timeout: Seconds | None = None) -> Prefix:
+    async def locate_prefix(
+        self, keys: Sequence[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> Prefix:
         """See ``Client.locate_prefix``."""
-        return await self._driver.run(self._ops.locate_prefix(keys, timeout))
+        options = lookup_options(False, within, self._ops.reads)
+        return await self._driver.run(self._ops.locate_prefix(keys, timeout, options))
 
-    async def prefetch(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> int:
+    async def prefetch(
+        self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> int:
         """See ``Client.prefetch``."""
-        return await self._driver.run(self._ops.prefetch(keys, timeout))
+        return await self._driver.run(self._ops.prefetch(keys, timeout, within))
 
     async def scan(
         self, prefix: Key = b"", *, page: int = 256, timeout: Seconds | None = None
@@ -523,11 +605,27 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, keys: Iterable[Key], *, ttl: Seconds = PIN_TTL_S, timeout: Seconds | None = None
     ) -> list[bool]:
         """See ``Client.pin``."""
-        return await self._driver.run(self._ops.pin(keys, ttl, timeout))
+        keys = key_list(keys)
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.change(pin_options(ttl), keys, timeout)
+        if type(done) is PartialResult and done.coalesced:
+            done = await done.coalesced
+        if isinstance(done, list):
+            return done
+        return await self._finish(done, self._ops.pin(keys, ttl, timeout, done))
 
     async def unpin(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
         """See ``Client.unpin``."""
-        return await self._driver.run(self._ops.unpin(keys, timeout))
+        keys = key_list(keys)
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.change(UNPINNING, keys, timeout)
+        if type(done) is PartialResult and done.coalesced:
+            done = await done.coalesced
+        if isinstance(done, list):
+            return done
+        return await self._finish(done, self._ops.unpin(keys, timeout, done))
 
     async def stats(
         self, *, timeout: Seconds | None = None, nodes: Iterable[str] = ()

@@ -36,12 +36,16 @@ from p2pkv.host import uwsgi
 from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
 from p2pkv.host.per_process import PerProcess
 from p2pkv.operations.arguments import (
+    DELETING,
+    UNPINNING,
     Key,
+    expire_options,
     get_options,
     key_list,
     listed,
     lookup_options,
     pairs_of,
+    pin_options,
     put_options,
 )
 from p2pkv.operations.batches import Make, matched
@@ -153,7 +157,7 @@ class BaseClient(PerProcess):
     _direct: FastPath
     _lanes: Lanes
     _dropped: finalize[..., Any]
-    _owned_by_node = _is_closed = _saves_blocks = False
+    _owned_by_node = _is_closed = _saves_blocks = _refreshes = False
     offers_prompts = False
     """An adapter sets this if its engine calls ``offer_prompt`` for the blocks that it stores with
     ``batch_put_from``."""
@@ -351,8 +355,8 @@ class Client(BaseClient, TensorCalls):
     - ``etcd``: an ``EtcdConfig``, for TLS and passwords.
     - ``path``: the transport for values, one of ``auto``, ``tcp``, ``zmq`` and ``ucx``.
     - ``near_cache_bytes``: the size of a cache in this process for the ``write_once`` values that
-      ``get``, ``batch_get`` and byte-range reads fetch. It may serve a value for up to
-      ``near_cache_s`` after it has expired or another client has deleted it.
+      ``get``, ``batch_get``, tensor reads and byte-range reads fetch. It may serve a value for up
+      to ``near_cache_s`` after it has expired or another client has deleted it.
     - ``checksums``: when values are verified (see ``ClientConfig``). A mismatch raises
       CorruptValue.
     - ``fields``: any other field of ``ClientConfig``, such as ``key_file``.
@@ -370,6 +374,11 @@ class Client(BaseClient, TensorCalls):
     buffer of up to ``limits.value_bytes_max`` bytes. Wherever a call takes a buffer, it also takes
     an ``(address, length)`` pair within memory that was passed to ``register_buffer``. A call's
     ``timeout`` defaults to the client's. Every duration is a number of seconds or a ``timedelta``.
+
+    A read's ``within`` is a time limit after which a key counts as a miss instead of failing, for
+    example if its node is dead. A value on disk misses immediately if its node expects the load to
+    take longer. ``within`` has no effect on errors if it exceeds the timeout. A client that has not
+    found its cluster yet first searches for it once, which may take longer than ``within``.
 
     With a tenant's ``key_file``, all calls concern only that tenant's keys, of up to 1,010 bytes.
 
@@ -457,24 +466,37 @@ class Client(BaseClient, TensorCalls):
         return self._finish(done, self._ops.put(key, value, options, timeout, done))
 
     @overload
-    def get(self, key: Key, *, timeout: Seconds | None = None) -> bytes | None: ...
+    def get(
+        self, key: Key, *, timeout: Seconds | None = None, within: Seconds | None = None
+    ) -> bytes | None: ...
 
     @overload
     def get(
-        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool
+        self,
+        key: Key,
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool,
+        within: Seconds | None = None,
     ) -> bytes | memoryview | None: ...
 
     def get(
-        self, key: Key, *, timeout: Seconds | None = None, zero_copy: bool = False
+        self,
+        key: Key,
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool = False,
+        within: Seconds | None = None,
     ) -> bytes | memoryview | None:
         """Return the value, or None if the key does not exist. ``batch_get`` explains
         ``zero_copy``."""
+        options = None if within is None else get_options(within)
         if zero_copy:
-            return self._driver.run(self._ops.get_view(key, timeout))
-        done = self._direct.read(GET, [key], None, timeout)
+            return self._driver.run(self._ops.get_view(key, timeout, options))
+        done = self._direct.read(GET, [key], None, timeout, options)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.get(key, timeout, done))
+        return self._finish(done, self._ops.get(key, timeout, done, options))
 
     def put_from(
         self,
@@ -515,6 +537,7 @@ class Client(BaseClient, TensorCalls):
         *,
         offset: int = 0,
         length: int | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
         stream: Any = None,
     ) -> int | None:
@@ -528,38 +551,51 @@ class Client(BaseClient, TensorCalls):
         range goes beyond the value's end. The target is unchanged in both cases.
         """
         ranges = None if offset == 0 and length is None else [(offset, length)]
+        options = get_options(within)
         if self._memory.device_pools and (gpu := of_parts([target], self._memory, True, stream)):
-            steps = get_parts(self, [key], gpu, ranges, None, timeout)
+            steps = get_parts(self, [key], gpu, ranges, options, timeout)
             return only(self._run_steps(steps))  # type: ignore[no-any-return]
-        done = self._direct.read(GET, [key], [target], timeout, None, ranges)
+        done = self._direct.read(GET, [key], [target], timeout, options, ranges)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.get_into(key, target, timeout, offset, length, done))
+        return self._finish(
+            done, self._ops.get_into(key, target, timeout, offset, length, done, options)
+        )
 
     def get_range(
-        self, key: Key, offset: int, length: int | None = None, *, timeout: Seconds | None = None
+        self,
+        key: Key,
+        offset: int,
+        length: int | None = None,
+        *,
+        within: Seconds | None = None,
+        timeout: Seconds | None = None,
     ) -> bytes | None:
         """Return ``length`` bytes of the value from ``offset`` on, or None for a miss.
 
         A ``length`` of None means up to the value's end. Raises OutOfRange, with the value's size,
         if the range goes beyond that end.
         """
-        done = self._direct.read(GET, [key], None, timeout, None, [(offset, length)])
+        options = get_options(within)
+        done = self._direct.read(GET, [key], None, timeout, options, [(offset, length)])
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.get_range(key, offset, length, timeout, done))
+        return self._finish(done, self._ops.get_range(key, offset, length, timeout, done, options))
 
-    def exists(self, key: Key, *, timeout: Seconds | None = None) -> bool:
+    def exists(
+        self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> bool:
         """Return whether the key exists. This neither pins the key nor counts as a use of it."""
-        done = self._direct.read(EXISTS, [key], None, timeout)
+        options = None if within is None else lookup_options(False, within, self._ops.reads)
+        done = self._direct.read(EXISTS, [key], None, timeout, options)
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return self._finish(done, self._ops.exists(key, timeout, done))
+        return self._finish(done, self._ops.exists(key, timeout, done, options))
 
     def delete(self, key: Key, *, timeout: Seconds | None = None) -> bool:
         """Delete the key. Returns whether it existed."""
         with self._driver.removing(timeout) as left_s:
-            done = self._direct.delete([key], left_s)
+            done = self._direct.change(DELETING, [key], left_s)
             if isinstance(done, list):
                 return done[0]  # type: ignore[no-any-return]
             return self._finish(done, self._ops.delete(key, left_s, done))
@@ -570,7 +606,21 @@ class Client(BaseClient, TensorCalls):
         Raises Miss if the key does not exist.
         """
         with self._driver.removing(timeout) as left_s:
-            self._driver.run(self._ops.expire(key, ttl, left_s))
+            done = self._direct.change(expire_options(ttl), [key], left_s)
+            if not isinstance(done, list):
+                self._finish(done, self._ops.expire(key, ttl, left_s, done))
+            elif not done[0]:
+                raise self._ops.miss_of(key)
+
+    def ttl(
+        self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> float | None:
+        """Return the seconds until the key expires, ``math.inf`` if it never does, or None if it
+        does not exist. This does not count as a use of the key.
+
+        Raises ProtocolError if the key's node runs release 0.11.
+        """
+        return self._driver.run(self._ops.ttl(key, timeout, within))
 
     def __getitem__(self, key: Key) -> bytes:
         value = self.get(key)
@@ -645,7 +695,12 @@ class Client(BaseClient, TensorCalls):
 
     @overload
     def batch_get(
-        self, keys: Iterable[Key], *, timeout: Seconds | None = None, zero_copy: bool
+        self,
+        keys: Iterable[Key],
+        *,
+        timeout: Seconds | None = None,
+        zero_copy: bool,
+        within: Seconds | None = None,
     ) -> Sequence[bytes | memoryview | None]: ...
 
     def batch_get(
@@ -657,10 +712,6 @@ class Client(BaseClient, TensorCalls):
         within: Seconds | None = None,
     ) -> Sequence[bytes | memoryview | None]:
         """Return the values in the order of the keys, with None for each key that does not exist.
-
-        ``within`` is a time limit in seconds. A value that does not arrive in that time counts as a
-        miss. The miss is returned immediately if the value is on disk, and its node expects the
-        read to take longer. ``within`` cannot be combined with ``zero_copy``.
 
         With ``zero_copy``, the values are read-only memoryviews. A view from a node on this host
         points into that node's memory. Whatever happens to the key, the node does not reuse the
@@ -723,9 +774,9 @@ class Client(BaseClient, TensorCalls):
         """Copy many values into ``targets``, which has a buffer or a sequence of them for each key.
 
         Returns the number of bytes copied for each key, or None for a miss. ``ranges`` gives an
-        ``(offset, length)`` for each key, and a key may appear several times. ``within`` works as
-        in ``batch_get``. After a miss, the target may be partly overwritten, for example by a value
-        that was still arriving when ``within`` expired.
+        ``(offset, length)`` for each key, and a key may appear several times. After a miss, the
+        target may be partly overwritten, for example by a value that was still arriving when
+        ``within`` expired.
 
         Registered memory of a GPU is read or written after the work already queued on ``stream``: a
         stream of torch or cupy, or its integer handle. The default is the current stream of the
@@ -749,9 +800,11 @@ class Client(BaseClient, TensorCalls):
     ) -> list[int | None]:
         return self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
-    def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
+    def _read_new(
+        self, keys: list[Any], make: Make, timeout: Seconds | None, options: wire.Get | None
+    ) -> list[Any]:
         try:
-            return self._transfer(ValueBatch(GET, keys, make), timeout)
+            return self._transfer(ValueBatch(GET, keys, make, options), timeout)
         except BatchError as e:
             return e.results
 
@@ -760,15 +813,16 @@ class Client(BaseClient, TensorCalls):
         keys: Iterable[Key],
         ranges: Iterable[tuple[int, int | None]],
         *,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[bytes | None]:
         """Return a range of each value, as ``get_range`` does. ``ranges`` gives an ``(offset,
         length)`` for each key."""
-        keys, ranges = key_list(keys), listed("ranges", ranges)
-        done = self._direct.read(GET, keys, None, timeout, None, ranges)
+        keys, ranges, options = key_list(keys), listed("ranges", ranges), get_options(within)
+        done = self._direct.read(GET, keys, None, timeout, options, ranges)
         if isinstance(done, list):
             return done
-        return self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done))
+        return self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done, options))
 
     def batch_exists(
         self,
@@ -778,8 +832,9 @@ class Client(BaseClient, TensorCalls):
         within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[bool]:
-        """Return whether each key exists. ``match_prefix`` explains ``prefetch`` and ``within``."""
-        keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
+        """Return whether each key exists. ``match_prefix`` explains ``prefetch``."""
+        keys = key_list(keys)
+        options = lookup_options(prefetch, within, self._ops.reads, self._refreshes)
         done = self._direct.read(EXISTS, keys, None, timeout, options)
         if isinstance(done, list):
             return done
@@ -789,10 +844,27 @@ class Client(BaseClient, TensorCalls):
         """Delete many keys. Returns whether each one existed."""
         keys = key_list(keys)
         with self._driver.removing(timeout) as left_s:
-            done = self._direct.delete(keys, left_s)
+            done = self._direct.change(DELETING, keys, left_s)
             if isinstance(done, list):
                 return done
             return self._finish(done, self._ops.batch_delete(keys, left_s, done))
+
+    def batch_expire(
+        self, keys: Iterable[Key], ttl: Seconds | None, *, timeout: Seconds | None = None
+    ) -> list[bool]:
+        """Give many keys one new ``ttl``, as ``expire`` does. Returns whether each key exists."""
+        keys = key_list(keys)
+        with self._driver.removing(timeout) as left_s:
+            done = self._direct.change(expire_options(ttl), keys, left_s)
+            if isinstance(done, list):
+                return done
+            return self._finish(done, self._ops.batch_expire(keys, ttl, left_s, done))
+
+    def batch_ttl(
+        self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> list[float | None]:
+        """Return what ``ttl`` would return for each key."""
+        return self._driver.run(self._ops.batch_ttl(keys, timeout, within))
 
     def match_prefix(
         self,
@@ -805,7 +877,6 @@ class Client(BaseClient, TensorCalls):
         """Return how many of the keys exist, counting from the first one up to the first miss.
 
         With ``prefetch``, the keys count as used, and their nodes begin to load them from disk.
-        With ``within``, a value that the disk would not deliver in that many seconds is a miss.
         """
         keys, options = key_list(keys), lookup_options(prefetch, within, self._ops.reads)
         done = self._direct.read(MATCH, keys, None, timeout, options)
@@ -813,22 +884,27 @@ class Client(BaseClient, TensorCalls):
             return matched(done)
         return self._finish(done, self._ops.match_prefix(keys, timeout, done, options))
 
-    def locate_prefix(self, keys: Sequence[Key], *, timeout: Seconds | None = None) -> Prefix:
+    def locate_prefix(
+        self, keys: Sequence[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> Prefix:
         """Match a prefix as ``match_prefix`` does, in one round trip, for request routers.
 
         The result also names the nodes that serve the matched keys, how many of them each node
         serves, and each node's load.
         """
-        return self._driver.run(self._ops.locate_prefix(keys, timeout))
+        options = lookup_options(False, within, self._ops.reads)
+        return self._driver.run(self._ops.locate_prefix(keys, timeout, options))
 
-    def prefetch(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> int:
+    def prefetch(
+        self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
+    ) -> int:
         """Mark keys as recently used, and load their values ahead of time. Returns how many exist.
 
         The nodes begin to load the values from disk, and the call does not wait for that. A client
         with a near cache instead fetches the values, caches the ``write_once`` ones, and returns
         when all have arrived.
         """
-        return self._driver.run(self._ops.prefetch(keys, timeout))
+        return self._driver.run(self._ops.prefetch(keys, timeout, within))
 
     # -- ranges
 
@@ -877,10 +953,15 @@ class Client(BaseClient, TensorCalls):
     ) -> list[bool]:
         """Protect keys from eviction for ``ttl`` seconds. Returns whether each key exists.
 
-        Pinning a key again extends its pin. Pins count against the node's ``hard_pin_quota``. If
-        keys exceed it, the call raises BatchError, with QuotaExceeded as their result.
+        Pinning a key again extends its pin, and overwriting the key ends it. Pins count against the
+        node's ``hard_pin_quota``. If keys exceed it, the call raises BatchError, with QuotaExceeded
+        as their result.
         """
-        return self._driver.run(self._ops.pin(keys, ttl, timeout))
+        keys = key_list(keys)
+        done = self._direct.change(pin_options(ttl), keys, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.pin(keys, ttl, timeout, done))
 
     def unpin(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
         """Remove this client's pins on the keys. Returns whether each key exists.
@@ -888,14 +969,19 @@ class Client(BaseClient, TensorCalls):
         Soft and hard pins set by any client's ``put`` are removed too. A pin from another client's
         ``pin`` call stays.
         """
-        return self._driver.run(self._ops.unpin(keys, timeout))
+        keys = key_list(keys)
+        done = self._direct.change(UNPINNING, keys, timeout)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.unpin(keys, timeout, done))
 
     def stats(
         self, *, timeout: Seconds | None = None, nodes: Iterable[str] = ()
     ) -> dict[str, wire.NodeStats]:
-        """Return the labels and metrics of each node that responds, keyed by ``node@boot``.
+        """Return a report of each node that responds, keyed by ``node@boot``.
 
-        If ``nodes`` has any ids, only those nodes are queried.
+        A report's ``figures`` maps the names of metrics to their values, and its ``labels`` has
+        texts such as the node's version. If ``nodes`` has any ids, only those nodes are queried.
         """
         return self._driver.run(self._ops.stats(timeout, nodes))
 

@@ -45,6 +45,10 @@ class ClientAccess:
     def saves_blocks(self, value: bool) -> None:
         self._client._saves_blocks = value
 
+    def refresh_prefetched_keys(self) -> None:
+        """Makes the client's ``batch_exists`` with ``prefetch`` set ``Exists.refreshes``."""
+        self._client._refreshes = True
+
     def reading(self, reads: CacheReads) -> Client:
         """Returns a client that reads by these rules, and shares all else with this one."""
         # These come first, because using them reopens a client that was forked or unpickled.

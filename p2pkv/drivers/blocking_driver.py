@@ -300,7 +300,16 @@ class SocketDriver:
         if type(first) is AwaitSignal or (type(first) is Exchange and first.silence_ns):
             # Such an effect has the call's deadline.
             wait_s = (first.deadline_ns - monotonic()) / SECOND_NS
-        return self._run_on(self._channels.take(wait_s), operation, first)
+        try:
+            checkout = self._channels.take(wait_s)
+        except DeadlineExceeded as e:
+            try:
+                operation.throw(e)
+            except StopIteration as stop:  # For a read with ``within``, this is a miss.
+                return stop.value  # type: ignore[no-any-return]
+            operation.close()
+            raise
+        return self._run_on(checkout, operation, first)
 
     def _shortage(self, channels: Collection[BlockingChannel]) -> str:
         """Return why the process cannot afford another channel, or an empty string if it can.

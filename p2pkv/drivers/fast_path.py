@@ -27,9 +27,9 @@ from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.drivers.shared_index import ANY_BYTES, LocalIndexes
 from p2pkv.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.operations.abandoned_writes import Abandoned
-from p2pkv.operations.arguments import encode_key, encode_keys, nanoseconds
+from p2pkv.operations.arguments import CHANGES, Change, encode_key, encode_keys, nanoseconds
 from p2pkv.operations.batches import Make
-from p2pkv.operations.cache_reads import CacheReads
+from p2pkv.operations.cache_reads import ORDINARY
 from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.routing import Router, RoutingTable, known_flags
 from p2pkv.protocol.checksums import READING
@@ -40,7 +40,7 @@ GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Ki
 DELETE: Final = int(Kind.DELETE)
 PUT_PARTS: Final = PUT | 1 << 8
 """A put whose values may be sequences of parts. ``client/python_call.c`` knows this bit."""
-WRITES: Final = frozenset({PUT, PUT_PARTS, DELETE})
+WRITES: Final = frozenset({PUT, PUT_PARTS, *map(int, CHANGES.values())})
 
 TIME_PARTS: Final = 4
 """The native call may use the call's timeout divided by this number."""
@@ -95,7 +95,7 @@ class FastPath:
         self._wait_ns = _wait_ns(config.timeout_s)
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self._any_copy = config.read == "any"
-        self.reads = CacheReads()
+        self.reads = ORDINARY
         self._get = _pack(Get([], checksums=self._reading)) if self._reading else b""
 
     def coalescing(self, queue: Queue) -> FastPath:
@@ -130,17 +130,19 @@ class FastPath:
             return None
         return self._request(kind, keys, values, None, _pack(options), wait_ns)
 
-    def delete(self, keys: list[Any], timeout: Seconds | None) -> Outcome:
-        """Begins a DELETE, under the conditions of ``put``. A result is True if the key existed."""
+    def change(self, body: Change, keys: list[Any], timeout: Seconds | None) -> Outcome:
+        """Begins a DELETE, EXPIRE, PIN or UNPIN, under the conditions of ``put``. A result is True
+        if the key existed."""
         if self._tenant:
             keys = self._stored(keys)
+        kind = CHANGES[type(body)]
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
-        queue = self._queue if len(keys) == 1 else None
+        queue = self._queue if len(keys) == 1 and kind == DELETE else None
         if queue and (queued := queue(DELETE, keys[0], None, None, wait_ns)):
             return queued
         if self._abandoned or self._router.silent:
             return None
-        return self._request(DELETE, keys, None, None, b"", wait_ns)
+        return self._request(kind, keys, None, None, _pack(body), wait_ns)
 
     def read(
         self,
@@ -163,19 +165,11 @@ class FastPath:
             keys = self._stored(keys)
         wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
         published = self._published
-        reader, packed = published.reader, self._get if kind == GET else b""
-        if ranges is not None:
-            if len(ranges) != len(keys) or self._router.near is not None:
-                return None
-            packed = b""  # Ranges have no checksums.
-        if options is not None:
-            if isinstance(options, Get):
-                options = msgspec.structs.replace(options, checksums=self._reading)
-            elif options.touch:  # A lookup in the index would not count as a use.
-                reader = None
-                if self._any_copy and self.reads.hits_only:
-                    options = msgspec.structs.replace(options, any_copy=True)
-            packed = _pack(options)
+        reader = published.reader
+        if ranges is not None and (len(ranges) != len(keys) or self._router.near is not None):
+            return None
+        if type(options) is Exists and options.touch:
+            reader = None  # A lookup in the index would not count as a use.
         if reader is not None:
             if kind == GET:
                 pools = self._router.memory.pools
@@ -184,6 +178,13 @@ class FastPath:
                 results, left = known_flags(reader.exists(keys))
             if not left:
                 return results
+        if options is None:
+            # Ranges have no checksums.
+            packed = self._get if kind == GET and ranges is None else b""
+        else:
+            packed = self._packed(options)
+            if kind != GET and options.within_ms and self.reads.limits_lookups:
+                wait_ns = min(wait_ns, options.within_ms * MILLISECOND_NS)
         if reader is None or len(left) == len(keys):
             if (
                 self._queue
@@ -205,6 +206,13 @@ class FastPath:
         rest = self._request(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
         return _merged(results, left, rest)
 
+    def _packed(self, options: Get | Exists) -> bytes:
+        if isinstance(options, Get):
+            return _pack(msgspec.structs.replace(options, checksums=self._reading))
+        if options.touch and self._any_copy and self.reads.hits_only:
+            options = msgspec.structs.replace(options, any_copy=True)
+        return _pack(options)
+
     def _stored(self, keys: list[Any]) -> list[bytes]:
         if len(keys) == 1:  # The checks of a batch would take longer than a read of the index.
             return [encode_key(keys[0], self._limits, self._tenant)]
@@ -216,7 +224,7 @@ def _request_with_near_cache(
 ) -> Outcome:
     """Wraps the native call for a client with a near cache. Gets that may involve the cache return
     None, so that Python handles them. Completed writes invalidate their keys in the cache."""
-    if kind == GET and not callable(buffers) and (buffers is None or near.bytes):
+    if kind == GET and (not isinstance(buffers, list) or near.bytes):
         return None
     outcome = ask(kind, keys, buffers, *more)
     if kind in WRITES and type(outcome) is list:

@@ -39,7 +39,7 @@ class ValueBatch(msgspec.Struct):
         if buffers is None:
             return ops.batch_get(keys, timeout, begun, options)
         if callable(buffers):
-            return ops.batch_get_fresh(ops.stored_keys(keys), buffers, timeout, begun)
+            return ops.batch_get_fresh(ops.stored_keys(keys), buffers, timeout, begun, options)
         if self.kind == GET:
             return ops.batch_get_into(keys, buffers, timeout, self.ranges, begun, options)
         if self.kind == PUT:

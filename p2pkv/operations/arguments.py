@@ -22,14 +22,23 @@ from p2pkv.protocol.wire import (
     COST_US_MAX,
     ONCE,
     PLAIN,
+    Delete,
     Exists,
+    Expire,
     Get,
+    Kind,
+    Pin,
     PutOptions,
+    Unpin,
     Usage,
 )
 from p2pkv.types import KEY_BYTES_MAX
 
 Key = str | bytes
+Change = Delete | Expire | Pin | Unpin
+"""The body of a write that carries no values."""
+CHANGES = {Delete: Kind.DELETE, Expire: Kind.EXPIRE, Pin: Kind.PIN, Unpin: Kind.UNPIN}
+DELETING, UNPINNING = Delete([]), Unpin([])
 
 TIMEOUT_S_MAX = 1e6
 TTL_S_MAX = 1e9
@@ -329,6 +338,21 @@ def put_options(
     )
 
 
+def within_ms(within: Seconds | None) -> int:
+    """Returns a read's ``within`` in milliseconds, or 0 for None. Raises InvalidArgument."""
+    return 0 if within is None else milliseconds("within", within)
+
+
+def expire_options(ttl: Seconds | None) -> Expire:
+    """Returns an EXPIRE's body without its keys. Raises InvalidArgument."""
+    return Expire([], 0 if ttl is None else milliseconds("ttl", ttl))
+
+
+def pin_options(ttl: Seconds) -> Pin:
+    """Returns a PIN's body without its keys. Raises InvalidArgument."""
+    return Pin([], milliseconds("ttl", ttl))
+
+
 def get_options(within: Seconds | None) -> Get | None:
     """Returns a get's body without its keys, or None if it has no options.
 
@@ -337,21 +361,23 @@ def get_options(within: Seconds | None) -> Get | None:
     return None if within is None else Get([], within_ms=milliseconds("within", within))
 
 
-def lookup_options(prefetch: bool, within: Seconds | None, reads: CacheReads) -> Exists | None:
+def lookup_options(
+    prefetch: bool, within: Seconds | None, reads: CacheReads, refreshes: bool = False
+) -> Exists | None:
     """Returns a lookup's body without its keys, or None if it has no options.
 
     Raises InvalidArgument.
     """
-    within_ms = 0 if within is None else milliseconds("within", within)
     defers_loads = reads.left_on_disk is not None
-    if not (prefetch or within_ms or defers_loads):
+    if within is None and not (prefetch or defers_loads):
         return None
     return Exists(
         [],
         touch=bool(prefetch),
         prefetch=bool(prefetch),
-        within_ms=within_ms,
+        within_ms=within_ms(within),
         defers_loads=defers_loads,
         hit_percent=reads.hit_percent,
         spare_ms=reads.spare_ms,
+        refreshes=bool(prefetch and refreshes),
     )

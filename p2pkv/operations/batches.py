@@ -5,6 +5,7 @@ Does no I/O.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import compress
@@ -14,7 +15,7 @@ import msgspec
 
 from p2pkv.errors import OutOfRange, ProtocolError, QuotaExceeded, TooLarge
 from p2pkv.operations.near_cache import WHOLE, Span
-from p2pkv.operations.outcomes import name_of, over_own_limit
+from p2pkv.operations.outcomes import TOO_LATE, name_of, over_own_limit
 from p2pkv.operations.retries import BatchOperation
 from p2pkv.operations.routing import ValuePlace
 from p2pkv.protocol import payloads, wire
@@ -585,6 +586,28 @@ class FlagBatch(BatchOperation):
             super().settle(item, status)
 
 
+class TtlBatch(BatchOperation):
+    """A query whose results are the keys' remaining seconds, infinity, or None for a miss."""
+
+    kind = Kind.TTL
+
+    def request(self, to: Member, items: Sequence[int]) -> Request:
+        return Request(to, Kind.TTL, wire.AskTtls(self.keys_of(items)))
+
+    def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
+        body: wire.Ttls = expect(reply, Kind.TTLS)
+        statuses = body.statuses or bytes(len(items))
+        check_number("statuses", len(statuses), len(items))
+        check_number("TTLs", len(body.ttls_ms), len(items))
+        rows = zip(statuses, body.ttls_ms, strict=True)
+        self.put_results(items, [None if status else ms / 1000 or math.inf for status, ms in rows])
+        return statuses if statuses.strip(_HIT_OR_MISS) else b""
+
+    def settle(self, item: int, status: int) -> None:
+        if status != Status.MISS:
+            super().settle(item, status)
+
+
 class CommitOne(BatchOperation):
     """The commit of one allocation. On any member but the allocating one, it fails with Conflict.
 
@@ -635,6 +658,7 @@ class MatchBatch(BatchOperation):
         super().__init__(keys, buckets)
         self.body = body
         self.first_miss = len(keys)
+        self.misses_late = False
 
     def resume(self, results: list[Any]) -> None:
         self.first_miss = matched(results)
@@ -668,7 +692,9 @@ class MatchBatch(BatchOperation):
 
         Raises the error of a key before that miss.
         """
-        for result in self.results[: self.first_miss]:
+        for i, result in enumerate(self.results[: self.first_miss]):
+            if self.misses_late and isinstance(result, TOO_LATE):
+                return i
             if result is not None:
                 raise result
         return self.first_miss

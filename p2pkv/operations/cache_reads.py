@@ -10,7 +10,7 @@ from p2pkv.types import Member
 
 
 class CacheReads(NamedTuple):
-    """The read options of one client. The defaults give ordinary reads."""
+    """The read options of one client. ``ORDINARY`` has those of a plain client."""
 
     hits_only: bool = False
     """If True, a key whose miss cannot be confirmed fails immediately with ``Unconfirmed``.
@@ -28,6 +28,12 @@ class CacheReads(NamedTuple):
     hit_percent: int = 0
     """This field and the next are those of ``wire.Exists``."""
     spare_ms: int = 0
+    limits_lookups: bool = False
+    """If True, a lookup's ``within`` limits the whole call. For an engine it limits only loads from
+    disk, and its circuit breakers need the error of a node that does not respond."""
+
+
+ORDINARY = CacheReads(limits_lookups=True)
 
 
 class Unconfirmed(Stalled):

@@ -15,17 +15,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from p2pkv import ring
-from p2pkv.clock import MILLISECOND_NS, Seconds
+from p2pkv.clock import Seconds
 from p2pkv.config import ClientConfig, config_sources
-from p2pkv.errors import DeadlineExceeded, InvalidArgument, Miss, P2PKVError, Stalled, Unreachable
+from p2pkv.errors import InvalidArgument, Miss, P2PKVError, Unreachable
 from p2pkv.operations import large_values, scans
 from p2pkv.operations.arguments import (
+    CHANGES,
+    DELETING,
     OFFSET_MAX,
+    UNPINNING,
+    Change,
     Key,
     checked_usage,
     encode_key,
@@ -36,13 +40,16 @@ from p2pkv.operations.arguments import (
     encode_target,
     encode_value,
     encode_values,
+    expire_options,
+    get_options,
     listed,
     lookup_options,
-    milliseconds,
     nanoseconds,
     node_names,
     pairs_of,
+    pin_options,
     whole_number,
+    within_ms,
 )
 from p2pkv.operations.batches import (
     FlagBatch,
@@ -54,14 +61,14 @@ from p2pkv.operations.batches import (
     MatchBatch,
     PutBatch,
     PutFromSource,
+    TtlBatch,
     ViewBatch,
 )
-from p2pkv.operations.cache_reads import CacheReads
+from p2pkv.operations.cache_reads import ORDINARY
 from p2pkv.operations.corrupt_values import recheck
-from p2pkv.operations.near_cache import NearCache
 from p2pkv.operations.node_reports import stats_of
 from p2pkv.operations.oom_causes import name_obstacles
-from p2pkv.operations.outcomes import all_of, name_of, only, refusal
+from p2pkv.operations.outcomes import TOO_LATE, all_of, late_as, name_of, only, refusal
 from p2pkv.operations.prefixes import Locator, Prefix
 from p2pkv.operations.retries import keyed
 from p2pkv.operations.routing import (
@@ -88,6 +95,8 @@ from p2pkv.protocol.requests import (
 from p2pkv.protocol.scatter_gather import Copy, Parts
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 from p2pkv.types import Member
+
+T = TypeVar("T")
 
 
 class Operations:
@@ -118,7 +127,7 @@ class Operations:
         self.router = router or Router()
         self.memory = self.router.memory
         self.any_copy = config.read == "any"
-        self.reads = CacheReads()
+        self.reads = ORDINARY
         self._reading = READING.get(config.checksums, Checksums.NONE)
         self.verifies_all = self._reading == Checksums.ALL
         """True if the CPU has to compare each value that is read with its checksum."""
@@ -161,13 +170,37 @@ class Operations:
         ctx.bucket_count = table.bucket_count
         return ring.buckets_of(keys, table.bucket_count)
 
+    def _read(
+        self,
+        keys: list[bytes],
+        timeout: Seconds | None,
+        begun: PartialResult | None,
+        limit_ms: int,
+        read: Callable[[CallContext, list[int]], Operation[list[Any]]],
+        miss: Any = None,
+    ) -> Operation[list[Any]]:
+        """Runs ``read(ctx, buckets)``. A key that has no result within the limit gets ``miss``."""
+        ctx = self.context(timeout, begun)
+        if not keys:
+            return []
+        if not (limit_ms and (yield from ctx.limit(limit_ms))):
+            return (yield from read(ctx, (yield from self._buckets(ctx, keys))))
+        try:
+            return late_as(miss, (yield from read(ctx, (yield from self._buckets(ctx, keys)))))
+        except TOO_LATE:  # There is no ring, or no connection was free.
+            return [miss] * len(keys)
+
     # -- get
 
     def get(
-        self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
+        self,
+        key: Key,
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
+        options: Get | None = None,
     ) -> Operation[bytes | None]:
         keys = [self.stored_key(key)]
-        value: bytes | None = only((yield from self._get(keys, None, timeout, begun)))
+        value: bytes | None = only((yield from self._get(keys, None, timeout, begun, options)))
         return value
 
     def places(self, keys: list[bytes]) -> list[ValuePlace | None]:
@@ -212,11 +245,12 @@ class Operations:
         self, keys: list[bytes], timeout: Seconds | None, options: Get | None
     ) -> Operation[list[Any]]:
         """Requests value locations from remote nodes. Returns the results of ``LocateBatch``."""
-        ctx = self.context(timeout)
-        buckets = yield from self._buckets(ctx, keys)
-        op = LocateBatch(keys, buckets, self.copy, self.router.routes)
-        op.within_ms = options.within_ms if options else 0
-        return (yield from self._run_get(ctx, op))
+
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            op = LocateBatch(keys, buckets, self.copy, self.router.routes)
+            return self._run_get(ctx, op, options)
+
+        return self._read(keys, timeout, None, _limit_ms(options), read)
 
     def get_into(
         self,
@@ -226,12 +260,14 @@ class Operations:
         offset: int = 0,
         length: int | None = None,
         begun: PartialResult | None = None,
+        options: Get | None = None,
     ) -> Operation[int | None]:
         keys, targets = [self.stored_key(key)], [encode_target(target, self.memory)]
         if offset == 0 and length is None:
-            results = yield from self._get(keys, targets, timeout, begun)
+            results = yield from self._get(keys, targets, timeout, begun, options)
         else:
-            results = yield from self._get_ranges(keys, targets, [(offset, length)], timeout, begun)
+            ranges = [(offset, length)]
+            results = yield from self._get_ranges(keys, targets, ranges, timeout, begun, options)
         copied: int | None = only(results)
         return copied
 
@@ -271,10 +307,11 @@ class Operations:
         length: int | None,
         timeout: Seconds | None = None,
         begun: PartialResult | None = None,
+        options: Get | None = None,
     ) -> Operation[bytes | None]:
         keys, ranges = [self.stored_key(key)], [(offset, length)]
         value: bytes | None = only(
-            (yield from self._get_ranges(keys, None, ranges, timeout, begun))
+            (yield from self._get_ranges(keys, None, ranges, timeout, begun, options))
         )
         return value
 
@@ -284,9 +321,10 @@ class Operations:
         ranges: Iterable[Any],
         timeout: Seconds | None = None,
         begun: PartialResult | None = None,
+        options: Get | None = None,
     ) -> Operation[list[bytes | None]]:
         encoded = self.stored_keys(keys)
-        return all_of((yield from self._get_ranges(encoded, None, ranges, timeout, begun)))
+        return all_of((yield from self._get_ranges(encoded, None, ranges, timeout, begun, options)))
 
     def batch_get_fresh(
         self,
@@ -294,44 +332,51 @@ class Operations:
         make: Make,
         timeout: Seconds | None = None,
         begun: PartialResult | None = None,
+        options: Get | None = None,
     ) -> Operation[list[memoryview | None]]:
         """Reads each value into the writable memory that ``make(size)`` returns for it."""
-        ctx = self.context(timeout, begun)
-        buckets = yield from self._buckets(ctx, keys)
-        op = GetFresh(keys, buckets, self.copy, make, self.limits.value_bytes_max, self._reading)
-        return all_of((yield from self._run_get(ctx, op, begun, make)))
+
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            size_max = self.limits.value_bytes_max
+            op = GetFresh(keys, buckets, self.copy, make, size_max, self._reading)
+            return self._get_near(ctx, op, options, begun)
+
+        return all_of((yield from self._read(keys, timeout, begun, _limit_ms(options), read)))
 
     def batch_get_views(
         self, keys: Iterable[Key], timeout: Seconds | None = None, options: Get | None = None
     ) -> Operation[list[memoryview | None]]:
         """Returns read-only views, which point into a local node's memory where possible."""
-        if options is not None:
-            raise InvalidArgument(
-                "within: cannot be combined with zero_copy; pass it to batch_exists"
-            )
-        return all_of((yield from self._views(self.stored_keys(keys), timeout)))
+        return all_of((yield from self._views(self.stored_keys(keys), timeout, options)))
 
-    def get_view(self, key: Key, timeout: Seconds | None = None) -> Operation[memoryview | None]:
+    def get_view(
+        self, key: Key, timeout: Seconds | None = None, options: Get | None = None
+    ) -> Operation[memoryview | None]:
         """Returns a view of one value, as ``batch_get_views`` does."""
-        results = yield from self._views([self.stored_key(key)], timeout)
+        results = yield from self._views([self.stored_key(key)], timeout, options)
         view: memoryview | None = only(results)
         return view
 
-    def _views(self, keys: list[bytes], timeout: Seconds | None) -> Operation[list[Any]]:
-        if self._reading == Checksums.ALL or (self._reading and not all(self.memories(keys))):
-            values = yield from self._get(keys, None, timeout, None)  # Only copies are verified.
-        else:
-            ctx = self.context(timeout)
-            buckets = yield from self._buckets(ctx, keys)
+    def _views(
+        self, keys: list[bytes], timeout: Seconds | None, options: Get | None
+    ) -> Operation[list[Any]]:
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
             op = ViewBatch(keys, buckets, self.copy)
-            values = yield from self._run_get(ctx, op)
+            values = yield from self._run_get(ctx, op, options)
             if op.to_copy:
                 rest = [keys[i] for i in op.to_copy]
                 buckets = yield from self._buckets(ctx, rest)
                 copying = GetBatch(rest, buckets, self.copy, checksums=self._reading)
-                copies = yield from self._run_get(ctx, copying)
+                copies = yield from self._run_get(ctx, copying, options)
                 for i, value in zip(op.to_copy, copies, strict=True):
                     values[i] = value
+            return values
+
+        if self._reading == Checksums.ALL or (self._reading and not all(self.memories(keys))):
+            # Only copies are verified.
+            values = yield from self._get(keys, None, timeout, None, options)
+        else:
+            values = yield from self._read(keys, timeout, None, _limit_ms(options), read)
         return [memoryview(value) if isinstance(value, bytes) else value for value in values]
 
     def _get(
@@ -342,15 +387,11 @@ class Operations:
         begun: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
-        ctx = self.context(timeout, begun)
-        if not keys:
-            return []
-        buckets = yield from self._buckets(ctx, keys)
-        op = GetBatch(keys, buckets, self.copy, targets, checksums=self._reading)
-        op.within_ms = options.within_ms if options else 0
-        if self.router.near:
-            return (yield from self._get_near(ctx, op, self.router.near, begun))
-        return (yield from self._run_get(ctx, op, begun))
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            op = GetBatch(keys, buckets, self.copy, targets, checksums=self._reading)
+            return self._get_near(ctx, op, options, begun)
+
+        return self._read(keys, timeout, begun, _limit_ms(options), read)
 
     def _get_ranges(
         self,
@@ -358,49 +399,51 @@ class Operations:
         targets: list[Parts] | None,
         ranges: Iterable[Any],
         timeout: Seconds | None,
-        partial_result: PartialResult | None,
+        begun: PartialResult | None,
         options: Get | None = None,
     ) -> Operation[list[Any]]:
         starts, lengths = encode_ranges(ranges, len(keys))
-        ctx = self.context(timeout, partial_result)
-        buckets = yield from self._buckets(ctx, keys)
-        op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
-        op.within_ms = options.within_ms if options else 0
-        if self.router.near is None:
-            return (yield from self._run_get(ctx, op, partial_result))
-        # Fetch into private buffers first. The caller's targets may overlap, so their contents are
-        # not safe to put in the near cache.
-        own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
-        own.within_ms = op.within_ms
-        values = op.results = yield from self._get_near(ctx, own, self.router.near)
-        if targets is not None:
-            found = [i for i, value in enumerate(values) if isinstance(value, bytes)]
-            op.take_views(found, [memoryview(values[i]) for i in found])
-        return op.results
+
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            op = GetRanges(keys, buckets, self.copy, targets, starts, lengths)
+            if self.router.near is None:
+                return (yield from self._run_get(ctx, op, options, begun))
+            # Fetch into private buffers first. The caller's targets may overlap, so their contents
+            # are not safe to put in the near cache.
+            own = GetRanges(keys, buckets, self.copy, None, starts, lengths)
+            values = op.results = yield from self._get_near(ctx, own, options)
+            if targets is not None:
+                found = [i for i, value in enumerate(values) if isinstance(value, bytes)]
+                op.take_views(found, [memoryview(values[i]) for i in found])
+            return op.results
+
+        return self._read(keys, timeout, begun, _limit_ms(options), read)
 
     def _get_near(
         self,
         ctx: CallContext,
         op: GetBatch,
-        near: NearCache,
-        partial_result: PartialResult | None = None,
+        options: Get | None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[Any]]:
-        """Runs a get through the near cache, and adds the write-once values it fetches."""
+        """Runs a get through the near cache, if any, and adds the write-once values it fetches."""
+        if (near := self.router.near) is None:
+            return (yield from self._run_get(ctx, op, options, begun))
         keys, op.tell_once = op.keys, True
-        partial_result, left = partial_result or PartialResult(*unknown(len(keys))), []
-        op.resume(partial_result.results)
-        for i in partial_result.left:
+        begun, left = begun or PartialResult(*unknown(len(keys))), []
+        op.resume(begun.results)
+        for i in begun.left:
             if (value := near.get(keys[i], op.span(i), ctx.began)) is None:
                 left.append(i)
             elif op.targets is None:
                 op.results[i] = value
             else:
                 op.take_views([i], [memoryview(value)])
-        if left or partial_result.sent:
+        if left or begun.sent:
             with near.fetching(keys) as fetch:
-                yield from self._run_get(ctx, op, replace(partial_result, left=left))
+                yield from self._run_get(ctx, op, options, replace(begun, left=left))
                 for i in op.once:
-                    if isinstance(op.results[i], bytes):
+                    if isinstance(op.results[i], bytes | memoryview):
                         near.put(fetch, keys[i], op.span(i), op.results[i], ctx.began)
         return op.results
 
@@ -408,27 +451,21 @@ class Operations:
         self,
         ctx: CallContext,
         op: GetBatch,
-        partial_result: PartialResult | None = None,
-        make: Make | None = None,
+        options: Get | None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[Any]]:
-        op.any_copy = self.any_copy
+        op.any_copy, op.within_ms = self.any_copy, _limit_ms(options)
         op.hot = self.any_copy and op.kind == Kind.GET
-        absent_at = ctx.began + op.within_ms * MILLISECOND_NS
-        if timed := ctx.began < absent_at <= ctx.deadline:
-            ctx.deadline = absent_at
-        yield from keyed(ctx, op, begun=partial_result)
+        yield from keyed(ctx, op, begun=begun)
         if op.suspects:
             yield from recheck(ctx, op)
         for i in op.large:
             key, target = op.keys[i], op.targets[i] if op.targets else None
-            part = op.span(i)
+            part, make = op.span(i), op.make if isinstance(op, GetFresh) else None
             in_pieces = large_values.get_large(
                 ctx, self.copy, key, op.buckets[i], target, *part, make, bool(self._reading)
             )
             op.results[i] = yield from _caught(self._large_gets.run(ctx, op.buckets[i], in_pieces))
-        if timed:
-            late = DeadlineExceeded, Stalled, Unreachable
-            op.results = [None if isinstance(result, late) else result for result in op.results]
         return op.results
 
     # -- put
@@ -537,9 +574,14 @@ class Operations:
     # -- existence checks, deletes, pins and expiry
 
     def exists(
-        self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
+        self,
+        key: Key,
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
+        options: Exists | None = None,
     ) -> Operation[bool]:
-        return bool(only((yield from self._exists([self.stored_key(key)], timeout, begun))))
+        keys, limit_ms = [self.stored_key(key)], self._lookup_limit_ms(options)
+        return bool(only((yield from self._exists(keys, timeout, begun, options, limit_ms))))
 
     def batch_exists(
         self,
@@ -548,35 +590,66 @@ class Operations:
         begun: PartialResult | None = None,
         options: Exists | None = None,
     ) -> Operation[list[bool]]:
-        encoded = self.stored_keys(keys)
-        return (
-            all_of((yield from self._exists(encoded, timeout, begun, options))) if encoded else []
-        )
+        encoded, limit_ms = self.stored_keys(keys), self._lookup_limit_ms(options)
+        return all_of((yield from self._exists(encoded, timeout, begun, options, limit_ms)))
 
-    def prefetch(self, keys: Iterable[Key], timeout: Seconds | None = None) -> Operation[int]:
-        if self.router.near is None:
-            return sum(
-                (
-                    yield from self.batch_exists(
-                        keys, timeout, options=lookup_options(True, None, self.reads)
-                    )
-                )
-            )
-        values = yield from self.batch_get(keys, timeout)
-        return len(values) - values.count(None)
+    def prefetch(
+        self, keys: Iterable[Key], timeout: Seconds | None = None, within: Seconds | None = None
+    ) -> Operation[int]:
+        if self.router.near is not None:
+            values = yield from self.batch_get(keys, timeout, None, get_options(within))
+            return len(values) - values.count(None)
+        # The nodes are not told the limit, or they would not begin the loads that take longer.
+        encoded, options = self.stored_keys(keys), lookup_options(True, None, self.reads)
+        found = yield from self._exists(encoded, timeout, None, options, within_ms(within))
+        return sum(all_of(found))
 
     def _exists(
         self,
         keys: list[bytes],
         timeout: Seconds | None,
         begun: PartialResult | None,
-        options: Exists | None = None,
+        options: Exists | None,
+        limit_ms: int,
     ) -> Operation[list[Any]]:
-        body = self._lookup(options)
-        return (yield from self._flags(Kind.EXISTS, keys, body, timeout, begun))
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            op = FlagBatch(Kind.EXISTS, keys, buckets, self._lookup(options))
+            op.any_copy = self.any_copy
+            yield from keyed(ctx, op, begun=begun)
+            if op.on_disk and (left := self.reads.left_on_disk) is not None:
+                left.update(self.given_keys(op.on_disk))
+            return op.results
+
+        return self._read(keys, timeout, begun, limit_ms, read, miss=False)
 
     def _lookup(self, options: Exists | None) -> Callable[[list[bytes]], wire.Body]:
         return lambda keys: replace(options or Exists([]), keys=keys, any_copy=self.any_copy)
+
+    def _lookup_limit_ms(self, options: Exists | None) -> int:
+        return _limit_ms(options) if self.reads.limits_lookups else 0
+
+    def ttl(
+        self, key: Key, timeout: Seconds | None = None, within: Seconds | None = None
+    ) -> Operation[float | None]:
+        seconds: float | None = only(
+            (yield from self._ttls([self.stored_key(key)], timeout, within))
+        )
+        return seconds
+
+    def batch_ttl(
+        self, keys: Iterable[Key], timeout: Seconds | None = None, within: Seconds | None = None
+    ) -> Operation[list[float | None]]:
+        return all_of((yield from self._ttls(self.stored_keys(keys), timeout, within)))
+
+    def _ttls(
+        self, keys: list[bytes], timeout: Seconds | None, within: Seconds | None
+    ) -> Operation[list[Any]]:
+        def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
+            op = TtlBatch(keys, buckets)
+            yield from keyed(ctx, op)
+            return op.results
+
+        return self._read(keys, timeout, None, within_ms(within), read)
 
     def batch_delete(
         self,
@@ -584,54 +657,67 @@ class Operations:
         timeout: Seconds | None = None,
         begun: PartialResult | None = None,
     ) -> Operation[list[bool]]:
-        encoded = self.stored_keys(keys)
-        return all_of((yield from self._flags(Kind.DELETE, encoded, wire.Delete, timeout, begun)))
+        return all_of((yield from self._change(DELETING, self.stored_keys(keys), timeout, begun)))
 
     def delete(
         self, key: Key, timeout: Seconds | None = None, begun: PartialResult | None = None
     ) -> Operation[bool]:
-        data = self.stored_key(key)
-        results = yield from self._flags(Kind.DELETE, [data], wire.Delete, timeout, begun)
-        return bool(only(results))
+        keys = [self.stored_key(key)]
+        return bool(only((yield from self._change(DELETING, keys, timeout, begun))))
 
     def pin(
-        self, keys: Iterable[Key], ttl: Seconds, timeout: Seconds | None = None
+        self,
+        keys: Iterable[Key],
+        ttl: Seconds,
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[bool]]:
-        ms = milliseconds("ttl", ttl)
-        encoded = self.stored_keys(keys)
-        return all_of(
-            (yield from self._flags(Kind.PIN, encoded, lambda k: wire.Pin(k, ms), timeout))
-        )
+        body = pin_options(ttl)
+        return all_of((yield from self._change(body, self.stored_keys(keys), timeout, begun)))
 
-    def unpin(self, keys: Iterable[Key], timeout: Seconds | None = None) -> Operation[list[bool]]:
-        encoded = self.stored_keys(keys)
-        return all_of((yield from self._flags(Kind.UNPIN, encoded, wire.Unpin, timeout)))
+    def unpin(
+        self,
+        keys: Iterable[Key],
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
+    ) -> Operation[list[bool]]:
+        return all_of((yield from self._change(UNPINNING, self.stored_keys(keys), timeout, begun)))
 
     def expire(
-        self, key: Key, ttl: Seconds | None, timeout: Seconds | None = None
-    ) -> Operation[None]:
-        ms = 0 if ttl is None else milliseconds("ttl", ttl)
-        data = self.stored_key(key)
-        results = yield from self._flags(Kind.EXPIRE, [data], lambda k: wire.Expire(k, ms), timeout)
-        if not only(results):
-            raise Miss(f"{name_of(data)} was not found")
-
-    def _flags(
         self,
-        kind: Kind,
+        key: Key,
+        ttl: Seconds | None,
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
+    ) -> Operation[None]:
+        body, keys = expire_options(ttl), [self.stored_key(key)]
+        if not only((yield from self._change(body, keys, timeout, begun))):
+            raise self.miss_of(key)
+
+    def miss_of(self, key: Key) -> Miss:
+        return Miss(f"{name_of(self.stored_key(key))} was not found")
+
+    def batch_expire(
+        self,
+        keys: Iterable[Key],
+        ttl: Seconds | None,
+        timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
+    ) -> Operation[list[bool]]:
+        body = expire_options(ttl)
+        return all_of((yield from self._change(body, self.stored_keys(keys), timeout, begun)))
+
+    def _change(
+        self,
+        body: Change,
         keys: list[bytes],
-        body: Callable[[list[bytes]], wire.Body],
         timeout: Seconds | None,
-        partial_result: PartialResult | None = None,
+        begun: PartialResult | None,
     ) -> Operation[list[Any]]:
-        ctx = self.context(timeout, partial_result)
+        ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
-        op = FlagBatch(kind, keys, buckets, body)
-        op.any_copy = self.any_copy and kind == Kind.EXISTS
-        yield from keyed(ctx, op, begun=partial_result)
-        if op.on_disk and (left := self.reads.left_on_disk) is not None:
-            start = len(self.router.tenant)
-            left.update([key[start:] for key in op.on_disk])
+        op = FlagBatch(CHANGES[type(body)], keys, buckets, lambda some: replace(body, keys=some))
+        yield from keyed(ctx, op, begun=begun)
         return op.results
 
     # -- prefixes
@@ -644,19 +730,40 @@ class Operations:
         options: Exists | None = None,
     ) -> Operation[int]:
         """Returns how many keys exist before the first miss. Each owner gets one message."""
-        encoded, ctx = self.stored_keys(keys), self.context(timeout, begun)
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), self._lookup(options))
-        op.any_copy = self.any_copy
-        yield from keyed(ctx, op, begun=begun)
-        return op.count()
+
+        def count(ctx: CallContext, op: MatchBatch) -> Operation[int]:
+            yield from keyed(ctx, op, begun=begun)
+            return op.count()
+
+        return self._match(keys, timeout, begun, options, count, 0)
 
     def locate_prefix(
-        self, keys: Iterable[Key], timeout: Seconds | None = None
+        self, keys: Iterable[Key], timeout: Seconds | None = None, options: Exists | None = None
     ) -> Operation[Prefix]:
-        encoded, ctx = self.stored_keys(keys), self.context(timeout)
-        op = MatchBatch(encoded, (yield from self._buckets(ctx, encoded)), self._lookup(None))
-        op.any_copy = self.any_copy
-        return (yield from self._locator.locate(ctx, op))
+        return self._match(keys, timeout, None, options, self._locator.locate, Prefix(0, {}))
+
+    def _match(
+        self,
+        keys: Iterable[Key],
+        timeout: Seconds | None,
+        begun: PartialResult | None,
+        options: Exists | None,
+        run: Callable[[CallContext, MatchBatch], Operation[T]],
+        missed: T,
+    ) -> Operation[T]:
+        encoded, ctx = self.stored_keys(keys), self.context(timeout, begun)
+        limit_ms = self._lookup_limit_ms(options)
+        is_limited = bool(limit_ms and (yield from ctx.limit(limit_ms)))
+        try:
+            op = MatchBatch(
+                encoded, (yield from self._buckets(ctx, encoded)), self._lookup(options)
+            )
+            op.any_copy, op.misses_late = self.any_copy, is_limited
+            return (yield from run(ctx, op))
+        except TOO_LATE:
+            if is_limited:
+                return missed
+            raise
 
     def scan_cursor(self, prefix: Key, page: int, pages: int = 1) -> ScanCursor:
         """Returns the cursor of a scan that may list ``pages`` at once. Raises InvalidArgument."""
@@ -756,6 +863,10 @@ class Operations:
         ctx, wanted = self.context(timeout), {nodes} if isinstance(nodes, str) else set(nodes)
         members = [m for m in (yield from self._chosen(ctx, ())) if not wanted or m.node in wanted]
         return (yield from stats_of(ctx, members))
+
+
+def _limit_ms(options: Get | Exists | None) -> int:
+    return options.within_ms if options else 0
 
 
 def _raise_if_denied(responses: Iterable[RequestResult], what: str) -> None:

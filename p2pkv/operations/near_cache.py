@@ -33,7 +33,7 @@ class NearCache:
 
     def __init__(self, bytes_max: int, age_max_ns: int) -> None:
         self.bytes = 0
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._age_max = age_max_ns
         self._entries: OrderedDict[tuple[bytes, Span], tuple[bytes, int]] = OrderedDict()
         self._spans: dict[bytes, set[Span]] = {}
@@ -66,15 +66,17 @@ class NearCache:
         finally:
             del self._fetches[id(fetch)]
 
-    def put(self, fetch: set[bytes], key: bytes, span: Span, value: bytes, asked_ns: int) -> None:
+    def put(
+        self, fetch: set[bytes], key: bytes, span: Span, value: bytes | memoryview, asked_ns: int
+    ) -> None:
         with self._lock:
-            if key not in fetch or _size(key, value) > self._bytes_max:
+            if key not in fetch or _size(key, value) > self.bytes_max:
                 return
             self._drop(key, span)
-            self._entries[key, span] = value, asked_ns
+            self._entries[key, span] = bytes(value), asked_ns
             self._spans.setdefault(key, set()).add(span)
             self.bytes += _size(key, value)
-            while self.bytes > self._bytes_max:
+            while self.bytes > self.bytes_max:
                 self._drop(*next(iter(self._entries)))
 
     def after(self, write: Operation[T], keys: Sequence[bytes] | None) -> Operation[T]:
@@ -108,5 +110,5 @@ class NearCache:
                 del self._spans[key]
 
 
-def _size(key: bytes, value: bytes) -> int:
+def _size(key: bytes, value: bytes | memoryview) -> int:
     return len(key) + len(value) + ENTRY_BYTES

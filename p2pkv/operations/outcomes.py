@@ -11,6 +11,7 @@ from typing import Any
 from p2pkv import errors
 from p2pkv.config.config_sources import variable_of
 from p2pkv.errors import P2PKVError, ProtocolError
+from p2pkv.protocol import release_0_11
 from p2pkv.protocol.tenants import slot_of, without_prefix
 from p2pkv.protocol.wire import Error, Fault, Status
 
@@ -19,6 +20,9 @@ RETRY = frozenset({Status.NOT_PRIMARY, Status.MOVING, Status.STALLED})
 
 PASSING_FAULTS = frozenset({Fault.NOT_READY, Fault.SESSIONS_MAX, Fault.NO_SESSION})
 """Retryable rejections of a whole request. The request has not run."""
+
+TOO_LATE = errors.DeadlineExceeded, errors.Stalled, errors.Unreachable
+"""The errors that a read with ``within`` reports as misses."""
 
 DEADLINE, DEFERRED = "deadline", "deferred"
 
@@ -81,6 +85,10 @@ def error_of(status: int, key: bytes) -> P2PKVError:
 
 def refusal(error: Error, what: str) -> P2PKVError:
     """Returns the error for a rejected request that is not retryable."""
+    if release_0_11.lacks_request(error.message):
+        return ProtocolError(
+            f"{what}: its node runs release 0.11, which lacks this call: upgrade it"
+        )
     return _REFUSALS.get(error.fault, ProtocolError)(f"{what}: refused: {error.message}")
 
 
@@ -116,6 +124,11 @@ def only(results: Sequence[Any]) -> Any:
     if isinstance(results[0], P2PKVError):
         raise results[0]
     return results[0]
+
+
+def late_as(miss: Any, results: list[Any]) -> list[Any]:
+    """Returns the results of a read with ``within``, with ``miss`` for each that came too late."""
+    return [miss if isinstance(result, TOO_LATE) else result for result in results]
 
 
 def all_of(results: list[Any]) -> list[Any]:

@@ -55,6 +55,14 @@ def disguised(record: Fields) -> Fields:
     return known
 
 
+# -- what it lacks
+
+
+def lacks_request(refusal: str) -> bool:
+    """Returns True if this is how it rejects a kind of request that a later release has added."""
+    return "unknown message kind" in refusal
+
+
 # -- how it is told from earlier releases
 
 

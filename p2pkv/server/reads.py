@@ -8,6 +8,7 @@ from itertools import compress
 from typing import Any
 
 from p2pkv import ring
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
@@ -45,6 +46,7 @@ class ReadHandlers:
             Kind.GET: self._get,
             Kind.EXISTS: self._exists,
             Kind.MATCH: self._match,
+            Kind.TTL: self._ttls,
             Kind.OPEN: self._open,
             Kind.READ: self._read,
             Kind.RELEASE: self._release,
@@ -125,6 +127,19 @@ class ReadHandlers:
         rows = zip(buckets, keys, store.presence(buckets, keys, now), strict=True)
         cold = [(b, key) for b, key, p in rows if p and p.on_disk and self._admission.is_settled(b)]
         return {key for b, key in cold if (block := find(b, key, now)) and block.flags & WRITE_ONCE}
+
+    def _ttls(self, session: Session, body: wire.AskTtls, frames: Frames, now: int) -> Response:
+        ttls_ms = [0] * len(body.keys)
+
+        def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
+            ends = self._store.expiries(buckets, keys, now)
+            for i, end in zip(items, ends, strict=True):
+                if end:
+                    ttls_ms[i] = max(1, (end - now) // MILLISECOND_NS)
+            return [Status.MISS if end is None else Status.OK for end in ends]
+
+        _, statuses, _ = self._admission.each(body.keys, now, run, reads=True)
+        return Kind.TTLS, wire.Ttls(statuses.statuses, ttls_ms), ()
 
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int

@@ -714,6 +714,11 @@ class Store:
         found: list[Presence | None] = self._call("presence", now, int(use), rows)
         return found
 
+    def expiries(self, buckets: Sequence[int], keys: Sequence[bytes], now: int) -> list[int | None]:
+        """Returns when each key expires, in memory or on disk: 0 for never, or None for a miss."""
+        ends: list[int | None] = self._call("expiries", now, list(zip(buckets, keys, strict=True)))
+        return ends
+
     def history(self, bucket: int, key: bytes, now: int) -> KeyAges | None:
         """Returns when the key was written, read and removed.
 

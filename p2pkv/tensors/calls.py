@@ -18,7 +18,15 @@ from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.host.thread_jobs import to_the_end
-from p2pkv.operations.arguments import Key, encode_parts, key_list, listed, pairs_of, put_options
+from p2pkv.operations.arguments import (
+    Key,
+    encode_parts,
+    get_options,
+    key_list,
+    listed,
+    pairs_of,
+    put_options,
+)
 from p2pkv.operations.batches import Make
 from p2pkv.operations.calls import Operations
 from p2pkv.operations.outcomes import all_of, name_of, only
@@ -28,10 +36,22 @@ from p2pkv.tensors import arrays, device_buffers, device_calls
 from p2pkv.tensors.arrays import HOST, TensorMemory, fresh_bytes
 from p2pkv.tensors.device_calls import STAGED, StepClient, Steps, TimeLeft, outcomes
 from p2pkv.tensors.header import HEADER_BYTES_MAX, decode
-from p2pkv.tensors.host_values import copy_into, tensor_of, value_of
+from p2pkv.tensors.host_values import (
+    Target,
+    copy_into,
+    gathered,
+    plain_targets,
+    target_of,
+    tensor_of,
+    value_of,
+)
 from p2pkv.tensors.staging import TensorDownloads, scattered
 
 T = TypeVar("T")
+
+OFF_LOOP_MIN = 256 << 10
+"""The asyncio client moves strided copies of this size to a thread. They take ten times as long as
+contiguous ones, which have a higher threshold (``drivers/transfers.py``)."""
 
 
 class WantedTensors:
@@ -50,13 +70,16 @@ class WantedTensors:
         framework: str | None,
     ) -> None:
         self.outs: list[Any] | None = None
-        self.memories: list[TensorMemory] = []
+        self.memories: list[TensorMemory | None] = []
+        """The memory of each of ``outs``, or None for one that is in ``plain``."""
+        self.plain: list[Target | None] = []
         if outs is None:
             self.framework, self.device = arrays.place_of(device, like, framework)
             arrays.imported(self.framework)
             return
         if device is not None or like is not None or framework is not None:
             raise InvalidArgument("out: cannot be combined with device, like or framework")
+        given = outs
         if not isinstance(outs, list):
             if getattr(outs, "ndim", None) == 0:
                 raise InvalidArgument("outs: must be a sequence, not a tensor without dimensions")
@@ -64,8 +87,14 @@ class WantedTensors:
         self.outs = outs
         if len(outs) != count:
             raise InvalidArgument(f"outs: {len(outs)} for {count} keys")
-        self.memories = [arrays.memory_of(out, writing=True) for out in outs]
-        devices = {memory.device for memory in self.memories if memory.layout.nbytes}
+        self.plain = plain_targets(given, outs)
+        rows = zip(outs, self.plain, strict=True)
+        self.memories = [
+            None if plain else arrays.memory_of(out, writing=True) for out, plain in rows
+        ]
+        devices = {memory.device for memory in self.memories if memory and memory.layout.nbytes}
+        if any(self.plain):
+            devices.add(HOST)
         if len(devices) > 1:
             raise InvalidArgument("outs: must all be on the host, or all on one GPU")
         self.framework, self.device = "numpy", devices.pop() if devices else HOST
@@ -102,25 +131,40 @@ def _get_into_host(
     If a target is too scattered, or its layout differs from the stored layout, the value is fetched
     into a temporary buffer and then copied.
     """
-    outs, memories = wanted.outs or (), wanted.memories
-    headers, targets, results = {}, [], {}
-    for i, memory in enumerate(memories):
-        if (runs := arrays.host_runs(memory)) is not None:
-            headers[i] = memory.header.encode()
-            targets.append((bytearray(len(headers[i])), *runs))
+    outs, memories, near = wanted.outs or (), wanted.memories, client._ops.router.near
+    # Only a value in private memory may enter the near cache.
+    size_min = near.bytes_max if near else 0
+    targets = {
+        i: target
+        for i, (plain, memory) in enumerate(zip(wanted.plain, memories, strict=True))
+        if (target := plain or (memory and target_of(memory))) and target[1] > size_min
+    }
+    results = {}
     if targets:
-        some = [keys[i] for i in headers]
-        sizes = yield from outcomes(client._read_into, some, targets, time.timeout())
-        for (i, header), target, size in zip(headers.items(), targets, sizes, strict=True):
-            if size is None or (isinstance(size, P2PKVError) and not isinstance(size, TooLarge)):
-                results[i] = size
-            elif target[0] == header and size == len(header) + memories[i].layout.nbytes:
+        some = keys if len(targets) == len(keys) else [keys[i] for i in targets]
+        buffers = [(bytearray(len(header)), *runs) for header, _, runs in targets.values()]
+        sizes = yield from outcomes(
+            client._read_into, some, buffers, time.timeout(), time.options()
+        )
+        for (i, target), buffer, size in zip(targets.items(), buffers, sizes, strict=True):
+            if size == target[1] and buffer[0] == target[0]:
                 results[i] = outs[i]
-    if rest := [i for i in range(len(keys)) if i not in results]:
-        values = yield client._read_new([keys[i] for i in rest], fresh_bytes, time.timeout())
-        for i, value in zip(rest, values, strict=True):
-            results[i] = copy_into(outs[i], memories[i], keys[i], value)
+            elif size is None or (isinstance(size, P2PKVError) and not isinstance(size, TooLarge)):
+                results[i] = size
+    if len(results) == len(keys):
+        return list(results.values())
+    rest = [i for i in range(len(keys)) if i not in results]
+    some = [keys[i] for i in rest]
+    values = yield client._read_new(some, fresh_bytes, time.timeout(), time.options())
+    copies = map(copy_into, [outs[i] for i in rest], [memories[i] for i in rest], some, values)
+    size = sum(len(value) for value in values if type(value) is memoryview)
+    results.update(zip(rest, (yield from _copying(client, size, list, copies)), strict=True))
     return [results[i] for i in range(len(keys))]
+
+
+def _copying(client: StepClient, size: int, copy: Callable[[Any], T], argument: Any) -> Steps[T]:
+    """Runs a function that copies this many bytes, and keeps a long copy off the event loop."""
+    return (yield client._block(copy, argument)) if size >= OFF_LOOP_MIN else copy(argument)
 
 
 def _put_tensors(
@@ -131,6 +175,9 @@ def _put_tensors(
     timeout: Seconds | None,
 ) -> Steps[list[Any]]:
     """Puts tensors that ``value_of`` has prepared. Returns each key's copy count or error."""
+    if to_gather := [value for value in values if type(value) is TensorMemory]:
+        size = sum(memory.layout.nbytes for memory in to_gather)
+        values = yield from _copying(client, size, gathered, values)
     if all(type(value) is list for value in values):
         return (yield from outcomes(client._put_parts, keys, values, options, timeout))
     ops = client._ops
@@ -150,6 +197,7 @@ def _get_tensors(
     keys: list[bytes],
     wanted: WantedTensors,
     timeout: Seconds | None,
+    options: Get | None,
     as_caller: Callable[..., Any] = call,
 ) -> Steps[list[Any]]:
     """Gets tensors, directly where possible and otherwise through pinned staging buffers.
@@ -157,10 +205,10 @@ def _get_tensors(
     ``as_caller`` runs a function with the calling thread's streams (see ``arrays.Caller``).
     """
     ops = client._ops
+    time = TimeLeft(ops, timeout, options)
     if wanted.device == HOST:
-        time = TimeLeft(ops, timeout)
         return (yield from _get_into_host(client, ops.given_keys(keys), wanted, time))
-    results = yield from _get_directly(client, keys, wanted, TimeLeft(ops, timeout), as_caller)
+    results = yield from _get_directly(client, keys, wanted, time, as_caller)
     left = [i for i, result in enumerate(results) if result is STAGED]
     outs = None if wanted.outs is None else [wanted.outs[i] for i in left]
     downloads = as_caller(
@@ -170,7 +218,7 @@ def _get_tensors(
         for part in downloads.groups:
             names = [keys[i] for i in left[part]]
             yield client._block(downloads.begin)
-            get = ops.batch_get_fresh(names, downloads.make, timeout)
+            get = ops.batch_get_fresh(names, downloads.make, timeout, None, time.options())
             values = yield from outcomes(client._driver.run, get)
             named = list(map(name_of, names))
             landed = yield client._block(as_caller, downloads.land, part, named, values)
@@ -260,7 +308,9 @@ class TensorCalls:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
 
-    def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
+    def _read_new(
+        self, keys: list[Any], make: Make, timeout: Seconds | None, options: Get | None
+    ) -> list[Any]:
         """Implemented by the client: reads values into buffers allocated by ``make(size)``.
 
         Returns each key's buffer, None for a miss, or its error.
@@ -351,6 +401,7 @@ class TensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
         """Return the tensor, or None if the key does not exist.
@@ -369,11 +420,12 @@ class TensorCalls:
         shape; ``out`` may then have been modified. Raises ConfigError if the framework is not
         installed. May also raise CorruptValue or DeviceError.
         """
+        options = get_options(within)
         if name := _host_framework(out, device, like, framework):
-            (value,) = self._read_new([key], fresh_bytes, timeout)
+            (value,) = self._read_new([key], fresh_bytes, timeout, options)
             return only([tensor_of(name, key, value)])
         outs = None if out is None else [out]
-        return only(self._get_tensors([key], outs, device, like, framework, timeout))
+        return only(self._get_tensors([key], outs, device, like, framework, timeout, options))
 
     def batch_get_tensor(
         self,
@@ -383,6 +435,7 @@ class TensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[Any]:
         """Return the tensors in the order of the keys, with None for each missing key.
@@ -392,11 +445,12 @@ class TensorCalls:
         through pinned memory are fetched in groups of 32 MiB, and ``timeout`` applies to each
         group.
         """
+        options = get_options(within)
         if name := _host_framework(outs, device, like, framework):
             keys = list(key_list(keys))
-            values = self._read_new(keys, fresh_bytes, timeout)
+            values = self._read_new(keys, fresh_bytes, timeout, options)
             return all_of(list(map(partial(tensor_of, name), keys, values)))
-        return all_of(self._get_tensors(keys, outs, device, like, framework, timeout))
+        return all_of(self._get_tensors(keys, outs, device, like, framework, timeout, options))
 
     def _get_tensors(
         self,
@@ -406,10 +460,11 @@ class TensorCalls:
         like: Any,
         framework: str | None,
         timeout: Seconds | None,
+        options: Get | None,
     ) -> list[Any]:
         encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
-        return self._run_steps(_get_tensors(self, encoded, wanted, timeout))
+        return self._run_steps(_get_tensors(self, encoded, wanted, timeout, options))
 
 
 class AsyncTensorCalls:
@@ -435,7 +490,9 @@ class AsyncTensorCalls:
         """The client implements this as the body of ``batch_get_into``."""
         raise NotImplementedError
 
-    async def _read_new(self, keys: list[Any], make: Make, timeout: Seconds | None) -> list[Any]:
+    async def _read_new(
+        self, keys: list[Any], make: Make, timeout: Seconds | None, options: Get | None
+    ) -> list[Any]:
         """Implemented by the client: reads values into buffers allocated by ``make(size)``.
 
         Returns each key's buffer, None for a miss, or its error.
@@ -515,14 +572,16 @@ class AsyncTensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> Any:
         """See ``Client.get_tensor``."""
+        options = get_options(within)
         if name := _host_framework(out, device, like, framework):
-            (value,) = await self._read_new([key], fresh_bytes, timeout)
+            (value,) = await self._read_new([key], fresh_bytes, timeout, options)
             return only([tensor_of(name, key, value)])
         outs = None if out is None else [out]
-        return only(await self._get_tensors([key], outs, device, like, framework, timeout))
+        return only(await self._get_tensors([key], outs, device, like, framework, timeout, options))
 
     async def batch_get_tensor(
         self,
@@ -532,14 +591,18 @@ class AsyncTensorCalls:
         device: Any = None,
         like: Any = None,
         framework: str | None = None,
+        within: Seconds | None = None,
         timeout: Seconds | None = None,
     ) -> list[Any]:
         """See ``Client.batch_get_tensor``."""
+        options = get_options(within)
         if name := _host_framework(outs, device, like, framework):
             keys = list(key_list(keys))
-            values = await self._read_new(keys, fresh_bytes, timeout)
+            values = await self._read_new(keys, fresh_bytes, timeout, options)
             return all_of(list(map(partial(tensor_of, name), keys, values)))
-        return all_of(await self._get_tensors(keys, outs, device, like, framework, timeout))
+        return all_of(
+            await self._get_tensors(keys, outs, device, like, framework, timeout, options)
+        )
 
     async def _get_tensors(
         self,
@@ -549,8 +612,11 @@ class AsyncTensorCalls:
         like: Any,
         framework: str | None,
         timeout: Seconds | None,
+        options: Get | None,
     ) -> list[Any]:
         encoded = self._ops.stored_keys(keys)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         as_caller = call if wanted.device == HOST else wanted.caller().run
-        return await self._run_steps(_get_tensors(self, encoded, wanted, timeout, as_caller))
+        return await self._run_steps(
+            _get_tensors(self, encoded, wanted, timeout, options, as_caller)
+        )

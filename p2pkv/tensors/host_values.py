@@ -12,22 +12,71 @@ from functools import lru_cache
 from typing import Any
 
 from p2pkv.config import Limits
-from p2pkv.errors import P2PKVError
+from p2pkv.errors import InvalidArgument, P2PKVError
 from p2pkv.operations.arguments import Key
 from p2pkv.operations.outcomes import name_of
+from p2pkv.protocol.buffers import bytes_of
 from p2pkv.tensors import arrays
 from p2pkv.tensors.arrays import TensorMemory
 from p2pkv.tensors.header import ALIGNMENT, TensorHeader, decode, measure
 from p2pkv.tensors.layouts import SHAPES_CACHED, packed
 from p2pkv.tensors.staging import check_same, outgoing
 
+Target = tuple[bytes, int, tuple[Any, ...]]
+"""The header and the size of the value that fits a host tensor, and the tensor's buffers."""
 
-def value_of(tensor: Any, limits: Limits) -> list[Any] | tuple[memoryview, TensorMemory]:
+
+def value_of(
+    tensor: Any, limits: Limits
+) -> list[Any] | tuple[memoryview, TensorMemory] | TensorMemory:
     """Prepares a tensor for a put like ``staging.outgoing``, with a fast path for numpy."""
     if type(tensor) is arrays.numpy().ndarray and tensor.flags.c_contiguous:
         header, has_buffer = _numpy_header(tensor.dtype, tensor.shape)
         return [header, tensor if has_buffer else tensor.ravel().view("u1")]
     return outgoing(tensor, limits)
+
+
+def gathered(values: list[Any]) -> list[Any]:
+    """Replaces each scattered host tensor among the results of ``value_of`` with a packed copy."""
+    return [_packed_copy(value) if type(value) is TensorMemory else value for value in values]
+
+
+def _packed_copy(memory: TensorMemory) -> list[Any]:
+    header, parts = arrays.host_parts(memory)
+    return [header.encode(), *parts]
+
+
+def plain_targets(given: Any, outs: list[Any]) -> list[Target | None]:
+    """Returns the targets of the contiguous host tensors that need no closer inspection.
+
+    That would take several times as long as a local read. ``outs`` has the items of ``given``.
+    """
+    ndarray, torch = arrays.numpy().ndarray, sys.modules.get("torch")
+    if outs and (type(given) is ndarray or (torch and type(given) is torch.Tensor)):
+        whole = arrays.memory_of(given, writing=True)
+        shape, strides, itemsize = whole.layout
+        is_packed = whole.layout == packed(shape, itemsize) and whole.layout.nbytes
+        if whole.device == arrays.HOST and is_packed and len(shape) > 1:
+            header = TensorHeader.of(whole.dtype, packed(shape[1:], itemsize)).encode()
+            view, step = whole.view(), strides[0]
+            size = len(header) + step
+            return [(header, size, (view[at : at + step],)) for at in range(0, len(view), step)]
+    return [_numpy_target(out) if type(out) is ndarray else None for out in outs]
+
+
+def _numpy_target(out: Any) -> Target | None:
+    if not (out.flags.carray and (size := out.nbytes)):
+        return None
+    header, has_buffer = _numpy_header(out.dtype, out.shape)
+    return header, len(header) + size, (out if has_buffer else out.ravel().view("u1"),)
+
+
+def target_of(memory: TensorMemory) -> Target | None:
+    """Returns the target for any host tensor, or None if its elements are too scattered."""
+    if (runs := arrays.host_runs(memory)) is None:
+        return None
+    header = memory.header.encode()
+    return header, len(header) + memory.layout.nbytes, runs
 
 
 @lru_cache(SHAPES_CACHED)
@@ -67,10 +116,32 @@ def _builder(module: Any, start: bytes) -> tuple[int, Callable[[memoryview, int]
         return 0, None
 
 
-def copy_into(out: Any, memory: TensorMemory, key: Key, value: Any) -> Any:
+def decode_tensor(value: Any, *, framework: str = "numpy") -> Any:
+    """Return the tensor in a value that ``put_tensor`` has stored, or None if ``value`` is None.
+
+    ``value`` is what a call such as ``scan`` or ``batch_get`` has returned. The result is a new
+    host tensor, as from ``get_tensor``. ``framework`` is "numpy" or "torch".
+
+    Raises TensorMismatch if the value is not a tensor, CorruptValue if it is damaged, and
+    ConfigError if the framework is not installed.
+    """
+    if framework not in ("numpy", "torch"):
+        raise InvalidArgument(f"framework = {framework!r}: must be numpy or torch")
+    arrays.imported(framework)
+    if value is None:
+        return None
+    stored = bytes_of(value, "value")
+    header = decode(stored, len(stored), "value")
+    elements = arrays.fresh_bytes(header.layout.nbytes)
+    elements[:] = stored[len(stored) - len(elements) :]
+    return arrays.host_array(framework, header, elements)
+
+
+def copy_into(out: Any, memory: TensorMemory | None, key: Key, value: Any) -> Any:
     """Copies a value's elements to ``out``, and returns it. Errors are as in ``tensor_of``."""
     if type(value) is not memoryview:
         return value
+    memory = memory or arrays.memory_of(out)
     try:
         header, data = _split(key, value)
         check_same(_name(key), header, memory)

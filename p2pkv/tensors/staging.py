@@ -109,18 +109,20 @@ def groups(sizes: Sequence[int], keys_max: int, bytes_max: int) -> list[slice]:
     return result
 
 
-def outgoing(tensor: Any, limits: Limits) -> tuple[memoryview, TensorMemory] | list[memoryview]:
+def outgoing(
+    tensor: Any, limits: Limits
+) -> tuple[memoryview, TensorMemory] | list[memoryview] | TensorMemory:
     """Prepares a tensor for a put. Raises InvalidArgument if it cannot be stored.
 
     Returns (header, memory) for a GPU tensor. For a host tensor, it returns a list of buffers that
-    starts with the header.
+    starts with the header, or the memory itself if that is too scattered to be sent in place.
     """
     memory = arrays.memory_of(tensor)
     # Check the size first, so that an oversized tensor is not copied in vain.
     check_value_size(memory.layout.nbytes, limits)
     if memory.device == HOST:
-        header, parts = arrays.host_parts(memory)
-        return [memoryview(header.encode()), *parts]
+        runs = arrays.host_runs(memory)
+        return memory if runs is None else [memoryview(memory.header.encode()), *runs]
     memory = _with_few_runs(tensor, memory)
     return memoryview(memory.header.encode()), memory
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import numpy as np
@@ -13,8 +17,18 @@ from clusters import Cluster
 from support import KINDS, Blocking, client_of, embedded_node
 from untimed import FOREVER_S
 
-from p2pkv import BatchError, Conflict, InvalidArgument, Miss, QuotaExceeded, TooLarge
+from p2pkv import (
+    BatchError,
+    Conflict,
+    InvalidArgument,
+    Miss,
+    QuotaExceeded,
+    TensorMismatch,
+    TooLarge,
+    decode_tensor,
+)
 from p2pkv.etcd_server import EtcdCluster
+from p2pkv.tensors import calls as tensor_calls
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 
 
@@ -179,6 +193,27 @@ def test_expire_sets_and_clears_a_ttl(kv: Any, name: str) -> None:
     wait_for(lambda: not kv.exists(name + "goes"), "the key expires")
     time.sleep(0.5)  # The first ttl is over then.
     assert kv.get(name + "stays") == b"x"
+
+
+def test_ttl_returns_the_remaining_seconds(kv: Any, name: str) -> None:
+    began = time.monotonic()
+    kv.put(name, b"x", ttl=timedelta(hours=1))
+    kv.put(name + "stays", b"x")
+    left, stays, missing = kv.batch_ttl([name, name + "stays", name + "none"])
+    assert (stays, missing, kv.ttl(name + "none")) == (math.inf, None, None)
+    assert 3600 >= left >= kv.ttl(name) >= 3599.99 - (time.monotonic() - began)
+
+
+def test_batch_expire_sets_and_clears_the_ttls_of_the_keys_that_exist(kv: Any, name: str) -> None:
+    keys = [f"{name}{i}" for i in range(20)]
+    kv.batch_put(dict.fromkeys(keys[1:], b"x"))
+    assert kv.batch_expire(keys, timedelta(days=1)) == [False] + [True] * 19
+    assert all(80_000 < left <= 86_400 for left in kv.batch_ttl(keys[1:]))
+    with pytest.raises(InvalidArgument, match="ttl"):
+        kv.batch_expire(keys, 0)
+    assert kv.batch_expire(iter(keys[1:]), None) == [True] * 19
+    assert kv.batch_ttl(keys) == [None] + [math.inf] * 19
+    assert kv.batch_expire([], 1) == kv.batch_ttl([]) == []
 
 
 def test_expire_of_a_missing_key_raises_miss(kv: Any, name: str) -> None:
@@ -357,3 +392,70 @@ def test_dictionary_access_of_the_blocking_client(cluster: Cluster, name: str) -
             kv[name]
         with pytest.raises(KeyError):
             del kv[name]
+
+
+def test_decode_tensor_reads_what_scan_and_batch_get_return(kv: Any, name: str) -> None:
+    tensor = np.arange(6, dtype=np.float16).reshape(2, 3).T
+    kv.put_tensor(name, tensor)
+    ((_, scanned),) = kv.scan(name)
+    value, missing = kv.batch_get([name, name + "none"], zero_copy=True)
+    for decoded in map(decode_tensor, (scanned, value)):
+        np.testing.assert_array_equal(decoded, tensor, strict=True)
+        assert decoded.flags.writeable
+    assert decode_tensor(missing) is None
+    with pytest.raises(TensorMismatch):
+        decode_tensor(b"no tensor")
+    with pytest.raises(InvalidArgument, match="framework = 'jax'"):
+        decode_tensor(scanned, framework="jax")
+
+
+def test_rows_of_a_matrix_get_only_tensors_of_their_type_and_shape(kv: Any, name: str) -> None:
+    row = np.arange(4, dtype=np.float32)
+    tensors = [row, row.astype(np.int32), row.reshape(2, 2), row[:2], row + 1]
+    keys = [f"{name}{i}" for i in range(len(tensors) + 1)]
+    kv.batch_put_tensor(dict(zip(keys, tensors, strict=False)))
+    for outs in np.zeros((6, 4), np.float32), list(np.zeros((6, 4), np.float32)):
+        with pytest.raises(BatchError) as error:
+            kv.batch_get_tensor(keys, outs=outs)
+        kinds = [np.ndarray, *[TensorMismatch] * 3, np.ndarray, type(None)]
+        assert list(map(type, error.value.results)) == kinds
+        np.testing.assert_array_equal([outs[0], outs[4]], [row, row + 1])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("has_out", [False, True])
+def test_the_near_cache_serves_tensors(
+    cluster: Cluster, name: str, kind: str, has_out: bool
+) -> None:
+    with client_of(kind, cluster, 1 << 20, path="tcp") as kv, cluster.client() as other:
+        kv.put_tensor(name, np.ones(4), write_once=True)
+        for _ in range(3):
+            tensor = kv.get_tensor(name, out=np.zeros(4) if has_out else None)
+            assert tensor.tolist() == [1] * 4
+            tensor[:] = 7  # This must not change the cached value.
+            other.delete(name)
+        kv.delete(name)
+        assert kv.get_tensor(name) is None
+
+
+def test_strided_tensors_are_copied_off_the_event_loop(
+    cluster: Cluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    threads = []
+
+    def noting(function: Any) -> Any:
+        return lambda *a: threads.append(threading.current_thread()) or function(*a)
+
+    for function in "gathered", "copy_into":
+        monkeypatch.setattr(tensor_calls, function, noting(getattr(tensor_calls, function)))
+    tensor = np.arange(1 << 18, dtype=np.float32).reshape(512, 512)[:, ::2]
+    out = np.zeros((512, 512), np.float32)[:, ::2]
+
+    async def main() -> None:
+        async with cluster.async_client() as kv:
+            await kv.put_tensor(name, tensor)
+            await kv.get_tensor(name, out=out)
+
+    asyncio.run(main())
+    np.testing.assert_array_equal(out, tensor)
+    assert [thread is threading.current_thread() for thread in threads] == [False, False]

@@ -656,3 +656,20 @@ def test_a_disk_too_large_to_drain_comes_back_with_its_node(etcd, tmp_path):
         assert cluster["n0"].said("more than drain_timeout_s")
         restart(cluster, "n0")
         assert wrong(kv, values) == []
+
+
+def test_trace_and_ttl_know_a_value_on_disk_and_one_that_was_loaded(etcd, tmp_path):
+    def trace():
+        where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
+        return command("trace", "k/000", *where)[1]["nodes"][0]
+
+    with Cluster(0, etcd=etcd, **SMALL) as cluster:
+        start(cluster, tmp_path, "n0")
+        with cluster.client() as kv:
+            fill(kv, b"k", ttl=3600)
+            assert 0 < kv.ttl("k/000") <= 3600
+            assert "on disk" in (cold := trace())["options"]
+            assert 0 < cold["expires_s"] <= 3600
+            kv.prefetch(["k/000"])
+            wait_for(lambda: trace()["loaded_s"] is not None, "the value is loaded")
+            assert trace()["written_s"] is None

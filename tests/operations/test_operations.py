@@ -44,8 +44,8 @@ from p2pkv.errors import (
     TooLarge,
     Unreachable,
 )
-from p2pkv.operations.arguments import encode_key, encode_value, view_of
-from p2pkv.operations.calls import Operations, ScanCursor, milliseconds
+from p2pkv.operations.arguments import encode_key, encode_value, milliseconds, view_of
+from p2pkv.operations.calls import Operations, ScanCursor
 from p2pkv.operations.scans import PAGES_LISTED, fetch_batches
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Pause, Reply

@@ -105,6 +105,11 @@ def test_each_key_gets_the_status_of_its_bucket_and_refused_ones_stay(
     assert mixed.untouched()
 
 
+def test_ttls_are_told_only_for_buckets_that_are_served(mixed: Mixed) -> None:
+    body = answered(mixed.host.ask(Kind.TTL, wire.AskTtls(mixed.keys)), Kind.TTLS)
+    assert (list(body.statuses), body.ttls_ms) == (MIXED_STATUSES, [0] * 4)
+
+
 @pytest.mark.parametrize("kind", KEYED, ids=lambda kind: kind.name)
 def test_a_fenced_node_serves_no_key(mixed: Mixed, kind: Kind) -> None:
     host = mixed.host
@@ -397,6 +402,20 @@ def test_exists_refreshes_recency_only_on_request(host: Host, touch: bool) -> No
     host.put({b"new": b"2"})
     assert host.statuses(Kind.EXISTS, wire.Exists([b"old", b"no"], touch)) == [OK, MISS]
     assert evicted_first(host, b"old", b"new") == [b"new" if touch else b"old"]
+
+
+@pytest.mark.parametrize("refreshes", [False, True])
+def test_a_refreshed_key_outlasts_a_later_one_that_was_read(host: Host, refreshes: bool) -> None:
+    host.put({b"old": b"1"})
+    host.put({b"new": b"2"})
+    host.get(b"new")
+    lookup = wire.Exists([b"old", b"no"], touch=True, prefetch=True, refreshes=refreshes)
+    assert host.statuses(Kind.EXISTS, lookup) == [OK, MISS]
+    while host.find(b"old") and host.find(b"new"):
+        size = min(MIB, max(64, host.store.stats().free_bytes)) - 64
+        host.put({(filler := b"filler%d" % host.requests): bytes(size)})
+        host.get(filler)
+    assert bool(host.find(b"old")) == refreshes
 
 
 def test_puts_report_each_key(host: Host) -> None:

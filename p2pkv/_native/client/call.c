@@ -136,7 +136,7 @@ static int begin_put(struct call *call, struct subrequest *sub) {
     return 1;
 }
 
-static int begin_delete(const struct call *call, struct subrequest *sub) {
+static int begin_change(const struct call *call, struct subrequest *sub) {
     if (was_left(sub->connection, call->began))
         return 0;
     sub->connection->unanswered = call->request;
@@ -152,7 +152,7 @@ int call_route(struct call *call) {
     FOR_EACH_SUBREQUEST(sub, call) {
         if (sub->count > call->routes->keys_max ||
             (call->kind == P2PKV_KIND_PUT && !begin_put(call, sub)) ||
-            (call->kind == P2PKV_KIND_DELETE && !begin_delete(call, sub)))
+            (call_is_change(call) && !begin_change(call, sub)))
             continue;
         if (call->kind == P2PKV_KIND_GET)
             sub->by_rdma = may_move(call, sub->connection);

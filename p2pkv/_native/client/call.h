@@ -112,7 +112,9 @@ static inline int takes_route(const p2pkv_client_connection *connection) {
 
 /* -- messages.c, which makes no system calls */
 
-/* Returns whether a read's request has options besides its keys. */
+/* Returns whether the call is a write without values: a DELETE, EXPIRE, PIN or UNPIN. */
+int call_is_change(const struct call *call);
+/* Returns whether a request has options besides its keys. */
 int call_has_options(const struct call *call);
 /* Returns how long the call may wait for sockets: `most_ns`, or a get's `within_ms` if that is set
  * and shorter. */

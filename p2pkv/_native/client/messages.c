@@ -42,6 +42,11 @@ static size_t fields_of_options(const struct call *call) {
     return p2pkv_unpack_array(&in);
 }
 
+int call_is_change(const struct call *call) {
+    return call->kind == P2PKV_KIND_DELETE || call->kind == P2PKV_KIND_EXPIRE ||
+           call->kind == P2PKV_KIND_PIN || call->kind == P2PKV_KIND_UNPIN;
+}
+
 int call_has_options(const struct call *call) {
     return call->options.iov_len > NO_KEYS_BYTES;
 }
@@ -155,7 +160,7 @@ static void write_put(const struct call *call, struct subrequest *sub) {
     frame(call, sub, kind, pack_put(pack_keys(sub, fields), call, sub));
 }
 
-/* Encodes a GET, EXISTS, MATCH or DELETE. A GET requests arena offsets for large values if the
+/* Encodes any request but a put. A GET requests arena offsets for large values if the
  * client can access the arena. This call then reads those values if it uses RDMA, and otherwise
  * leaves them to Python. */
 static void write_keys(const struct call *call, struct subrequest *sub) {
@@ -327,7 +332,7 @@ static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, 
         in->failed |= kind != P2PKV_KIND_STATUSES;
     else if (asked == P2PKV_KIND_PUT && kind == P2PKV_KIND_STATUSES && fields > 0)
         unpack_stored(in, sub, fields);
-    else if ((asked == P2PKV_KIND_EXISTS || asked == P2PKV_KIND_DELETE) &&
+    else if ((asked == P2PKV_KIND_EXISTS || call_is_change(call)) &&
              kind == P2PKV_KIND_STATUSES && fields > 0)
         unpack_statuses(in, sub, P2PKV_MISS);
     else if (asked == P2PKV_KIND_MATCH && kind == P2PKV_KIND_MATCHED &&

@@ -187,7 +187,11 @@ uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *r
         add_matched(body, request);
     else
         p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
+    struct p2pkv_touches touches = {.how = P2PKV_TOUCH_SHARED};
     P2PKV_EACH(item, request) {
+        /* A touch clears the reference bit, so it comes before the mark. */
+        if (request->refreshes && item->ref)
+            p2pkv_touch_key(service->store, &touches, &item->key, now);
         /* A deferred value counts as read when the client requests it again. */
         if (item->status == P2PKV_DEFERRED)
             item->ref = 0;

@@ -183,6 +183,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         request->defers_loads = flag(p) && kind == P2PKV_KIND_EXISTS;
         request->hit_percent = (uint32_t)number(p, UINT32_MAX);
         number(p, TTL_MS_MAX); /* `spare_ms` matters only to Python. */
+        request->refreshes = flag(p);
         skip_unknown_options(p);
         break;
     case P2PKV_KIND_DELETE:
@@ -222,9 +223,10 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
 static bool may_send(const struct p2pkv_rights *rights, const struct p2pkv_request *request) {
     switch (request->kind) {
     case P2PKV_KIND_PING:
+        return true;
     case P2PKV_KIND_EXISTS:
     case P2PKV_KIND_MATCH:
-        return true;
+        return rights->writes || !request->refreshes;
     case P2PKV_KIND_GET:
         return rights->shares_memory || !request->locate;
     case P2PKV_KIND_PUT:

@@ -43,7 +43,7 @@ struct p2pkv_request {
 
     /* These flags are the options of a GET, EXISTS or MATCH, which protocol/wire/ explains. */
     uint32_t hit_percent;
-    bool tell_once, locate, ranges, any_copy, touch, prefetch, defers_loads;
+    bool tell_once, locate, ranges, any_copy, touch, prefetch, defers_loads, refreshes;
     /* The client's session has declared by ATTACH that it reads the arena by RDMA. The caller sets
      * this after parsing. */
     bool attached;

@@ -668,6 +668,20 @@ METHOD(presence) {
     }
 }
 
+/* Returns when each key expires, 0 if it never does, or None for a miss. */
+METHOD(expiries) {
+    uint64_t now = number(c);
+    EACH {
+        struct p2pkv_key key = row_key(c);
+        struct p2pkv_block block;
+        uint32_t id = (uint32_t)p2pkv_find(store, &key, now);
+        if (id || tier_find(store, &key, &block, now))
+            give(c, id ? store->entries[id].expires_at : block.expires_at);
+        else
+            p2pkv_add_nil(&c->out);
+    }
+}
+
 METHOD(load) {
     uint64_t now = number(c), pipe = number(c);
     struct p2pkv_unpacker ahead = c->in;

@@ -1,0 +1,118 @@
+"""With ``within``, every read reports the keys of a dead node as misses."""
+
+import inspect
+import math
+from datetime import timedelta
+
+import numpy as np
+import pytest
+from clusters import Cluster
+from support import KINDS, client_of
+from untimed import FOREVER_S
+
+from p2pkv import Client, InvalidArgument, P2PKVError
+from p2pkv.testing.waiting import wait_for
+
+TENSOR = np.arange(4, dtype=np.uint8)
+BRIEF = timedelta(milliseconds=20)
+
+
+def each(keys, make):
+    return [make() for _ in keys]
+
+
+def room():
+    return bytearray(1024)
+
+
+SINGLE = {
+    "get": lambda kv, key, **o: kv.get(key, **o),
+    "get zero_copy": lambda kv, key, **o: kv.get(key, zero_copy=True, **o),
+    "get_into": lambda kv, key, **o: kv.get_into(key, room(), **o),
+    "get_into offset": lambda kv, key, **o: kv.get_into(key, room(), offset=1, **o),
+    "get_range": lambda kv, key, **o: kv.get_range(key, 1, 2, **o),
+    "get_tensor": lambda kv, key, **o: kv.get_tensor(key, **o),
+    "get_tensor out": lambda kv, key, **o: kv.get_tensor(key, out=TENSOR.copy(), **o),
+    "exists": lambda kv, key, **o: kv.exists(key, **o) or None,
+    "ttl": lambda kv, key, **o: kv.ttl(key, **o),
+    "prefetch": lambda kv, key, **o: kv.prefetch([key], **o) or None,
+    "match_prefix": lambda kv, key, **o: kv.match_prefix([key], **o) or None,
+    "locate_prefix": lambda kv, key, **o: kv.locate_prefix([key], **o).blocks or None,
+}
+BATCHES = {
+    "batch_get": lambda kv, keys, **o: kv.batch_get(keys, **o),
+    "batch_get zero_copy": lambda kv, keys, **o: kv.batch_get(keys, zero_copy=True, **o),
+    "batch_get_into": lambda kv, keys, **o: kv.batch_get_into(keys, each(keys, room), **o),
+    "batch_get_range": lambda kv, keys, **o: kv.batch_get_range(keys, [(1, 2)] * len(keys), **o),
+    "batch_get_tensor": lambda kv, keys, **o: kv.batch_get_tensor(keys, **o),
+    "batch_get_tensor outs": lambda kv, keys, **o: kv.batch_get_tensor(
+        keys, outs=each(keys, TENSOR.copy), **o
+    ),
+    "batch_exists": lambda kv, keys, **o: [f or None for f in kv.batch_exists(keys, **o)],
+    "batch_ttl": lambda kv, keys, **o: kv.batch_ttl(keys, **o),
+}
+
+
+@pytest.fixture(scope="module")
+def stored(etcd):
+    """Yields a cluster, a key of its living node, and a key of its dead node."""
+    with Cluster(2, etcd=etcd) as cluster:
+        keys = cluster.key_of("n0"), cluster.key_of("n1")
+        with cluster.client() as kv:
+            kv.batch_put_tensor(dict.fromkeys(keys, TENSOR))
+        cluster["n1"].kill()
+        yield cluster, *keys
+
+
+@pytest.fixture(scope="module", params=[f"{k}-{p}" for k in KINDS for p in ("auto", "tcp")])
+def kv(request, stored):
+    kind, path = request.param.split("-")
+    with client_of(kind, stored[0], path=path, timeout_s=FOREVER_S) as kv:
+        assert kv.ttl(stored[1]) == math.inf
+        yield kv
+
+
+def test_these_tests_cover_every_call_that_takes_within():
+    calls = inspect.getmembers(Client, inspect.isfunction)
+    taking = {name for name, call in calls if "within" in inspect.signature(call).parameters}
+    assert taking == {name.split()[0] for name in SINGLE | BATCHES}
+    assert {name for name, _ in calls if name.removeprefix("batch_").startswith("get")} < taking
+
+
+def test_a_single_read_misses_only_on_the_dead_node(kv, stored):
+    _, living, dead = stored
+    for name, read in SINGLE.items():
+        assert read(kv, dead, within=BRIEF) is None, name
+        assert read(kv, living, within=FOREVER_S / 2) is not None, name
+
+
+def test_a_batch_keeps_the_hits_of_the_living_node(kv, stored):
+    _, living, dead = stored
+    for name, read in BATCHES.items():
+
+        def misses(read=read):
+            return [result is None for result in read(kv, [living, dead], within=BRIEF)]
+
+        # On a busy machine, the living node may be late too. An error ends the test.
+        found = wait_for(lambda misses=misses: not all(got := misses()) and got, name)
+        assert found == [False, True], name
+
+
+def test_a_prefix_ends_at_the_dead_nodes_key(kv, stored):
+    cluster, living, dead = stored
+    keys = [living, dead, living]
+    assert cluster.wait(lambda: kv.match_prefix(keys, within=BRIEF), "a match") == 1
+    assert cluster.wait(lambda: kv.locate_prefix(keys, within=BRIEF).blocks, "a match") == 1
+
+
+@pytest.mark.parametrize("within", [None, 1])
+def test_a_timeout_that_comes_first_is_still_an_error(kv, stored, within):
+    for read in SINGLE.values():
+        with pytest.raises(P2PKVError):
+            read(kv, stored[2], within=within, timeout=0.01)
+
+
+def test_a_bad_limit_is_refused(kv, stored):
+    for read in SINGLE.values():
+        with pytest.raises(InvalidArgument, match="within"):
+            read(kv, stored[1], within=-1)
