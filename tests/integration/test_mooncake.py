@@ -1030,23 +1030,16 @@ def test_paused_nodes_soon_miss_without_blocking_and_their_errors_do_not_flood_t
 
 @pytest.mark.timed
 @pytest.mark.parametrize(("call", "hit"), [("batch_is_exist", 1), ("batch_get_session_start", 0)])
-def test_a_touch_waits_briefly_and_leaves_the_lookup_its_timeout(
-    store, cluster, caplog, monkeypatch, call, hit
+def test_a_lookup_that_protects_its_keys_is_one_call_and_keeps_the_healthy_nodes_hits(
+    store, cluster, monkeypatch, call, hit
 ):
-    keys, cache, touches = [f"k{i}" for i in range(64)], store._ready(), []
+    keys, cache = [f"k{i}" for i in range(64)], store._ready()
     assert store.put_batch(keys, [b"x"] * 64) == 0
     places = cache.client.locate(list(map(store._name, keys)))
     healthy = [place.member.node == "n0" for place in places]
-    touch, exists = Client.touch_prompts, mock.create_autospec(Client.batch_exists)
-    exists.side_effect = Client.batch_exists
-
-    def noted(*arguments, timeout):
-        touches.append((timeout, result := touch(*arguments, timeout=timeout)))
-        return result
-
+    exists = mock.create_autospec(Client.batch_exists, side_effect=Client.batch_exists)
     assert getattr(store, call)(keys) == [hit] * 64
-    assert "touch: " not in caplog.text
-    monkeypatch.setattr(Client, "touch_prompts", noted)
+    monkeypatch.delattr(Client, "touch_prompts")
     monkeypatch.setattr(Client, "batch_exists", exists)
     cache.config = CacheConfig(lookup_timeout_s=3)
     cluster["n1"].pause()
@@ -1054,11 +1047,9 @@ def test_a_touch_waits_briefly_and_leaves_the_lookup_its_timeout(
         assert [code == hit for code in getattr(store, call)(keys)] == healthy
     finally:
         cluster["n1"].resume()
-    ((touch_s, touched),), (lookup,) = touches, exists.call_args_list
-    assert (touch_s, lookup.kwargs["timeout"]) == pytest.approx((1.2, 3), abs=0.1)
-    assert sum(touched.found) == sum(healthy)
+    (lookup,) = exists.call_args_list
+    assert lookup.kwargs["timeout"] == pytest.approx(3, abs=0.1)
     assert [peer.node for peer in cache.calls.health.records] == ["n1"]
-    assert "touch: n1@" in caplog.text
 
 
 def test_a_value_that_is_overwritten_is_read_whole_and_is_never_missing(

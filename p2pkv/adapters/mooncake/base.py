@@ -68,7 +68,6 @@ class Base:
         self._cache: Cache | None = None
         self._prefix = b""
         self._scope_of: ScopeOf = as_they_are
-        self._is_read_only = False
         self._limits = Limits()
         self._key_bytes_max = self._limits.key_bytes_max
         self._memory = CallerMemory()

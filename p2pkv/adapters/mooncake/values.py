@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
 from p2pkv.adapters.mooncake.base import NOTHING, Base
 from p2pkv.adapters.mooncake.codes import ErrorCode, NotSetUp, code_of, codes, put_codes, sizes
 from p2pkv.adapters.mooncake.memory import BufferHandle
-from p2pkv.adapters.mooncake.recency import touch
 from p2pkv.adapters.mooncake.types import ExistOptions, ReplicateConfig
 from p2pkv.errors import InvalidArgument, Miss, P2PKVError
 
@@ -135,10 +135,13 @@ class ValueCalls(Base):
     def _touch_and_look_up(
         self, cache: Cache, names: list[bytes], within: float | None = None
     ) -> list[Any]:
-        # Nodes would deny a read-only tenant's touch, and count that.
-        if not self._is_read_only:
-            touch(cache, self._prefix, names, self._notices)
-        return cache.present(names, prefetch=True, within=within)
+        """Looks up the keys, and makes them the last to be evicted, the first key last of all."""
+        found: list[Any] = []
+        hit_keys = len(names) if within else 0
+        for start in reversed(range(0, len(names), LOOKUP_KEYS_MAX)):
+            part = names[start : start + LOOKUP_KEYS_MAX]
+            found[:0] = cache.present(part, prefetch=True, within=within, hit_keys=hit_keys)
+        return found
 
     def probe_key(self, key: str) -> int:
         """Works like ``is_exist``, but neither delays the key's eviction nor prefetches it."""
