@@ -16,6 +16,7 @@ from clusters import Cluster
 
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.operations.prefixes import Prefix, PrefixPart
+from p2pkv.testing.waiting import wait_for
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 
@@ -105,3 +106,21 @@ def test_the_router_forgets_an_engine_after_a_gap_or_a_restart(example: Any) -> 
         known.append(len(feed.has["CPU"]))
     context.destroy(linger=0)
     assert known == [1, 2, 1, 2, 1]
+
+
+def test_the_embedding_cache_keeps_serving_when_a_node_dies(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run(cluster, "embedding_cache.py").startswith("0 of 100 embeddings")
+    monkeypatch.syspath_prepend(EXAMPLES)
+    cache, texts = importlib.import_module("embedding_cache"), list("abcdefghijklmnopqrstuvwxyz")
+
+    def hits() -> int:
+        rows, count = cache.embed(kv, texts)
+        assert rows.tolist() == [cache.compute(text).tolist() for text in texts]
+        return int(count)
+
+    with Cluster(2, etcd=cluster.etcd) as own, own.client() as kv:
+        wait_for(lambda: hits() == len(texts), "all are cached")
+        own["n1"].kill()
+        wait_for(lambda: 0 < hits() < len(texts), "the living node's keys hit")
