@@ -1,4 +1,4 @@
-"""Finds p2pkv's patches in a running engine, and in the manual's list of them."""
+"""Finds p2pkv's patches in a running engine, and in the adapter's list of them."""
 
 import gc
 import re
@@ -8,9 +8,9 @@ from types import FunctionType, MethodType, ModuleType
 ROOT = Path(__file__).parents[2]
 
 
-def listed(page, engines):
-    """Returns the patches that the page lists for these kinds of engines."""
-    text = (ROOT / "docs" / page).read_text()
+def listed(adapter, engines):
+    """Returns the patches that the adapter's README lists for these kinds of engines."""
+    text = (ROOT / "p2pkv/adapters" / adapter / "README.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| (.*?) \|", text, re.MULTILINE)
     return {patch for patch, where in rows if where in engines}
 

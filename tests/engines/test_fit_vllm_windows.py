@@ -1,6 +1,6 @@
 """Hits that nearly fill an idle engine's cache, in models with sliding windows or chunks.
 
-docs/vllm-patches.md explains the sizes, and the hang that they cause in an unpatched vLLM. As in
+The adapter's README explains the sizes, and the hang that they cause in an unpatched vLLM. As in
 test_fit_vllm.py, the worker never runs the model.
 """
 
@@ -153,7 +153,7 @@ def test_vllm_still_needs_the_patch(model, cluster, order):
         turns = returning(engine, ORDERS[order])
         engine.do(remove_the_patch)
         if engine.do(serve, turns) and version_of("vllm") >= (0, 37):
-            pytest.skip("this vLLM has the fix; say so in docs/vllm-patches.md")
+            pytest.skip("this vLLM has the fix; say so in the adapter's README")
         assert engine.do(lambda llm: llm.llm_engine.get_num_unfinished_requests()) == 2
 
 

@@ -587,7 +587,7 @@ def test_the_manual_lists_exactly_the_patches_that_an_engine_gets(start, cluster
     # Whether a request is still referenced depends on timing.
     made = {patch for patch in ours.recv() if not patch.startswith(("Req.", *of_the_tests))}
     engines = ("the plugin", "the backend", "`buffer_only`", "exclusive caching")
-    listed = patch_scanner.listed("sglang-patches.md", engines)
+    listed = patch_scanner.listed("sglang", engines)
     assert {patch.replace("LlamaForCausalLM.", "model.") for patch in made} == listed
 
 

@@ -18,7 +18,7 @@ ON_INPUTS = "MultiModalKwargsItem.p2pkv_digest"
 
 
 def listed(engines):
-    return patch_scanner.listed("vllm-patches.md", engines)
+    return patch_scanner.listed("vllm", engines)
 
 
 def made(llm):

@@ -20,7 +20,7 @@ etcd:
   volume: null
   storageClass: ""    # "": the cluster's default
   image: ""           # default: etcdImage in Chart.yaml
-  upgradeStep: 0      # 1 and then 2, on the way from chart 0.4 (docs/upgrading.md)
+  upgradeStep: 0      # 1 and then 2, on the way from chart 0.4 (CHANGELOG.md)
   resources: {requests: {cpu: 100m, memory: 256Mi}}
   nodeSelector: {}
   tolerations: []     # default: those of the nodes

@@ -1,4 +1,4 @@
-"""Locality-aware placement: saves blocks on the host that computed them. See docs/design.md.
+"""Locality-aware placement: saves blocks on the host that computed them. See docs/placement.md.
 
 The keys of a *run* of consecutive blocks share a hash tag, which determines their bucket and
 thereby their node. A writer steers a run to a node by putting a suitable number, the *home*, into

@@ -17,7 +17,7 @@ those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefix
 store may have lost, ``write_backs`` saves pages before the GPU evicts them, ``positions`` verifies
 the prefixes of saves, ``draining`` completes transfers before a flush, and ``launches`` avoids GIL
 contention with the scheduler. ``loading`` is the plugin that SGLang calls before it loads a model.
-docs/sglang-patches.md lists every patch. Importing this package does not import SGLang.
+README.md lists every patch. Importing this package does not import SGLang.
 """
 
 from __future__ import annotations

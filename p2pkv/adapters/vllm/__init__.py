@@ -12,7 +12,7 @@ offloading. The connector and the tier get the hashes in their keys from ``ident
 this package does not import vLLM, but accessing one of these three classes does.
 
 vLLM runs ``plugin.py`` in each of its processes. ``patches.py`` has all monkey patches, and
-``internals.py`` has the read-only access to vLLM's internals. docs/design.md traces a request
+``internals.py`` has the read-only access to vLLM's internals. ../README.md traces a request
 through these modules.
 """
 

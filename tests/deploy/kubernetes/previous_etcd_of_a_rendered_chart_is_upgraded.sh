@@ -13,7 +13,7 @@ within 600 all_ready
 fill_cluster
 
 manual kubernetes.md 'openssl req'
-manual upgrading.md 'helm template p2pkv'
+manual ../CHANGELOG.md 'helm template p2pkv'
 kubectl rollout status statefulset/p2pkv-etcd --timeout=300s >/dev/null
 says Bound kubectl get pvc data1-p2pkv-etcd-0
 check_cluster

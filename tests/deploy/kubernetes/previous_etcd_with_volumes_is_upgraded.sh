@@ -32,7 +32,7 @@ refused p2pkv-etcd-filled --set etcd.upgradeStep=2 --timeout=15s
 # The manual takes the values from the release, so this removes the wrong image from them.
 helm upgrade p2pkv deploy/helm/p2pkv -f "$my_values" \
     --set etcd.storageClass=lab,etcd.members=3,etcd.upgradeStep=1 >/dev/null
-manual upgrading.md 'kubectl delete statefulset p2pkv-etcd --cascade'
+manual ../CHANGELOG.md 'kubectl delete statefulset p2pkv-etcd --cascade'
 kubectl rollout status statefulset/p2pkv-etcd --timeout=300s >/dev/null
 stop_traffic 4  # With one copy, a call may fail while the records return, and while its node restarts.
 check_cluster

@@ -10,7 +10,7 @@ fill_cluster
 says 'in one step' upgrade
 expect "generations after the refused upgrade" "$(generations)" = "1 1"
 
-manual upgrading.md 'kubectl delete statefulset p2pkv-etcd --cascade'
+manual ../CHANGELOG.md 'kubectl delete statefulset p2pkv-etcd --cascade'
 says 'etcd has no volume' helm get notes p2pkv
 kubectl delete pod p2pkv-etcd-0 >/dev/null
 records_are_back

@@ -72,7 +72,7 @@ Refuses to leave chart 0.4 other than by these steps, in which the nodes never s
 3. An ordinary upgrade makes etcd require those.
 */}}
 {{- define "p2pkv.refuseSkippedSteps" }}
-{{- $manual := "Follow \"From the etcd of chart 0.4\" in docs/upgrading.md" }}
+{{- $manual := "Follow \"From the etcd of chart 0.4\" in CHANGELOG.md" }}
 {{- $step := int .Values.etcd.upgradeStep }}
 {{- $etcd := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "p2pkv.etcdName" .) }}
 {{- if and $etcd (has "p2pkv.etcd_member" (first $etcd.spec.template.spec.containers).command) }}

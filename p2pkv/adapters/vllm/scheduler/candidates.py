@@ -4,7 +4,8 @@ A hybrid model has sliding-window or recurrent layers besides full attention. It
 full-attention blocks only together with a *checkpoint*: the windows or states at the prompt's end.
 vLLM releases the checkpoint during decoding and would evict it first. Under exclusive caching,
 neither vLLM's cache nor the store would then have a complete hit. So when the request finishes, its
-checkpoint is marked as recently used in both.
+checkpoint is marked as recently used in both. vLLM cannot use a conversation's start once it has
+evicted the end, so a conversation is written back whole, with the window at its prompt's end.
 """
 
 from __future__ import annotations

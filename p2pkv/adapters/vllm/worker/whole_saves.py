@@ -11,6 +11,9 @@ The node does not reuse an allocation until the client commits it, aborts it or 
 after its deadline. All three happen only after the last DMA, so a late DMA cannot corrupt another
 value.
 
+With backups, a slice is also limited to what the previous one's rate stores in an eighth of
+``transfer_timeout_s``, since its commit waits for them.
+
 This code has run only on a mock GPU.
 """
 
