@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from p2pkv.adapters.reasons import MEANINGS, NotLoaded, NotSaved
 from p2pkv.adapters.vllm.tally import (
     BY_OUTCOME,
     BY_REASON,
@@ -42,9 +43,16 @@ NOTES = {
     "Replication": "Most of these metrics stay at 0 with one copy, which is the default.",
     "The disk tier": "A node exports these metrics only if it has a [disk tier](disk.md).",
     "Tenants": (
-        "A node exports these metrics only if the cluster has tenants, whose [shares](shares.md)\n"
-        "they show. The tenant `(cluster)` stands for the holders of the cluster's key. In\n"
-        "`Client.stats()`, the names have the form `tenant/team-a/hits_total`."
+        "A node exports these metrics only if the cluster has tenants, whose\n"
+        "[shares](tenants.md#shares) they show. The tenant `(cluster)` stands for the holders of\n"
+        "the cluster's key. Sizes include all copies and unfinished writes. Hits and misses omit\n"
+        "a trusted tenant's reads through shared memory. In `Client.stats()`, the names have the\n"
+        "form `tenant/team-a/hits_total`.\n\n"
+        "A request is rejected as `read_only` if such a key writes, as `foreign_key` if it names\n"
+        "a key outside the tenant, and as `untrusted` if it needs shared memory or RDMA.\n"
+        "`request`, `identity` and `port` mean that the peer acted as an administrator, a node or\n"
+        "another client. After `connections`, raise `sessions_max`. A retired or removed key\n"
+        "counts as `wrong_key` in `p2pkv_refusals_total`."
     ),
 }
 
@@ -58,6 +66,11 @@ events, so do not add them up.
     A node keeps up to 64 such pairs. `p2pkv_engine_*` includes the other adapters.
 - **vLLM's Python frontend** exports them for each engine at its own `/metrics`, with the labels
     `model_name` and `engine`."""
+
+REASONS_NOTE = """\
+`p2pkv_vllm_unloaded_blocks_total` and `sglang:p2pkv_unloaded_pages_total` count what was found and
+not loaded. `p2pkv_vllm_unsaved_blocks_total` and `sglang:p2pkv_unsaved_pages_total` count what was
+computed and not saved. Each rank counts the failures of its own transfers."""
 
 
 def node_section(title: str, metrics: Sequence[MetricDescription]) -> str:
@@ -78,9 +91,22 @@ def section(title: str, note: str, columns: dict[str, list[str]]) -> str:
     return "\n\n".join(filter(None, [f"## {title}", note, table]))
 
 
+def reasons_section() -> str:
+    loads, saves = set(map(str, NotLoaded)), set(map(str, NotSaved))
+    columns = {
+        "reason": [f"`{reason}`" for reason in MEANINGS],
+        "applies to": [
+            "saves" if reason not in loads else "both" if reason in saves else "loads"
+            for reason in MEANINGS
+        ],
+        "meaning": list(MEANINGS.values()),
+    }
+    return section("Why a block was not loaded or saved", REASONS_NOTE, columns)
+
+
 def page() -> str:
     parts = [node_section(title, rows) for title, rows in TOPICS.items()]
-    reasons = "by [`reason`](engines.md#why-a-block-was-not-loaded-or-saved)"
+    reasons = "by [`reason`](#why-a-block-was-not-loaded-or-saved)"
     by_reason = {name: f"{text}, {reasons}" for name, text in BY_REASON.items()}
     states = "by [`state`](exclusive-caching.md#check-whether-it-is-on)"
     by_state = {name: f"{text}, {states}" for name, text in BY_STATE.items()}
@@ -92,7 +118,7 @@ def page() -> str:
         "in the Python frontend": [f"`vllm:p2pkv_{name}_total`" for name in counts],
         "meaning": [f"{text}." for text in counts.values()],
     }
-    return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, vllm)])
+    return "\n".join([INTRODUCTION, *parts, section("In vLLM", VLLM_NOTE, vllm), reasons_section()])
 
 
 def main() -> None:

@@ -1,15 +1,36 @@
 """The reasons why a found block is not loaded, or a computed block is not saved. Does no I/O.
 
 vLLM's connector and the SGLang backend count these blocks by reason. Each rank counts its own
-failed transfers, so a block may be counted more than once. docs/engines.md explains the reasons.
+failed transfers, so a block may be counted more than once.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import Any
+from typing import Any, Final
 
 from p2pkv import errors
+
+MEANINGS: Final = {
+    "too_short": "The hit is below vLLM's `load_blocks_min`.",
+    "too_long": "The hit exceeds SGLang's host pool.",
+    "slower": "Recent loads were slower than computing.",
+    "late": "The load has taken as long as computing would.",
+    "gone": "A value was evicted after the lookup.",
+    "wrong_size": "A value has a different layout.",
+    "not_wanted": "The request limits what is saved, or its output is unlikely to be reused.",
+    "not_shareable": "The block cannot be shared safely.",
+    "nonfinite": "The block has NaNs or infinities.",
+    "own_node_away": "The conversation is stored on the local node, which is unavailable. Saving "
+    "it elsewhere would evict other hosts' blocks.",
+    "too_slow": "In-flight saves held too many of vLLM's cache blocks.",
+    "after_gap": "An earlier save of the request has failed.",
+    "refused": "The node rejected the write for lack of space or permission.",
+    "queue_full": "Too many transfers were waiting.",
+    "node_failed": "The node is slow, unavailable or read-only.",
+    "error": "The transfer raised an exception, which the log shows.",
+}
+"""The manual's page of metrics is generated from these."""
 
 
 class NotLoaded(enum.StrEnum):

@@ -1,4 +1,8 @@
-"""``p2pkv advise`` estimates the hit rate that more or less memory would give."""
+"""``p2pkv advise`` estimates the hit rate that more or less memory would give.
+
+A gain is "little" if it is at most one percentage point, up to four times today's memory. The rates
+exclude hits in the engines' own caches, which no node sees.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,11 @@ One thread at each end limits the throughput of a TCP connection, above all if i
 client splits a large batch into *parts* of about equal size. The caller transfers one part, and the
 threads of its lanes transfer the others, each on a channel of a blocking driver. The caller also
 takes any part that no thread has begun, so a call never waits for the lanes of another.
+
+By default a client has as many lanes as cores, up to four, and only values that travel by TLS count
+towards a batch's size. Each lane takes a session on the nodes that it reaches. A client's first
+batch is not spread, and neither is a single value or a batch that puts a key twice. ``batch_get``
+cannot know its size, so it expects values as large as those of the previous call.
 """
 
 from __future__ import annotations

@@ -12,6 +12,14 @@ founder has disconnected from the former etcd. Any other node that learns of the
 cached records and its data, and joins like a new node. It may keep only the write-once values on
 its disk (``placement/local_metadata.py``).
 
+The files ``etcd-term`` and ``peers`` have two lines: JSON (``Term`` or ``Peers``), then the hex
+HMAC-SHA256 of the type name followed by the JSON. The HMAC key is the file ``etcd.key`` without
+whitespace.
+
+A term's ``url``, if set, overrides ``etcd.endpoints``. The two lines of ``etcd-term`` are also
+written to ``/p2pkv/CLUSTER:term`` in the new etcd and previous ones. A ticket may contain the
+``Term`` (field ``term``) and etcd's CA key.
+
 Does no I/O.
 """
 

@@ -2,6 +2,11 @@
 
 The other cluster was either deleted and replaced by this one, or runs beside it with its own etcd,
 like a second Helm release.
+
+A starting node frees it only if the other cluster's etcd has this node's address or is unreachable.
+It checks that at its first start in its cluster, or if the memory is older than both an hour and
+``restart_timeout_s``. At that first start, it also frees the memory if the host has no room for
+both.
 """
 
 from __future__ import annotations

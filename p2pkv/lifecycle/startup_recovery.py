@@ -6,6 +6,16 @@ stays empty or holds a different cluster.
 
 ``placement/local_metadata.py`` has the rules for a replacement (``p2pkv init --take-over``). An
 ordinary start changes nothing.
+
+After etcd has lost data, nodes restore all tenants and their settings, stopped nodes at their next
+start. Unless ``p2pkv init`` manages etcd, a stopped node restores only removals, rotations and
+revocations, from ``$XDG_STATE_HOME/p2pkv/CLUSTER``. In the chart without ``disk.statePath``, they
+are in ``/dev/shm``, which a reboot empties.
+
+If tenants were changed before a node starts, its copy is merged with etcd's. A ``--no-trusted``
+overrides an earlier ``--trusted``, by the clocks of the hosts that ran the commands. A later
+``--trusted`` can be lost. A new tenant can displace a tenant that etcd has lost, and share changes
+can be lost.
 """
 
 from __future__ import annotations

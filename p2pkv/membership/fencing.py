@@ -145,6 +145,9 @@ not added, so a contact can only appear more recent than it is, which errs towar
 contact is identified by its time on its own node's clock. Of two ages for the same contact, the
 greater is more accurate and is kept, so relaying a contact in a cycle does not keep it fresh.
 
+The nodes' etcd user needs write access to ``/p2pkv/CLUSTER:voters/``, or restarts of other nodes
+leave a dead node's buckets blocked until an operator forgets it.
+
 Does no I/O.
 """
 

@@ -3,6 +3,9 @@
 A line is written by the thread that logs it, so it survives a crash right afterwards. Only while
 stderr is full are lines queued for a background thread. A full queue drops its oldest lines, since
 the newest ones explain an exit.
+
+At an exit or a crash, the node waits up to 2 s for the reader. An embedded node logs through its
+program's handlers instead.
 """
 
 from __future__ import annotations

@@ -42,6 +42,11 @@ yet.
 If a new cluster was created in the emptied etcd, the former cluster wins: the new cluster's nodes
 drop their data and join the former one. A node whose local metadata copy lists tenants of the new
 cluster refuses to join instead (``lifecycle/startup_recovery.py``).
+
+A provisional bucket is also reset if a replica was fenced, and had been without etcd for 90 % of
+``reset_after_s``. The timer runs only while at least half of the former nodes are back or
+forgotten. The reset keeps one copy's write-once values only if every former node has reached the
+new etcd without a restart, or been forgotten.
 """
 
 from __future__ import annotations

@@ -26,6 +26,8 @@ take-over has forgotten those (declared them permanently dead). The values are t
 to the epoch before the reset, so the checks in ``store/recovery.py`` keep them from undoing any
 later write.
 
+A node that has missed two take-overs keeps nothing.
+
 Does no I/O.
 """
 

@@ -11,6 +11,14 @@ so a new tenant that reuses a removed tenant's slot still gets a different prefi
 serial bytes all have their high bit set, so they cannot be mistaken for the ``{`` or ``}`` of a
 hash tag, the part of a key that selects its bucket (``ring.route``).
 
+Rotating a tenant's key file creates a new *generation* of credentials. It raises ``generation`` to
+the Unix time in units of 2^-20 s, plus a random fraction of a second. Nodes accept the generations
+from ``oldest_generation`` to ``generation``, plus ``previous_generation`` unless it is null.
+
+A credential's secret is the HMAC-SHA256, under the cluster's key, of ``p2pkv 1 tenant\\0``, the
+prefix, the generation (8 bytes, big-endian), and ``w``, or ``r`` if it is read-only. Its session
+ids begin with the byte ``0x80 + slot`` and that letter.
+
 Does no I/O.
 """
 

@@ -7,6 +7,10 @@ memory, since such pins are sent through the log after each snapshot and repair.
 
 A bucket is checked when it gets a new primary or follower, when a backup reports dropped copies,
 when anti-entropy compares it, and before a handover. ``replication.py`` acts on the result.
+
+A backup that lacks a hard-pinned value, or has softened its pin, makes the bucket under-replicated.
+Until it has all pins, the primary does not hand the bucket over to it, unless the primary has to
+leave and no other backup lacks fewer.
 """
 
 from __future__ import annotations

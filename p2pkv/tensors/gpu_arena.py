@@ -12,6 +12,11 @@ In a vLLM worker, copies do not trigger registration. Instead, ``registrar.py`` 
 mapping ahead of use, from its first byte on. For a node with hundreds of GiB, that is estimated to
 take several minutes. So the worker registers a ``PersistentMapping``, which stays valid across node
 restarts as long as the node keeps the same pages.
+
+The time to register is proportional to the GPU count. Contention for the GIL may double it, and the
+slowest rate that others have reported multiplies it by 2.5. Registration takes a lock that all GPUs
+share (in NVIDIA's open driver 595.45), which may delay other processes' kernels. A previous node's
+memory is unregistered at the same rate, or at full speed if the host has no room for both.
 """
 
 from __future__ import annotations

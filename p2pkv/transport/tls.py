@@ -8,6 +8,9 @@
 The pre-shared key is the HMAC of the preface under the session's secret, which the client received
 over the CURVE-encrypted ZeroMQ control connection. So the handshake also authenticates both sides,
 in place of ``challenge.py``, and no certificate is needed.
+
+An altered byte closes the connection, and the call is retried. OpenSSL releases after 3.0 are
+faster on CPUs with vector AES instructions (VAES).
 """
 
 from __future__ import annotations

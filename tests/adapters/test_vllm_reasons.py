@@ -26,7 +26,7 @@ def reasons_in(tally):
 
 
 def test_the_manual_explains_every_reason():
-    page = (Path(__file__).parents[2] / "docs" / "engines.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
     rows = re.findall(r"^\| (`.+`) \| (loads|saves|both) \|", page, re.MULTILINE)
     for reasons, other in ((NotLoaded, "saves"), (NotSaved, "loads")):
         named = {name for names, of in rows if of != other for name in re.findall(r"\w+", names)}

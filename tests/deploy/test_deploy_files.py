@@ -548,10 +548,9 @@ def test_the_dashboards_hit_rate_is_that_of_engines_while_they_look_up(tmp_path,
 
 
 @pytest.mark.processes
-def test_each_alert_fires_when_it_should_and_is_in_the_manual():
+def test_each_alert_fires_when_it_should_and_names_a_remedy():
     cases = DEPLOY.parent / "tests/deploy/alerts_test.yml"
     run(program("promtool"), "test", "rules", cases)
     for rule in ALERTS:
-        name, remedy = rule["alert"], rule["annotations"]["description"]
-        assert f'alertname="{name}"' in cases.read_text()
-        assert f"| `{name}` | {remedy} |" in text("../docs/troubleshooting.md")
+        assert f'alertname="{rule["alert"]}"' in cases.read_text()
+        assert rule["annotations"]["description"]

@@ -63,7 +63,7 @@ hostNetwork: false
 ports: {control: 7400, data: 7401, gossip: 7403, replication: 7404, http: 7405}
 
 # Other fields of docs/configuration.md, by their names there, such as `etcd.session_ttl_s: 8`.
-# TCP connections are encrypted. `encrypt: true` also rejects peers that cannot (docs/encryption.md).
+# TCP connections are encrypted. `encrypt: true` also rejects peers that cannot (docs/security.md).
 # Without hostNetwork set `network_bytes_per_s`: a pod's interface always reports 10 Gbit/s.
 # The chart chooses `on_stop` and `prefault` unless they are set here.
 # Raise `restart_timeout_s` if hosts boot slowly.

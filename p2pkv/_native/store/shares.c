@@ -24,7 +24,10 @@
  * The higher *limit* applies to pins that were already acknowledged: on copies, after a restart,
  * and after the shares change. It is the same rule with a larger fraction (`hard_pin_limit`), so
  * that every account can still put values and load them from disk. A hard pin beyond the limit is
- * softened until there is room again (soft_pins.c). */
+ * softened until there is room again (soft_pins.c).
+ *
+ * A node above its quota still accepts an overwrite of a hard-pinned value that is no larger. A put
+ * that shares or pins rule out evicts nothing. */
 
 #include "engine_keys.h"
 #include "private.h"

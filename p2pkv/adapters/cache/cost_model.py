@@ -7,6 +7,10 @@ also saves GPU time. Local and remote loads are timed separately, since a slow l
 about shared memory. Loads from a local disk are not timed, since its node decides whether they are
 worthwhile (``Loads.is_in_time``).
 
+For blocks on disk, the node decides during the lookup, and prefetches all of them or none. Unless
+failed loads fail requests, vLLM's connector also abandons a load that takes longer than both
+recomputing and 0.25 s, except a prefill engine's handover.
+
 Does no I/O, and only its queries are thread-safe.
 """
 

@@ -3,6 +3,10 @@
 The estimate is the number of loaded tokens times the engine's recent prefill time per token. Lookup
 and load times are reported separately and are not subtracted, since they overlap with each other
 and with the engine's steps.
+
+As vLLM's offloading tier, the estimate also includes the time that a prompt waited while other
+requests decoded. SGLang, and an engine that has not yet timed the prefill of a similarly long
+prompt, report only the loaded tokens. LMCache and the Mooncake shim report nothing.
 """
 
 from __future__ import annotations

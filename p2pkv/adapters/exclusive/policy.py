@@ -29,6 +29,10 @@ A horizon below the store's capacity may be due to other clients, and exclusive 
 observe that their load has ended. Hits within that capacity therefore do not sustain it for long.
 Without other evidence, the engine returns to inclusive caching as a *trial*. If the misses return,
 such hits count for long enough to amortize the cost of the trial.
+
+When a shortage ends, turning off takes ten times the GPU cache's size in prompt tokens, or up to
+210 times after a long one. During a lasting shortage, trials of inclusive caching cost about half a
+percentage point of hits.
 """
 
 from __future__ import annotations

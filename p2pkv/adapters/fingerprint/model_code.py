@@ -5,6 +5,11 @@ transformers, an edited file and a checkout all change without it. Their files t
 settings named ``code.MODULE``. A model that has only the engine's unmodified classes gets none.
 
 Torch and Python's library are left out, since their releases change only the rounding.
+
+The classes are those of the model's layers, their base classes and their quantization methods. vLLM
+0.36 takes even Llama and Qwen2 from transformers. An engine's file counts as unmodified if it
+matches the hash that pip recorded, which a checkout or an editable install lacks. Under vLLM, a
+file that no encoder uses is named ``code.decoder.MODULE``.
 """
 
 from __future__ import annotations

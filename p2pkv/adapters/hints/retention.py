@@ -1,8 +1,9 @@
 """Pins and unpins stored blocks, as requested by the ``kv_hints`` of an engine's requests.
 
-A request can use a hint to protect its blocks from eviction for some time (docs/hints.md). The vLLM
-and SGLang adapters pass the hints to ``Retention``. It sends the pins from a background thread, so
-the engine never waits for the store. ``hints.py`` decides what is pinned and for how long.
+A request can use a hint to protect its blocks from eviction for some time (docs/routers.md). The
+vLLM and SGLang adapters pass the hints to ``Retention``. It sends the pins from a background
+thread, so the engine never waits for the store. ``hints.py`` decides what is pinned and for how
+long.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Detects a store in which an engine keeps KV blocks or encoder outputs. Both depend on weights.
 
 The call stack of ``setup`` tells. Any other store keeps its keys as they are.
+
+Some of the engines' options cannot work. With ``reuse_pd_transfer_engine``, vLLM registers no
+memory. SGLang's ``check_server`` and TensorRT-LLM's ``mooncake_store.pool`` wait for a real master.
+LMDeploy requires a positive ``global_segment_size``.
 """
 
 from __future__ import annotations

@@ -5,6 +5,12 @@ streams: its callers synchronize before a put, and use the data as soon as a get
 copies run on ``COPY_STREAM``, where they neither wait for kernels nor join a graph capture.
 
 This code has run only on a mock GPU.
+
+A program that uses only host memory never initializes CUDA. With CUDA 12.8 or later, one driver
+call starts up to 8,192 copies, since a driver is reported to crash on much larger batches. Each
+page is still a separate copy. The shim cannot reserve GPU memory for page tables, hence its limit
+on registration. Staging a value above 32 MiB, or for more than eight calls at a time, allocates and
+frees pinned memory, for which CUDA may wait for the program's kernels.
 """
 
 from __future__ import annotations

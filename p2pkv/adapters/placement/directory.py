@@ -23,6 +23,11 @@ of recomputing them.
 Entries are only location hints. A block's key contains its full hash and the engine's fingerprint,
 so a wrong entry causes at most a miss.
 
+An entry is written under a spare key if its regular key's node is unavailable. An entry at which
+the prompt continues on another host is written under both keys, since readers cannot guess that
+host. The spare key's tag is ``TAG.N``, with the first ``N`` from 1 to 16 that puts it on another
+node.
+
 Does no I/O.
 """
 

@@ -7,6 +7,9 @@ Polling for transfers is a collective operation, so before each poll the ranks v
 keep waiting. They give up after ``DRAIN_TIMEOUT_S``. Running loads are awaited instead of aborted,
 because the flush joins SGLang's storage threads. If one of those threads is still blocked, SGLang
 terminates the engine.
+
+Transfers that have not started are skipped: immediately for a weight update, and after 10 s for
+``/flush_cache``. Waiting requests are looked up again afterwards, except with pipeline parallelism.
 """
 
 from __future__ import annotations

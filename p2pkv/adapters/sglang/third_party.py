@@ -7,6 +7,10 @@ Each rank hashes its own weights, and may finish later or get another digest tha
 harmless where SGLang takes the shortest hit of all ranks. With LMCache, one rank looks up for all,
 so the ranks first agree on a fingerprint. The direct linker's first pipeline stage does so too, but
 the stages run apart, and cannot agree while they serve.
+
+With several stages, the linker therefore waits up to four minutes at startup for the fingerprint.
+Mooncake's keys get the prefix ``mc/<tenant_id>/<fingerprint>/``, and LMCache's server gets the
+fingerprint in its ``cache_salt``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Selects the blocks of a request to which its ``kv_hints`` apply. Does no I/O.
 
 With these hints, a request asks the store to pin its blocks in memory, or to prefetch them from
-disk (docs/hints.md).
+disk (docs/routers.md).
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ adapter finds the EngineCore on the call stack.
 
 Only ``patches.py`` modifies vLLM's objects. ``p2pkv.engine_fit.of_vllm`` lists the vLLM names that
 the compatibility check verifies.
+
+The ``EngineCore`` is found by inspecting the call stack. Without one, the connector loads and saves
+nothing, ``P2PKVTier`` shares blocks only if the option ``model`` is set, and the encoder connector
+refuses to start. The log says so.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ contexts. ``routes`` replaces a context that is older than that, once it has to 
 Other users of the same libucp, such as NIXL, must find the modules in their own contexts. UCX does
 not announce a new context, so the modules are loaded as soon as one may follow: when a Python
 binding of UCX is imported, or torch initializes CUDA.
+
+Calls use TCP while a context is replaced, and the first one's locked memory stays in use until all
+clients are closed. A ``UcxEngine``, and ``doctor`` of ``p2pkv.ucx_transfer``, load the modules too.
 """
 
 from __future__ import annotations

@@ -10,6 +10,11 @@ later block also has the first block's hash. When the request finishes, each of 
 blocks gets a mark, which is removed once vLLM has evicted the block. If an offloading connector
 also caches blocks, evictions cannot be detected. Marks then stay until the caches are reset, so
 marking the first block is enough.
+
+If a block that another connector loaded may not be saved, the connector warns once, and also skips
+the later blocks computed from it. This lasts until vLLM evicts the block or, with
+``OffloadingConnector``, until ``reset_prefix_cache(reset_connector=True)`` clears vLLM's GPU and
+host caches.
 """
 
 from __future__ import annotations

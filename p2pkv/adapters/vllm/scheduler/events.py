@@ -3,6 +3,11 @@
 Routers subscribe to one stream per engine, so these events use vLLM's own publisher, with its
 sequence numbers and replay. They leave the field ``locality`` unset, because Dynamo's router drops
 events that are marked as remote.
+
+``BlockStored`` is sent when all ranks have saved a block or a lookup has found it, and for a block
+that will be written back when its request finishes. ``BlockRemoved`` is sent when it was evicted,
+deleted or lost, has expired, or its node has been unresponsive for 10 s. A block that is still on
+disk is not removed. ``AllBlocksCleared`` is sent at startup and at a prefix cache reset.
 """
 
 from __future__ import annotations

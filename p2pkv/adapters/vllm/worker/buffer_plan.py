@@ -1,6 +1,10 @@
 """Chooses the number and size of a worker's staging buffers, within ``staging_bytes``. Does no I/O.
 
 Blocks pass through these buffers between vLLM's KV cache and the store.
+
+If one rank's part of a block exceeds an eighth of ``staging_bytes``, fewer transfers overlap. Below
+one block, the connector warns and still allocates one block, which can exceed the memory that it
+reserved.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ With backups, a slice is also limited to what the previous one's rate stores in 
 ``transfer_timeout_s``, since its commit waits for them.
 
 This code has run only on a mock GPU.
+
+A mirrored save allocates the node's memory for up to 1 GiB at a time. With the default buffers,
+that needs nodes of at least 8 GiB. Otherwise it takes one put per buffer.
 """
 
 from __future__ import annotations
