@@ -373,19 +373,23 @@ class Disk:
         """Yields the blocks of these buckets, or of all buckets for None.
 
         Blocks are yielded oldest first within each bucket, or globally for None. A key that is
-        written during the listing may appear twice. The call blocks for one small read per block.
-        For several buckets, it reads all segment footers instead if that is cheaper.
+        written during the listing may appear twice. The call blocks for one small read per block
+        whose key has the prefix's first path component. For several buckets, it reads all segment
+        footers instead if that is cheaper.
         """
         keys = _range(prefix, last)
         numbers = range(self.shape.buckets) if buckets is None else set(map(self._checked, buckets))
+        blocks = self.held(numbers)[0]
+        if prefix and lib.p2pkv_disk_prefers_lists(self._disk, keys, blocks):
+            yield from self._list_bucket(0, {"buckets": self._flags(numbers)}, keys, now)
+            return
         if len(numbers) == 1 or (
-            buckets is not None
-            and not lib.p2pkv_disk_prefers_footers(self._disk, self.held(numbers)[0])
+            buckets is not None and not lib.p2pkv_disk_prefers_footers(self._disk, blocks)
         ):
             for bucket in numbers:
                 yield from self._list_bucket(bucket, {}, keys, now)
             return
-        wanted = bytes(bucket in numbers for bucket in range(self.shape.buckets))
+        wanted = self._flags(numbers)
         cursor = ffi.new("uint64_t *")
         while True:
             yield from _decoded(lib.p2pkv_disk_list(self._disk, wanted, keys, cursor, now))
@@ -394,7 +398,21 @@ class Disk:
 
     def blocks_from(self, position: int, bucket: int, now: int, prefix: bytes) -> list[Block]:
         """Returns the bucket's blocks with the prefix, without reading any before ``position``."""
-        return list(self._list_bucket(bucket, {"from": position}, _range(prefix, b""), now))
+        keys, selection = _range(prefix, b""), dict[str, Any]({"from": position})
+        if prefix and lib.p2pkv_disk_prefers_lists(self._disk, keys, self.count(bucket)):
+            selection["buckets"] = self._flags([bucket])
+        return list(self._list_bucket(bucket, selection, keys, now))
+
+    def most_with(self, prefix: bytes) -> int:
+        """Returns an upper bound on the number of blocks with the prefix, without any I/O."""
+        return int(lib.p2pkv_disk_most_in_range(self._disk, _range(prefix, b"")))
+
+    def _flags(self, buckets: Iterable[int]) -> Any:
+        """Returns a C array with a byte for each bucket, which is 1 for these."""
+        flags = ffi.new("uint8_t[]", self.shape.buckets)
+        for bucket in buckets:
+            flags[bucket] = 1
+        return flags
 
     def pinned_blocks(self, bucket: int, now: int) -> list[Block]:
         """Returns the bucket's hard-pinned blocks, without reading any other."""
@@ -406,7 +424,7 @@ class Disk:
         return list(self._list_bucket(bucket, selection, _range(b"", b""), now))
 
     def _list_bucket(
-        self, bucket: int, selection: dict[str, int], keys: Any, now: int
+        self, bucket: int, selection: dict[str, Any], keys: Any, now: int
     ) -> Iterator[Block]:
         fields = {"bucket": self._checked(bucket), **selection}
         cursor = ffi.new("struct p2pkv_disk_cursor *", fields)

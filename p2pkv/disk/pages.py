@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import groupby, islice
 from threading import Lock
@@ -37,9 +37,9 @@ class ListingPages:
         ``afters`` lists the buckets in order, each with the key after which its listing starts.
         """
         found: list[Block] = []
-        for bucket, after in afters:
-            keys, position = self._keys(bucket, prefix, now)
-            rest = islice(keys, bisect_right(keys, after), None)
+        after_in = dict(afters)
+        for bucket, keys, position in self._listings(list(after_in), prefix, now):
+            rest = islice(keys, bisect_right(keys, after_in[bucket]), None)
             blocks = filter(None, (self._disk.find(bucket, key, now) for key in rest))
             found += islice(blocks, count - len(found))
             if len(found) == count:
@@ -50,18 +50,36 @@ class ListingPages:
                 break
         return found
 
-    def _keys(self, bucket: int, prefix: bytes, now: int) -> tuple[list[bytes], int]:
-        """Returns the bucket's matching keys, sorted, and the disk position to resume reading at.
+    def _listings(
+        self, buckets: Sequence[int], prefix: bytes, now: int
+    ) -> Iterator[tuple[int, list[bytes], int]]:
+        """Yields each bucket with its matching keys, sorted, and the position to resume reading at.
 
-        Cached keys may belong to blocks that have since been removed.
+        Cached keys may belong to blocks that have since been removed. A search of the disk costs
+        little more for many buckets than for one, but a page may need only a few. So the buckets
+        are read in groups of doubling size.
         """
-        with self._lock:
-            keys, position = self._kept.pop((bucket, prefix), ([], 0))
-        if new := self._disk.blocks_from(position, bucket, now, prefix):
-            runs = [
-                sorted(b.key for b in new[at : at + RUN_KEYS] if in_range(b.key, prefix))
-                for at in range(0, len(new), RUN_KEYS)
-            ]
-            keys = [key for key, _ in groupby(merge(keys, *runs))]
-            position = new[-1].position + 1
+        for bucket in buckets[:1]:
+            with self._lock:
+                keys, position = self._kept.pop((bucket, prefix), ([], 0))
+            new = self._disk.blocks_from(position, bucket, now, prefix)
+            yield bucket, *_merged(keys, position, new, prefix)
+        start = 1
+        while group := {bucket: list[Block]() for bucket in buckets[start : 2 * start + 1]}:
+            start += len(group)
+            for block in self._disk.blocks(group, now, prefix):
+                group[block.bucket].append(block)
+            for bucket, new in group.items():
+                yield bucket, *_merged([], 0, new, prefix)
+
+
+def _merged(
+    keys: list[bytes], position: int, new: Sequence[Block], prefix: bytes
+) -> tuple[list[bytes], int]:
+    if not new:
         return keys, position
+    runs = [
+        sorted(b.key for b in new[at : at + RUN_KEYS] if in_range(b.key, prefix))
+        for at in range(0, len(new), RUN_KEYS)
+    ]
+    return [key for key, _ in groupby(merge(keys, *runs))], new[-1].position + 1

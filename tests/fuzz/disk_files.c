@@ -90,6 +90,18 @@ static void read_all(Disk *disk, bool honest) {
     }
 }
 
+/* Follows all prefix lists, which were built from the footers. */
+static void search_all(Disk *disk) {
+    const struct p2pkv_disk_range all = {0};
+    struct p2pkv_disk_cursor cursor = {.buckets = (uint8_t[]){1, 1}};
+    while (!cursor.is_done)
+        p2pkv_disk_free(p2pkv_disk_list_bucket(disk, &cursor, &all, 0));
+    p2pkv_disk_free(cursor.positions);
+    uint8_t marked = 0;
+    p2pkv_disk_mark_buckets(disk, &all, &marked);
+    assert(p2pkv_disk_most_in_range(disk, &all) >= p2pkv_disk_metrics(disk).blocks);
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     const struct p2pkv_disk_range all = {0};
     bool sealed = size > 0 && data[0] % 4;
@@ -106,8 +118,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     while (!of_bucket.is_done)
         p2pkv_disk_free(p2pkv_disk_list_bucket(disk, &of_bucket, &all, 0));
     p2pkv_disk_free(of_bucket.positions);
+    search_all(disk);
     read_all(disk, !sealed);
     write_all(disk);
+    search_all(disk);
     p2pkv_disk_close(disk);
     return 0;
 }

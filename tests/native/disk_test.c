@@ -70,6 +70,20 @@ static void list(uint32_t bucket) {
     p2pkv_disk_free(p2pkv_disk_list(disk, (uint8_t[BUCKETS]){1, 1, 1}, &all, &cursor, 0));
 }
 
+/* Only this thread writes to the bucket, so a block that is there afterwards was there before. */
+static void search(uint32_t bucket, unsigned key) {
+    struct p2pkv_disk_range range = {keys[key], NULL, key % 3};
+    struct p2pkv_disk_cursor cursor = {.buckets = (uint8_t[BUCKETS]){1, 1, 1}};
+    while (!cursor.is_done)
+        p2pkv_disk_free(p2pkv_disk_list_bucket(disk, &cursor, &range, 0));
+    p2pkv_disk_free(cursor.positions);
+    uint8_t marked = 0;
+    p2pkv_disk_mark_buckets(disk, &range, &marked);
+    uint64_t most = p2pkv_disk_most_in_range(disk, &range);
+    if (p2pkv_disk_find(disk, &(struct p2pkv_block){keys[key], 2, bucket}, 0))
+        assert(marked >> bucket & 1 && most > 0);
+}
+
 static void *use(void *argument) {
     uint32_t bucket = (uintptr_t)argument;
     uint64_t *own = stamps[bucket];
@@ -78,6 +92,8 @@ static void *use(void *argument) {
         unsigned key = rand_r(&seed) % KEYS, kind = rand_r(&seed) % 200;
         if (kind < 120) {
             put(bucket, key, kind < 40 && own[key] ? own[key] : ++last_stamp);
+        } else if (kind < 130) {
+            search(bucket, key);
         } else if (kind < 170) {
             get(kind % BUCKETS, key, kind % BUCKETS == bucket);
         } else if (kind < 180) {
@@ -167,7 +183,7 @@ int main(void) {
         .threads = true,
     };
     for (int key = 0; key < KEYS; key++)
-        keys[key][0] = key / 2, keys[key][1] = key;
+        keys[key][0] = key / 2, keys[key][1] = key; /* Two of these end with a separator. */
     for (int life = 0; life < 4; life++) {
         pthread_t threads[BUCKETS];
         options.uring = life % 2;

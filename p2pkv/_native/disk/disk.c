@@ -71,6 +71,7 @@ static bool allocate(Disk *disk) {
     disk->rows = disk->shape.segments + disk->buffer_count;
     disk->buckets = calloc(disk->shape.buckets, sizeof *disk->buckets);
     disk->segments = calloc(disk->rows, sizeof *disk->segments);
+    disk->lists = calloc(PREFIX_LISTS, sizeof *disk->lists);
     disk->key_syncs = calloc(KEY_SYNCS, sizeof *disk->key_syncs);
     for (uint32_t i = 0; i < disk->buffer_count; i++) {
         struct buffer *buffer = &disk->buffers[i];
@@ -79,7 +80,7 @@ static bool allocate(Disk *disk) {
         if (buffer->bytes == NULL || buffer->supersedes == NULL)
             return false;
     }
-    return disk->buckets && disk->segments && disk->key_syncs;
+    return disk->buckets && disk->segments && disk->lists && disk->key_syncs;
 }
 
 static void release(Disk *disk) {
@@ -95,6 +96,7 @@ static void release(Disk *disk) {
     }
     free(disk->table.free.bytes);
     free(disk->key_syncs);
+    free(disk->lists);
     free(disk->buckets);
     free(disk->segments);
     free(disk->gone);
@@ -190,10 +192,9 @@ struct p2pkv_disk_metrics p2pkv_disk_metrics(Disk *disk) {
     metrics.full = disk_is_full(disk);
     for (uint32_t i = 0; i < disk->shape.buckets; i++) {
         const struct bucket *bucket = &disk->buckets[i];
-        uint64_t chains = bucket->chain_count;
+        uint64_t chains = chain_capacity(bucket->chain_count);
         metrics.blocks += is_on(disk) * bucket->blocks;
         metrics.value_bytes += is_on(disk) * bucket->bytes;
-        chains = chains > 1 ? 1ull << (64 - __builtin_clzll(chains - 1)) : chains;
         metrics.index_bytes += sizeof *bucket + chains * sizeof *bucket->chains;
     }
     metrics.index_bytes += disk->rows * sizeof(struct segment) + disk->entries * sizeof(struct entry);

@@ -378,6 +378,9 @@ struct p2pkv_disk_cursor {
     uint64_t from, listed;
     uint32_t first_chain, end_chain; /* An `end_chain` of 0 sets no limit. */
     bool only_pinned;
+    /* If this is not NULL, it replaces `bucket`: bucket b is listed if `buckets[b]` is nonzero. Only
+     * blocks whose keys begin like the range's prefix are then read (prefixes.c). */
+    const uint8_t *buckets;
     struct p2pkv_disk_listing positions;
     bool has_missed, is_done;
 };
@@ -399,6 +402,17 @@ P2PKV_EXPORT struct p2pkv_disk_listing p2pkv_disk_list(struct p2pkv_disk *disk,
 /* Returns true if the keys of this many blocks are cheaper to read from the footers of all segments
  * than from the blocks themselves. */
 P2PKV_EXPORT bool p2pkv_disk_prefers_footers(struct p2pkv_disk *disk, uint64_t blocks);
+
+/* Returns true if buckets with this many blocks are best searched for the range by a cursor with
+ * `buckets`. */
+P2PKV_EXPORT bool p2pkv_disk_prefers_lists(struct p2pkv_disk *disk,
+                                           const struct p2pkv_disk_range *range, uint64_t blocks);
+/* Returns an upper bound on the number of blocks in the range. */
+P2PKV_EXPORT uint64_t p2pkv_disk_most_in_range(struct p2pkv_disk *disk,
+                                               const struct p2pkv_disk_range *range);
+/* Sets the bit of each bucket that may have a block in the range, be it expired or unverified. */
+P2PKV_EXPORT void p2pkv_disk_mark_buckets(struct p2pkv_disk *disk,
+                                          const struct p2pkv_disk_range *range, uint8_t *bitmap);
 
 /* -- tenants; see shares.c */
 

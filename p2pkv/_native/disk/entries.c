@@ -12,13 +12,20 @@ enum { CHAINS_AHEAD = 16 };
 
 /* Returns the 32-bit number by which a hash chain refers to the block at this position. It is never
  * 0, which ends a chain. */
-static uint32_t link_to(const Disk *disk, uint64_t position) {
+uint32_t disk_link_to(const Disk *disk, uint64_t position) {
     return serial_of(position) % disk->rows * disk->shape.segment_blocks + ordinal_of(position) + 1;
 }
 
 static struct segment *follow(const Disk *disk, uint32_t link, uint32_t *ordinal) {
     *ordinal = (link - 1) & (disk->shape.segment_blocks - 1);
     return &disk->segments[(link - 1) >> __builtin_ctz(disk->shape.segment_blocks)];
+}
+
+/* Reverses `disk_link_to`, for the segment that now has the link's row. */
+uint64_t disk_position_of(const Disk *disk, uint32_t link) {
+    uint32_t ordinal;
+    uint64_t serial = follow(disk, link, &ordinal)->serial;
+    return first_position(serial) + ordinal;
 }
 
 static struct entry *entry_of(const Disk *disk, uint32_t link) {
@@ -45,8 +52,9 @@ static void push(Disk *disk, struct bucket *bucket, uint32_t link) {
 
 static bool add_chain(Disk *disk, struct bucket *bucket) {
     uint32_t n = bucket->chain_count;
-    if (!(n & (n - 1))) {
-        uint32_t *grown = disk_need(disk, realloc(bucket->chains, max(2 * n, 1) * sizeof *grown));
+    if (n == chain_capacity(n)) {
+        size_t bytes = chain_capacity(n + 1ull) * sizeof *bucket->chains;
+        uint32_t *grown = disk_need(disk, realloc(bucket->chains, bytes));
         if (grown == NULL)
             return false;
         bucket->chains = grown;
@@ -101,7 +109,7 @@ uint64_t disk_lookup(const Disk *disk, uint32_t number, const uint8_t *key, size
  * hash chain. `ends` and `flags` are those of its description or, if it has one, its amendment. */
 void disk_enter(Disk *disk, uint64_t position, const struct description *block, uint64_t ends,
                 uint16_t flags) {
-    *entry_of(disk, link_to(disk, position)) = (struct entry){
+    *entry_of(disk, disk_link_to(disk, position)) = (struct entry){
         .hash = p2pkv_hash(block->key, block->key_length),
         .more_hash = more_hash(disk, block->key, block->key_length),
         .tenant = p2pkv_tenant_slot(block->key, block->key_length),
@@ -113,6 +121,7 @@ void disk_enter(Disk *disk, uint64_t position, const struct description *block, 
         .bucket = block->bucket,
         .live = true,
     };
+    disk_enlist(disk, position, block->key, block->key_length);
     struct bucket *bucket = &disk->buckets[block->bucket];
     bucket->first = bucket->blocks++ ? min(bucket->first, position) : position;
     bucket->bytes += block->size;
@@ -134,7 +143,7 @@ void disk_drop_superseded(Disk *disk, uint64_t position) {
     if (serial_of(position) >= disk->writing)
         buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)] = 0;
     if (earlier) {
-        entry_of(disk, link_to(disk, earlier))->next = 0;
+        entry_of(disk, disk_link_to(disk, earlier))->next = 0;
         disk_save_invalid(disk, earlier);
     }
 }
@@ -143,7 +152,7 @@ void disk_drop_superseded(Disk *disk, uint64_t position) {
  * disk runs, that must be an identical copy from the same write. It stays valid in the marks file
  * until the new copy is durable, or a power failure would lose the blocks that are used most. */
 void disk_link(Disk *disk, uint64_t position) {
-    uint32_t link = link_to(disk, position);
+    uint32_t link = disk_link_to(disk, position);
     const struct entry *entry = entry_of(disk, link);
     struct bucket *bucket = &disk->buckets[entry->bucket];
     while (2 * bucket->blocks > 3ull * bucket->chain_count)
@@ -155,7 +164,7 @@ void disk_link(Disk *disk, uint64_t position) {
         if (serial_of(position) < disk->writing) {
             disk_save_invalid(disk, earlier);
         } else {
-            entry_of(disk, link_to(disk, earlier))->next = SUPERSEDED;
+            entry_of(disk, disk_link_to(disk, earlier))->next = SUPERSEDED;
             buffer_of(disk, serial_of(position))->supersedes[ordinal_of(position)] = earlier;
         }
     }
@@ -195,7 +204,7 @@ void disk_link_all(Disk *disk) {
 }
 
 void disk_unlink(Disk *disk, uint64_t position) {
-    uint32_t link = link_to(disk, position);
+    uint32_t link = disk_link_to(disk, position);
     struct entry *entry = entry_of(disk, link);
     struct bucket *bucket = &disk->buckets[entry->bucket];
     uint32_t *from = chain_of(bucket, entry->more_hash);
@@ -214,7 +223,7 @@ void disk_unlink(Disk *disk, uint64_t position) {
 /* Removes a block that no newer copy replaces from the index, and records its key for
  * `p2pkv_disk_take_gone`. */
 void disk_give_up(Disk *disk, uint64_t position) {
-    const struct entry *entry = entry_of(disk, link_to(disk, position));
+    const struct entry *entry = entry_of(disk, disk_link_to(disk, position));
     if (disk->gone != NULL)
         disk->gone[disk->gone_count++ % P2PKV_REMOVALS] =
             (struct p2pkv_removal){entry->hash, entry->tenant};

@@ -310,20 +310,40 @@ void p2pkv_disk_invalidate_range(Disk *disk, uint32_t number, const struct p2pkv
     unlock(disk);
 }
 
+/* Adds the prefix lists in which the bucket's range tombstones may cover blocks. `*last` is the
+ * tombstone that was looked at before, which one `delete_range` repeats in many buckets. */
+static void choose_covered(const Disk *disk, const struct bucket *bucket,
+                           const struct range_tombstone **last, struct chosen_lists *chosen) {
+    for (uint32_t at = 0; at < bucket->record.range_bytes;) {
+        const struct range_tombstone *mark = next_tombstone(bucket, &at);
+        struct p2pkv_disk_range range = {0};
+        if (mark != NULL)
+            range = (struct p2pkv_disk_range){mark->keys, NULL, mark->prefix_length};
+        if (*last == NULL || !is_same(*last, &range, (*last)->stamp))
+            disk_choose_lists(disk, &range, chosen);
+        *last = mark;
+    }
+}
+
 /* Applies the range tombstones: invalidates each block that they cover, and then removes them. The
- * index stores no keys, so keys are read either from the segment footers or from the block headers
- * of the affected buckets, whichever needs less I/O. */
+ * index stores no keys, so keys are read from the headers of the blocks in the ranges' prefix lists
+ * or in the affected buckets, or from the segment footers, whichever needs the least I/O. */
 void disk_sweep(Disk *disk) {
     uint8_t *wanted = disk_need(disk, malloc(disk->shape.buckets));
     uint64_t cursor = 0, end = disk->next, blocks = 0, unverified = 0;
+    struct chosen_lists chosen = {0};
+    const struct range_tombstone *last = NULL;
     for (uint32_t i = 0; i < disk->shape.buckets && is_on(disk); i++) {
+        choose_covered(disk, &disk->buckets[i], &last, &chosen);
         disk->buckets[i].sweeping = disk->buckets[i].record.range_bytes;
         cursor |= wanted[i] = disk->buckets[i].sweeping > 0;
         blocks += wanted[i] * disk->buckets[i].blocks;
         unverified += wanted[i] * disk->buckets[i].unverified;
     }
     bool has_tombstones = cursor;
-    if (unverified || disk_prefers_footers(disk, blocks)) {
+    if (!unverified && disk_prefers_lists(disk, &chosen, blocks)) {
+        disk_sweep_lists(disk, &chosen, wanted);
+    } else if (unverified || disk_prefers_footers(disk, blocks)) {
         while (cursor && cursor < end && !disk->closing)
             cursor = disk_walk(disk, wanted, cursor, NULL, NULL);
     } else {

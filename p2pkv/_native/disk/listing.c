@@ -1,14 +1,10 @@
 /* Lists the blocks on disk. The index stores no keys, so keys are read from segment footers or from
  * block headers (*heads*). */
 
-#include <unistd.h>
-
 #include "private.h"
 
 /* The keys of this many blocks are read from disk together. */
 enum { HEADS_AT_ONCE = 256 };
-/* A pass over the index yields the disk's lock after this many entries. */
-enum { SEEN_MAX = 16384 };
 
 static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
     const struct segment *segment = segment_of(disk, serial);
@@ -140,7 +136,8 @@ struct collection {
 static bool collect(Disk *disk, struct entry *entry, uint64_t position, void *context) {
     struct collection *collection = context;
     struct p2pkv_packer *out = &collection->positions;
-    if (position < collection->wanted->from ||
+    const uint8_t *buckets = collection->wanted->buckets;
+    if (position < collection->wanted->from || (buckets != NULL && !buckets[entry->bucket]) ||
         (collection->wanted->only_pinned && !has_pin(entry->flags)) ||
         !p2pkv_packer_grow(out, sizeof position))
         return false;
@@ -149,22 +146,12 @@ static bool collect(Disk *disk, struct entry *entry, uint64_t position, void *co
     return true;
 }
 
-/* Returns the sorted positions of the blocks that the cursor selects, in an array that the caller
- * frees. It periodically releases the disk's lock. */
-static uint64_t *positions_of(Disk *disk, const struct p2pkv_disk_cursor *wanted, uint64_t *count) {
-    struct collection collection = {wanted};
-    const struct bucket *bucket = &disk->buckets[wanted->bucket];
-    uint64_t all = 0, end = wanted->end_chain ? wanted->end_chain : UINT32_MAX;
-    for (uint64_t chain = wanted->first_chain; chain < min(end, bucket->chain_count);
-         chain += SEEN_MAX) {
-        /* A mutex is not fair, so this thread sleeps to let a waiter have it. */
-        if (chain > wanted->first_chain)
-            unlock(disk), usleep(100), lock(disk);
-        all += disk_visit_chains(disk, wanted->bucket, chain, min(end, chain + SEEN_MAX), collect,
-                                 &collection);
-    }
-    disk_check(disk, collection.positions.failed ? ENOMEM : 0);
-    uint64_t *positions = (void *)collection.positions.bytes;
+/* Returns the collected positions, sorted and without repetitions, in an array that the caller
+ * frees. It releases the disk's lock meanwhile. */
+static uint64_t *sorted(Disk *disk, const struct collection *collection, uint64_t *count) {
+    disk_check(disk, collection->positions.failed ? ENOMEM : 0);
+    uint64_t *positions = (void *)collection->positions.bytes;
+    uint64_t all = collection->positions.length / sizeof *positions;
     unlock(disk);
     if (all)
         qsort(positions, all, sizeof *positions, rising);
@@ -175,23 +162,61 @@ static uint64_t *positions_of(Disk *disk, const struct p2pkv_disk_cursor *wanted
     return positions;
 }
 
-/* Invalidates the bucket's blocks that range tombstones cover, and those whose key cannot be read.
- * The keys of unverified blocks are not read. */
-void disk_sweep_heads(Disk *disk, uint32_t bucket) {
+/* These two return the `sorted` positions of the blocks that the cursor selects, from its bucket's
+ * hash chains or from some prefix lists. They periodically release the disk's lock. */
+static uint64_t *in_chains(Disk *disk, const struct p2pkv_disk_cursor *wanted, uint64_t *count) {
+    struct collection collection = {wanted};
+    const struct bucket *bucket = &disk->buckets[wanted->bucket];
+    uint64_t end = wanted->end_chain ? wanted->end_chain : UINT32_MAX;
+    for (uint64_t chain = wanted->first_chain; chain < min(end, bucket->chain_count);
+         chain += SEEN_MAX) {
+        if (chain > wanted->first_chain)
+            disk_pause(disk);
+        disk_visit_chains(disk, wanted->bucket, chain, min(end, chain + SEEN_MAX), collect,
+                          &collection);
+    }
+    return sorted(disk, &collection, count);
+}
+
+static uint64_t *in_lists(Disk *disk, const struct chosen_lists *chosen,
+                          struct p2pkv_disk_cursor *wanted, uint64_t *count) {
+    struct collection collection = {wanted};
+    struct list_search search = {collect, &collection, wanted->from, .may_pause = true};
+    disk_search_lists(disk, chosen, &search);
+    wanted->has_missed |= search.has_paused;
+    return sorted(disk, &collection, count);
+}
+
+/* Invalidates those of the blocks that range tombstones cover, and those whose key cannot be read,
+ * and frees `positions`. The keys of unverified blocks are not read. */
+static void sweep(Disk *disk, uint64_t *positions, uint64_t count) {
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    uint64_t count, *positions = positions_of(disk, &(struct p2pkv_disk_cursor){bucket}, &count);
-    for (uint64_t at = 0, n; (n = min(count - at, HEADS_AT_ONCE)) && !disk->closing; at += n) {
+    for (uint64_t at = 0, n; heads && (n = min(count - at, HEADS_AT_ONCE)) && !disk->closing;
+         at += n) {
         read_heads(disk, positions + at, n, heads);
         for (Read *read = heads->reads; read < heads->reads + n; read++) {
             const struct entry *entry = disk_live_entry(disk, read->block.position);
-            read->block.bucket = bucket;
-            read->block.stamp = entry ? entry->stamp : 0;
+            if (entry == NULL)
+                continue;
+            read->block.bucket = entry->bucket, read->block.stamp = entry->stamp;
             if (!read->block.key_length || disk_is_covered(disk, &read->block))
                 disk_invalidate_at(disk, read->block.position, DISCARDED);
         }
     }
     free(positions);
     free(heads);
+}
+
+void disk_sweep_heads(Disk *disk, uint32_t bucket) {
+    uint64_t count, *positions = in_chains(disk, &(struct p2pkv_disk_cursor){bucket}, &count);
+    sweep(disk, positions, count);
+}
+
+/* A covered block is never rewritten, so one pass finds all. */
+void disk_sweep_lists(Disk *disk, const struct chosen_lists *chosen, const uint8_t *wanted) {
+    struct p2pkv_disk_cursor cursor = {.buckets = wanted};
+    uint64_t count, *positions = in_lists(disk, chosen, &cursor, &count);
+    sweep(disk, positions, count);
 }
 
 bool disk_prefers_footers(const Disk *disk, uint64_t blocks) {
@@ -217,7 +242,13 @@ static void list_heads(Disk *disk, struct p2pkv_disk_cursor *cursor, struct head
     if (cursor->listed == count) {
         uint64_t later = next_position(disk);
         unlock(disk), free(positions), lock(disk);
-        positions = positions_of(disk, cursor, &count);
+        if (cursor->buckets != NULL) {
+            struct chosen_lists chosen = {0};
+            disk_choose_lists(disk, range, &chosen);
+            positions = in_lists(disk, &chosen, cursor, &count);
+        } else {
+            positions = in_chains(disk, cursor, &count);
+        }
         cursor->positions = (struct p2pkv_disk_listing){(void *)positions, count};
         cursor->from = later, cursor->listed = 0, cursor->passes++;
     }
@@ -241,7 +272,8 @@ struct p2pkv_disk_listing p2pkv_disk_list_bucket(Disk *disk, struct p2pkv_disk_c
     lock(disk);
     disk->now = max(disk->now, now);
     struct heads *heads = disk_need(disk, malloc(sizeof *heads));
-    if (!(cursor->is_done = heads == NULL || !disk->buckets[cursor->bucket].blocks))
+    bool is_empty = cursor->buckets == NULL && !disk->buckets[cursor->bucket].blocks;
+    if (!(cursor->is_done = heads == NULL || is_empty))
         list_heads(disk, cursor, heads, range, &found);
     free(heads);
     struct p2pkv_disk_listing listing = listing_of(disk, &found);

@@ -51,6 +51,7 @@
 
 #include <errno.h>
 #include <string.h>
+#include <unistd.h>
 
 #include "clock.h"
 #include "disk_api.h"
@@ -83,7 +84,11 @@ enum {
     /* One word of the stored bitmap of valid blocks covers this many blocks. */
     WORD_BLOCKS = 32,
     /* A disk records its own failure at this offset of the marks file and of the witness file. */
-    TOMBSTONE_AT = 512
+    TOMBSTONE_AT = 512,
+    /* A pass over the index yields the disk's lock after this many entries. */
+    SEEN_MAX = 16384,
+    /* The index links its entries into this many lists, by their keys' prefixes (prefixes.c). */
+    PREFIX_LISTS = 4096
 };
 
 /* A block takes at most this many bytes of the disk's index, including the hash chains. */
@@ -152,18 +157,29 @@ struct __attribute__((packed)) range_tombstone {
 
 /* -- what is in memory */
 
-struct entry {
+struct __attribute__((packed, aligned(4))) entry {
     uint64_t hash, stamp;
     uint64_t ends : 45, live : 1, filled : 1, unverified : 1, flags : 16;
     uint64_t size : 27, line : 21, bucket : 16;
     /* `tenant` is the number of the block's tenant, which is taken from the key's prefix. */
     uint32_t more_hash : MORE_HASH_BITS, tenant : 7;
-    uint32_t next;
+    /* These link to the next entry of the hash chain, and to that of the prefix list. */
+    uint32_t next, older;
 };
 /* An entry that is not live has this as `next` while it keeps its live bit in the marks file,
  * because the copy that replaces it is not durable yet. */
 #define SUPERSEDED UINT32_MAX
-_Static_assert(sizeof(struct entry) == 40, "with its share of chains, under 48 bytes");
+_Static_assert(sizeof(struct entry) == 44, "with its share of chains, under 48 bytes");
+
+struct prefix_list {
+    uint64_t newest; /* This is the position of the list's first entry, or 0. */
+    uint32_t hash;   /* This is the hash of the path component for which the list was begun. */
+    /* The list has at most this many valid blocks. A search of all of it makes that exact. */
+    uint32_t count;
+    bool is_shared; /* The list also has keys with other components. */
+    /* All keys in the list begin with the first `length` bytes of `common`. */
+    uint8_t length, common[46];
+};
 
 struct segment {
     uint64_t serial;
@@ -319,6 +335,7 @@ struct p2pkv_disk {
     struct header header;
     struct bucket *buckets;
     struct segment *segments;
+    struct prefix_list *lists;
     struct table table;
     /* These are the tenants' shares and use of the disk, or NULL while there are no tenants. */
     struct shares *shares;
@@ -372,6 +389,8 @@ static inline uint64_t round_up(uint64_t n, uint64_t unit) { return (n + unit - 
 static inline void lock(Disk *disk) { pthread_mutex_lock(&disk->lock); }
 static inline void unlock(Disk *disk) { pthread_mutex_unlock(&disk->lock); }
 static inline void yield(Disk *disk) { unlock(disk), sched_yield(), lock(disk); }
+/* A mutex is not fair, so a long pass sleeps to let a waiter have it. */
+static inline void disk_pause(Disk *disk) { unlock(disk), usleep(100), lock(disk); }
 static inline bool is_on(const Disk *disk) { return !disk->metrics.error; }
 
 static inline uint64_t first_position(uint64_t serial) { return serial << ORDINAL_BITS; }
@@ -380,6 +399,12 @@ static inline uint32_t ordinal_of(uint64_t position) { return (uint16_t)position
 
 static inline struct segment *segment_of(const Disk *disk, uint64_t serial) {
     return &disk->segments[serial % disk->rows];
+}
+
+/* Returns the number of hash chains that are allocated for a bucket with `count` of them. It rises
+ * in steps of at most a quarter, which keeps the index within INDEX_BYTES_EACH. */
+static inline uint64_t chain_capacity(uint64_t count) {
+    return count < 8 ? count : round_up(count, 1ull << (61 - __builtin_clzll(count)));
 }
 
 static inline struct buffer *buffer_of(Disk *disk, uint64_t serial) {
@@ -553,6 +578,8 @@ void disk_read_amendments(Disk *disk, struct found_amendments *found);
 /* -- entries.c */
 
 /* These functions are called with the disk's lock, and never release it. */
+uint32_t disk_link_to(const Disk *disk, uint64_t position);
+uint64_t disk_position_of(const Disk *disk, uint32_t link);
 struct entry *disk_live_entry(const Disk *disk, uint64_t position);
 uint64_t disk_lookup(const Disk *disk, uint32_t bucket, const uint8_t *key, size_t length);
 typedef bool disk_visitor(Disk *disk, struct entry *entry, uint64_t position, void *context);
@@ -567,6 +594,35 @@ void disk_drop_superseded(Disk *disk, uint64_t position);
 void disk_unlink(Disk *disk, uint64_t position);
 void disk_give_up(Disk *disk, uint64_t position);
 bool disk_describe(const Disk *disk, struct p2pkv_block *block, uint64_t now);
+
+/* -- prefixes.c */
+
+/* A set of prefix lists, and an upper bound on their valid blocks. */
+struct chosen_lists {
+    uint64_t entries;
+    bool has[PREFIX_LISTS];
+};
+
+struct list_search {
+    disk_visitor *visit; /* This is called for each valid block at or after the position `from`. */
+    void *context;
+    uint64_t from;
+    /* A search that has released the lock may have missed blocks that were rewritten meanwhile. */
+    bool may_pause, has_paused;
+    uint64_t steps;
+};
+
+/* These functions are called with the disk's lock, and never release it. */
+void disk_enlist(Disk *disk, uint64_t position, const uint8_t *key, size_t length);
+/* Adds the lists that may have keys of the range to `chosen`. */
+void disk_choose_lists(const Disk *disk, const struct p2pkv_disk_range *range,
+                       struct chosen_lists *chosen);
+/* Returns true if the lists are the cheapest way to search buckets that have this many blocks. */
+bool disk_prefers_lists(const Disk *disk, const struct chosen_lists *chosen, uint64_t blocks);
+
+/* This function releases the disk's lock if `search->may_pause` is set. Otherwise it gives up after
+ * SEEN_MAX entries, and returns false. */
+bool disk_search_lists(Disk *disk, const struct chosen_lists *chosen, struct list_search *search);
 
 /* -- invalidation.c */
 
@@ -601,6 +657,7 @@ bool disk_prefers_footers(const Disk *disk, uint64_t blocks);
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
                    const struct p2pkv_disk_range *range, struct p2pkv_items *found);
 void disk_sweep_heads(Disk *disk, uint32_t bucket);
+void disk_sweep_lists(Disk *disk, const struct chosen_lists *chosen, const uint8_t *wanted);
 
 /* -- segment_eviction.c */
 
