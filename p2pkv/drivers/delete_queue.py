@@ -14,7 +14,7 @@ from typing import Final
 from p2pkv.drivers.calls import Call
 from p2pkv.protocol.wire import MUTATING, Kind
 
-REMOVALS: Final = frozenset({Kind.DELETE, Kind.DELETE_RANGE, Kind.EXPIRE})
+REMOVALS: Final = frozenset({Kind.DELETE, Kind.DELETE_RANGE, Kind.PRUNE_DELETE, Kind.EXPIRE})
 
 
 def removals_max(limit: int) -> int:

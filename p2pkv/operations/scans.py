@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, islice
 
 from p2pkv import ring
-from p2pkv.errors import ClusterMismatch, Indeterminate, P2PKVError, ProtocolError
+from p2pkv.errors import (
+    ClusterMismatch,
+    DeadlineExceeded,
+    Indeterminate,
+    P2PKVError,
+    ProtocolError,
+    Stalled,
+    Unreachable,
+)
+from p2pkv.operations import pruning
 from p2pkv.operations.batches import expect
 from p2pkv.operations.outcomes import RETRY
 from p2pkv.operations.routing import CallContext, RoutingTable, reason_of
@@ -24,6 +33,9 @@ FETCH_BYTES_MAX = 16 << 20
 PAGES_LISTED = 16
 """On a node without a disk, a scan lists the keys of this many pages of values at once. Listing
 them page by page would cost more than fetching small values."""
+UNAVAILABLE = (Unreachable, Stalled, DeadlineExceeded)
+"""The errors of a scan that cannot reach some buckets."""
+NODES_NAMED_MAX = 8
 
 Listing = tuple[list[bytes], list[int]]
 """Some keys, and the sizes of their values."""
@@ -41,7 +53,7 @@ def fetch_batches(listing: Listing, page: int) -> Iterator[list[bytes]]:
 
 
 class ScanCursor:
-    """A scan's position: the remaining buckets, and the last key seen in the first of them.
+    """A scan's position: the remaining buckets, each with the last key seen in it.
 
     Within a bucket keys come in order, so that a page can resume after its last key whatever was
     put, deleted or moved meanwhile: a key that was there throughout is seen exactly once.
@@ -51,41 +63,59 @@ class ScanCursor:
         self.prefix = prefix
         self.limit = limit
         self._limit_in_memory = limit_in_memory or limit
-        self.after = b""
-        self.begun: int | None = None
-        """The bucket that contains ``after``. The next request fetches its remaining keys."""
         self.bucket_count = 0
-        self.left: dict[int, None] | None = None
+        """0 until the scan has begun."""
+        self.left: dict[int, bytes] = {}
+        """The unfinished buckets, in the order of their turns."""
+        self.asked: list[int] = []
+        """The buckets that the current step waits for, with the one at fault last."""
+        self._postponed: set[int] = set()
 
-    def begin(self, bucket_count: int) -> None:
-        """Prepares the next step. Raises ClusterMismatch if the bucket count has changed."""
-        if self.left is not None and bucket_count != self.bucket_count:
+    def begin(self, bucket_count: int, buckets: Iterable[int]) -> None:
+        self.bucket_count, self.left = bucket_count, dict.fromkeys(buckets, b"")
+
+    def check(self, bucket_count: int) -> None:
+        """Raises ClusterMismatch if the bucket count has changed."""
+        if bucket_count != self.bucket_count:
             raise ClusterMismatch(
                 f"{self.name}: the cluster was recreated with bucket_count = {bucket_count} (it "
                 f"was {self.bucket_count}): start again"
             )
-        if self.left is None:
-            self.bucket_count = bucket_count
-            only = ring.bucket_of_prefix(self.prefix, bucket_count)
-            self.left = dict.fromkeys(range(bucket_count) if only is None else (only,))
 
     @property
     def done(self) -> bool:
-        return self.left is not None and not self.left
+        return bool(self.bucket_count) and not self.left
 
     @property
     def next_bucket(self) -> int:
-        return next(iter(self.left or ())) if self.begun is None else self.begun
+        return next(iter(self.left))
+
+    def postpone(self, buckets: Iterable[int]) -> None:
+        """Moves unavailable buckets behind all others, so that they hold up none of those."""
+        for bucket in buckets:
+            self.left[bucket] = self.left.pop(bucket)
+            self._postponed.add(bucket)
+
+    @property
+    def has_untried(self) -> bool:
+        """Returns True if some unfinished bucket has never been postponed."""
+        return not self._postponed.issuperset(self.left)
+
+    def owned_by(self, table: RoutingTable, members: Iterable[Member | None]) -> list[int]:
+        """Returns the unfinished buckets with these primaries. None stands for no primary."""
+        among = set(members)
+        return [bucket for bucket in self.left if table.owner(bucket) in among]
 
     def limit_for(self, welcome: wire.Welcome | None) -> int:
         """Returns how many keys to list on a node. On a disk, each key may cost a read."""
         return self._limit_in_memory if welcome and not welcome.abilities.disk else self.limit
 
     def run_of(self, table: RoutingTable) -> list[int]:
-        """Returns the next bucket, and the other unfinished ones that have the same primary."""
+        """Returns the next bucket, and the other ones with the same primary that are not begun."""
         owners, first = table.owners, self.next_bucket
-        others = [b for b in self.left or () if owners[b] == owners[first] and b != first]
-        return [first, *others[: BUCKETS_MAX - 1]]
+        rest = islice(self.left.items(), 1, None)
+        others = (b for b, after in rest if owners[b] == owners[first] and not after)
+        return [first, *islice(others, BUCKETS_MAX - 1)]
 
     def advance(self, buckets: Sequence[int], page: wire.Page) -> None:
         """Moves the cursor past a page, whose last key is in the unfinished bucket or before it.
@@ -100,7 +130,10 @@ class ScanCursor:
                 raise ProtocolError("a page with a key of a bucket that was not requested")
         self.finish(buckets, page.finished)
         if page.finished < len(buckets) and page.keys and last == buckets[page.finished]:
-            self.after, self.begun = page.keys[-1], last
+            # The node has the bucket's keys from its disk at hand, so it keeps its turn.
+            self.left[last] = page.keys[-1]
+            if last != self.next_bucket:
+                self.left = {last: page.keys[-1]} | self.left
 
     def finish(self, buckets: Sequence[int], finished: int) -> None:
         """Drops the first ``finished`` of these buckets.
@@ -109,10 +142,8 @@ class ScanCursor:
         """
         if finished > len(buckets):
             raise ProtocolError(f"{finished} of {len(buckets)} buckets are finished")
-        if finished and self.left is not None:
-            self.after, self.begun = b"", None
-            for bucket in buckets[:finished]:
-                self.left.pop(bucket, None)
+        for bucket in buckets[:finished]:
+            del self.left[bucket]
 
     @property
     def name(self) -> str:
@@ -120,15 +151,53 @@ class ScanCursor:
         return f"prefix {without_prefix(self.prefix)[:80]!r}"
 
 
-def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[Listing]:
-    """Returns the next keys with their sizes. ``cursor.done`` says when nothing is left."""
+def _begin(
+    ctx: CallContext, cursor: ScanCursor, body: wire.PruneScan | wire.PruneDelete
+) -> Operation[list[int]]:
+    """Gives a new cursor its buckets. Returns those whose primary has just failed to respond."""
     table = yield from ctx.table()
-    cursor.begin(table.bucket_count)
+    only = ring.bucket_of_prefix(cursor.prefix, table.bucket_count)
+    if only is not None:
+        cursor.begin(table.bucket_count, [only])
+        return []
+    buckets, silent = yield from pruning.candidates(ctx, table, body)
+    cursor.begin(table.bucket_count, buckets)
+    return cursor.owned_by(table, silent) if silent else []
+
+
+def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[Listing]:
+    """Returns the next keys with their sizes, if any. ``cursor.done`` says when nothing is left.
+
+    It fails for an unavailable bucket only after it has listed the buckets of all other nodes.
+    """
+    if not cursor.bucket_count:
+        cursor.postpone((yield from _begin(ctx, cursor, wire.PruneScan(cursor.prefix))))
+    try:
+        return (yield from _next_keys(ctx, cursor))
+    except UNAVAILABLE as e:
+        table = ctx.router.table
+        assert table is not None
+        cursor.check(table.bucket_count)
+        if cursor.asked:
+            cursor.postpone(cursor.asked)
+            if cursor.has_untried:
+                return [], []
+        raise type(e)(f"{e}; {_missing(cursor, table)}") from None
+
+
+def _next_keys(ctx: CallContext, cursor: ScanCursor) -> Operation[Listing]:
+    cursor.asked = []
     while not cursor.done:
+        table = yield from ctx.table()
+        cursor.check(table.bucket_count)
+        if table.owner(cursor.next_bucket) is None:
+            cursor.asked = cursor.owned_by(table, [None])
+            cursor.postpone(cursor.asked)
         member, buckets = yield from _next_owner(ctx, cursor)
         limit = cursor.limit_for(ctx.router.welcomes.of.get(member))
-        body = wire.Scan(buckets, cursor.after, cursor.prefix, limit)
+        body = wire.Scan(buckets, cursor.left[buckets[0]], cursor.prefix, limit)
         response = yield from ctx.ask(Request(member, Kind.SCAN, body))
+        finished, cursor.asked = 0, []
         if isinstance(response, Reply) and response.kind != Kind.ERROR:
             page: wire.Page = expect(response, Kind.PAGE)
             cursor.advance(buckets, page)
@@ -137,8 +206,24 @@ def scan_page(ctx: CallContext, cursor: ScanCursor) -> Operation[Listing]:
             if _made_progress(ctx, page):
                 ctx.count_from(ctx.clock())  # on a large disk, minutes may pass between two keys
                 continue
+            finished = page.finished
+        cursor.asked = buckets[finished + 1 :] + buckets[finished : finished + 1]
+        # A node that responds keeps its turn, since most rejections pass within moments.
+        if isinstance(response, Lost) or not cursor.has_untried:
+            cursor.postpone(cursor.asked)
         yield from _again(ctx, response, member, cursor)
     return [], []
+
+
+def _missing(cursor: ScanCursor, table: RoutingTable) -> str:
+    """Says which keys a failed scan has not listed."""
+    text = f"the keys of {len(cursor.left):,} of the {cursor.bucket_count:,} buckets are missing"
+    nodes = sorted({owner.node for owner in map(table.owner, cursor.left) if owner})
+    if not nodes:
+        return text
+    more = len(nodes) - NODES_NAMED_MAX
+    named = ", ".join(nodes[:NODES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    return f"{text}, from node{'s' if len(nodes) > 1 else ''} {named}"
 
 
 def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
@@ -149,8 +234,7 @@ def delete_range(ctx: CallContext, cursor: ScanCursor) -> Operation[int]:
     """
     count, unsure = 0, False
     try:
-        table = yield from ctx.table()
-        cursor.begin(table.bucket_count)
+        yield from _begin(ctx, cursor, wire.PruneDelete(cursor.prefix))
         while not cursor.done:
             member, buckets = yield from _next_owner(ctx, cursor)
             request = Request(
@@ -203,7 +287,7 @@ def _insist(ctx: CallContext, request: Request) -> Operation[tuple[RequestResult
 def _next_owner(ctx: CallContext, cursor: ScanCursor) -> Operation[tuple[Member, list[int]]]:
     while True:
         table = yield from ctx.table()
-        cursor.begin(table.bucket_count)
+        cursor.check(table.bucket_count)
         owner = table.owner(cursor.next_bucket)
         if owner is not None:
             return owner, cursor.run_of(table)

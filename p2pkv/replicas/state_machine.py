@@ -320,7 +320,8 @@ class Journal:
         the key if ``item`` is None. Returns False if the repair is not possible now.
         """
         self.wake()
-        return self.logs.repair(bucket, key, item.ref if item else 0, self._clock())
+        self.replicas.note_copied(bucket, now := self._clock())
+        return self.logs.repair(bucket, key, item.ref if item else 0, now)
 
     def reap(self, now: int) -> None:
         """Removes expired objects and abandoned staged values, and resends rejected pins.

@@ -279,7 +279,8 @@ class DiskRequests:
         return mapped(run(self._handlers[kind], now), complete)
 
     def _delete_range(self, kind: int, body: wire.DeleteRange, run: Run, now: int) -> Answer:
-        stored: dict[int, list[bytes]] = {b: [] for b in self._ranges.next_chunk(body.buckets)}
+        chunk = self._ranges.next_chunk(body.buckets, body.prefix)
+        stored: dict[int, list[bytes]] = {bucket: [] for bucket in chunk}
 
         def collect(blocks: Iterable[Block]) -> int:
             """Adds up to ``KEYS_PER_CHUNK`` matching keys to ``stored``.

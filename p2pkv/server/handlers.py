@@ -34,6 +34,7 @@ from p2pkv.server.held_memory_quota import HeldMemoryExceeded
 from p2pkv.server.large_puts import LargePuts
 from p2pkv.server.oom_causes import OomCauses
 from p2pkv.server.peer_requests import ReplicatedWriteReceiver
+from p2pkv.server.pruning import Pruning
 from p2pkv.server.quarantine import Quarantine
 from p2pkv.server.ranges import Ranges
 from p2pkv.server.reads import ReadHandlers
@@ -98,6 +99,7 @@ class Handlers:
         ranges = Ranges(self.admission, journal)
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
+        self.answer_also(Pruning(journal).handlers)
         self.answer_also(OomCauses(store, self.sharing).handlers)
         self.answer_also({Kind.PROMPT: self._prompt, **extra})
         tier = store.tier
@@ -290,7 +292,7 @@ def _written_keys(session: Session, body: Any) -> Sequence[bytes] | None:
     if isinstance(body, wire.Commit):
         keys = [each.item.key for each in map(session.allocations.get, body.ids) if each]
         return keys if len(keys) == len(body.ids) else None
-    return None if isinstance(body, wire.DeleteRange) else body.keys
+    return None if isinstance(body, wire.DeleteRange | wire.PruneDelete) else body.keys
 
 
 def _run_claimed(

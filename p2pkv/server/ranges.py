@@ -17,6 +17,7 @@ from p2pkv.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.server.admission import Admission
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
+from p2pkv.store.store import Store
 
 BUCKETS_PER_CHUNK = 256
 KEYS_PER_CHUNK = 8192
@@ -38,12 +39,12 @@ class Ranges:
     def handlers(self) -> Mapping[Kind, Handler]:
         return {Kind.SCAN: self._scan, Kind.DELETE_RANGE: self.delete}
 
-    def next_chunk(self, buckets: Sequence[int]) -> Iterator[int]:
+    def next_chunk(self, buckets: Sequence[int], prefix: bytes) -> Iterator[int]:
         """Yields the buckets of one chunk: the first, and as many more as are cheap to process."""
         keys, tier = 0, self._store.tier
+        disk = tier.disk if tier and tier.disk.most_with(prefix) > KEYS_PER_CHUNK else None
         for i, bucket in enumerate(buckets[:BUCKETS_PER_CHUNK]):
-            if summary := self._store.summary(bucket):
-                keys += max(summary.objects, tier.disk.count(bucket) if tier else 0)
+            keys += max(self._store.unsorted(bucket), disk.count(bucket) if disk else 0)
             if i and keys > KEYS_PER_CHUNK:
                 return
             yield bucket
@@ -58,33 +59,14 @@ class Ranges:
         def step(now: int) -> Response | None:
             return self._page(body, now) if next(sorting, True) else None
 
-        return self._in_steps(step, now)
-
-    def _in_steps(
-        self, step: Callable[[int], Response | Deferred | None], now: int
-    ) -> Response | Deferred:
-        """Calls ``step`` with the time, once in each loop iteration, until it has a response."""
-        if (first := step(now)) is not None:
-            return first
-        deferred, loop = Deferred(), asyncio.get_running_loop()
-
-        def go_on() -> None:
-            if not self._store.address:
-                return
-            if (response := step(monotonic())) is None:
-                loop.call_soon(go_on)
-            else:
-                deferred.follow(response)
-
-        loop.call_soon(go_on)
-        return deferred
+        return in_steps(self._store, step, now)
 
     def _page(self, body: wire.Scan, now: int) -> Response:
         keys: list[bytes] = []
         sizes: list[int] = []
         finished, after, limit = 0, body.after, min(body.limit, self._keys_max)
         status = Status.OK
-        for bucket in self.next_chunk(body.buckets):
+        for bucket in self.next_chunk(body.buckets, body.prefix):
             status = self._admission.bucket_status(bucket, now)
             if status or len(keys) >= limit:
                 break
@@ -145,7 +127,7 @@ class Ranges:
 
         def step(now: int) -> Response | Deferred | None:
             nonlocal count, finished, status, stored
-            for bucket in stored or self.next_chunk(body.buckets):
+            for bucket in stored or self.next_chunk(body.buckets, body.prefix):
                 status = self._admission.bucket_status(bucket, now)
                 if status or count >= limit:
                     break
@@ -168,11 +150,36 @@ class Ranges:
             result: Response | Deferred = outcome.result
             return result
 
-        return self._in_steps(step, now)
+        return in_steps(self._store, step, now)
 
 
 def _check(session: Session, body: wire.Scan | wire.DeleteRange) -> None:
     if len(set(body.buckets)) < len(body.buckets):
         raise ProtocolError(f"{len(body.buckets)} buckets, some of them more than once")
-    if session.tenant is None and body.prefix.startswith(MAGIC):
+    check_prefix(session, body.prefix)
+
+
+def check_prefix(session: Session, prefix: bytes) -> None:
+    """Raises ProtocolError if a holder of the cluster's key asks for a tenant's keys."""
+    if session.tenant is None and prefix.startswith(MAGIC):
         raise ProtocolError("the keys with this prefix are a tenant's: use that tenant's key file")
+
+
+def in_steps(
+    store: Store, step: Callable[[int], Response | Deferred | None], now: int
+) -> Response | Deferred:
+    """Calls ``step`` with the time, once in each loop iteration, until it has a response."""
+    if (first := step(now)) is not None:
+        return first
+    deferred, loop = Deferred(), asyncio.get_running_loop()
+
+    def go_on() -> None:
+        if not store.address:
+            return
+        if (response := step(monotonic())) is None:
+            loop.call_soon(go_on)
+        else:
+            deferred.follow(response)
+
+    loop.call_soon(go_on)
+    return deferred

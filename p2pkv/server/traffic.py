@@ -30,7 +30,8 @@ TRANSPORTS = {
 _OPERATIONS: dict[int, str] = {
     **dict.fromkeys((Kind.GET, Kind.OPEN), "get"),
     **dict.fromkeys((Kind.PUT, Kind.FILLED, Kind.ALLOC), "put"),
-    **dict.fromkeys((Kind.DELETE, Kind.DELETE_RANGE), "delete"),
+    **dict.fromkeys((Kind.DELETE, Kind.DELETE_RANGE, Kind.PRUNE_DELETE), "delete"),
+    Kind.PRUNE_SCAN: "scan",
     **dict.fromkeys((Kind.PIN, Kind.UNPIN), "pin"),
     **{kind: kind.name.lower() for kind in (Kind.EXISTS, Kind.MATCH, Kind.SCAN, Kind.EXPIRE)},
 }

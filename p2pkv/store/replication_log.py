@@ -24,7 +24,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.replica_messages import LOG_ENTRIES_MAX, Op, PrepareAck
-from p2pkv.protocol.wire import Status
+from p2pkv.protocol.wire import Status, buckets_in
 from p2pkv.store.objects import Object, Summary, Tombstones
 from p2pkv.store.recovery import Succession
 from p2pkv.store.store import Bindings, Store
@@ -230,6 +230,17 @@ class Logs:
     def refusals(self, buckets: Sequence[int], min_replicas: int = 1) -> bytes:
         """Returns a status for each bucket: OK, or the reason why it currently rejects writes."""
         return bytes(self.call("refusals", min_replicas, buckets))
+
+    def idle(self) -> tuple[int, int, list[tuple[int, int]]]:
+        """Returns sets of buckets, each as an integer with a bit per bucket.
+
+        The first has those without a prepared entry, a learner, an eligible member or a comparison.
+        The second has those that accept writes. Then come the buckets of each follower, with its
+        ``number_of``.
+        """
+        idle, writable, peers = self.call("idle")
+        followers = [(peer, bits) for peer, bitmap in peers if (bits := buckets_in(bitmap))]
+        return buckets_in(idle), buckets_in(writable), followers
 
     def settled(
         self, buckets: Sequence[int], keys: Sequence[bytes], now: int

@@ -26,7 +26,7 @@ from p2pkv.protocol.buffers import address_of
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
-from p2pkv.protocol.wire import Buffer, Removed, Status, TouchSpan
+from p2pkv.protocol.wire import Buffer, Removed, Status, TouchSpan, buckets_in
 from p2pkv.store.arena import WAY_OUT, Arena
 from p2pkv.store.backlog import BucketBacklog
 from p2pkv.store.bucket_jobs import BucketJobs
@@ -516,6 +516,10 @@ class Store:
         """
         return bool(self._call("sort", bucket, steps))
 
+    def unsorted(self, bucket: int) -> int:
+        """Returns how many keys the bucket's next listing has to sort."""
+        return int(self._call("unsorted", bucket))
+
     def sorting(self, bucket: int) -> Iterator[None]:
         """Sorts all new keys in steps, and yields between them.
 
@@ -558,6 +562,16 @@ class Store:
         """Returns the keys and the sizes of ``objects``, without reading the values' headers."""
         keys, sizes = self._call("listing", bucket, prefix, b"", after, limit, now, 0)
         return keys, sizes
+
+    def prune(
+        self, first: int, prefix: bytes, now: int, *, for_deletion: bool
+    ) -> tuple[int, int, int]:
+        """Examines some buckets from ``first`` on, as ``p2pkv_prune`` says.
+
+        Returns the next bucket, and the sets ``empty`` and ``served``, with a bit for each bucket.
+        """
+        end, empty, served = self._call("prune", first, prefix, b"", int(for_deletion), now)
+        return end, buckets_in(empty), buckets_in(served)
 
     def hard_pins(self, bucket: int) -> int:
         """Returns how many values of the bucket have a hard pin, or one from ``pin()``."""

@@ -68,6 +68,14 @@ static void check_shape(enum shape shape) {
     check(&all, refs, KEYS - KEYS / 4);
 }
 
+static uint8_t empty_buckets(const char *prefix) {
+    uint8_t empty[P2PKV_BITMAP_BYTES] = {0}, served[P2PKV_BITMAP_BYTES] = {0};
+    struct p2pkv_range range = {0, (const uint8_t *)prefix, NULL, strlen(prefix)};
+    while (range.bucket < SHAPES)
+        range.bucket = p2pkv_prune(store, range, true, empty, served, NOW);
+    return empty[0];
+}
+
 int main(void) {
     const struct p2pkv_store_options options = {ARENA, 1 << 20, 4, KEY_MAX, 64, 250000, 0};
     size_t bytes = ARENA + p2pkv_store_layout(&options).bytes;
@@ -79,6 +87,8 @@ int main(void) {
     p2pkv_lock(store);
     for (enum shape shape = 0; shape < SHAPES; shape++)
         check_shape(shape);
+    assert(!empty_buckets("a") && !empty_buckets("a00000000000000000007/"));
+    assert(empty_buckets("b") == 7 && empty_buckets("a0000000000000000007/") == 7);
     assert(p2pkv_audit(store) == NULL);
     p2pkv_unlock(store);
     p2pkv_store_close(store);

@@ -67,7 +67,10 @@ static void *write_on(void *first) {
         if (i % 2048 == 0) {
             const uint8_t zeros[60] = {[0 ... 59] = '0'};
             uint64_t count = 0;
+            uint8_t empty[P2PKV_BITMAP_BYTES] = {0}, served[P2PKV_BITMAP_BYTES] = {0};
             p2pkv_lock(store);
+            p2pkv_prune(store, (struct p2pkv_range){0, zeros}, i % 4096, empty, served, NOW);
+            assert(!(empty[0] & 2) || !p2pkv_next(store, &(struct p2pkv_range){1, zeros}, NULL, 0));
             p2pkv_delete_range(store, &(struct p2pkv_range){1, zeros, NULL, 60, 0}, KEYS, &count,
                                NOW);
             deleted += count; /* none, if the other writer has just done the same */

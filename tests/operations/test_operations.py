@@ -1006,7 +1006,7 @@ def test_a_cursor_that_has_not_begun_is_not_done_and_finishes_nothing() -> None:
     cursor = ScanCursor(b"", 9)
     assert not cursor.done
     cursor.finish([1], 0)
-    assert cursor.left is None
+    assert not cursor.done
 
 
 # --- deleting ranges

@@ -333,6 +333,7 @@ def test_the_mutating_kinds_are_exactly_the_write_requests() -> None:
         Kind.DELETE,
         Kind.COMMIT,
         Kind.DELETE_RANGE,
+        Kind.PRUNE_DELETE,
         Kind.PIN,
         Kind.UNPIN,
         Kind.EXPIRE,

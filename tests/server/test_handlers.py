@@ -755,6 +755,7 @@ def test_the_response_to_each_kind_of_write_is_cached(host: Host) -> None:
     bodies: dict[Kind, Any] = {
         **{kind: make([b"k"]) for kind, make in KEYED.items() if kind in wire.MUTATING},
         Kind.DELETE_RANGE: wire.DeleteRange([0, 1, 2, 3], b"k", 10),
+        Kind.PRUNE_DELETE: wire.PruneDelete(b"k"),
         Kind.COMMIT: wire.Commit([1]),
     }
     assert bodies.keys() == wire.MUTATING - {Kind.FILLED}, "for that see test_reservations"
@@ -766,10 +767,11 @@ def test_the_response_to_each_kind_of_write_is_cached(host: Host) -> None:
 
 def test_no_kind_of_write_is_run_once_it_was_cancelled(host: Host) -> None:
     host.put({b"k": b"1"})
-    host.session.cancel(range(50, 58))
+    host.session.cancel(range(50, 60))
     bodies: dict[Kind, Any] = {
         **{kind: make([b"k"]) for kind, make in KEYED.items() if kind in wire.MUTATING},
         Kind.DELETE_RANGE: wire.DeleteRange([0, 1, 2, 3], b"k", 10),
+        Kind.PRUNE_DELETE: wire.PruneDelete(b"k"),
         Kind.COMMIT: wire.Commit([1]),
     }
     for request, (write, body) in enumerate(bodies.items(), 51):
@@ -1230,13 +1232,14 @@ def test_a_range_request_over_many_buckets_is_processed_in_chunks(
     assert rounds == [3, 1]
 
 
-async def test_a_large_bucket_is_sorted_incrementally_and_gets_its_own_page(
+async def test_a_large_bucket_is_sorted_incrementally_and_never_within_a_page(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pkv.server.ranges.KEYS_PER_CHUNK", 2)
     monkeypatch.setattr("p2pkv.store.store.SORT_STEPS", 2)
     keys = host.keys_in(0, 7)
     host.put(dict.fromkeys(keys, b""))
+    host.put(dict.fromkeys(host.keys_in(1, 3), b""))
     waiting = host.ask(Kind.SCAN, wire.Scan([0, 1], b"", b"", 99))
     for _ in range(3):
         assert waiting.response is None

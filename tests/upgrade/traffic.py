@@ -43,6 +43,15 @@ def read(kv, keys):
         assert value in possible[key] | missing, f"{key} is {value!r:.40}"
 
 
+def use_prefixes(kv):
+    keys = {f"job-of-{name}/{chance.random()}".encode() for _ in range(3)}
+    kv.batch_put(dict.fromkeys(keys, b"v"))
+    listed = {key for key, _ in kv.scan_keys(f"job-of-{name}/")}
+    assert listed == keys or (missing and listed < keys), f"{listed} instead of {keys}"
+    kv.delete_range(f"job-of-{name}/")
+    assert not any(kv.batch_exists(list(keys)))
+
+
 def call(clients):
     write(chance.choice(clients))
     read(chance.choice(clients), chance.sample(list(possible), 3))
@@ -63,6 +72,7 @@ def main():
             call(clients)
         for kv in clients:
             read(kv, list(possible))
+            use_prefixes(kv)
             for key, value in zip(theirs, kv.batch_get(list(theirs)), strict=True):
                 assert value in {theirs[key]} | missing, f"{key} is {value!r:.40}"
         print(p2pkv.__version__, flush=True)

@@ -68,6 +68,7 @@ struct peer {
     /* This queue has the buckets whose log entries wait to be sent to the peer, oldest first. */
     struct follower *due, **due_end;
     struct peer *next;
+    size_t number; /* This is scratch space, for the peer's place in a list of results. */
 };
 
 /* One bucket's replication log. It holds only the prepared (uncommitted) entries, with sequence

@@ -137,6 +137,39 @@ LOGS(refusals) {
     EACH give(c, p2pkv_refusal(logs, (uint32_t)number(c), min_replicas));
 }
 
+static bool is_idle(const Logs *logs, const struct log *log) {
+    for (const struct follower *follower = log->followers; follower; follower = follower->next)
+        if (!follower->terms.in_sync)
+            return false;
+    return log->applied == log->last && !log->terms.bound && log != logs->compared;
+}
+
+/* Returns what `Logs.idle` describes. */
+LOGS(idle) {
+    size_t bytes = (logs->options.buckets + 7) / 8, peers = 0;
+    for (struct peer *peer = logs->peers; peer; peer = peer->next)
+        peer->number = peers++;
+    uint8_t *idle = calloc(2 + peers, bytes);
+    if ((c->out.failed = idle == NULL))
+        return;
+    uint8_t *writable = idle + bytes, *followed = writable + bytes;
+    for (uint32_t i = 0; i < logs->options.buckets; i++) {
+        const struct log *log = &logs->logs[i];
+        idle[i / 8] |= is_idle(logs, log) << i % 8;
+        writable[i / 8] |= (p2pkv_refusal(logs, i, 1) == P2PKV_OK) << i % 8;
+        for (const struct follower *follower = log->followers; follower; follower = follower->next)
+            followed[follower->peer->number * bytes + i / 8] |= 1 << i % 8;
+    }
+    p2pkv_add_array(&c->out, 3);
+    p2pkv_add_bytes(&c->out, idle, bytes), p2pkv_add_bytes(&c->out, writable, bytes);
+    p2pkv_add_array(&c->out, peers);
+    for (const struct peer *peer = logs->peers; peer; peer = peer->next) {
+        p2pkv_add_array(&c->out, 2), give(c, peer->member);
+        p2pkv_add_bytes(&c->out, followed + peer->number * bytes, bytes);
+    }
+    free(idle);
+}
+
 LOGS(settled) {
     uint64_t now = number(c);
     EACH {

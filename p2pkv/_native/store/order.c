@@ -5,8 +5,9 @@
  * nothing. The tree is a treap (R. Seidel, C. Aragon, "Randomized search trees", 1996) whose
  * priorities are the keys' hashes. */
 
+#include "key_paths.h"
+#include "native.h"
 #include "private.h"
-#include "tenant.h"
 
 /* One walk through a range of keys sorts at most this many of the unsorted keys that it passes. */
 enum { SORTED_IN_PASSING = 256 };
@@ -23,6 +24,29 @@ static int compare(const Store *store, const uint8_t *key, size_t length, uint32
 
 static bool outranks(const Store *store, uint32_t one, uint32_t other) {
     return store->entries[one].hash > store->entries[other].hash;
+}
+
+uint64_t order_component(const uint8_t *key, size_t length) {
+    size_t end = p2pkv_first_component(key, length);
+    return end ? p2pkv_hash(key, end) | 1 : 0;
+}
+
+static size_t counter_of(const struct bucket *bucket, uint64_t component, int which) {
+    return (component >> (16 + 16 * which)) % sizeof bucket->components;
+}
+
+/* A counter that has reached its maximum stays there, until the tree is empty. */
+static void count_component(struct bucket *bucket, const uint8_t *key, size_t length, int sign) {
+    uint64_t component = order_component(key, length);
+    for (int which = 0; component && which < 2; which++) {
+        uint8_t *counter = &bucket->components[counter_of(bucket, component, which)];
+        *counter += *counter < UINT8_MAX ? sign : 0;
+    }
+}
+
+bool order_may_have(const struct bucket *bucket, uint64_t component) {
+    return bucket->tree && (!component || (bucket->components[counter_of(bucket, component, 0)] &&
+                                           bucket->components[counter_of(bucket, component, 1)]));
 }
 
 void listing_begin(struct bucket *bucket) {
@@ -53,6 +77,9 @@ static void sort_one(Store *store, struct bucket *bucket, uint32_t id) {
     __builtin_prefetch(&store->entries[*child(store, id, AFTER)]); /* The next unsorted key. */
     unsorted_remove(store, bucket, id);
     store->records[id].flags |= SORTED;
+    if (!bucket->tree)
+        memset(bucket->components, 0, sizeof bucket->components);
+    count_component(bucket, key, length, 1);
 
     uint32_t *link = &bucket->tree;
     while (outranks(store, *link, id))
@@ -75,6 +102,7 @@ void order_remove(Store *store, uint32_t id, const struct p2pkv_key *key) {
         unsorted_remove(store, bucket, id);
         return;
     }
+    count_component(bucket, key->bytes, key->length, -1);
     uint32_t *link = &bucket->tree;
     while (*link != id)
         link = child(store, *link, compare(store, key->bytes, key->length, *link) > 0);

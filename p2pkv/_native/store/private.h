@@ -6,7 +6,7 @@
  * and removing objects), soft_pins.c, compaction.c, eviction.c, reclaim.c, put.c, hot.c, uses.c,
  * touch.c and pieces.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and
  * restarts add dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which is layered below
- * objects.c, and erasing.c.
+ * objects.c, and erasing.c. pruning.c only reads, and is above them all.
  *
  * The *arena* is the memory that holds the values. It is partitioned into contiguous ranges, called
  * *extents*. Every extent, free or not, has an `id`, which selects both its entry in the index
@@ -144,6 +144,8 @@ struct bucket {
     struct list dormant;
     struct tombstones tombstones;
     uint32_t tree;
+    /* A counting Bloom filter of the first path components of the keys in the tree (order.c). */
+    uint8_t components[64];
     uint64_t objects, value_bytes, digest;
     uint64_t hard_pins; /* This many of the objects have a hard pin or a client's pin. */
     struct usage usage; /* This is the usage of slot 0. See `usage_in`. */
@@ -686,6 +688,10 @@ void listing_begin(struct bucket *bucket);
 uint32_t listing_next(const Store *store, struct bucket *bucket);
 /* Returns the bucket's object that is the cheapest to remove, or 0 if it has none. */
 uint32_t order_cheapest(const Store *store, const struct bucket *bucket);
+/* Returns a number for the first path component of a key or prefix, or 0 if it has none. */
+uint64_t order_component(const uint8_t *key, size_t length);
+/* Returns false if the bucket's tree has no key with this component. 0 stands for any key. */
+bool order_may_have(const struct bucket *bucket, uint64_t component);
 
 /* -- miss_ratio_curve.c */
 
@@ -837,6 +843,8 @@ uint32_t dormant_remove(Store *store, uint32_t id);
 /* -- tombstones.c */
 
 void tombstones_forget(Store *store, uint32_t bucket);
+/* Returns true if `p2pkv_add_range_tombstone` would change the bucket's tombstones. */
+bool tombstones_lack(const Store *store, const struct p2pkv_range *range);
 /* Returns true if a dormant value with this key hash, flags and tenant may be served again: it is
  * write-once, the bucket's tombstones are complete, and none of them matches it. The value must
  * have been current when the bucket began to record tombstones. */

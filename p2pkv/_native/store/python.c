@@ -257,6 +257,11 @@ METHOD(sort) {
     give(c, !is_open(store, bucket) || sort_in_chunks(store, bucket, number(c)));
 }
 
+METHOD(unsorted) {
+    uint64_t bucket = number(c);
+    give(c, is_open(store, bucket) ? store->buckets[bucket].unsorted.count : 0);
+}
+
 typedef void add_row(struct p2pkv_items *columns, const Store *store, p2pkv_ref ref);
 
 /* Calls `add` for the objects that the arguments of `objects` or `listing` select, in key order. */
@@ -340,6 +345,17 @@ METHOD(delete_range) {
     if (!c->in.failed && is_open(store, range.bucket))
         count_and_more[1] = p2pkv_delete_range(store, &range, limit, count_and_more, now);
     GIVE(count_and_more);
+}
+
+METHOD(prune) {
+    struct p2pkv_range range = take_range(c);
+    uint64_t for_deletion = number(c), now = number(c), bytes = (store->options.buckets + 7) / 8;
+    uint8_t empty[P2PKV_BITMAP_BYTES] = {0}, served[P2PKV_BITMAP_BYTES] = {0};
+    if ((c->in.failed |= bytes > sizeof empty))
+        return;
+    p2pkv_add_array(&c->out, 3);
+    give(c, p2pkv_prune(store, range, for_deletion, empty, served, now));
+    p2pkv_add_bytes(&c->out, empty, bytes), p2pkv_add_bytes(&c->out, served, bytes);
 }
 
 /* -- putting */

@@ -501,6 +501,14 @@ bool p2pkv_walk(struct p2pkv_store *store, const struct p2pkv_range *range, p2pk
 bool p2pkv_delete_range(struct p2pkv_store *store, const struct p2pkv_range *range, uint64_t limit,
                         uint64_t *count, uint64_t now);
 
+/* A bitmap of this size has a bit for each bucket of any store. */
+enum { P2PKV_BITMAP_BYTES = 65536 / 8 };
+/* Examines buckets from `range.bucket` on for a few milliseconds, and returns the next one. It sets
+ * the bit in `empty` of each that certainly has no key of the range, in memory or on disk, and also
+ * that in `served` if the node may serve it. It yields the store's lock. */
+uint32_t p2pkv_prune(struct p2pkv_store *store, struct p2pkv_range range, bool for_deletion,
+                     uint8_t *empty, uint8_t *served, uint64_t now);
+
 /* -- dormant values; see dormant.c */
 
 /* These choices say which of a bucket's dormant values are served again. dormant_values.Waking has

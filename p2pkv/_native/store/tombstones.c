@@ -68,6 +68,14 @@ static bool covers(const struct tombstones *tombstones, uint64_t hash) {
     return covered;
 }
 
+bool tombstones_lack(const Store *store, const struct p2pkv_range *range) {
+    const struct tombstones *tombstones = &store->buckets[range->bucket].tombstones;
+    if (!tombstones->since)
+        return false;
+    uint32_t tenant = p2pkv_tenant_slot(range->prefix, range->prefix_length);
+    return !tenant || !covers(tombstones, hash_of_slot(tenant));
+}
+
 bool tombstones_spare(const void *of_bucket, uint64_t hash, uint32_t flags, uint32_t tenant) {
     const struct tombstones *tombstones = of_bucket;
     return tombstones->since && flags & P2PKV_WRITE_ONCE && !covers(tombstones, hash) &&

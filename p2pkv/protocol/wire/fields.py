@@ -23,6 +23,8 @@ Sums = Annotated[list[Annotated[int, Limit(ge=0)]], Limit(max_length=BATCH_KEYS_
 """Holds the XXH3 (64 bits) of each value, or 0 for a value that has no checksum."""
 Bucket = Annotated[int, Limit(ge=0, lt=BUCKETS_MAX)]
 Buckets = Annotated[list[Bucket], Limit(min_length=1, max_length=BATCH_KEYS_MAX)]
+Bitmap = Annotated[bytes, Limit(max_length=BUCKETS_MAX // 8)]
+"""Holds a set of buckets. See ``bitmap_of``."""
 Prefix = Annotated[bytes, Limit(max_length=KEY_BYTES_MAX)]
 Name = Annotated[str, Limit(max_length=256)]
 Count = Annotated[int, Limit(ge=0)]
@@ -32,6 +34,16 @@ Number = Annotated[int, Limit(ge=1, lt=1 << 62)]
 """Holds the number of a request within its session."""
 Stamp = Annotated[int, Limit(ge=0)]
 """Holds 64 bits: the identifier of a write, a checksum, or a hash (see ``store.digests``)."""
+
+
+def bitmap_of(buckets: int) -> bytes:
+    """Encodes a set of buckets, which is given as an integer with a bit for each."""
+    return buckets.to_bytes((buckets.bit_length() + 7) // 8, "little")
+
+
+def buckets_in(bitmap: bytes) -> int:
+    """Reverses ``bitmap_of``."""
+    return int.from_bytes(bitmap, "little")
 
 
 class Body(msgspec.Struct, frozen=True, array_like=True, gc=False):
