@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -13,8 +15,10 @@ import typer
 from p2pkv.commands.output import (
     FAILED,
     MISS,
+    UNREACHABLE,
     USAGE,
     Failure,
+    exit_code,
     print_json,
     print_line,
     progress,
@@ -22,6 +26,7 @@ from p2pkv.commands.output import (
 )
 from p2pkv.commands.parameters import Json, number, whole, with_connection
 from p2pkv.config import ClientConfig
+from p2pkv.errors import P2PKVError
 
 if TYPE_CHECKING:
     from p2pkv.client import Client
@@ -260,7 +265,8 @@ def scan(
 ) -> None:
     """List keys and the sizes of their values, in no particular order.
 
-    Each key is one line; control characters and bytes that are not UTF-8 are escaped.
+    Each key is one line; control characters and bytes that are not UTF-8 are escaped. If some nodes
+    are unavailable, it lists the keys of all others, says what is missing, and exits with code 1.
 
     With --json one line for each key: {"key", "key_hex", "bytes"}, and with --values also
     "value_base64".
@@ -269,7 +275,7 @@ def scan(
         raise Failure("--values: needs --json", USAGE)
     count = None if limit is None else whole("limit", limit, 1, 1 << 40)
     start = parse_key(prefix, is_hex)
-    with open_client(config) as kv:
+    with open_client(config) as kv, _failing_if_incomplete(kv):
         if values:
             for key, value in islice(kv.scan(start), count):
                 text = base64.b64encode(value).decode()
@@ -280,3 +286,14 @@ def scan(
                 print_json({**key_names(key), "bytes": size})
             else:
                 print_line(key_names(key)["key"], size)
+
+
+@contextmanager
+def _failing_if_incomplete(kv: Client) -> Iterator[None]:
+    """Gives a listing that lacks some nodes another exit code than an unreachable cluster."""
+    try:
+        yield
+    except P2PKVError as e:
+        if exit_code(e) != UNREACHABLE or kv.router.table is None:
+            raise
+        raise Failure(f"the listing is incomplete: {e}") from None
