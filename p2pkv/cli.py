@@ -20,6 +20,7 @@ from p2pkv.commands import (
     disk,
     doctor,
     drain,
+    du,
     forget,
     keys,
     memory,
@@ -91,7 +92,9 @@ def _section(heading: str, *functions: Callable[..., None]) -> None:
 _MANAGE, _TEST = "Manage a cluster", "Test a cluster"
 _section("Try it on one machine", up.up, up.down)
 _section("Run it on hosts", hosts.init, hosts.join, hosts.leave, node.node, mooncake.mooncake_shim)
-_section("Inspect a cluster", status.status, top.top, doctor.doctor, trace.trace, advise.advise)
+_section(
+    "Inspect a cluster", status.status, top.top, du.du, doctor.doctor, trace.trace, advise.advise
+)
 _section("Read and write values", data.get, data.put, data.exists, data.delete, data.scan)
 _section(_MANAGE, drain.drain, replicas.replicas, forget.forget, memory.memory, scrub.scrub)
 _section(_TEST, bench.bench)

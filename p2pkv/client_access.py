@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pkv import clock, ring
 from p2pkv.client import Client
-from p2pkv.operations.arguments import Key, put_options
+from p2pkv.operations.arguments import Key, encode_prefix, put_options
 from p2pkv.operations.cache_reads import CacheReads
 from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.operations.routing import CallContext
@@ -61,6 +61,10 @@ class ClientAccess:
     def run(self, operation: Callable[[CallContext], Operation[T]], timeout_s: float) -> T:
         """Runs one of ``p2pkv.operations`` in the calling thread. Raises P2PKVError."""
         return self._client._driver.run(operation(self._client._ops.context(timeout_s)))
+
+    def stored_prefix(self, prefix: Key) -> bytes:
+        """Returns a prefix as the nodes know it. Raises InvalidArgument."""
+        return encode_prefix(prefix, self._client._ops.limits, self._client.router.tenant)
 
     def buckets(self, keys: Sequence[Key]) -> Sequence[int]:
         """Returns the bucket of each key. The client must know a ring."""

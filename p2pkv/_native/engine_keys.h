@@ -11,6 +11,7 @@
 
 enum {
     P2PKV_PLACED_BYTES = sizeof P2PKV_PLACED - 1,
+    P2PKV_FINGERPRINT_DIGITS = 16,
     /* The home number has this many digits in the key of an overflow block, which an engine has
      * saved on another host because its local node was much fuller. */
     P2PKV_OVERFLOW_DIGITS = 5
@@ -39,6 +40,18 @@ static inline bool p2pkv_is_of_directory(const uint8_t *key, size_t length) {
     size_t start = p2pkv_is_of_tenants(key, length) ? P2PKV_TENANT_PREFIX_BYTES : 0;
     return length >= start + sizeof P2PKV_DIRECTORY - 1 &&
            !memcmp(key + start, P2PKV_DIRECTORY, sizeof P2PKV_DIRECTORY - 1);
+}
+
+/* Returns the offset after the fingerprint in an engine's key, and its dot, or 0 for another key. */
+static inline size_t p2pkv_fingerprint_end(const uint8_t *key, size_t length) {
+    static const char *const heads[] = {"kv:{", P2PKV_DIRECTORY "{", "encoder:"};
+    size_t start = p2pkv_is_of_tenants(key, length) ? P2PKV_TENANT_PREFIX_BYTES : 0;
+    for (size_t i = 0; i < sizeof heads / sizeof *heads; i++) {
+        size_t dot = start + strlen(heads[i]) + P2PKV_FINGERPRINT_DIGITS;
+        if (dot < length && key[dot] == '.' && !memcmp(key + start, heads[i], strlen(heads[i])))
+            return dot + 1;
+    }
+    return 0;
 }
 
 #endif

@@ -160,10 +160,13 @@ def print_table(
 
 
 @contextmanager
-def progress(text: str) -> Iterator[None]:
-    """Shows a spinner once the block has run for a second, if stderr is a terminal."""
+def progress(text: str) -> Iterator[Callable[[str], None]]:
+    """Shows a spinner once the block has run for a second, if stderr is a terminal.
+
+    Yields a function that replaces the spinner's text.
+    """
     if not sys.stderr.isatty():
-        yield
+        yield lambda text: None
         return
     from rich.console import Console
 
@@ -172,7 +175,7 @@ def progress(text: str) -> Iterator[None]:
     timer.daemon = True
     timer.start()
     try:
-        yield
+        yield status.update
     finally:
         timer.cancel()
         timer.join()

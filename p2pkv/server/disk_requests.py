@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Executor
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -28,7 +27,7 @@ from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replicas.incoming_snapshot import DISK_WAIT_NS
 from p2pkv.server.admission import Admission
-from p2pkv.server.ranges import KEYS_PER_CHUNK, Ranges
+from p2pkv.server.ranges import KEYS_PER_CHUNK, Ranges, after_job
 from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import Session
@@ -95,18 +94,6 @@ class DiskRequests:
         finally:
             loop.remove_reader(loads.fd)
 
-    def _after(
-        self, threads: Executor, job: Callable[[], Any], then: Callable[[Any], Answer]
-    ) -> Answer:
-        response = Deferred()
-
-        def go_on(done: asyncio.Future[Any]) -> None:
-            if self._store.address:
-                response.follow(then(done.result()))
-
-        asyncio.wrap_future(threads.submit(job)).add_done_callback(go_on)
-        return response
-
     def settle(self, keys: Sequence[bytes] | None, response: Response) -> Answer:
         """Delays a write's response until a power failure cannot restore its keys' old values.
 
@@ -122,7 +109,9 @@ class DiskRequests:
         """Delays a response until this sync of the disk is done."""
         disk, settler = self._tier.disk, self._tier.settler
         if settler:
-            return self._after(settler, partial(disk.await_sync, sync), lambda _: response)
+            return after_job(
+                self._store, settler, partial(disk.await_sync, sync), lambda _: response
+            )
         disk.await_sync(sync)
         return response
 
@@ -274,7 +263,7 @@ class DiskRequests:
                 blocks += [Block(key, b, p.stamp, p.size) for (b, key), p in rows if p]
                 return self._ranges.merge(body, response[1], blocks)
 
-            return self._after(self._tier.threads, read, merge)
+            return after_job(self._store, self._tier.threads, read, merge)
 
         return mapped(run(self._handlers[kind], now), complete)
 
@@ -309,7 +298,7 @@ class DiskRequests:
         if not (buckets := self._with_blocks(stored)):
             return delete(0)
         blocks = self._tier.disk.blocks(buckets, now, body.prefix)
-        return self._after(self._tier.threads, partial(collect, blocks), delete)
+        return after_job(self._store, self._tier.threads, partial(collect, blocks), delete)
 
     # -- snapshots
 

@@ -41,6 +41,7 @@ from p2pkv.server.reads import ReadHandlers
 from p2pkv.server.responses import Frames, Handler
 from p2pkv.server.sessions import FORGOTTEN, Session, Sessions, Shared
 from p2pkv.server.shared_extents import SharedExtents
+from p2pkv.server.totals import Summing
 from p2pkv.server.traffic import Traffic
 from p2pkv.server.writes import WriteHandlers
 from p2pkv.store.objects import Object
@@ -100,6 +101,7 @@ class Handlers:
         for part in (self.reading, self.writing, self.allocating, self.receiving, ranges):
             self.answer_also(part.handlers)
         self.answer_also(Pruning(journal).handlers)
+        self.answer_also(Summing(self.admission, store).handlers)
         self.answer_also(OomCauses(store, self.sharing).handlers)
         self.answer_also({Kind.PROMPT: self._prompt, **extra})
         tier = store.tier

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
+from typing import Any
 
 from p2pkv import ring
 from p2pkv.clock import SECOND_NS, monotonic
@@ -183,3 +185,20 @@ def in_steps(
 
     loop.call_soon(go_on)
     return deferred
+
+
+def after_job(
+    store: Store,
+    threads: Executor,
+    job: Callable[[], Any],
+    then: Callable[[Any], Response | Deferred],
+) -> Deferred:
+    """Runs ``job`` in a thread, and then passes its result to ``then`` on the event loop."""
+    response = Deferred()
+
+    def go_on(done: asyncio.Future[Any]) -> None:
+        if store.address:
+            response.follow(then(done.result()))
+
+    asyncio.wrap_future(threads.submit(job)).add_done_callback(go_on)
+    return response

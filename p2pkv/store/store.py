@@ -573,6 +573,10 @@ class Store:
         end, empty, served = self._call("prune", first, prefix, b"", int(for_deletion), now)
         return end, buckets_in(empty), buckets_in(served)
 
+    def sum(self, totals: int, position: int, now: int) -> int:
+        """Adds some values to the native totals at this address, for ``totals.Totals``."""
+        return int(self._call("sum", totals, position, now))
+
     def hard_pins(self, bucket: int) -> int:
         """Returns how many values of the bucket have a hard pin, or one from ``pin()``."""
         return int(self._call("hard_pins", bucket))

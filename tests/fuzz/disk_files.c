@@ -8,6 +8,7 @@
 #include <assert.h>
 
 #include "disk/private.h"
+#include "totals_api.h"
 
 enum { MARKS, BLOCKS, SEGMENT = 3 * PAGE, KEYS = 40, SIZE = 50, KEY = 1 };
 
@@ -90,7 +91,7 @@ static void read_all(Disk *disk, bool honest) {
     }
 }
 
-/* Follows all prefix lists, which were built from the footers. */
+/* Follows all prefix lists, which were built from the footers, and sums all blocks. */
 static void search_all(Disk *disk) {
     const struct p2pkv_disk_range all = {0};
     struct p2pkv_disk_cursor cursor = {.buckets = (uint8_t[]){1, 1}};
@@ -100,6 +101,11 @@ static void search_all(Disk *disk) {
     uint8_t marked = 0;
     p2pkv_disk_mark_buckets(disk, &all, &marked);
     assert(p2pkv_disk_most_in_range(disk, &all) >= p2pkv_disk_metrics(disk).blocks);
+    struct p2pkv_totals *totals = calloc(1, sizeof *totals);
+    totals->is_primary = cursor.buckets;
+    for (uint64_t position = 0; (position = p2pkv_disk_sum(disk, totals, position, 0));)
+        continue;
+    free(totals);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {

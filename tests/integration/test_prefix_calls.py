@@ -1,5 +1,7 @@
 """Scans and range deletions in clusters with many buckets, with disks, and with a dead node."""
 
+import json
+
 import pytest
 from clusters import Cluster
 from support import figure
@@ -71,4 +73,10 @@ def test_a_scan_lists_the_keys_of_living_nodes_before_it_fails(etcd):
         assert sorted(line.split()[0].encode() for line in result.stdout.splitlines()) == sorted(
             living
         )
-        assert result.exit_code == 1 and f"missing, from node {dead}" in result.stderr
+        assert result.exit_code == 1
+        assert f"missing, from node {dead}" in result.stderr
+        result = run(cluster, "du", "--timeout=2", "--json")
+        report = json.loads(result.stdout)
+        assert (report["total"]["keys"], list(report["missing"])) == (len(living), [dead])
+        assert result.exit_code == 1
+        assert f"values of node {dead} are missing" in result.stderr

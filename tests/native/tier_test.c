@@ -3,12 +3,14 @@
 #undef NDEBUG
 #include <assert.h>
 #include <pthread.h>
+#include <stdlib.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
 #include "clock.h"
 #include "disk/disk_api.h"
 #include "store/store.h"
+#include "totals_api.h"
 
 enum { ARENA = 128 << 10, SIZE = 2000, KEYS = 100, STEPS = 2000, THREADS = 3, SEGMENT = 256 << 10 };
 
@@ -43,6 +45,23 @@ static void get(const struct p2pkv_key *key, uint8_t filling, const int ends[2],
     p2pkv_load_end(store, load);
 }
 
+/* Returns the number of keys, which is exact only while nothing is written. */
+static uint64_t sum_keys(uint64_t now) {
+    struct p2pkv_totals *totals = calloc(1, sizeof *totals);
+    totals->is_primary = (uint8_t[]){1};
+    uint64_t position = 0, keys = 0;
+    p2pkv_lock(store);
+    while ((position = p2pkv_sum(store, totals, position, now)))
+        continue;
+    p2pkv_unlock(store);
+    while ((position = p2pkv_disk_sum(disk, totals, position, now)))
+        continue;
+    for (uint32_t i = 0; i < totals->count; i++)
+        keys += totals->groups[i].keys;
+    free(totals);
+    return keys;
+}
+
 static void *work(void *number) {
     unsigned seed = (unsigned)(uintptr_t)number;
     uint8_t fillings[KEYS] = {0};
@@ -61,6 +80,8 @@ static void *work(void *number) {
             p2pkv_delete(store, &key, P2PKV_DELETED, now), ++*filling;
         p2pkv_unlock(store);
         p2pkv_disk_settle(disk);
+        if (step % 100 == 0)
+            sum_keys(now);
     }
     return NULL;
 }
@@ -92,6 +113,7 @@ int main(void) {
         pthread_create(&threads[i], NULL, work, (void *)i);
     for (int i = 0; i < THREADS; i++)
         pthread_join(threads[i], NULL);
+    assert(sum_keys(p2pkv_now_ns()) > 0);
     p2pkv_lock(store);
     assert(loaded > 0 && p2pkv_audit(store) == NULL);
     p2pkv_unlock(store);

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 from rawclient import Greeted
 from storeside import mapped
+from tiered import FIRST, MEMORY, Tiered, value_of
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import ring
@@ -21,7 +22,6 @@ from p2pkv.disk.blocks import Block
 from p2pkv.operations.routing import NOT_IN_MEMORY, THERE
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import BATCH, WRITE_ONCE, SyncSession
-from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store import prefetches, recovery
@@ -33,62 +33,6 @@ from p2pkv.testing.memory_device import MemoryDevice
 from p2pkv.testing.waiting import until
 
 OK, MISS = Status.OK, Status.MISS
-MEMORY = 64 * KIB
-FIRST = Lineage("", 0)
-
-
-class Tiered(Host):
-    def __init__(self, arena, admission):
-        self.device = MemoryDevice(Random(1), 16, 256 * KIB)
-        self.disk = self.device.open(self.BUCKETS, monotonic(), 10**18)
-        tier = TierOptions(self.disk, lambda: FIRST, admission, threaded=False)
-        super().__init__(arena, bucket_count=self.BUCKETS, tier=tier)
-        self.now = monotonic()
-
-    def evict(self):
-        made = self.store.allocate_batch([0], [b"all"], [MEMORY - 64], self.now)
-        self.store.abort_batch(made)
-        self.disk.flush()
-
-    def stow(self, values, options=wire.PLAIN):
-        self.put(values, options)
-        self.evict()
-
-    def begin(self, kind, body):
-        self.requests += 1
-        head, answer = wire.Head(kind, self.requests, 0, body), Deferred()
-        answer.follow(self.handlers.respond(self.session.id, head, (), self.now))
-        return answer
-
-    def work(self):
-        self.disk.work(self.now)
-        self.store.tier.loads.finish(self.now)
-
-    def done(self, kind, body):
-        answer = self.begin(kind, body)
-        self.work()
-        return answer.response
-
-    def read(self, key):
-        return value_of(self.done(Kind.GET, wire.Get([key])))
-
-    def write_to_disk(self, key, value):
-        """Has the effect of another client's write-once put, and of that value's eviction."""
-        block = Block(key, ring.bucket_of(key, self.BUCKETS), 99, len(value), WRITE_ONCE)
-        self.disk.write(block, value, self.now)
-
-    def survives_power_cut(self, key):
-        self.device.power_cut(kept=0)
-        with closing(self.device.open(self.BUCKETS, self.now, 10**18)) as disk:
-            return bool(disk.find(ring.bucket_of(key, self.BUCKETS), key, self.now))
-
-    def has(self, key):
-        return not self.statuses(Kind.EXISTS, wire.Exists([key]))
-
-
-def value_of(response):
-    statuses = answered(response, Kind.VALUES).statuses
-    return Status(statuses[0]) if statuses else b"".join(flat(response[2]))
 
 
 @pytest.fixture

@@ -14,7 +14,8 @@ static bool has_wanted(Disk *disk, uint64_t serial, const uint8_t *wanted) {
     return false;
 }
 
-static void add_block(struct p2pkv_items *found, const struct p2pkv_block *block) {
+static void add_block(void *items, const struct p2pkv_block *block) {
+    struct p2pkv_items *found = items;
     const uint64_t fields[] = {block->bucket, block->stamp,      block->size,
                                block->flags,  block->expires_at, block->position};
     p2pkv_add_array(&found->packed, 1 + sizeof fields / sizeof *fields);
@@ -27,14 +28,14 @@ static void add_block(struct p2pkv_items *found, const struct p2pkv_block *block
 /* Invalidates the block if a range tombstone covers it, and otherwise adds it to `found` if it is
  * in the range. The caller must not hold the lock. */
 static void visit(Disk *disk, struct p2pkv_block block, const struct p2pkv_disk_range *range,
-                  struct p2pkv_items *found) {
+                  const struct collector *found) {
     lock(disk);
     if (disk_is_covered(disk, &block))
         disk_invalidate_at(disk, block.position, DISCARDED);
     bool counts = found != NULL && disk_describe(disk, &block, disk->now);
     unlock(disk);
     if (counts && disk_in_range(range, block.key, block.key_length))
-        add_block(found, &block);
+        found->add(found->context, &block);
 }
 
 static struct p2pkv_disk_listing listing_of(Disk *disk, struct p2pkv_items *found) {
@@ -50,7 +51,7 @@ static struct p2pkv_disk_listing listing_of(Disk *disk, struct p2pkv_items *foun
  * adds the range's other blocks to `found` unless that is NULL. Returns the cursor at which to
  * continue, or 0 at the end. */
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
-                   const struct p2pkv_disk_range *range, struct p2pkv_items *found) {
+                   const struct p2pkv_disk_range *range, const struct collector *found) {
     uint64_t serials[FOOTERS_AT_ONCE] = {0};
     Read footers[FOOTERS_AT_ONCE];
     size_t n = 0;
@@ -86,7 +87,7 @@ struct p2pkv_disk_listing p2pkv_disk_list(Disk *disk, const uint8_t *wanted,
     struct p2pkv_items found = {0};
     lock(disk);
     disk->now = max(disk->now, now);
-    *cursor = disk_walk(disk, wanted, *cursor, range, &found);
+    *cursor = disk_walk(disk, wanted, *cursor, range, &(struct collector){add_block, &found});
     struct p2pkv_disk_listing listing = listing_of(disk, &found);
     unlock(disk);
     return listing;

@@ -650,12 +650,18 @@ struct p2pkv_block disk_block_of(const struct description *described, uint64_t p
 
 /* -- listing.c */
 
+/* `add` is called for each listed block, without the disk's lock. */
+struct collector {
+    void (*add)(void *context, const struct p2pkv_block *block);
+    void *context;
+};
+
 /* This function is called with the disk's lock, and never releases it. */
 bool disk_prefers_footers(const Disk *disk, uint64_t blocks);
 
 /* These functions release the disk's lock while they wait, and take it again. */
 uint64_t disk_walk(Disk *disk, const uint8_t *wanted, uint64_t cursor,
-                   const struct p2pkv_disk_range *range, struct p2pkv_items *found);
+                   const struct p2pkv_disk_range *range, const struct collector *found);
 void disk_sweep_heads(Disk *disk, uint32_t bucket);
 void disk_sweep_lists(Disk *disk, const struct chosen_lists *chosen, const uint8_t *wanted);
 

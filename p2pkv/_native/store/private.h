@@ -6,7 +6,7 @@
  * and removing objects), soft_pins.c, compaction.c, eviction.c, reclaim.c, put.c, hot.c, uses.c,
  * touch.c and pieces.c. The disk tier adds write_queues.c, tier.c, writer.c and loads.c, and
  * restarts add dormant.c, tombstones.c and inventory.c. Tenants add shares.c, which is layered below
- * objects.c, and erasing.c. pruning.c only reads, and is above them all.
+ * objects.c, and erasing.c. pruning.c and totals.c only read, and are above them all.
  *
  * The *arena* is the memory that holds the values. It is partitioned into contiguous ranges, called
  * *extents*. Every extent, free or not, has an `id`, which selects both its entry in the index

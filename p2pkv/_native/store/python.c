@@ -358,6 +358,12 @@ METHOD(prune) {
     p2pkv_add_bytes(&c->out, empty, bytes), p2pkv_add_bytes(&c->out, served, bytes);
 }
 
+METHOD(sum) {
+    uint64_t totals = number(c), id = number(c), now = number(c);
+    if (!c->in.failed)
+        give(c, p2pkv_sum(store, (void *)(uintptr_t)totals, id, now));
+}
+
 /* -- putting */
 
 METHOD(reserve) {
