@@ -66,6 +66,10 @@ class ClientAccess:
         """Returns a prefix as the nodes know it. Raises InvalidArgument."""
         return encode_prefix(prefix, self._client._ops.limits, self._client.router.tenant)
 
+    def ttls_and_pins(self, keys: Sequence[Key]) -> list[tuple[float | None, int]]:
+        """Returns what ``batch_ttl`` does, each with the key's ``wire.PINS``."""
+        return self._client._driver.run(self._client._ops.ttls_and_pins(keys))
+
     def buckets(self, keys: Sequence[Key]) -> Sequence[int]:
         """Returns the bucket of each key. The client must know a ring."""
         table = self._client.router.table

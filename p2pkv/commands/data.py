@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,6 +28,7 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, number, whole, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import P2PKVError
+from p2pkv.monitoring.formatting import duration
 
 if TYPE_CHECKING:
     from p2pkv.client import Client
@@ -35,6 +37,9 @@ if TYPE_CHECKING:
 Key = Annotated[str, typer.Argument(metavar="KEY", help="The key, as text or in hex with --hex.")]
 Keys = Annotated[list[str], typer.Argument(metavar="KEY...", help="One or more keys.")]
 Hex = Annotated[bool, typer.Option("--hex", help="Keys are given in hexadecimal.")]
+Row = tuple[bytes, dict[str, Any]]
+"""A listed key, and the other fields of its line."""
+LONG_BATCH = 1024
 
 
 def open_client(config: ClientConfig) -> Client:
@@ -260,6 +265,9 @@ def scan(
         str | None, typer.Option("--limit", metavar="N", help="Stop after N keys.")
     ] = None,
     values: Annotated[bool, typer.Option("--values", help="Add the values to --json.")] = False,
+    long: Annotated[
+        bool, typer.Option("--long", "-l", help="Add each key's pins and remaining TTL.")
+    ] = False,
     is_hex: Hex = False,
     as_json: Json = False,
 ) -> None:
@@ -268,24 +276,63 @@ def scan(
     Each key is one line; control characters and bytes that are not UTF-8 are escaped. If some nodes
     are unavailable, it lists the keys of all others, says what is missing, and exits with code 1.
 
-    With --json one line for each key: {"key", "key_hex", "bytes"}, and with --values also
-    "value_base64".
+    With --json one line for each key: {"key", "key_hex", "bytes"}, with --values also
+    "value_base64", and with --long also "pins" and "ttl_s", which is null for a key that never
+    expires. The pins are "hard", "soft", and "timed" for one from pin().
     """
     if values and not as_json:
         raise Failure("--values: needs --json", USAGE)
     count = None if limit is None else whole("limit", limit, 1, 1 << 40)
     start = parse_key(prefix, is_hex)
     with open_client(config) as kv, _failing_if_incomplete(kv):
-        if values:
-            for key, value in islice(kv.scan(start), count):
-                text = base64.b64encode(value).decode()
-                print_json({**key_names(key), "bytes": len(value), "value_base64": text})
-            return
-        for key, size in islice(kv.scan_keys(start), count):
+        rows = islice(_rows(kv, start, values), count)
+        # Values are printed one by one, since a batch of them could be large.
+        for key, row in _with_pins(kv, rows, 1 if values else LONG_BATCH) if long else rows:
             if as_json:
-                print_json({**key_names(key), "bytes": size})
+                print_json(key_names(key) | row)
             else:
-                print_line(key_names(key)["key"], size)
+                print_line(key_names(key)["key"], row["bytes"], *(_in_words(row) if long else ()))
+
+
+def _rows(kv: Client, prefix: bytes, values: bool) -> Iterator[Row]:
+    if not values:
+        return ((key, {"bytes": size}) for key, size in kv.scan_keys(prefix))
+    return (
+        (key, {"bytes": len(value), "value_base64": base64.b64encode(value).decode()})
+        for key, value in kv.scan(prefix)
+    )
+
+
+def _with_pins(kv: Client, rows: Iterator[Row], batch_size: int) -> Iterator[Row]:
+    """Adds the pins and the TTL to each row, and drops the keys that have gone meanwhile."""
+    from p2pkv.client_access import ClientAccess
+    from p2pkv.protocol.wire import PINS
+
+    for batch in _batches(rows, batch_size):
+        found = ClientAccess(kv).ttls_and_pins([key for key, _ in batch])
+        for (key, row), (ttl_s, pins) in zip(batch, found, strict=True):
+            if ttl_s is not None:
+                names = [name for name, flag in PINS.items() if pins & flag]
+                yield key, row | {"pins": names, "ttl_s": ttl_s if ttl_s < math.inf else None}
+
+
+def _batches(rows: Iterator[Row], batch_size: int) -> Iterator[list[Row]]:
+    """Splits a listing into batches. If it fails, its last rows still come before the error."""
+    batch = []
+    try:
+        for row in rows:
+            batch.append(row)
+            if len(batch) == batch_size:
+                yield batch
+                batch = []
+    except P2PKVError:
+        yield batch
+        raise
+    yield batch
+
+
+def _in_words(row: dict[str, Any]) -> tuple[str, str]:
+    return ",".join(row["pins"]) or "-", "-" if row["ttl_s"] is None else duration(row["ttl_s"])
 
 
 @contextmanager

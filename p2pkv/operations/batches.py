@@ -608,6 +608,21 @@ class TtlBatch(BatchOperation):
             super().settle(item, status)
 
 
+class PinsBatch(TtlBatch):
+    """A ``TtlBatch`` that also collects each key's ``wire.PINS``."""
+
+    def __init__(self, keys: Sequence[bytes], buckets: Sequence[int]) -> None:
+        super().__init__(keys, buckets)
+        self.pins = bytearray(len(keys))
+
+    def absorb(self, items: Sequence[int], reply: Reply) -> bytes:
+        statuses = super().absorb(items, reply)
+        check_number("pins", len(reply.body.pins), len(items))
+        for item, pins in zip(items, reply.body.pins, strict=True):
+            self.pins[item] = pins
+        return statuses
+
+
 class CommitOne(BatchOperation):
     """The commit of one allocation. On any member but the allocating one, it fails with Conflict.
 

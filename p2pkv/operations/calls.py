@@ -59,6 +59,7 @@ from p2pkv.operations.batches import (
     LocateBatch,
     Make,
     MatchBatch,
+    PinsBatch,
     PutBatch,
     PutFromSource,
     TtlBatch,
@@ -640,6 +641,12 @@ class Operations:
         self, keys: Iterable[Key], timeout: Seconds | None = None, within: Seconds | None = None
     ) -> Operation[list[float | None]]:
         return all_of((yield from self._ttls(self.stored_keys(keys), timeout, within)))
+
+    def ttls_and_pins(self, keys: Iterable[Key]) -> Operation[list[tuple[float | None, int]]]:
+        ctx, stored = self.context(None), self.stored_keys(keys)
+        op = PinsBatch(stored, (yield from self._buckets(ctx, stored)))
+        yield from keyed(ctx, op)
+        return list(zip(all_of(op.results), op.pins, strict=True))
 
     def _ttls(
         self, keys: list[bytes], timeout: Seconds | None, within: Seconds | None

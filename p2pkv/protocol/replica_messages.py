@@ -63,6 +63,8 @@ class Op(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     pin, it is the pin's duration in seconds, as 4 little-endian bytes."""
 
 
+CLIENT_PIN = 8
+"""The flag of a value with a pin from ``pin()``. Each node sets it for itself."""
 WRITE_ONCE, SOFT_PIN, HARD_PIN, BATCH, COSTLY = 1, 2, 4, 64, 128
 COPIED = WRITE_ONCE | SOFT_PIN | HARD_PIN | BATCH | COSTLY
 """The object flags that are replicated."""

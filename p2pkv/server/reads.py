@@ -129,17 +129,18 @@ class ReadHandlers:
         return {key for b, key in cold if (block := find(b, key, now)) and block.flags & WRITE_ONCE}
 
     def _ttls(self, session: Session, body: wire.AskTtls, frames: Frames, now: int) -> Response:
-        ttls_ms = [0] * len(body.keys)
+        ttls_ms, pins = [0] * len(body.keys), bytearray(len(body.keys))
 
         def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
             ends = self._store.expiries(buckets, keys, now)
-            for i, end in zip(items, ends, strict=True):
-                if end:
-                    ttls_ms[i] = max(1, (end - now) // MILLISECOND_NS)
+            for i, found in zip(items, ends, strict=True):
+                end, flags = found or (0, 0)
+                ttls_ms[i] = end and max(1, (end - now) // MILLISECOND_NS)
+                pins[i] = flags & sum(wire.PINS.values())
             return [Status.MISS if end is None else Status.OK for end in ends]
 
         _, statuses, _ = self._admission.each(body.keys, now, run, reads=True)
-        return Kind.TTLS, wire.Ttls(statuses.statuses, ttls_ms), ()
+        return Kind.TTLS, wire.Ttls(statuses.statuses, ttls_ms, bytes(pins)), ()
 
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int

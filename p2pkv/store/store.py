@@ -70,6 +70,7 @@ _RESULTS: Final[dict[str, Any]] = {
     "commit": list[Status],
     "delete": list[Status],
     "expire": list[Status],
+    "expiries": list[tuple[int, int] | None],
     "find": list[Object | None],
     "hard_pinned": tuple[list[Object], list[bytes]],
     "history": KeyAges | None,
@@ -732,10 +733,14 @@ class Store:
         found: list[Presence | None] = self._call("presence", now, int(use), rows)
         return found
 
-    def expiries(self, buckets: Sequence[int], keys: Sequence[bytes], now: int) -> list[int | None]:
-        """Returns when each key expires, in memory or on disk: 0 for never, or None for a miss."""
-        ends: list[int | None] = self._call("expiries", now, list(zip(buckets, keys, strict=True)))
-        return ends
+    def expiries(
+        self, buckets: Sequence[int], keys: Sequence[bytes], now: int
+    ) -> list[tuple[int, int] | None]:
+        """Returns when each key expires (0 for never) and its flags, in memory or on disk, or None
+        for a miss."""
+        rows = list(zip(buckets, keys, strict=True))
+        found: list[tuple[int, int] | None] = self._call("expiries", now, rows)
+        return found
 
     def history(self, bucket: int, key: bytes, now: int) -> KeyAges | None:
         """Returns when the key was written, read and removed.

@@ -52,6 +52,8 @@ def test_keys_that_are_only_on_disk_are_listed_and_deleted(etcd, tmp_path):
             cluster.wait(lambda: not figure(kv, "disk_writes_waiting"), "all is written")
         assert figure(kv, "objects") < 400
         assert listed(kv, "job/") == keys
+        kv.expire(keys[0], 3600)
+        assert "job/0\t8192\t-\t60 min\n" in run(cluster, "scan", "--prefix=job/", "-l").stdout
         assert kv.delete_range("job/") == 10
         assert not any(kv.batch_exists(keys))
         assert len(listed(kv, "other/")) == 800
@@ -69,7 +71,7 @@ def test_a_scan_lists_the_keys_of_living_nodes_before_it_fails(etcd):
             seen.extend(key for key, _ in kv.scan_keys("key/", page=7, timeout=2))
         living = [key for key, at in zip(keys, places, strict=True) if at.member.node != dead]
         assert sorted(seen) == sorted(living)
-        result = run(cluster, "scan", "--timeout=2")
+        result = run(cluster, "scan", "--long", "--timeout=2")
         assert sorted(line.split()[0].encode() for line in result.stdout.splitlines()) == sorted(
             living
         )

@@ -89,3 +89,22 @@ def test_du_shows_a_tenant_only_its_own_keys(operator):
         1,
     )
     assert "jobs/theirs/" in operator.as_tenant().du("jobs/")
+
+
+def test_scan_shows_pins_and_ttls(operator):
+    with operator.cluster.client() as kv:
+        kv.put("s/hard", b"x", hard_pin=True)
+        kv.put("s/both", b"x", soft_pin=True, ttl=7000)
+        kv.put("s/none", b"x")
+        kv.pin(["s/both"], ttl=600)
+        lines = operator.run("scan", "--prefix=s/", "--long", "--json", "--values").splitlines()
+        text = operator.run("scan", "--prefix=s/hard", "-l")
+        kv.delete_range("s/")
+    rows = {row["key"]: (row["pins"], row["ttl_s"]) for row in map(json.loads, lines)}
+    assert rows == {
+        "s/hard": (["hard"], None),
+        "s/both": (["timed", "soft"], pytest.approx(6500, abs=500)),
+        "s/none": ([], None),
+    }
+    assert text == "s/hard\t1\thard\t-\n"
+    assert operator.as_tenant().run("scan", "-l") == "jobs/theirs/1\t1\thard\t-\n"
