@@ -534,7 +534,7 @@ class Operations:
         op = PutFromSource(keys, buckets, sizes, source, options, self._writing)
         for i in (yield from _put_small(ctx, op, range(len(keys)))):
             yield from self._large_puts.run(ctx, buckets[i], _put_in_place(ctx, op, [i]), sizes[i])
-        yield from name_obstacles(ctx, op)
+        yield from name_obstacles(ctx, op, op.sizes)
         return all_of(op.results)
 
     def put_slice(
@@ -568,7 +568,7 @@ class Operations:
         # Large values go one at a time, since a node cannot evict what is not yet committed.
         for i in (yield from _put_small(ctx, op, left, partial_result)):
             yield from self._large_puts.run(ctx, buckets[i], _put_large(ctx, op, i), op.sizes[i])
-        yield from name_obstacles(ctx, op)
+        yield from name_obstacles(ctx, op, op.sizes)
         op.settle_superseded(superseded)
         return op.results
 
@@ -725,6 +725,8 @@ class Operations:
         buckets = yield from self._buckets(ctx, keys)
         op = FlagBatch(CHANGES[type(body)], keys, buckets, lambda some: replace(body, keys=some))
         yield from keyed(ctx, op, begun=begun)
+        if op.kind == Kind.PIN:
+            yield from name_obstacles(ctx, op)
         return op.results
 
     # -- prefixes

@@ -1,6 +1,6 @@
-"""Queries a node for the cause (the *obstacle*) of a put's out-of-memory error. Does no I/O.
+"""Queries a node for the cause (the *obstacle*) of an OutOfMemory or QuotaExceeded error.
 
-This needs a separate request, because the put's response has only a status code.
+This needs a separate request, because a write's response has only a status code. Does no I/O.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import OutOfMemory
-from p2pkv.operations.batches import PutBatch
+from p2pkv.errors import OutOfMemory, QuotaExceeded
 from p2pkv.operations.outcomes import name_of
+from p2pkv.operations.retries import BatchOperation
 from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Operation, Reply, Request, RequestResult
@@ -18,37 +18,47 @@ from p2pkv.types import Member
 
 SILENCE_NS = SECOND_NS
 """The error stays without its cause if the node is unresponsive for this long."""
+_QUERIES = {OutOfMemory: wire.Kind.OBSTACLE, QuotaExceeded: wire.Kind.PIN_QUOTA}
 
 
-def name_obstacles(ctx: CallContext, op: PutBatch) -> Operation[None]:
-    """Adds the cause to each OutOfMemory error in the results, using one request per node.
+def name_obstacles(
+    ctx: CallContext, op: BatchOperation, sizes: Sequence[int] = ()
+) -> Operation[None]:
+    """Adds the node and the cause to each such error in the results of a put or a pin.
 
-    Only the node's smallest rejected value is queried, because its cause also applies to the larger
-    values.
+    ``sizes`` are those of a put's values. For each kind of error, only a node's smallest rejected
+    value is queried, because its cause also applies to the larger values.
     """
     table, results = ctx.router.table, op.results
-    if OutOfMemory not in map(type, results):
+    if _QUERIES.keys().isdisjoint(map(type, results)):
         return
     if table is None or table.bucket_count != ctx.bucket_count or ctx.expired():
         return
-    refused = [i for i, result in enumerate(results) if type(result) is OutOfMemory]
-    groups: dict[Member, Sequence[int]] = {
-        table.members[owner]: items
-        for owner, items in table.split(op.buckets, refused).items()
-        if owner >= 0
-    }
-    if not groups:
-        return
+    asked: list[tuple[Member, list[int]]] = []
     requests = []
-    for owner, items in groups.items():
-        smallest = min(items, key=op.sizes.__getitem__)
-        body = wire.NoRoom(op.keys[smallest], op.sizes[smallest])
-        requests.append(Request(owner, wire.Kind.OBSTACLE, body))
+    for error in _QUERIES if sizes else [QuotaExceeded]:
+        refused = [i for i, result in enumerate(results) if type(result) is error]
+        for number, items in table.split(op.buckets, refused).items() if refused else ():
+            if number < 0:
+                continue
+            owner = table.members[number]
+            welcome = ctx.router.welcomes.of.get(owner)
+            if error is OutOfMemory or (welcome and welcome.abilities.totals):
+                size, smallest = min((sizes[i] if sizes else 0, i) for i in items)
+                requests.append(
+                    Request(owner, _QUERIES[error], wire.NoRoom(op.keys[smallest], size))
+                )
+                asked.append((owner, items))
+    if not requests:
+        return
     responses: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, SILENCE_NS)
-    for (owner, items), response in zip(groups.items(), responses, strict=True):
+    for (owner, items), response in zip(asked, responses, strict=True):
         if isinstance(response, Reply) and isinstance(response.body, wire.Explained):
             for i in items:
-                results[i] = OutOfMemory(
-                    f"{name_of(op.keys[i])} found no room for {op.sizes[i]} bytes on node "
-                    f"{owner.node}: {response.body.cause}"
+                error = type(results[i])
+                what = f" for {sizes[i]} bytes" if sizes else ""
+                lacked = "room" if error is OutOfMemory else "pin quota"
+                results[i] = error(
+                    f"{name_of(op.keys[i])} found no {lacked}{what} on node {owner.node}: "
+                    f"{response.body.cause}"
                 )

@@ -1,4 +1,4 @@
-"""Explains to a client why there was no memory for a value."""
+"""Explains to a client why there was no memory for a value, or no quota for its pin."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from p2pkv.server.shared_extents import SharedExtents
 from p2pkv.store.objects import Account, OomCause, StoreStats
 from p2pkv.store.store import Store
 
+_UNPIN = "unpin or delete some (`p2pkv du --pinned` shows them)"
+
 
 class OomCauses:
-    """Handles OBSTACLE requests from the present state of the store."""
+    """Handles OBSTACLE and PIN_QUOTA from the present state of the store."""
 
     def __init__(self, store: Store, sharing: SharedExtents) -> None:
         self._store = store
@@ -25,7 +27,22 @@ class OomCauses:
 
     @property
     def handlers(self) -> Mapping[Kind, Handler]:
-        return {Kind.OBSTACLE: self._explain}
+        return {Kind.OBSTACLE: self._explain, Kind.PIN_QUOTA: self._explain_quota}
+
+    def _explain_quota(
+        self, session: Session, body: wire.NoRoom, frames: Frames, now: int
+    ) -> Response:
+        slot, stats = slot_of(body.key), self._store.stats()
+        if self._store.tenants.present:
+            fraction = stats.hard_pin_quota_bytes / stats.size_bytes
+            cause = _about_pin_shares(fraction, *self._store.accounts([slot]), of_tenant=bool(slot))
+        else:
+            cause = (
+                f"pins take {stats.hard_pinned_bytes:,} of the {stats.hard_pin_quota_bytes:,} "
+                f"bytes that its hard_pin_quota allows; {_UNPIN}, or raise hard_pin_quota or "
+                "memory_limit_bytes"
+            )
+        return Kind.EXPLAINED, wire.Explained(cause), ()
 
     def _explain(self, session: Session, body: wire.NoRoom, frames: Frames, now: int) -> Response:
         slot = slot_of(body.key)
@@ -102,4 +119,19 @@ def _about_shares(found: OomCause, account: Account, *, of_tenant: bool) -> str:
         f"{who} is guaranteed {account.memory_min_bytes} bytes of memory and "
         f"{account.metadata_min_bytes} of metadata there, and others use the rest; {uses}; "
         f"{remedy} with `p2pkv tenants set`"
+    )
+
+
+def _about_pin_shares(fraction: float, account: Account, *, of_tenant: bool) -> str:
+    """Explains the pin quota of a cluster with tenants, without revealing the others' usage."""
+    least, most = int(fraction * account.memory_min_bytes), int(fraction * account.memory_max_bytes)
+    if of_tenant:
+        limit = f"this tenant's share of hard_pin_quota is {least:,} bytes, or up to {most:,}"
+        remedy = "ask for a higher --memory-min or --memory-max"
+    else:
+        limit = f"the share of hard_pin_quota that no tenant is guaranteed is {least:,} bytes"
+        remedy = "raise hard_pin_quota, or lower the tenants' --memory-min"
+    return (
+        f"{limit} if others leave that free, and its pins take {account.hard_pinned_bytes:,} "
+        f"(small values reach the quota on key metadata first); {_UNPIN}, or {remedy}"
     )

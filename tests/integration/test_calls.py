@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -367,7 +368,9 @@ def test_a_pin_beyond_the_quota_is_refused(kv: Any, name: str) -> None:
     with pytest.raises(BatchError) as error:
         kv.pin([key])
     assert isinstance(error.value.results[0], QuotaExceeded)
-    with pytest.raises(QuotaExceeded, match="hard_pin_quota"):
+    cause = r"on node n\d+: pins take [\d,]+ of the 16,777,216 bytes that its hard_pin_quota allows"
+    assert re.search(cause, str(error.value.results[0]))
+    with pytest.raises(QuotaExceeded, match=f"for {len(large)} bytes {cause}; unpin"):
         kv.put(key + "2", large, hard_pin=True)
     assert kv.get(key) == large
     assert not kv.exists(key + "2")

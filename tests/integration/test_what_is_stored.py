@@ -1,6 +1,7 @@
 """What an operator sees of the stored keys and their pins, on real nodes with two copies."""
 
 import json
+import re
 from dataclasses import dataclass
 
 import msgspec
@@ -108,3 +109,12 @@ def test_scan_shows_pins_and_ttls(operator):
     }
     assert text == "s/hard\t1\thard\t-\n"
     assert operator.as_tenant().run("scan", "-l") == "jobs/theirs/1\t1\thard\t-\n"
+
+
+def test_a_rejected_pin_names_the_node_the_share_its_use_and_the_cure(operator):
+    large, use = "x" * (3 * MIB // 2), extent_bytes(1)
+    text = operator.as_tenant().run("put", "large", large, "--hard-pin", code=1)
+    assert re.search(f"on node n[01]: this .* is 524,288 bytes, .* 1,048,576 .* take {use} ", text)
+    assert "--memory-min" in text
+    text = operator.run("put", "large", large, "--hard-pin", code=1)
+    assert re.search(f"guaranteed is 1,572,864 bytes .* take {3 * EACH:,} .* du --pinned", text)
