@@ -60,11 +60,11 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",
     "buckets_copying", "buckets_lacking_copies", "objects", "memory_used_bytes",
     "memory_limit_bytes", "memory_missing_bytes", "metadata_bytes", "metadata_limit_bytes",
-    "disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total", "load_ratio",
-    "hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total", "hits_total",
-    "misses_total", "etcd_contact_age_s", "uptime_s", and "seen_as": how many other nodes see it as
-    "alive", "suspect", "dead" or "left". "gone" has these counts for the nodes that were not
-    queried.
+    "hard_pinned_bytes", "hard_pin_quota_bytes", "disk_blocks", "disk_value_bytes",
+    "disk_limit_bytes", "disk_loaded_total", "load_ratio", "hot_keys", "hot_copies",
+    "hot_copies_bytes", "buckets_balanced_total", "hits_total", "misses_total",
+    "etcd_contact_age_s", "uptime_s", and "seen_as": how many other nodes see it as "alive",
+    "suspect", "dead" or "left". "gone" has these counts for the nodes that were not queried.
 
     A cluster with tenants also has "tenants". Each has its "name", and the sums over all nodes of
     the tenants' metrics, such as "memory_bytes", "hits_total" and "refusals_total".
@@ -150,7 +150,9 @@ _COLUMNS = (
     "misses>",
     "etcd contact>",
     "transport",
+    "pinned>",
 )
+"""The last column is shown only if something is pinned."""
 _OPTIONAL = (
     "etcd contact",
     "misses",
@@ -160,6 +162,7 @@ _OPTIONAL = (
     "transport",
     "objects",
     "primary+backup",
+    "pinned",
     "memory",
 )
 """A narrow terminal leaves these columns out, in this order."""
@@ -178,7 +181,8 @@ def _print_status(report: dict[str, Any]) -> None:
     rows = [_row(node) for node in (notable_first(nodes) if _is_cut(nodes) else nodes)]
     queried = {node["member"] for node in nodes}
     rows += [(member, "", "restarting") for member in report["restarting"] if member not in queried]
-    _print_nodes(report["cluster"], _COLUMNS, rows, _OPTIONAL)
+    columns = _COLUMNS if report["totals"]["hard_pinned_bytes"] else _COLUMNS[:-1]
+    _print_nodes(report["cluster"], columns, [row[: len(columns)] for row in rows], _OPTIONAL)
     _print_gone(report["gone"], "was not queried" if buckets is None else "is not registered")
     if buckets is not None:
         problems = (buckets.without_owner, buckets.moving, buckets.lost_owner, buckets.restarting)
@@ -251,6 +255,8 @@ def _print_tenants(tenants: list[dict[str, Any]]) -> None:
     }
     if any("disk_bytes" in tenant for tenant in tenants):
         sizes["disk"] = "disk_bytes"
+    if any(tenant.get("hard_pinned_bytes") for tenant in tenants):
+        sizes["pinned"] = "hard_pinned_bytes"
     counts = ("hits", "misses", "evictions", "refusals")
     rows = []
     for tenant in tenants:
@@ -281,4 +287,5 @@ def _row(node: dict[str, Any]) -> tuple[object, ...]:
         int(node["misses_total"]),
         f"{node['etcd_contact_age_s']:.1f} s ago",
         transport_in_words(node),
+        f"{size(node['hard_pinned_bytes'])} of {size(node['hard_pin_quota_bytes'])}",
     )

@@ -193,6 +193,7 @@ class Monitor:
             "out_of_order_evictions": counters.out_of_order_evictions,
             "disk_skipped": tier.counts().skipped if tier else 0,
             "refused_puts": counters.refused_memory + counters.refused_quota,
+            "refused_pins": counters.refused_quota,
             "refused_peers": guard.refused(Refusal.NO_KEY) + guard.refused(Refusal.WRONG_KEY),
             "wrong_keys": guard.refused(Refusal.WRONG_KEY),
             **self._refusals_of_tenants(),

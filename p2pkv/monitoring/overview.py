@@ -21,6 +21,7 @@ from p2pkv.types import NodeId
 
 EVENTS_MAX = 30
 _DISK = ("disk_blocks", "disk_value_bytes", "disk_limit_bytes", "disk_loaded_total")
+_PINS = ("hard_pinned_bytes", "hard_pin_quota_bytes")
 _LOAD = ("hot_keys", "hot_copies", "hot_copies_bytes", "buckets_balanced_total")
 NODE_METRICS = (
     "buckets_owned",
@@ -33,6 +34,7 @@ NODE_METRICS = (
     "memory_missing_bytes",
     "metadata_bytes",
     "metadata_limit_bytes",
+    *_PINS,
     "hits_total",
     "misses_total",
     "etcd_contact_age_s",
@@ -45,6 +47,7 @@ _SUMMED = (
     "objects",
     "memory_used_bytes",
     "memory_limit_bytes",
+    *_PINS,
     "hits_total",
     "misses_total",
     *_DISK,

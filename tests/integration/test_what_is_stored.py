@@ -118,3 +118,17 @@ def test_a_rejected_pin_names_the_node_the_share_its_use_and_the_cure(operator):
     assert "--memory-min" in text
     text = operator.run("put", "large", large, "--hard-pin", code=1)
     assert re.search(f"guaranteed is 1,572,864 bytes .* take {3 * EACH:,} .* du --pinned", text)
+
+
+def test_status_shows_pinned_bytes_against_the_quota(operator):
+    def warns():
+        operator.run("put", "large", "x" * 2 * MIB, "--hard-pin", code=1)
+        return "is rejecting pins, with 3.3 KiB of 2.0 MiB pinned" in operator.run("status")
+
+    operator.cluster.wait(warns, "a warning about the quota")
+    text = operator.run("status")
+    assert len(re.findall(r"(?m)serving .* 3.3 KiB of 2.0 MiB\W*$", text)) == 2
+    assert "lack of free memory" not in text
+    node = json.loads(operator.run("status", "--json"))["nodes"][0]
+    assert node["hard_pinned_bytes"] == 3 * EACH + extent_bytes(1)
+    assert node["hard_pin_quota_bytes"] == 2 * MIB
