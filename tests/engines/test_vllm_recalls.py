@@ -10,13 +10,19 @@ import random
 import signal
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import vllm_models
+import zmq
 from clusters import Cluster
 from test_vllm_hybrid import FAMILIES
-from vllm_forks import BLOCK, Engine, connector
-from vllm_traffic import TOKENS, answer_of, differences, random_tokens, with_logprobs
+from test_vllm_identity import LORA, lora_request
+from vllm_forks import BLOCK, Engine, connector, stored_blocks
+from vllm_traffic import TOKENS, Answer, answer_of, differences, random_tokens, with_logprobs
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -26,9 +32,11 @@ ENGINE = {"num_gpu_blocks_override": BLOCKS + 1, "max_model_len": 512}
 SERVER = {"variables": {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"}}
 
 
-def generate(llm, prompts, salt=None):
+def generate(llm, prompts, salt=None, lora=None):
     asked = [{"prompt_token_ids": prompt, "cache_salt": salt} for prompt in prompts]
-    return list(map(answer_of, llm.generate(asked, with_logprobs(TOKENS), use_tqdm=False)))
+    request = lora and lora_request("support", 1, lora)
+    outputs = llm.generate(asked, with_logprobs(TOKENS), lora_request=request, use_tqdm=False)
+    return list(map(answer_of, outputs))
 
 
 def recalls(llm):
@@ -45,21 +53,21 @@ def signal_core(llm, number):
     os.kill(core.pid, number)
 
 
+@dataclass
 class Pair:
-    def __init__(self, cluster, engines, prompts, right, tolerance):
-        self.engines, self._prompts, self._right, self._tolerance = (
-            engines,
-            prompts,
-            right,
-            tolerance,
-        )
-        self.cluster, self.rounds = cluster, 0
+    cluster: Cluster
+    engines: list[Engine]
+    prompts: list[list[int]]
+    right: list[Answer]
+    tolerance: float
+    lora: Path | None
+    rounds: int = 0
 
     def ask(self, engine, start, count=AT_ONCE, salt=None):
         """Returns the fraction of these prompts' blocks that was not computed."""
         some = slice(start, start + count)
-        answers = self.engines[engine].do(generate, self._prompts[some], salt)
-        assert differences(answers, self._right[some], self._tolerance) == []
+        answers = self.engines[engine].do(generate, self.prompts[some], salt, self.lora)
+        assert differences(answers, self.right[some], self.tolerance) == []
         return sum(answer.cached for answer in answers) / (count * PROMPT_BLOCKS * BLOCK)
 
     def round(self):
@@ -70,19 +78,23 @@ class Pair:
 
 
 @contextmanager
-def pair_of(etcd, model, tolerance=0.01, stored_blocks=160, **arguments):
+def pair_of(etcd, model, tolerance=0.01, node_blocks=160, lora=None, events=(), **arguments):
+    """``events`` has the address at which each engine publishes its KV events."""
     chance = random.Random(0)
     prompts = [random_tokens(chance, PROMPT_BLOCKS * BLOCK + 3) for _ in range(PROMPTS)]
-    with Engine(model, enable_prefix_caching=False, max_num_seqs=PROMPTS) as plain:
-        right = plain.do(generate, prompts)
+    of_lora = LORA if lora else {}
+    with Engine(model, enable_prefix_caching=False, max_num_seqs=PROMPTS, **of_lora) as plain:
+        right = plain.do(generate, prompts, None, lora)
     with ExitStack() as stack:
-        memory = stored_blocks * BLOCK_BYTES
+        memory = node_blocks * BLOCK_BYTES
         cluster = stack.enter_context(Cluster(1, etcd=etcd, memory_limit_bytes=memory))
-        engines = [
-            stack.enter_context(Engine(model, connector(cluster), **ENGINE | SERVER | arguments))
-            for _ in range(2)
-        ]
-        pair = Pair(cluster, engines, prompts, right, tolerance)
+        engines, arguments = [], ENGINE | SERVER | of_lora | arguments
+        transfer = connector(cluster, events_medium="STORAGE" if events else None)
+        for endpoint in events or (None, None):
+            publishing = endpoint and {"enable_kv_cache_events": True, "endpoint": endpoint}
+            engine = Engine(model, transfer, kv_events_config=publishing, **arguments)
+            engines.append(stack.enter_context(engine))
+        pair = Pair(cluster, engines, prompts, right, tolerance, lora)
         for _ in range(4):
             pair.round()
         yield pair
@@ -131,3 +143,38 @@ def test_a_hybrid_models_prompts_are_recalled(etcd, tmp_path):
     with pair_of(etcd, model, family.tolerance, 64, **arguments) as pair:
         pair.round()
         assert all(engine.do(recalls)["written"] for engine in pair.engines)
+
+
+def announced(llm, batches):
+    """Returns the blocks that an engine's KV events have left listed as stored."""
+    from msgspec import msgpack
+    from vllm.distributed.kv_events import BlockStored, KVEventBatch
+
+    listed = set()
+    for batch in batches:
+        for event in msgpack.decode(batch, type=KVEventBatch).events:
+            if getattr(event, "medium", None) == "STORAGE":
+                change = listed.update if type(event) is BlockStored else listed.difference_update
+                change(event.block_hashes)
+    return listed
+
+
+def test_prompts_with_a_lora_are_recalled_and_announced(etcd, tmp_path):
+    model, lora = vllm_models.tiny(tmp_path / "model"), vllm_models.lora(tmp_path / "lora", 0)
+    with ExitStack() as stack, TemporaryDirectory() as folder:
+        endpoints, context = [f"ipc://{folder}/{n}" for n in "ab"], zmq.Context()
+        stack.callback(context.destroy, linger=0)
+        feeds = [context.socket(zmq.SUB) for _ in endpoints]
+        for feed, endpoint in zip(feeds, endpoints, strict=True):
+            feed.subscribe("")
+            feed.connect(endpoint)
+        # A LoRA needs bfloat16, which halves the blocks and rounds coarsely.
+        pair = stack.enter_context(pair_of(etcd, model, 0.2, 80, lora, endpoints))
+        assert pair.round() > 0.9
+        assert all(engine.do(recalls)["written"] for engine in pair.engines)
+        listed = set()
+        for engine, feed in zip(pair.engines, feeds, strict=True):
+            batches = [feed.recv_multipart()[-1] for _ in iter(partial(feed.poll, 500), 0)]
+            listed |= engine.do(announced, batches)
+        # The node is too small for all of them, so this includes the blocks that only a GPU has.
+        assert len(stored_blocks(pair.cluster)) < 0.9 * PROMPTS * PROMPT_BLOCKS < len(listed)
