@@ -52,7 +52,8 @@ class DiskCheck:
     @property
     def missing(self) -> int:
         """The estimated number of missing copies, as of each bucket's last sample."""
-        self._missing.retain(self._backups())
+        if self._missing.counted:
+            self._missing.retain(self._backups())
         return self._missing.total
 
     async def run(self, every_s: float, pause: Callable[[float], Awaitable[None]]) -> None:

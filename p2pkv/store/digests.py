@@ -192,6 +192,11 @@ class MissingCopies:
         """Returns the buckets of which the member lacks some object."""
         return [bucket for bucket, here in self._missing.items() if member in here]
 
+    @property
+    def counted(self) -> frozenset[int]:
+        """The buckets that have a count, which are the only ones that ``retain`` looks up."""
+        return frozenset(self._missing.keys() | self._found.keys())
+
     def retain(self, members: Mapping[int, Collection[Member]]) -> None:
         """Forgets the counts of all buckets and members that are not in ``members``."""
         for counts in (self._missing, self._found):
