@@ -277,17 +277,20 @@ class MooncakeTensorCalls(SessionCalls):
         split_dim: int = 0,
     ) -> list[int]:
         """Runs ``pub_tensor_with_tp`` for many keys."""
-        what, results = "put_tensor_with_tp", list[int]()
+        what, results = "put_tensor_with_tp", [0] * len(base_keys)
         if len(base_keys) != len(tensors_list):
             return self._put_tensors(what, base_keys, tensors_list, config)
-        for key, tensor in zip(base_keys, tensors_list, strict=True):
+        rows: list[tuple[int, str, Any]] = []
+        for i, (key, tensor) in enumerate(zip(base_keys, tensors_list, strict=True)):
             try:
                 names, shards = _shards(key, tensor, tp_size, split_dim)
             except InvalidArgument as e:
-                results.append(self._refuse(what, e))
-                continue
-            done = self._put_tensors(what, names, shards, config)
-            results.append(next((code for code in done if code), 0))
+                results[i] = self._refuse(what, e)
+            else:
+                rows += [(i, *shard) for shard in zip(names, shards, strict=True)]
+        done = self._put_tensors(what, [row[1] for row in rows], [row[2] for row in rows], config)
+        for (i, _, _), code in zip(rows, done, strict=True):
+            results[i] = results[i] or code
         return results
 
     def get_tensor_with_tp(
