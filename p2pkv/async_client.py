@@ -32,6 +32,7 @@ from p2pkv.operations.arguments import (
     pairs_of,
     pin_options,
     put_options,
+    within_ms,
 )
 from p2pkv.operations.batches import Make, matched
 from p2pkv.operations.calls import Operations
@@ -309,7 +310,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
     ) -> float | None:
         """See ``Client.ttl``."""
-        return await self._driver.run(self._ops.ttl(key, timeout, within))
+        limit_ms = within_ms(within)
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.ttls([key], timeout, limit_ms)
+        if type(done) is PartialResult and done.coalesced:
+            done = await done.coalesced
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return await self._finish(done, self._ops.ttl(key, timeout, done, limit_ms))
 
     async def batch_put(
         self,
@@ -535,7 +544,15 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
     ) -> list[float | None]:
         """See ``Client.batch_ttl``."""
-        return await self._driver.run(self._ops.batch_ttl(keys, timeout, within))
+        keys, limit_ms = key_list(keys), within_ms(within)
+        if self._driver.time_slice_is_over():
+            await self._driver.let_others_run()
+        done = self._direct.ttls(keys, timeout, limit_ms)
+        if type(done) is PartialResult and done.coalesced:
+            done = await done.coalesced
+        if isinstance(done, list):
+            return done
+        return await self._finish(done, self._ops.batch_ttl(keys, timeout, done, limit_ms))
 
     async def match_prefix(
         self,

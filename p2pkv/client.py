@@ -47,6 +47,7 @@ from p2pkv.operations.arguments import (
     pairs_of,
     pin_options,
     put_options,
+    within_ms,
 )
 from p2pkv.operations.batches import Make, matched
 from p2pkv.operations.calls import Operations
@@ -620,7 +621,11 @@ class Client(BaseClient, TensorCalls):
 
         Raises ProtocolError if the key's node runs release 0.11.
         """
-        return self._driver.run(self._ops.ttl(key, timeout, within))
+        limit_ms = within_ms(within)
+        done = self._direct.ttls([key], timeout, limit_ms)
+        if isinstance(done, list):
+            return done[0]  # type: ignore[no-any-return]
+        return self._finish(done, self._ops.ttl(key, timeout, done, limit_ms))
 
     def __getitem__(self, key: Key) -> bytes:
         value = self.get(key)
@@ -864,7 +869,11 @@ class Client(BaseClient, TensorCalls):
         self, keys: Iterable[Key], *, within: Seconds | None = None, timeout: Seconds | None = None
     ) -> list[float | None]:
         """Return what ``ttl`` would return for each key."""
-        return self._driver.run(self._ops.batch_ttl(keys, timeout, within))
+        keys, limit_ms = key_list(keys), within_ms(within)
+        done = self._direct.ttls(keys, timeout, limit_ms)
+        if isinstance(done, list):
+            return done
+        return self._finish(done, self._ops.batch_ttl(keys, timeout, done, limit_ms))
 
     def match_prefix(
         self,

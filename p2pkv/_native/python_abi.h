@@ -91,6 +91,7 @@ char *PyByteArray_AsString(PyObject *);
 int PyIndex_Check(PyObject *);
 PyObject *PyNumber_Index(PyObject *);
 PyObject *PyBool_FromLong(long);
+PyObject *PyFloat_FromDouble(double);
 long PyLong_AsLong(PyObject *);
 long long PyLong_AsLongLong(PyObject *);
 size_t PyLong_AsSize_t(PyObject *);

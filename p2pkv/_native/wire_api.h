@@ -17,6 +17,7 @@ enum p2pkv_kind {
     P2PKV_KIND_EXISTS = 12,
     P2PKV_KIND_MATCH = 13,
     P2PKV_KIND_DELETE = 14,
+    P2PKV_KIND_TTL = 15,
     P2PKV_KIND_ALLOC = 20,
     P2PKV_KIND_COMMIT = 22,
     P2PKV_KIND_ABORT = 23,
@@ -30,7 +31,8 @@ enum p2pkv_kind {
     P2PKV_KIND_MATCHED = 52,
     P2PKV_KIND_ALLOCATED = 53,
     P2PKV_KIND_REPLICATE = 72,
-    P2PKV_KIND_REPLICATED = 73
+    P2PKV_KIND_REPLICATED = 73,
+    P2PKV_KIND_TTLS = 107
 };
 
 /* A response gives each key one of these statuses. wire.Status explains them. */
@@ -130,6 +132,13 @@ enum p2pkv_matched_field {
     P2PKV_MATCHED_COUNT,
     P2PKV_MATCHED_STATUS,
     P2PKV_MATCHED_FIELDS
+};
+
+enum p2pkv_ttls_field {
+    P2PKV_TTLS_STATUSES,
+    P2PKV_TTLS_TTLS_MS,
+    P2PKV_TTLS_PINS,
+    P2PKV_TTLS_FIELDS
 };
 
 #endif

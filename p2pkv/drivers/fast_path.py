@@ -38,6 +38,7 @@ from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
 DELETE: Final = int(Kind.DELETE)
+TTL: Final = int(Kind.TTL)
 PUT_PARTS: Final = PUT | 1 << 8
 """A put whose values may be sequences of parts. ``client/python_call.c`` knows this bit."""
 WRITES: Final = frozenset({PUT, PUT_PARTS, *map(int, CHANGES.values())})
@@ -205,6 +206,14 @@ class FastPath:
         ranges = ranges and [ranges[i] for i in left]
         rest = self._request(kind, [keys[i] for i in left], targets, ranges, packed, wait_ns)
         return _merged(results, left, rest)
+
+    def ttls(self, keys: list[Any], timeout: Seconds | None, limit_ms: int) -> Outcome:
+        """Begins a TTL. Its results are those of ``TtlBatch``."""
+        if self._tenant:
+            keys = self._stored(keys)
+        wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
+        wait_ns = min(wait_ns, limit_ms * MILLISECOND_NS or wait_ns)
+        return self._request(TTL, keys, None, None, b"", wait_ns)
 
     def _packed(self, options: Get | Exists) -> bytes:
         if isinstance(options, Get):

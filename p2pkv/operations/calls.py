@@ -630,17 +630,20 @@ class Operations:
         return _limit_ms(options) if self.reads.limits_lookups else 0
 
     def ttl(
-        self, key: Key, timeout: Seconds | None = None, within: Seconds | None = None
+        self, key: Key, timeout: Seconds | None, begun: PartialResult | None, limit_ms: int
     ) -> Operation[float | None]:
-        seconds: float | None = only(
-            (yield from self._ttls([self.stored_key(key)], timeout, within))
-        )
+        results = yield from self._ttls([self.stored_key(key)], timeout, begun, limit_ms)
+        seconds: float | None = only(results)
         return seconds
 
     def batch_ttl(
-        self, keys: Iterable[Key], timeout: Seconds | None = None, within: Seconds | None = None
+        self,
+        keys: Iterable[Key],
+        timeout: Seconds | None,
+        begun: PartialResult | None,
+        limit_ms: int,
     ) -> Operation[list[float | None]]:
-        return all_of((yield from self._ttls(self.stored_keys(keys), timeout, within)))
+        return all_of((yield from self._ttls(self.stored_keys(keys), timeout, begun, limit_ms)))
 
     def ttls_and_pins(self, keys: Iterable[Key]) -> Operation[list[tuple[float | None, int]]]:
         ctx, stored = self.context(None), self.stored_keys(keys)
@@ -649,14 +652,14 @@ class Operations:
         return list(zip(all_of(op.results), op.pins, strict=True))
 
     def _ttls(
-        self, keys: list[bytes], timeout: Seconds | None, within: Seconds | None
+        self, keys: list[bytes], timeout: Seconds | None, begun: PartialResult | None, limit_ms: int
     ) -> Operation[list[Any]]:
         def read(ctx: CallContext, buckets: list[int]) -> Operation[list[Any]]:
             op = TtlBatch(keys, buckets)
-            yield from keyed(ctx, op)
+            yield from keyed(ctx, op, begun=begun)
             return op.results
 
-        return self._read(keys, timeout, None, within_ms(within), read)
+        return self._read(keys, timeout, begun, limit_ms, read)
 
     def batch_delete(
         self,

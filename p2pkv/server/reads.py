@@ -8,7 +8,6 @@ from itertools import compress
 from typing import Any
 
 from p2pkv import ring
-from p2pkv.clock import MILLISECOND_NS
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
@@ -129,18 +128,8 @@ class ReadHandlers:
         return {key for b, key in cold if (block := find(b, key, now)) and block.flags & WRITE_ONCE}
 
     def _ttls(self, session: Session, body: wire.AskTtls, frames: Frames, now: int) -> Response:
-        ttls_ms, pins = [0] * len(body.keys), bytearray(len(body.keys))
-
-        def run(items: list[int], buckets: Sequence[int], keys: Sequence[bytes]) -> Sequence[int]:
-            ends = self._store.expiries(buckets, keys, now)
-            for i, found in zip(items, ends, strict=True):
-                end, flags = found or (0, 0)
-                ttls_ms[i] = end and max(1, (end - now) // MILLISECOND_NS)
-                pins[i] = flags & sum(wire.PINS.values())
-            return [Status.MISS if end is None else Status.OK for end in ends]
-
-        _, statuses, _ = self._admission.each(body.keys, now, run, reads=True)
-        return Kind.TTLS, wire.Ttls(statuses.statuses, ttls_ms, bytes(pins)), ()
+        kind, response, _ = self._query_core(session, Kind.TTL, body, now)
+        return kind, response, ()
 
     def _removals(
         self, session: Session, body: wire.Removals, frames: Frames, now: int

@@ -70,7 +70,6 @@ _RESULTS: Final[dict[str, Any]] = {
     "commit": list[Status],
     "delete": list[Status],
     "expire": list[Status],
-    "expiries": list[tuple[int, int] | None],
     "find": list[Object | None],
     "hard_pinned": tuple[list[Object], list[bytes]],
     "history": KeyAges | None,
@@ -731,15 +730,6 @@ class Store:
         """
         rows = list(zip(buckets, keys, strict=True))
         found: list[Presence | None] = self._call("presence", now, int(use), rows)
-        return found
-
-    def expiries(
-        self, buckets: Sequence[int], keys: Sequence[bytes], now: int
-    ) -> list[tuple[int, int] | None]:
-        """Returns when each key expires (0 for never) and its flags, in memory or on disk, or None
-        for a miss."""
-        rows = list(zip(buckets, keys, strict=True))
-        found: list[tuple[int, int] | None] = self._call("expiries", now, rows)
         return found
 
     def history(self, bucket: int, key: bytes, now: int) -> KeyAges | None:

@@ -22,8 +22,8 @@ struct item {
     /* This is the request to the key's primary. If it is NULL, Python handles the key. */
     struct subrequest *subrequest;
     int found;
-    /* The node reported this number for the key: the value's size for a get, or its copies for a
-     * put. */
+    /* The node reported this number for the key: the value's size for a get, its copies for a put,
+     * or its remaining milliseconds for a TTL. */
     uint64_t reported;
     uint64_t checksum; /* The node sent this checksum with the value of a get. 0 means none. */
     /* The following fields are set for a value that the client reads by RDMA, or writes after an

@@ -317,6 +317,11 @@ static void unpack_matched(struct p2pkv_unpacker *in, struct subrequest *sub) {
         sub->items[i]->found = i < there;
 }
 
+static void unpack_ttls(struct p2pkv_unpacker *in, struct subrequest *sub) {
+    unpack_statuses(in, sub, P2PKV_MISS);
+    in->failed |= !unpack_column(in, sub, offsetof(struct item, reported));
+}
+
 /* Reads the body of a node's response, and returns the size of the payload that it announces. */
 static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, int kind,
                             struct subrequest *sub) {
@@ -338,6 +343,8 @@ static uint64_t unpack_body(struct p2pkv_unpacker *in, const struct call *call, 
     else if (asked == P2PKV_KIND_MATCH && kind == P2PKV_KIND_MATCHED &&
              fields == P2PKV_MATCHED_FIELDS)
         unpack_matched(in, sub);
+    else if (asked == P2PKV_KIND_TTL && kind == P2PKV_KIND_TTLS && fields >= P2PKV_TTLS_FIELDS)
+        unpack_ttls(in, sub);
     else
         in->failed = 1;
     return 0;

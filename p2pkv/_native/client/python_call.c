@@ -148,8 +148,11 @@ static int run(struct call *call, struct made *made, struct p2pkv_memory *memory
 /* -- results */
 
 static PyObject *result_of(const struct call *call, const struct item *item, PyObject *value) {
-    if (stage_of(item) != ANSWERED || (call->kind == P2PKV_KIND_GET && !item->found))
+    int misses_as_none = call->kind == P2PKV_KIND_GET || call->kind == P2PKV_KIND_TTL;
+    if (stage_of(item) != ANSWERED || (misses_as_none && !item->found))
         Py_RETURN_NONE;
+    if (call->kind == P2PKV_KIND_TTL)
+        return PyFloat_FromDouble(item->reported ? (double)item->reported / 1000 : __builtin_inf());
     if (call->kind != P2PKV_KIND_GET && call->kind != P2PKV_KIND_PUT)
         return PyBool_FromLong(item->found);
     return value ? Py_NewRef(value) : PyLong_FromUnsignedLongLong(item->reported);

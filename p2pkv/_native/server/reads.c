@@ -1,4 +1,4 @@
-/* Serves GET, EXISTS and MATCH requests from any transport. */
+/* Serves GET, EXISTS, MATCH and TTL requests from any transport. */
 
 #include "replication/replication.h"
 #include "request.h"
@@ -168,7 +168,7 @@ static void add_values(struct p2pkv_packer *out, const struct p2pkv_service *ser
     p2pkv_add_uint(out, 0);
 }
 
-/* -- GET, EXISTS and MATCH */
+/* -- GET, EXISTS, MATCH and TTL */
 
 static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *match) {
     size_t count = 0;
@@ -178,13 +178,42 @@ static void add_matched(struct p2pkv_packer *out, const struct p2pkv_request *ma
     p2pkv_add_uints(out, (uint64_t[]){count, ended_by}, P2PKV_MATCHED_FIELDS);
 }
 
+/* Returns the metadata of the value that a lookup has found, or zeros for a miss. */
+static struct p2pkv_object found_object(const struct p2pkv_store *store,
+                                        const struct p2pkv_item *item, uint64_t now) {
+    if (item->on_disk)
+        return p2pkv_object_on_disk(store, &item->key, now);
+    return item->ref ? p2pkv_object_of(store, item->ref) : (struct p2pkv_object){0};
+}
+
+static void add_ttls(struct p2pkv_packer *out, const struct p2pkv_store *store,
+                     const struct p2pkv_request *request, uint64_t now) {
+    p2pkv_add_array(out, P2PKV_TTLS_FIELDS);
+    p2pkv_add_statuses(out, request);
+    p2pkv_add_array(out, request->count);
+    P2PKV_EACH(item, request) {
+        uint64_t end = found_object(store, item, now).expires_at;
+        /* 0 means that the key never expires, so its last millisecond is rounded up. */
+        p2pkv_add_uint(out, !end ? 0 : end < now + 1000000 ? 1 : (end - now) / 1000000);
+    }
+    p2pkv_add_bytes_length(out, request->count);
+    P2PKV_EACH(item, request) {
+        uint8_t pins = found_object(store, item, now).flags &
+                       (P2PKV_SOFT_PIN | P2PKV_HARD_PIN | P2PKV_CLIENT_PIN);
+        p2pkv_add_packed(out, &pins, 1);
+    }
+}
+
 uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *request,
                           struct p2pkv_packer *body, uint64_t now) {
     bool get = request->kind == P2PKV_KIND_GET, match = request->kind == P2PKV_KIND_MATCH;
+    bool ttls = request->kind == P2PKV_KIND_TTL;
     if (get)
         add_values(body, service, request);
     else if (match)
         add_matched(body, request);
+    else if (ttls)
+        add_ttls(body, service->store, request, now);
     else
         p2pkv_add_outcome(body, request, (struct p2pkv_reservation){0});
     struct p2pkv_touches touches = {.how = P2PKV_TOUCH_SHARED};
@@ -209,5 +238,7 @@ uint8_t p2pkv_answer_read(struct p2pkv_service *service, struct p2pkv_request *r
         if (!get || item->status)
             item->ref = 0;
     }
+    if (ttls)
+        return P2PKV_KIND_TTLS;
     return get ? P2PKV_KIND_VALUES : match ? P2PKV_KIND_MATCHED : P2PKV_KIND_STATUSES;
 }

@@ -187,6 +187,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
         skip_unknown_options(p);
         break;
     case P2PKV_KIND_DELETE:
+    case P2PKV_KIND_TTL:
         keys(p);
         break;
     case P2PKV_KIND_PUT:
@@ -223,6 +224,7 @@ bool p2pkv_parse(const struct p2pkv_service *service, uint8_t kind, const uint8_
 static bool may_send(const struct p2pkv_rights *rights, const struct p2pkv_request *request) {
     switch (request->kind) {
     case P2PKV_KIND_PING:
+    case P2PKV_KIND_TTL:
         return true;
     case P2PKV_KIND_EXISTS:
     case P2PKV_KIND_MATCH:

@@ -23,6 +23,14 @@ bool p2pkv_add_size_on_disk(const Store *store, const struct p2pkv_key *key, uin
     return found;
 }
 
+struct p2pkv_object p2pkv_object_on_disk(const Store *store, const struct p2pkv_key *key,
+                                         uint64_t now) {
+    struct p2pkv_block block;
+    if (!tier_find(store, key, &block, now))
+        return (struct p2pkv_object){.expires_at = now};
+    return (struct p2pkv_object){.expires_at = block.expires_at, .flags = block.flags};
+}
+
 uint64_t p2pkv_load_ns(const Store *store, uint64_t bytes) {
     return p2pkv_disk_estimate(store->tier.disk, store->tier.waiting_load_bytes + bytes);
 }

@@ -690,22 +690,6 @@ METHOD(presence) {
     }
 }
 
-/* Returns when each key expires (0 for never) and its flags, or None for a miss. */
-METHOD(expiries) {
-    uint64_t now = number(c);
-    EACH {
-        struct p2pkv_key key = row_key(c);
-        struct p2pkv_block block;
-        uint32_t id = (uint32_t)p2pkv_find(store, &key, now);
-        if (id)
-            GIVE(((uint64_t[]){store->entries[id].expires_at, store->records[id].flags}));
-        else if (tier_find(store, &key, &block, now))
-            GIVE(((uint64_t[]){block.expires_at, block.flags}));
-        else
-            p2pkv_add_nil(&c->out);
-    }
-}
-
 METHOD(load) {
     uint64_t now = number(c), pipe = number(c);
     struct p2pkv_unpacker ahead = c->in;

@@ -636,6 +636,9 @@ void p2pkv_invalidate_prefix_on_disk(struct p2pkv_store *store, const struct p2p
 void p2pkv_add_needed_sync(const struct p2pkv_store *store, uint32_t bucket, uint64_t hash,
                            uint64_t *sync);
 
+/* Returns the expiry and the flags of the key's block on disk. A missing block expires `now`. */
+struct p2pkv_object p2pkv_object_on_disk(const struct p2pkv_store *store,
+                                         const struct p2pkv_key *key, uint64_t now);
 /* Returns true if the key has a block on disk, and then adds its size to `*bytes`. */
 bool p2pkv_add_size_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key,
                             uint64_t *bytes, uint64_t now);
