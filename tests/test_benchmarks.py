@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import sys
@@ -22,6 +23,7 @@ import two_caches
 from disk import disk_endurance
 from leaks import soak
 from lib import traces
+from lib.calls import cases, every
 from lib.compare.processes import Spec, StoreFailed, WorkerProcess
 from lib.compare.report import table
 from lib.compare.work import RUN, Work
@@ -33,6 +35,9 @@ from memory import advice, tenants
 from pictures import readme_picture
 from restarts import lost_node, restart
 from transfers import calls, targets
+
+from p2pkv import AsyncClient, Client
+from p2pkv.adapters.mooncake import MooncakeDistributedStore
 
 BENCHMARKS = run_all.HERE
 KIB = 1 << 10
@@ -468,3 +473,27 @@ def test_plots_are_drawn_of_a_run(tmp_path: Path) -> None:
     ]
     for file in plot.write(rows, tmp_path):
         assert file.read_bytes().startswith(b"\x89PNG")
+
+
+def test_every_public_call_has_a_case_in_the_benchmark() -> None:
+    def timed(of_subject: list[cases.Case]) -> set[str]:
+        return {call for case in of_subject for call in case.calls.split()}
+
+    def calls_of(kind: type) -> set[str]:
+        return {name for name, _ in inspect.getmembers(kind, callable) if name[0] != "_"}
+
+    record = Path(__file__).with_name("api.txt").read_text()
+    documented = set(re.findall(r"\bClient\.(\w+)", record))
+    for kind in Client, AsyncClient:
+        assert timed(every.SUBJECTS[kind.__name__]) == calls_of(kind) & documented
+    assert timed(cases.SHIM) == calls_of(MooncakeDistributedStore) - set(cases.NODE_CALLS)
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_every_case_of_the_benchmark_runs_without_a_miss_or_an_error(monkeypatch) -> None:
+    monkeypatch.setattr(every, "ROUND_CALLS_MAX", 1)
+    monkeypatch.setattr(every, "SCALES", [1])
+    results = every.main(["shm"], "", rounds=1, buckets=64)
+    assert len(results) == sum(map(len, every.SUBJECTS.values()))
+    assert all(costs["shm"][0].ours > 0 for costs in results.values())

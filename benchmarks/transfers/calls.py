@@ -1,6 +1,7 @@
 """The basic calls from Python: p2pkv against Valkey (redis-py, valkey-glide) and memcached.
 
     python benchmarks/run.py transfers/calls.py [--parts cluster,sizes] [--against COMMIT]
+    python benchmarks/run.py transfers/calls.py --every shm,tcp,ucx,copies,disk
 
 Prints a Markdown table for each part. README.md in this folder has the method.
 """
@@ -20,7 +21,7 @@ from statistics import median
 from typing import NamedTuple
 
 from lib import earlier
-from lib.calls import stores
+from lib.calls import every, stores
 from lib.calls.stores import Topology
 from lib.compare.processes import Servers, StoreFailed, WorkerProcess
 from lib.compare.work import KIB, MIB
@@ -145,6 +146,11 @@ def run_part(part: str, packages: dict[str, Path], options: argparse.Namespace) 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--parts", type=chosen(PARTS), default=list(PARTS), help=",".join(PARTS))
+    parser.add_argument(
+        "--every",
+        type=chosen(every.SETUPS),
+        help="measure the CPU time of every public call instead, in: " + ",".join(every.SETUPS),
+    )
     parser.add_argument("--rows", default="", help="only the rows whose name contains this text")
     parser.add_argument("--rounds", type=int, default=5, help="turns of each client")
     parser.add_argument("--seconds", type=float, default=1.0, help="the length of a turn")
@@ -153,11 +159,16 @@ def main(arguments: list[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     if options.rounds < 1:
         parser.error(f"--rounds {options.rounds}: must be 1 or more")
+    if options.every and options.against:
+        parser.error("--against cannot be combined with --every")
     with ExitStack() as stack:
         packages = {"p2pkv": earlier.ROOT}
         if options.against:
             packages["earlier"] = stack.enter_context(earlier.package_of(options.against))
-        results = {part: run_part(part, packages, options) for part in options.parts}
+        if options.every:
+            results = every.main(options.every, options.rows, options.rounds)
+        else:
+            results = {part: run_part(part, packages, options) for part in options.parts}
     if options.json:
         options.json.write_text(json.dumps(results, indent=1))
 
