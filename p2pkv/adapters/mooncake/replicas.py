@@ -51,22 +51,26 @@ class ReplicaCalls(MooncakeTensorCalls):
         With a ``segment_name``, only objects whose primary is that node are removed. Pass a node
         id, or ``get_hostname()`` for the nodes embedded in this store.
         """
+        chosen = self._on_segment(keys, segment_name) if segment_name else [*dict.fromkeys(keys)]
+        return [
+            key for key, code in zip(chosen, self.batch_remove(chosen), strict=True) if code == 0
+        ]
+
+    def _on_segment(self, keys: Sequence[str], segment_name: str) -> list[str]:
         nodes = self._nodes_of(segment_name)
         places = {
             key: copies[0].get_memory_descriptor().buffer_descriptor.transport_endpoint
             for key, copies in self.batch_get_replica_desc(keys).items()
             if copies
         }
-        chosen = [key for key, node in places.items() if not segment_name or node in nodes]
+        chosen = [key for key, node in places.items() if node in nodes]
         if places and not chosen:
             text = (
                 f"none of the keys is on {segment_name!r}; they are on "
                 f"{sorted(set(places.values()))}"
             )
             self._notices.report("batch_replica_clear", "elsewhere", text)
-        return [
-            key for key, code in zip(chosen, self.batch_remove(chosen), strict=True) if code == 0
-        ]
+        return chosen
 
     def _nodes_of(self, segment_name: str) -> set[str]:
         raise NotImplementedError
