@@ -32,7 +32,8 @@ struct p2pkv_totals {
 
 /* Returns the key's group, or NULL if the key is outside the prefix's range. `count` must be below
  * P2PKV_GROUPS_MAX. */
-struct p2pkv_group *p2pkv_group_of(struct p2pkv_totals *totals, const uint8_t *key, size_t length);
+P2PKV_EXPORT struct p2pkv_group *p2pkv_group_of(struct p2pkv_totals *totals, const uint8_t *key,
+                                                size_t length);
 
 /* Adds the blocks of a few segments, or fewer once all groups are taken. It waits while it reads
  * their footers. Start at `position` 0. Returns the position at which to go on, or 0 at the end. */
