@@ -42,7 +42,7 @@ static inline bool p2pkv_is_of_directory(const uint8_t *key, size_t length) {
            !memcmp(key + start, P2PKV_DIRECTORY, sizeof P2PKV_DIRECTORY - 1);
 }
 
-/* Returns the offset after the fingerprint in an engine's key, and its dot, or 0 for another key. */
+/* Returns the offset after the fingerprint and its dot in an engine's key, and 0 in others. */
 static inline size_t p2pkv_fingerprint_end(const uint8_t *key, size_t length) {
     static const char *const heads[] = {"kv:{", P2PKV_DIRECTORY "{", "encoder:"};
     size_t start = p2pkv_is_of_tenants(key, length) ? P2PKV_TENANT_PREFIX_BYTES : 0;

@@ -1,5 +1,5 @@
 /* Groups arbitrary keys by prefix. The input is keys, each after a byte with its length. The first
- * is the prefix. Each is copied to a buffer of its own size, so that reading beyond it is noticed. */
+ * is the prefix. Each is copied to a buffer of its own size, so that overruns are noticed. */
 
 #undef NDEBUG
 #include <assert.h>

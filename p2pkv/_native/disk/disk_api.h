@@ -378,8 +378,8 @@ struct p2pkv_disk_cursor {
     uint64_t from, listed;
     uint32_t first_chain, end_chain; /* An `end_chain` of 0 sets no limit. */
     bool only_pinned;
-    /* If this is not NULL, it replaces `bucket`: bucket b is listed if `buckets[b]` is nonzero. Only
-     * blocks whose keys begin like the range's prefix are then read (prefixes.c). */
+    /* If this is not NULL, it replaces `bucket`: bucket b is listed if `buckets[b]` is nonzero.
+     * Only blocks whose keys begin like the range's prefix are then read (prefixes.c). */
     const uint8_t *buckets;
     struct p2pkv_disk_listing positions;
     bool has_missed, is_done;

@@ -1,9 +1,9 @@
 /* Finds the blocks whose keys may have a prefix, although the index stores no keys.
  *
  * The entries whose keys have the same first path component (key_paths.h) form a linked list, from
- * the newest to the oldest. Keys without a separator are grouped by their first byte instead. A list
- * also knows the prefix that all its keys have in common, which serves searches for less than a
- * whole component.
+ * the newest to the oldest. Keys without a separator are grouped by their first byte instead. A
+ * list also knows the prefix that all its keys have in common, which serves searches for less than
+ * a whole component.
  *
  * A write only prepends its entry. Entries of invalidated blocks are unlinked by the next search
  * that passes them, and a list ends where its links lead into evicted segments. The lists are built

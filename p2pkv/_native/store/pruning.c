@@ -5,7 +5,7 @@
 #include "private.h"
 
 enum {
-    /* One call does about as much work as sorting this many keys, which takes a few milliseconds. */
+    /* One call does about the work of sorting this many keys, which takes a few milliseconds. */
     WORK_MAX = 4096,
     SEARCH_WORK = 2 /* Searching a bucket's tree counts as this many. */
 };
@@ -16,7 +16,8 @@ static uint32_t sort_some(Store *store, uint32_t first, uint64_t component) {
     uint32_t number = first;
     for (uint64_t work = 0; number < store->options.buckets && work < WORK_MAX; number++) {
         const struct bucket *bucket = &store->buckets[number];
-        for (uint64_t end = work + WORK_MAX; bucket->open && bucket->unsorted.count && work < end;) {
+        uint64_t end = work + WORK_MAX;
+        while (bucket->open && bucket->unsorted.count && work < end) {
             uint64_t steps = min(bucket->unsorted.count, STEPS_PER_YIELD);
             p2pkv_sort(store, number, steps);
             if ((work + steps) / STEPS_PER_YIELD > work / STEPS_PER_YIELD)

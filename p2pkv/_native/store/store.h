@@ -509,10 +509,11 @@ enum { P2PKV_BITMAP_BYTES = 65536 / 8 };
 uint32_t p2pkv_prune(struct p2pkv_store *store, struct p2pkv_range range, bool for_deletion,
                      uint8_t *empty, uint8_t *served, uint64_t now);
 
-/* Adds some values to the totals of totals_api.h, and yields the store's lock. Start at `id` 0. Returns
- * the id at which to go on, or 0 at the end. */
+/* Adds some values to the totals of totals_api.h, and yields the store's lock. Start at `id` 0.
+ * Returns the id at which to go on, or 0 at the end. */
 struct p2pkv_totals;
-uint64_t p2pkv_sum(struct p2pkv_store *store, struct p2pkv_totals *totals, uint64_t id, uint64_t now);
+uint64_t p2pkv_sum(struct p2pkv_store *store, struct p2pkv_totals *totals, uint64_t id,
+                   uint64_t now);
 
 /* -- dormant values; see dormant.c */
 

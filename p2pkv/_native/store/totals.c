@@ -1,5 +1,5 @@
-/* Adds the values in memory to the totals of totals_api.h. It goes through the index by id, which needs
- * no sorting and reads memory in order. */
+/* Adds the values in memory to the totals of totals_api.h. It goes through the index by id, which
+ * needs no sorting and reads memory in order. */
 
 #include "private.h"
 #include "totals_api.h"
