@@ -108,12 +108,13 @@ class Case(NamedTuple):
     rival: Rival
     note: str = ""
     names: Mapping[str, str] = MappingProxyType({})
-    """Maps a parameter to the attribute of ``Data`` that it gets, if their names differ."""
+    """Maps a parameter with a default, or with another name, to its attribute of ``Data``."""
     options: Mapping[str, Any] = MappingProxyType({})
     keys: Literal["kept", "absent", "removed"] = "kept"
     """Says if the keys must be absent before the call, or if the call removes them."""
     value_bytes: int = 0
     """Replaces the usual size of a value."""
+    count_of_keys: int = KEYS
     is_checked: bool = True
     """If True, a result such as None, False or a negative code is a failure."""
     is_once: bool = False
@@ -151,9 +152,12 @@ CLIENT = [
     Case("batch_expire", _each("EXPIRE", 3600, writes=True)),
     Case("pin unpin", PIN),
     Case("batch_delete", MDEL, keys="removed"),
-    Case("scan_keys", LIST),
-    Case("scan", LIST_GET),
-    Case("delete_range", LIST_DEL, keys="removed"),
+    Case("scan_keys", LIST, "10 keys by prefix", {"prefix": "prefix"}, count_of_keys=10),
+    Case("scan", LIST_GET, "10 keys by prefix", {"prefix": "prefix"}, count_of_keys=10),
+    Case("delete_range", LIST_DEL, "10 keys by prefix", keys="removed", count_of_keys=10),
+    Case("scan_keys", LIST, "by prefix", {"prefix": "prefix"}),
+    Case("scan", LIST_GET, "by prefix", {"prefix": "prefix"}),
+    Case("delete_range", LIST_DEL, "by prefix", keys="removed"),
     *_all("stats scrub", INFO),
     Case("drain", INFO, options={"draining": False}, is_checked=False),
     Case("rdma_metrics", PING, is_checked=False),

@@ -199,7 +199,7 @@ class Bench:
 
     def _sets(self, case: Case, scale: int) -> list[Data]:
         if case.rival.is_batch:
-            count, size = cases.KEYS * scale, case.value_bytes or cases.BATCH_VALUE_BYTES
+            count, size = case.count_of_keys * scale, case.value_bytes or cases.BATCH_VALUE_BYTES
         else:
             count, size = 1, (case.value_bytes or cases.VALUE_BYTES) * scale
         tensor = np.arange(size // 4, dtype=np.float32)
