@@ -60,6 +60,11 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
 
     A call may be cancelled. Once the cancellation has completed, the client no longer touches the
     call's buffers. A cancelled write may or may not have taken effect.
+
+    If you cancel a write that was already sent, the next write to that key waits for it. Byte-range
+    reads, buffers above 64 KiB and gets on a client with a near cache are not coalesced. A
+    coalesced request carries at most 512 KiB of values. Calls to one node share a connection, so
+    over TCP a request waits for a large transfer that was requested before it.
     """
 
     _driver: AsyncDriver

@@ -314,6 +314,9 @@ class BaseClient(PerProcess):
         itself. The result is False until this client has registered GPU memory, and a call has
         connected to the key's node. A local node's memory must also be fully registered with CUDA.
         The result is only a hint: a call delivers the same bytes on either path.
+
+        Small values, values on disk and values with checksums to verify may use pinned memory
+        anyway.
         """
         return reaches_directly(self._ops, self._ops.stored_keys(keys))
 
@@ -389,6 +392,24 @@ class Client(BaseClient, TensorCalls):
     - Unreachable, DeadlineExceeded or Stalled, if the call cannot finish by its deadline.
     - Indeterminate, for a write that may have taken effect.
     - BatchError, from batch calls. Its ``results`` hold each key's result or error.
+
+    For a tenant, ``stats`` returns each node's load and memory limit and the tenant's own metrics,
+    and ``drain`` and ``scrub`` raise PermissionDenied. With the cluster key, scans and
+    ``delete_range`` skip all tenants' keys, which begin with the reserved bytes
+    ``\\xff\\xfetenant``.
+
+    In worker processes:
+
+    - A fork keeps registered host memory. Register GPU memory again, and all memory after
+      unpickling.
+    - A pickle contains no secrets. The worker reads key files itself, at paths that were resolved
+      when the client was created, and takes etcd's password from the same variable or file as the
+      parent.
+    - A copy of ``node.client()`` finds the cluster through the parent's node, and never stops that
+      node.
+    - Calls in uWSGI's master use TCP.
+    - If C code forks from a thread other than the main thread, it must call
+      ``PyOS_AfterFork_Child``. Otherwise inherited clients raise ForkedClient.
     """
 
     _driver: SocketDriver
@@ -576,6 +597,10 @@ class Client(BaseClient, TensorCalls):
 
         A ``length`` of None means up to the value's end. Raises OutOfRange, with the value's size,
         if the range goes beyond that end.
+
+        Only the range is transferred, and it is never verified against checksums. Two calls may
+        read different versions of the value. The near cache hits if it has exactly this range, or
+        the whole value.
         """
         options = get_options(within)
         done = self._direct.read(GET, [key], None, timeout, options, [(offset, length)])
@@ -726,6 +751,10 @@ class Client(BaseClient, TensorCalls):
         in a BatchError. Values are copied into this process instead if the client does not share
         memory with their node (for example on another host, or with ``path`` "tcp" or "zmq"), or if
         they are compared with checksums.
+
+        glibc returns large freed results to the kernel, so each call pays for page faults unless
+        you raise ``MALLOC_TRIM_THRESHOLD_`` and ``MALLOC_MMAP_THRESHOLD_``. In a forked child, a
+        view is valid only while the parent also keeps it.
         """
         keys, options = key_list(keys), get_options(within)
         if zero_copy:

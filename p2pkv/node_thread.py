@@ -47,6 +47,16 @@ class NodeThread:
     The garbage collector may run a ``__del__`` on one of p2pkv's threads, which cannot wait for the
     node. There, ``leave``, ``stop``, ``drain`` and ``prepare_restart`` return immediately, the last
     two with False, and are carried out in order in the background.
+
+    A request from such a ``__del__`` blocks the thread. If that is the node's own thread, the node
+    stalls until the call times out, so pass the work to a thread of your own through a
+    ``queue.SimpleQueue``. p2pkv recognizes its threads by the prefix ``p2pkv-``, so do not give
+    that to yours.
+
+    At the end of ``with``, at exit and at SIGTERM, the node waits at most 5 s for etcd or dead
+    peers, and 15 s for a paused peer. It logs a warning if buckets are lost. Keeping its memory and
+    flushing the disk may take longer. A handover costs CPU time per bucket, so test fixtures shut
+    down faster with ``bucket_count=64``.
     """
 
     def __init__(self, config: NodeConfig) -> None:

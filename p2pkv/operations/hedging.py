@@ -11,6 +11,8 @@ A node that sends slowly is never inactive. Instead it *lags* behind the other n
 is bypassed if it lags in two batches in a row. The client still waits for the response in progress.
 The C fast path reads from nodes sequentially and cannot compare their speeds, so an occasional
 batch is *watched*: it runs in Python, which compares them.
+
+Lookups, zero-copy views, values on disk and ``path="zmq"`` are never hedged.
 """
 
 from __future__ import annotations

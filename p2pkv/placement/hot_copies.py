@@ -9,6 +9,9 @@ holder, they would all pick the same node.
 
 Only values between 4 KiB and ``limits.message_bytes_max`` are copied, and only to nodes on other
 hosts than the primary's.
+
+A node is overloaded if its load is above both 43 % and 1.08 times the mean. On a full node, hot
+copies get only 1/64 of the memory.
 """
 
 from __future__ import annotations

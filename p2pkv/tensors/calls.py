@@ -355,6 +355,12 @@ class TensorCalls:
 
         Raises InvalidArgument if the tensor cannot be stored, for example because it requires grad
         (pass ``tensor.detach()`` instead). May also raise DeviceError.
+
+        Plain subclasses, such as a frozen ``Parameter``, are accepted. Some tensors raise
+        InvalidArgument before anything is copied, and the error names the conversion: those that
+        require grad or were freed by FSDP, nested, jagged, sparse, quantized, masked and meta
+        tensors, and wrapper subclasses. Convert a JAX array that spans several devices with
+        ``numpy.asarray``.
         """
         options = put_options(
             self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
@@ -419,6 +425,10 @@ class TensorCalls:
         Raises TensorMismatch if the value is not a tensor, or if ``out`` has a different dtype or
         shape; ``out`` may then have been modified. Raises ConfigError if the framework is not
         installed. May also raise CorruptValue or DeviceError.
+
+        Like ``copy_()``, a get into a torch tensor is an in-place operation: ``backward()`` raises
+        an error if it needs the old contents. torch cannot notice a write to an ``(address,
+        length)`` or to ``tensor.numpy()``.
         """
         options = get_options(within)
         if name := _host_framework(out, device, like, framework):
