@@ -60,7 +60,7 @@ from lib.cost.running import Runner
 from lib.cost.workloads import WORKLOADS, Run
 from lib.options import chosen
 
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import find_etcd
 

@@ -12,15 +12,12 @@ from typing import Any, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
-from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
-from p2pkv.clock import Seconds
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.coalescing import Coalescer
-from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS
-from p2pkv.drivers.lanes import Lanes, Split
-from p2pkv.drivers.value_batch import ValueBatch
-from p2pkv.errors import BatchError, ClosedClient
-from p2pkv.operations.arguments import (
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.drivers.coalescing import Coalescer
+from p2pkv.calls.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS
+from p2pkv.calls.drivers.lanes import Lanes, Split
+from p2pkv.calls.drivers.value_batch import ValueBatch
+from p2pkv.calls.operations.arguments import (
     DELETING,
     UNPINNING,
     Key,
@@ -34,16 +31,19 @@ from p2pkv.operations.arguments import (
     put_options,
     within_ms,
 )
-from p2pkv.operations.batches import Make, matched
-from p2pkv.operations.calls import Operations
-from p2pkv.operations.outcomes import all_of, only
-from p2pkv.operations.prefixes import Prefix
-from p2pkv.operations.scans import PAGES_LISTED, Listing, fetch_batches
+from p2pkv.calls.operations.batches import Make, matched
+from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.outcomes import all_of, only
+from p2pkv.calls.operations.prefixes import Prefix
+from p2pkv.calls.operations.scans import PAGES_LISTED, Listing, fetch_batches
+from p2pkv.calls.tensors.calls import AsyncTensorCalls
+from p2pkv.calls.tensors.device_buffers import of_parts
+from p2pkv.calls.tensors.device_calls import get_parts, put_parts
+from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
+from p2pkv.clock import Seconds
+from p2pkv.errors import BatchError, ClosedClient
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Operation, PartialResult
-from p2pkv.tensors.calls import AsyncTensorCalls
-from p2pkv.tensors.device_buffers import of_parts
-from p2pkv.tensors.device_calls import get_parts, put_parts
 
 T = TypeVar("T")
 

@@ -1,10 +1,10 @@
 """The blocking client. One instance serves all threads of a process.
 
-An ordinary put, get, delete or existence check begins in C (``drivers/fast_path.py``). Python code
-in ``operations/calls.py`` finishes whatever the C code leaves undone, and implements the other
-calls. Both run in the calling thread, which has sockets of its own until the call returns.
+An ordinary put, get, delete or existence check begins in C (``calls/drivers/fast_path.py``). Python
+code in ``calls/operations/calls.py`` finishes whatever the C code leaves undone, and implements the
+other calls. Both run in the calling thread, which has sockets of its own until the call returns.
 Responses from the nodes keep the client's routing table (the *ring*) current. One background thread
-releases what an idle client no longer needs (``drivers/upkeep.py``).
+releases what an idle client no longer needs (``calls/drivers/upkeep.py``).
 
 After changing a call of ``Client``, run ``scripts/gen_async_client.py``.
 """
@@ -23,19 +23,11 @@ from weakref import finalize
 from msgspec.structs import replace
 
 from p2pkv import clock
-from p2pkv.clock import Seconds
-from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
-from p2pkv.config import replace as replace_config
-from p2pkv.config.client_settings import ClientSettings
-from p2pkv.drivers.blocking_driver import SocketDriver
-from p2pkv.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
-from p2pkv.drivers.lanes import Lanes, Split
-from p2pkv.drivers.value_batch import ValueBatch
-from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
-from p2pkv.host import uwsgi
-from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
-from p2pkv.host.per_process import PerProcess
-from p2pkv.operations.arguments import (
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
+from p2pkv.calls.drivers.lanes import Lanes, Split
+from p2pkv.calls.drivers.value_batch import ValueBatch
+from p2pkv.calls.operations.arguments import (
     DELETING,
     UNPINNING,
     Key,
@@ -49,24 +41,32 @@ from p2pkv.operations.arguments import (
     put_options,
     within_ms,
 )
-from p2pkv.operations.batches import Make, matched
-from p2pkv.operations.calls import Operations
-from p2pkv.operations.disk_admission import PromptOffer, offer
-from p2pkv.operations.near_cache import NearCache
-from p2pkv.operations.outcomes import all_of, only
-from p2pkv.operations.prefixes import Prefix
-from p2pkv.operations.registered_memory import RegisteredMemory
-from p2pkv.operations.removals import RemovalCursor, RemovedKeys, follow
-from p2pkv.operations.routing import Location, Router, RoutingTable
-from p2pkv.operations.scans import PAGES_LISTED, Listing, fetch_batches
-from p2pkv.operations.touches import Prompts, TouchResult, touch
-from p2pkv.placement.discovery import known_nodes, require_address
+from p2pkv.calls.operations.batches import Make, matched
+from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.disk_admission import PromptOffer, offer
+from p2pkv.calls.operations.near_cache import NearCache
+from p2pkv.calls.operations.outcomes import all_of, only
+from p2pkv.calls.operations.prefixes import Prefix
+from p2pkv.calls.operations.registered_memory import RegisteredMemory
+from p2pkv.calls.operations.removals import RemovalCursor, RemovedKeys, follow
+from p2pkv.calls.operations.routing import Location, Router, RoutingTable
+from p2pkv.calls.operations.scans import PAGES_LISTED, Listing, fetch_batches
+from p2pkv.calls.operations.touches import Prompts, TouchResult, touch
+from p2pkv.calls.tensors.calls import TensorCalls
+from p2pkv.calls.tensors.device_buffers import of_parts, pool_of
+from p2pkv.calls.tensors.device_calls import get_parts, put_parts, reaches_directly
+from p2pkv.clock import Seconds
+from p2pkv.cluster.discovery.first_node import known_nodes, require_address
+from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size
+from p2pkv.config import replace as replace_config
+from p2pkv.config.client_settings import ClientSettings
+from p2pkv.errors import BatchError, ClosedClient, ConfigError, Conflict, Miss
+from p2pkv.host import uwsgi
+from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
+from p2pkv.host.per_process import PerProcess
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import Operation, PartialResult
-from p2pkv.tensors.calls import TensorCalls
-from p2pkv.tensors.device_buffers import of_parts, pool_of
-from p2pkv.tensors.device_calls import get_parts, put_parts, reaches_directly
 from p2pkv.transport.rdma.routes import RdmaUse, metrics_of
 from p2pkv.types import Member
 

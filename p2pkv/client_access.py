@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from p2pkv import clock, ring
+from p2pkv.calls.operations.arguments import Key, encode_prefix, put_options
+from p2pkv.calls.operations.cache_reads import CacheReads
+from p2pkv.calls.operations.registered_memory import RegisteredMemory
+from p2pkv.calls.operations.routing import CallContext
 from p2pkv.client import Client
-from p2pkv.operations.arguments import Key, encode_prefix, put_options
-from p2pkv.operations.cache_reads import CacheReads
-from p2pkv.operations.registered_memory import RegisteredMemory
-from p2pkv.operations.routing import CallContext
 from p2pkv.protocol.requests import Operation, Source
 from p2pkv.types import Member
 
@@ -59,7 +59,7 @@ class ClientAccess:
         return view
 
     def run(self, operation: Callable[[CallContext], Operation[T]], timeout_s: float) -> T:
-        """Runs one of ``p2pkv.operations`` in the calling thread. Raises P2PKVError."""
+        """Runs one of ``p2pkv.calls.operations`` in the calling thread. Raises P2PKVError."""
         return self._client._driver.run(operation(self._client._ops.context(timeout_s)))
 
     def stored_prefix(self, prefix: Key) -> bytes:

@@ -14,11 +14,11 @@ import threading
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
+from p2pkv.calls.operations.routing import RoutingTable
 from p2pkv.client import BaseClient
 from p2pkv.config import ClientConfig, NodeConfig, build, may_use_rdma
 from p2pkv.errors import ClosedClient
 from p2pkv.host.per_process import PerProcess
-from p2pkv.operations.routing import RoutingTable
 
 C = TypeVar("C", bound=BaseClient)
 

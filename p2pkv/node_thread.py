@@ -17,8 +17,8 @@ from p2pkv.config import NodeConfig
 from p2pkv.errors import ClosedClient, ForkedClient
 from p2pkv.host.finalizers import defer_if_on_own_thread
 from p2pkv.host.thread_pool import ThreadPool
-from p2pkv.lifecycle.exit_hooks import _loop_threads
 from p2pkv.node import Node
+from p2pkv.server.lifecycle.exit_hooks import _loop_threads
 
 T = TypeVar("T")
 

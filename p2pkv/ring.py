@@ -121,7 +121,8 @@ class NodeSpec(msgspec.Struct, frozen=True):
 
 
 class Room:
-    """Tells a plan where buckets fit. In this base class, all are empty (``placement/room.py``)."""
+    """Tells a plan where buckets fit. In this base class, all are empty
+    (``cluster/planning/room.py``)."""
 
     def note(self, bucket: int, before: Collection[NodeId], after: Collection[NodeId]) -> None:
         """Notes that the plan has changed a bucket's nodes."""

@@ -1,4 +1,5 @@
-"""Writes docs/metrics.md from p2pkv/monitoring/catalog.py. With --check it only compares them."""
+"""Writes docs/metrics.md from p2pkv/server/monitoring/catalog.py. With --check it only compares
+them."""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ from p2pkv.adapters.vllm.tally import (
     ENCODER_COUNTS,
     TIER_COUNTS,
 )
-from p2pkv.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 from p2pkv.protocol.vllm_usage import COMMON
+from p2pkv.server.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 
 PAGE = Path(__file__).parent.parent / "docs" / "metrics.md"
 

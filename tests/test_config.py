@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from p2pkv.client import client_config
+from p2pkv.cluster.etcd.channels import Channels, _read_files
 from p2pkv.config import (
     CacheConfig,
     ClientConfig,
@@ -30,7 +31,6 @@ from p2pkv.config import (
     replace,
 )
 from p2pkv.errors import ConfigError, InvalidArgument
-from p2pkv.etcd.channels import Channels, _read_files
 from p2pkv.host import local_state
 
 SEEDS = {"seeds": ["tcp://a:1"]}

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 from untimed import FOREVER_S
 
-from p2pkv import engine_versions
 from p2pkv.commands import engine_checks
 from p2pkv.commands.checks import DoctorCheck
 from p2pkv.config import ClientConfig, load
 from p2pkv.engine_fit import RELIED_ON
+from p2pkv.engine_fit import versions as engine_versions
 from p2pkv.engine_fit.rules import Uses
-from p2pkv.engine_versions import SUPPORTED, UNTESTED_VARIABLE, importing, version_of
+from p2pkv.engine_fit.versions import SUPPORTED, UNTESTED_VARIABLE, importing, version_of
 from p2pkv.errors import ConfigError
 
 Install = Callable[..., Path]

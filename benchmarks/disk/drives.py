@@ -23,8 +23,8 @@ from lib.slow_drives import slow_drives
 
 from p2pkv import clock
 from p2pkv.config import GiB, MiB, parse_size
-from p2pkv.disk import folders
-from p2pkv.disk.blocks import Block, Disk, WriteOutcome
+from p2pkv.store.disk import folders
+from p2pkv.store.disk.blocks import Block, Disk, WriteOutcome
 
 BYTES_PER_DRIVE = 256 * MiB
 """A case writes and reads this many bytes for each of its drives."""

@@ -28,7 +28,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from p2pkv.tensors import cuda, gpu_arena, registrar
+from p2pkv.calls.tensors import cuda, gpu_arena, registrar
 from p2pkv.testing.fakecuda import FakeCuda, costs
 from p2pkv.testing.fakecuda.memory import zeros
 

@@ -14,8 +14,8 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from p2pkv import Client
+from p2pkv.calls.operations.touches import touch
 from p2pkv.client_access import ClientAccess
-from p2pkv.operations.touches import touch
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.wire import Touching, TouchSpan
 from p2pkv.store.objects import Object, extent_bytes

@@ -28,8 +28,8 @@ from typing import Any
 
 from p2pkv import Client
 from p2pkv.commands import bare_node
-from p2pkv.lifecycle import starting
-from p2pkv.lifecycle.final_shutdown import FinalShutdown
+from p2pkv.server.lifecycle import starting
+from p2pkv.server.lifecycle.final_shutdown import FinalShutdown
 from p2pkv.testing.cluster import Cluster
 
 Row = dict[str, Any]

@@ -35,9 +35,9 @@ from restarts.lost_node import present, total
 
 from p2pkv import Client, ring
 from p2pkv.config import parse_size
-from p2pkv.disk.folders import shape_for
 from p2pkv.errors import P2PKVError
 from p2pkv.host import SHM_DIRECTORY
+from p2pkv.store.disk.folders import shape_for
 from p2pkv.testing import selfdescribing
 from p2pkv.testing.cluster import Cluster, NodeProcess, unsettled
 from p2pkv.testing.observer import lacking

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from p2pkv.calls.tensors.gpu_arena import populate
+from p2pkv.calls.tensors.registrar import STEP_BYTES
 from p2pkv.store.arena import Arena
-from p2pkv.tensors.gpu_arena import populate
-from p2pkv.tensors.registrar import STEP_BYTES
 from p2pkv.transport.shared_memory import SharedArena
 
 

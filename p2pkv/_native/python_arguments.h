@@ -1,14 +1,14 @@
 /* Converts a caller's memory and byte range arguments for index reads and direct calls.
  *
  * A value's memory is a buffer, an (address, length) in a registered pool, a list or tuple of
- * these, or a (block, table) from operations/piece_tables.py. Each form is converted to a
+ * these, or a (block, table) from calls/operations/piece_tables.py. Each form is converted to a
  * scatter-gather list of pieces. These functions need the GIL. They reject invalid or unusual
- * arguments without raising an exception, and operations/arguments.py then either accepts the
+ * arguments without raising an exception, and calls/operations/arguments.py then either accepts the
  * argument or reports the error. Include this header after python_abi.h. */
 #pragma once
 #include "native.h"
 
-/* A pool is memory that the program has registered with the client. operations/registered_memory.py
+/* A pool is memory that the program has registered with the client. calls/operations/registered_memory.py
  * packs this struct. */
 struct p2pkv_pool {
     size_t address, bytes, writable;

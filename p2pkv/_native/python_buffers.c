@@ -6,7 +6,7 @@
 #include "native.h"
 
 enum {
-    ALIGNMENT = 64, /* The same as in tensors/header.py. */
+    ALIGNMENT = 64, /* The same as in calls/tensors/header.py. */
     HUGE_PAGE = 2 << 20
 };
 

@@ -175,8 +175,8 @@ static void count_responses(const struct maps *maps, const struct found *found, 
 }
 
 /* The indexes say that a key is absent, that it is there, or that its primary must be queried.
- * operations/routing.py has the same numbers. Only `p2pkv_py_blocks` reports that a key is not in
- * the memory of a node with a disk. */
+ * calls/operations/routing.py has the same numbers. Only `p2pkv_py_blocks` reports that a key is
+ * not in the memory of a node with a disk. */
 enum { ABSENT, THERE, ASK, NOT_IN_MEMORY };
 
 /* Looks up a list of keys in the local nodes' indexes. Returns a byte for each key: ABSENT, THERE,

@@ -30,7 +30,7 @@ def advise(config: ClientConfig, *, as_json: Json = False) -> None:
     traffic, it is null and the curve is empty.
     """
     from p2pkv.commands import survey
-    from p2pkv.monitoring.sizing import sizing
+    from p2pkv.server.monitoring.sizing import sizing
 
     with progress("querying the nodes"):
         seen = survey.observe(config)

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from p2pkv.calls.operations.routing import RoutingTable
 from p2pkv.client import Client
 from p2pkv.config import ClientConfig
 from p2pkv.host import descriptors
-from p2pkv.monitoring.polling import document
-from p2pkv.monitoring.reports import KeyTrace
-from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, NodeStats, Trace
+from p2pkv.server.monitoring.polling import document
+from p2pkv.server.monitoring.reports import KeyTrace
 from p2pkv.transport.cluster_key import KeyFile
 
 

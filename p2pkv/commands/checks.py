@@ -16,18 +16,18 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.etcd.term_files import in_term, take_over_advice, term_of
+from p2pkv.cluster.metadata.etcd_view import Keys
 from p2pkv.commands.output import size
 from p2pkv.config import FLEET_BUCKETS, ClientConfig, EtcdConfig
 from p2pkv.errors import ConfigError, DeviceError, P2PKVError
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.etcd.term_files import in_term, take_over_advice, term_of
 from p2pkv.etcd_server import VERSIONS_THAT_CORRUPT, version_in
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.monitoring.findings import ERROR, findings, slow_etcd
-from p2pkv.monitoring.grouping import grouped
-from p2pkv.monitoring.observation import Buckets, Observation
-from p2pkv.monitoring.polling import AT_ONCE
-from p2pkv.placement.etcd_view import Keys
+from p2pkv.server.monitoring.findings import ERROR, findings, slow_etcd
+from p2pkv.server.monitoring.grouping import grouped
+from p2pkv.server.monitoring.observation import Buckets, Observation
+from p2pkv.server.monitoring.polling import AT_ONCE
 
 ETCD_RECOMMENDED = (3, 6, 14)
 FILES_NEEDED = 16384
@@ -131,7 +131,7 @@ def _ucx(named: tuple[str, ...]) -> DoctorCheck:
 
 
 def _gpu() -> DoctorCheck:
-    from p2pkv.tensors import gpu_arena
+    from p2pkv.calls.tensors import gpu_arena
 
     try:
         gpu_arena.trial()

@@ -28,7 +28,7 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, number, whole, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import P2PKVError
-from p2pkv.monitoring.formatting import duration
+from p2pkv.server.monitoring.formatting import duration
 
 if TYPE_CHECKING:
     from p2pkv.client import Client
@@ -98,7 +98,7 @@ def put(
 
     With --json: {"key", "key_hex", "bytes", "copies"}.
     """
-    from p2pkv.operations.arguments import TTL_S_MAX
+    from p2pkv.calls.operations.arguments import TTL_S_MAX
 
     ttl_s = None if ttl is None else number("ttl", ttl, 0.001, TTL_S_MAX)
     data = _value(value, file, config.limits.value_bytes_max)

@@ -14,7 +14,7 @@ from p2pkv.commands.output import FAILED, Failure, print_json, progress, say, si
 from p2pkv.commands.parameters import Json
 
 if TYPE_CHECKING:
-    from p2pkv.disk.blocks import Disk
+    from p2pkv.store.disk.blocks import Disk
 
 group = typer.Typer(no_args_is_help=True, help="Maintain the disk tier of a stopped node.")
 
@@ -31,14 +31,14 @@ def check(paths: Directories, *, as_json: Json = False) -> None:
     With --json, check and compact print {"blocks", "value_bytes", "dormant_blocks", "corrupt",
     "taken_bytes", "damaged", "opening"}.
     """
-    from p2pkv.disk import upkeep
+    from p2pkv.store.disk import upkeep
 
     _run(upkeep.check, paths, as_json)
 
 
 def compact(paths: Directories, *, as_json: Json = False) -> None:
     """Move the valid blocks together, and return the freed space to the file system."""
-    from p2pkv.disk import upkeep
+    from p2pkv.store.disk import upkeep
 
     _run(upkeep.compact, paths, as_json)
 
@@ -48,7 +48,7 @@ def forget(paths: Directories, *, as_json: Json = False) -> None:
 
     A directory may be missing, as on a replaced drive. With --json: {"freed_bytes"}.
     """
-    from p2pkv.disk import folders
+    from p2pkv.store.disk import folders
 
     taken = folders.taken_bytes(paths)
     folders.forget(paths)
@@ -69,7 +69,7 @@ COMMANDS = (check, compact, forget)
 
 
 def _run(job: Callable[[Disk, int], None], paths: Sequence[str], as_json: bool) -> None:
-    from p2pkv.disk import folders
+    from p2pkv.store.disk import folders
 
     with progress("reading all blocks"), closing(folders.open_as_it_is(paths)) as disk:
         opening, losses = f"The disk tier {folders.in_words(disk)}.", disk.losses()

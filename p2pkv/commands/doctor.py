@@ -22,7 +22,7 @@ from p2pkv.commands.parameters import CONNECTION, Json, is_given, with_parameter
 from p2pkv.commands.secret_files import warn_if_twin_differs
 from p2pkv.config import ClientConfig, GiB, NodeConfig, default, load, parse_size
 from p2pkv.errors import ClusterMismatch, P2PKVError
-from p2pkv.monitoring.formatting import LISTED_MAX, ROWS_MAX
+from p2pkv.server.monitoring.formatting import LISTED_MAX, ROWS_MAX
 
 if TYPE_CHECKING:
     from p2pkv.commands.checks import DoctorCheck

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from p2pkv.monitoring.formatting import duration, size
+from p2pkv.server.monitoring.formatting import duration, size
 
 FIRST_LINE_S = 1.0
 """The delay before the first progress line, so that a short drain prints nothing."""

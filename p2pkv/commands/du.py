@@ -16,11 +16,11 @@ from p2pkv.commands.output import FAILED, print_json, print_table, progress, say
 from p2pkv.commands.parameters import Json, whole, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, P2PKVError
-from p2pkv.monitoring.formatting import counted
+from p2pkv.server.monitoring.formatting import counted
 
 if TYPE_CHECKING:
+    from p2pkv.calls.operations.totals import PrefixTally
     from p2pkv.client import Client
-    from p2pkv.operations.totals import PrefixTally
     from p2pkv.protocol.wire import Group
 
 ROWS = 30
@@ -73,7 +73,7 @@ def du(
     "memory_bytes", "disk_bytes" and "pinned_bytes". "other" has all keys that no row has. "exact"
     is false if there were so many prefixes that some of a row's keys may be in "other".
     """
-    from p2pkv.operations.totals import largest_first, total
+    from p2pkv.calls.operations.totals import largest_first, total
 
     rows_max = whole("limit", limit, 1, 1 << 40) if limit else None if as_json else ROWS
     start = parse_key(prefix, is_hex)
@@ -107,8 +107,8 @@ def du(
 
 
 def _tally(kv: Client, prefix: bytes, node: str | None, timeout_s: float) -> PrefixTally:
+    from p2pkv.calls.operations import totals
     from p2pkv.client_access import ClientAccess
-    from p2pkv.operations import totals
 
     access = ClientAccess(kv)
     tally = totals.PrefixTally(access.stored_prefix(prefix))

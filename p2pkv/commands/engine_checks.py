@@ -7,7 +7,14 @@ from collections.abc import Iterator
 from queue import Empty, SimpleQueue
 
 from p2pkv.commands.checks import DoctorCheck
-from p2pkv.engine_versions import SUPPORTED, EngineVerdict, folder_of, verdict, version_of, way_out
+from p2pkv.engine_fit.versions import (
+    SUPPORTED,
+    EngineVerdict,
+    folder_of,
+    verdict,
+    version_of,
+    way_out,
+)
 
 READ_TIMEOUT_S = 30.0
 

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.output import (
     FAILED,
     MISS,
@@ -21,8 +22,7 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.config.config_sources import nearest
-from p2pkv.monitoring.formatting import listed
-from p2pkv.placement.records import View
+from p2pkv.server.monitoring.formatting import listed
 from p2pkv.types import NodeId
 
 _FORGET = """\
@@ -51,9 +51,9 @@ def forget(
 
     With --json: {"node", "boot", "buckets"}, or a list of those for several nodes.
     """
+    from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
+    from p2pkv.cluster.membership.read_leases import grace_ns
     from p2pkv.commands import survey
-    from p2pkv.membership.hot_leases import HOT_LEASE_NS
-    from p2pkv.membership.read_leases import grace_ns
 
     view, nodes = survey.read_view(config), list(map(NodeId, dict.fromkeys(node)))
     if unknown := [name for name in nodes if name not in view.boots]:
@@ -80,7 +80,7 @@ def forget(
 
 
 def _prompt_operator(config: ClientConfig, view: View, owned: Mapping[NodeId, int]) -> None:
-    from p2pkv.placement.provisional import has_provisional_records
+    from p2pkv.cluster.metadata.provisional import has_provisional_records
 
     names = listed(map(repr, owned))
     which = f"node {names}" if len(owned) == 1 else f"each of the nodes {names}"

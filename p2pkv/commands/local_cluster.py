@@ -27,8 +27,8 @@ from p2pkv.host import local_state
 from p2pkv.host.processes import start_time
 
 if TYPE_CHECKING:
+    from p2pkv.cluster.metadata.records import View
     from p2pkv.etcd_server import EtcdCluster, EtcdServer
-    from p2pkv.placement.records import View
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 10.0
@@ -127,8 +127,8 @@ class LocalCluster:
         """
         import asyncio
 
-        from p2pkv.placement.authority import EtcdAuthority
-        from p2pkv.placement.planner import holders
+        from p2pkv.cluster.metadata.authority import EtcdAuthority
+        from p2pkv.cluster.planning.planner import holders
 
         async def forget() -> None:
             async with EtcdAuthority(self.config.etcd, self.cluster) as authority:
@@ -217,13 +217,13 @@ class LocalCluster:
     def _view(self) -> View:
         import asyncio
 
-        from p2pkv.placement.authority import discover
+        from p2pkv.cluster.metadata.authority import discover
 
         return asyncio.run(discover(self.config.etcd, self.cluster))
 
     def missing(self, view: View) -> str:
         """Returns what still has to happen until the ring is complete, or "" if nothing."""
-        from p2pkv.placement.planner import registered
+        from p2pkv.cluster.planning.planner import registered
 
         absent = [n.node_id for n in self.nodes if n.node_id not in view.nodes]
         if absent:

@@ -95,7 +95,7 @@ class LocalDisks:
 
         Erases the previous run's disk tiers and etcd data if this run cannot reuse them.
         """
-        from p2pkv.disk.folders import forget
+        from p2pkv.store.disk.folders import forget
 
         where = described(self._config, "disk_path")
         try:
@@ -126,7 +126,7 @@ class LocalDisks:
     def _tiers(self) -> list[str]:
         """Returns all node directories with a disk tier, including those of a larger earlier
         run."""
-        from p2pkv.disk.folders import has_tier
+        from p2pkv.store.disk.folders import has_tier
 
         paths = (path for index in range(NODES_MAX) for path in paths_of(self._config, index))
         return [path for path in paths if has_tier(Path(path).expanduser())]

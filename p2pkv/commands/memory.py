@@ -11,7 +11,7 @@ import typer
 
 from p2pkv.commands.output import MISS, Failure, print_json, print_table
 from p2pkv.commands.parameters import Json
-from p2pkv.monitoring.formatting import duration, size
+from p2pkv.server.monitoring.formatting import duration, size
 
 if TYPE_CHECKING:
     from p2pkv.store.kept_memory import KeptFile

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pkv import errors
-from p2pkv.monitoring.formatting import printable
-from p2pkv.monitoring.formatting import size as size
+from p2pkv.server.monitoring.formatting import printable
+from p2pkv.server.monitoring.formatting import size as size
 
 OK = 0
 FAILED = 1
@@ -80,7 +80,7 @@ def command(function: Callable[..., None]) -> Callable[..., None]:
     def run(*args: Any, **given: Any) -> None:
         logs_json = given.get("log_format") == "json"
         if logs_json:  # Reading the configuration can already warn, or fail.
-            from p2pkv.monitoring import logs
+            from p2pkv.server.monitoring import logs
 
             logs.start("json")
         try:

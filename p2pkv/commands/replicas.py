@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.output import FAILED, UNREACHABLE, USAGE, Failure, print_json, progress
 from p2pkv.commands.parameters import LIMIT, Json, Limit, number, whole, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.placement.records import View
 from p2pkv.types import COPIES_MAX
 
 POLL_S = 0.5
@@ -89,7 +89,7 @@ def _check_number(wanted: int, view: View) -> None:
 def _check_nodes(config: ClientConfig, view: View) -> None:
     """Raises Failure unless every registered node responds."""
     from p2pkv.commands import survey
-    from p2pkv.monitoring.observation import control_endpoints
+    from p2pkv.server.monitoring.observation import control_endpoints
 
     places = control_endpoints(view)
     responses = survey.ask_nodes(config, list(places.values()))

@@ -15,7 +15,7 @@ from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 
 if TYPE_CHECKING:
-    from p2pkv.placement.records import View
+    from p2pkv.cluster.metadata.records import View
 
 group = typer.Typer(no_args_is_help=True, help="Show which node owns which buckets.")
 
@@ -72,7 +72,7 @@ def show(
 
 
 def _records(view: View) -> list[dict[str, Any]]:
-    from p2pkv.monitoring.observation import moving
+    from p2pkv.server.monitoring.observation import moving
 
     return [
         {

@@ -16,9 +16,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from p2pkv.commands.tables import FittedTable
-from p2pkv.monitoring.formatting import by_state, local_fraction_in_words, printable, size
-from p2pkv.monitoring.overview import Overview, disk_in_words, notable_first
-from p2pkv.monitoring.reports import EngineUsage
+from p2pkv.server.monitoring.formatting import by_state, local_fraction_in_words, printable, size
+from p2pkv.server.monitoring.overview import Overview, disk_in_words, notable_first
+from p2pkv.server.monitoring.reports import EngineUsage
 
 _STYLES = {"ok": "green", "note": "dim", "warning": "yellow", "error": "red"}
 _NODES = ("node", "state", "memory", "", "buckets", "busy", "gets/s", "puts/s", "version")

@@ -1,6 +1,6 @@
 """Runs one node in this process, from startup until a signal stops it.
 
-``lifecycle/life.py`` decides how the node handles a signal.
+``server/lifecycle/life.py`` decides how the node handles a signal.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ import sys
 from p2pkv.commands.output import FAILED, OK, print_json
 from p2pkv.config import NodeConfig
 from p2pkv.host.systemd import Systemd
-from p2pkv.lifecycle.life import End, unless
-from p2pkv.lifecycle.signals import StopSignals
-from p2pkv.monitoring import logs, stderr
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
+from p2pkv.server.lifecycle.life import End, unless
+from p2pkv.server.lifecycle.signals import StopSignals
+from p2pkv.server.monitoring import logs, stderr
 
 log = logging.getLogger("p2pkv.node")
 

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 
 from p2pkv import clock
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.operations.routing import Router
 from p2pkv.commands.checks import DoctorCheck
 from p2pkv.config import ClientConfig, replace
-from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import P2PKVError
-from p2pkv.monitoring.polling import AT_ONCE
-from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Operation, Request
 from p2pkv.protocol.wire import Empty, Kind, Welcome
+from p2pkv.server.monitoring.polling import AT_ONCE
 from p2pkv.transport.shared_memory import is_on_this_host, mapped, why_not_mapped
 
 NO_INDEX = (

@@ -22,7 +22,7 @@ from p2pkv.commands.output import (
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.monitoring.formatting import (
+from p2pkv.server.monitoring.formatting import (
     ROWS_MAX,
     by_state,
     listed,
@@ -73,7 +73,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "host", "zone", "version"}], "tenants"}, with that tenant alone.
     """
     from p2pkv.commands import survey
-    from p2pkv.monitoring.overview import overview
+    from p2pkv.server.monitoring.overview import overview
 
     if tenant := survey.tenant_of(config):
         _status_of_tenant(config, tenant, as_json)
@@ -169,7 +169,7 @@ _OPTIONAL = (
 
 
 def _print_status(report: dict[str, Any]) -> None:
-    from p2pkv.monitoring.overview import disk_in_words, notable_first
+    from p2pkv.server.monitoring.overview import disk_in_words, notable_first
 
     buckets = report["buckets"]
     if report["health"] == "ok" and not (buckets and buckets.restarting):
@@ -235,7 +235,7 @@ def _print_nodes(
 
 
 def _print_gone(gone: dict[str, dict[str, int]], reason: str) -> None:
-    from p2pkv.monitoring.grouping import ALIKE_MAX
+    from p2pkv.server.monitoring.grouping import ALIKE_MAX
 
     by_opinion = defaultdict(list)
     for member, seen_as in gone.items():

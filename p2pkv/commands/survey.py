@@ -11,6 +11,15 @@ from typing import Self, TypeVar
 
 import msgspec
 
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.operations.routing import Router
+from p2pkv.cluster.discovery import seeds
+from p2pkv.cluster.discovery.first_node import no_such_cluster, whence
+from p2pkv.cluster.etcd.term_files import can_move, in_term, take_over_advice, term_of
+from p2pkv.cluster.metadata.authority import EtcdAuthority, clusters, discover
+from p2pkv.cluster.metadata.records import View
+from p2pkv.cluster.planning import usage_survey
+from p2pkv.cluster.planning.forecast import Reports
 from p2pkv.commands.hosts import settings
 from p2pkv.commands.hosts.installation import NODE_SETTINGS
 from p2pkv.commands.output import MISS, USAGE, Failure
@@ -22,22 +31,14 @@ from p2pkv.config import (
     is_from_host_file,
     load,
 )
-from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import AuthorityUnavailable, ClusterMismatch, ConfigError, Unreachable
-from p2pkv.etcd.term_files import can_move, in_term, take_over_advice, term_of
 from p2pkv.host import local_state
-from p2pkv.monitoring.observation import Observation, control_endpoints
-from p2pkv.monitoring.polling import Poller, document
-from p2pkv.monitoring.reports import KeyTrace, NodeResponse
-from p2pkv.operations.routing import Router
-from p2pkv.placement import seeds, usage_survey
-from p2pkv.placement.authority import EtcdAuthority, clusters, discover
-from p2pkv.placement.discovery import no_such_cluster, whence
-from p2pkv.placement.forecast import Reports
-from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere
 from p2pkv.protocol.wire import Kind
+from p2pkv.server.monitoring.observation import Observation, control_endpoints
+from p2pkv.server.monitoring.polling import Poller, document
+from p2pkv.server.monitoring.reports import KeyTrace, NodeResponse
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
@@ -275,7 +276,7 @@ def forecast(
     node: NodeId,
     how: Callable[[View, NodeId, Reports], Awaitable[T]],
 ) -> T:
-    """Calls a function of ``placement/forecast.py`` with the nodes' present usage."""
+    """Calls a function of ``cluster/planning/forecast.py`` with the nodes' present usage."""
 
     async def run(observer: ClusterObserver) -> T:
         return await how(view, node, await observer.usage(view))

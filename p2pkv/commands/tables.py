@@ -9,7 +9,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from p2pkv.monitoring.formatting import printable
+from p2pkv.server.monitoring.formatting import printable
 
 GAP = 2
 """The number of spaces between two columns."""

@@ -10,12 +10,12 @@ import os
 from collections.abc import Collection, Sequence
 from urllib.parse import urlsplit
 
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.commands.secret_files import check_writable, write_secret
 from p2pkv.config import ClientConfig, check_addresses
 from p2pkv.config.config_syntax import is_host_name, scheme_of_address
 from p2pkv.config.key_syntax import tenant_file_at
-from p2pkv.placement.records import View
 from p2pkv.protocol.tenants import Tenant
 from p2pkv.transport.cluster_key import KeyFile, Keys, render_for_tenant
 
@@ -115,8 +115,8 @@ class TenantFiles:
 
     def _silent(self, seeds: Sequence[str]) -> list[str]:
         """Returns the seeds at which no node responds. A seed may be a name or a load balancer."""
+        from p2pkv.cluster.discovery.seeds import resolve_blocking
         from p2pkv.commands import survey
-        from p2pkv.placement.seeds import resolve_blocking
         from p2pkv.protocol.requests import Nowhere
 
         found = {seed: resolve_blocking([seed], self._config.timeout_s) for seed in seeds}

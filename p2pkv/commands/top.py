@@ -12,7 +12,7 @@ from p2pkv.commands.output import PIPE_WIDTH, Failure, print_json
 from p2pkv.commands.parameters import Json, number, with_connection
 from p2pkv.config import ClientConfig
 from p2pkv.errors import P2PKVError
-from p2pkv.monitoring.formatting import ROWS_MAX
+from p2pkv.server.monitoring.formatting import ROWS_MAX
 
 
 @with_connection
@@ -35,7 +35,7 @@ def top(
     from rich.console import Console
 
     from p2pkv.commands import screen, survey
-    from p2pkv.monitoring.overview import overview
+    from p2pkv.server.monitoring.overview import overview
 
     interval_s = number("interval", interval, 0.1, 3600)
     if as_json:
@@ -54,7 +54,7 @@ async def _watch(config: ClientConfig, interval_s: float) -> None:
     from rich.live import Live
 
     from p2pkv.commands import screen, survey
-    from p2pkv.monitoring.overview import overview
+    from p2pkv.server.monitoring.overview import overview
 
     async with survey.ClusterObserver(config) as observer:
         seen = await observer.observe()

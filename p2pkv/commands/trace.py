@@ -13,12 +13,12 @@ from p2pkv.commands.data import Hex, Key, key_names, parse_key
 from p2pkv.commands.output import MISS, OK, UNREACHABLE, Failure, print_json, print_line, progress
 from p2pkv.commands.parameters import Json, with_connection
 from p2pkv.config import ClientConfig
-from p2pkv.monitoring.formatting import duration, size
+from p2pkv.server.monitoring.formatting import duration, size
 
 if TYPE_CHECKING:
-    from p2pkv.monitoring.observation import Observation
-    from p2pkv.monitoring.reports import KeyTrace
     from p2pkv.protocol.wire import NodeStats
+    from p2pkv.server.monitoring.observation import Observation
+    from p2pkv.server.monitoring.reports import KeyTrace
 
 _LEFT = {
     "evicted": "evicted to free memory",
@@ -39,8 +39,8 @@ def trace(config: ClientConfig, *, key: Key, is_hex: Hex = False, as_json: Json 
     "loaded_s", "read_s", "left_s", "reason"}]}. "expires_s" and "pinned_s" are in seconds from now;
     other times are seconds ago. A tenant gets no "epoch" and no "events".
     """
+    from p2pkv.calls.operations.arguments import encode_key
     from p2pkv.commands import measure
-    from p2pkv.operations.arguments import encode_key
     from p2pkv.transport.cluster_key import KeyFile
 
     given, prefix = parse_key(key, is_hex), KeyFile(config.key_file).prefix
@@ -114,7 +114,7 @@ def _without_owner(bucket: int) -> Failure:
 
 
 def _report(result: _QueryResult) -> dict[str, Any]:
-    from p2pkv.monitoring.reports import HOT_COPY
+    from p2pkv.server.monitoring.reports import HOT_COPY
 
     roles, traces = {result.primary: "primary"}, result.traces
     roles |= {member: "backup" for member in result.in_sync if member != result.primary}
@@ -135,7 +135,7 @@ def _report(result: _QueryResult) -> dict[str, Any]:
 
 
 def _node(who: str, role: str, result: _QueryResult) -> dict[str, Any]:
-    from p2pkv.monitoring.reports import KeyTrace
+    from p2pkv.server.monitoring.reports import KeyTrace
 
     traced = result.traces.get(who)
     silence = "returned no trace" if who in result.answering else "is not responding"

@@ -38,7 +38,7 @@ from p2pkv.host import SHM_DIRECTORY, local_state
 from p2pkv.host.processes import python_command
 
 if TYPE_CHECKING:
-    from p2pkv.monitoring.reports import NodeResponse
+    from p2pkv.server.monitoring.reports import NodeResponse
 
 CHECK_INTERVAL_S = 0.2
 DETACH_TIMEOUT_S = 10 * READY_TIMEOUT_S

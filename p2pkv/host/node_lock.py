@@ -7,8 +7,8 @@ paused. The node therefore holds a file lock in /dev/shm while it runs. The kern
 when the process exits, but not when it is paused. An operator who starts a node id on another host,
 or in a container with another /dev/shm, must make sure that the old process is gone.
 
-The lock also proves a node's death to other nodes on the host (``membership/fencing.py``). For
-that, a node creates a *boot record*: a hard link to its lock file, named after the file and the
+The lock also proves a node's death to other nodes on the host (``cluster/membership/fencing.py``).
+For that, a node creates a *boot record*: a hard link to its lock file, named after the file and the
 boot number. Unlike an inode number, a link cannot come to refer to another file.
 """
 

@@ -5,8 +5,8 @@ none. The native module checksums a batch in one call, without the GIL.
 
 With the setting ``checksums`` at ``always`` or ``remote``, the writing client computes the
 checksum, which is stored with the object on all replicas. With the default, ``demand``, an object
-gets its checksum from ``p2pkv scrub`` (``background/scrub.py``). Reads of part of a value cannot be
-verified, and the head frames of messages have no checksum.
+gets its checksum from ``p2pkv scrub`` (``server/background/scrub.py``). Reads of part of a value
+cannot be verified, and the head frames of messages have no checksum.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.disk.blocks import Disk
 from p2pkv.protocol.wire import Status
+from p2pkv.store.disk.blocks import Disk
 from p2pkv.store.objects import extent_bytes
 from p2pkv.store.prefetches import PIECE_KEYS_MAX, Piece, Prefetches
 from p2pkv.store.prefetches import Place as Place

@@ -1,6 +1,7 @@
 """Lists, describes and stores the values of a bucket that moves, many in one native call.
 
-The rules are in ``_native/store/pieces.c``, and the protocol is in ``replicas/snapshots.py``.
+The rules are in ``_native/store/pieces.c``, and the protocol is in
+``server/replicas/snapshots.py``.
 """
 
 from __future__ import annotations

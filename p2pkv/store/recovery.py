@@ -43,9 +43,10 @@ Values that are still unverified at the end of a snapshot are dropped.
 
 All three ways rely on epochs that never repeat, which holds only within one ``Lineage`` (an
 unbroken history) of etcd. If etcd is rolled back and shows no sign of it, the node detects the
-rollback from the saved revisions of its own etcd writes (``lifecycle/rollback_detection.py``). Only
-a manual etcd failover (``p2pkv init --take-over``) carries write-once values into the next lineage
-(``placement/local_metadata.py``).
+rollback from the saved revisions of its own etcd writes
+(``server/lifecycle/rollback_detection.py``). Only a manual etcd failover (``p2pkv init
+--take-over``) carries write-once values into the next lineage
+(``cluster/metadata/local_metadata.py``).
 
 Some valid values are dropped too. A bucket's tombstones are a Bloom filter of 4 KiB, so 1,700 of
 them cost a late heir about 1 % of its values in that bucket. It loses all of these values after a

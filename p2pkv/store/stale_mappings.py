@@ -8,7 +8,7 @@ access them.
 
 If a changed ``memory_limit_bytes`` would split such a region, the node uses only the memory below
 the region until the next restart. The node starts empty if that would cost more than 1/16 of the
-limit, or if more than half of its memory is lent (``lifecycle/warm_restart.py``).
+limit, or if more than half of its memory is lent (``server/lifecycle/warm_restart.py``).
 """
 
 from __future__ import annotations

@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from p2pkv.config import NodeConfig, default
-from p2pkv.disk.blocks import Disk
-from p2pkv.disk.folders import DiskTrustRecords, open_disk
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol.tenants import Tenants, slot_of
 from p2pkv.store.backlog import Counting, Job, steps_of
+from p2pkv.store.disk.blocks import Disk
+from p2pkv.store.disk.folders import DiskTrustRecords, open_disk
 from p2pkv.store.disk_admission import DiskAdmission
 from p2pkv.store.loads import Loads
 from p2pkv.store.objects import TierCounts

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, Final, Literal
 
 from p2pkv._native.library import ffi
-from p2pkv.disk.blocks import Disk, Shape
+from p2pkv.store.disk.blocks import Disk, Shape
 
 Fault = Literal["short", "eio", "enospc", "broken", "kill"]
 """The injectable faults. After ``broken``, writes and syncs fail until the drive is reopened."""

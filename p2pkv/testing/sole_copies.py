@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from p2pkv import ring
-from p2pkv.operations.node_health import REST_MAX_NS
+from p2pkv.calls.operations.node_health import REST_MAX_NS
 from p2pkv.testing.history import Record
 from p2pkv.testing.judge import RESET
 from p2pkv.testing.linearizability import Kind

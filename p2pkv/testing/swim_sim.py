@@ -18,10 +18,10 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, seconds
+from p2pkv.cluster.membership.members import PRESENT, Dead, Event
+from p2pkv.cluster.membership.messages import decode, encode
+from p2pkv.cluster.membership.swim import Action, Send, Swim
 from p2pkv.config import SwimConfig
-from p2pkv.membership.members import PRESENT, Dead, Event
-from p2pkv.membership.messages import decode, encode
-from p2pkv.membership.swim import Action, Send, Swim
 from p2pkv.types import BootId, Member, NodeId
 
 LATENCY_NS = 200_000
@@ -268,7 +268,7 @@ def figures(sim: GossipSimulation, duration_s: float, slow: int) -> dict[str, An
 
 def detection(nodes: int, *, notice: bool, seed: int, config: SwimConfig) -> dict[str, Any]:
     """Kills a node, and returns the seconds until all others suspect it, and declare it dead."""
-    from p2pkv.membership.members import Suspect
+    from p2pkv.cluster.membership.members import Suspect
 
     sim = GossipSimulation(nodes, config=config, seed=seed)
     sim.run(10 * sim.config.probe_interval_s)

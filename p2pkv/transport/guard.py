@@ -5,7 +5,7 @@ A peer needs a key, or else must run as the node's user or as root (``own_user.p
 A connection is *unauthenticated* until it has proved that it holds a key. Such connections are
 closed after ``PROOF_S``, and their number is limited. At the limit the oldest is closed, so that
 idle connections cannot lock out other peers. The HTTP port has its own limits
-(``monitoring/http_server.py``).
+(``server/monitoring/http_server.py``).
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from p2pkv.adapters.events.ledger import SILENCE_NS, SWEEP_EVERY_NS, Ledger
-from p2pkv.operations.removals import RemovalCursor, RemovedKeys
+from p2pkv.calls.operations.removals import RemovalCursor, RemovedKeys
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Lost, Reply
 from p2pkv.store.digests import key_hash

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from p2pkv import _native, ring
 from p2pkv.adapters.keys import HASHED, placed_tag
 from p2pkv.adapters.placement.homes import _buckets_on, bucket_of_home, home_in, home_on
-from p2pkv.operations.routing import RoutingTable
+from p2pkv.calls.operations.routing import RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.types import Member
 

@@ -24,7 +24,16 @@ from clusters import FAILURE_TIMERS, LONG_S, Cluster
 from typer.testing import CliRunner
 
 from p2pkv import Client, errors
+from p2pkv.calls.tensors import cuda
 from p2pkv.cli import app
+from p2pkv.cluster.metadata.records import (
+    BucketRecord,
+    LinkReport,
+    Meta,
+    NodeRecord,
+    Versioned,
+    View,
+)
 from p2pkv.commands import checks, measure, survey
 from p2pkv.commands.connection import client_config
 from p2pkv.commands.local_disks import LocalDisks
@@ -35,10 +44,8 @@ from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import local_state as state
 from p2pkv.host.orphans import remove_ownerless
 from p2pkv.host.processes import start_time
-from p2pkv.monitoring.findings import findings
-from p2pkv.monitoring.observation import Buckets, Observation
-from p2pkv.placement.records import BucketRecord, LinkReport, Meta, NodeRecord, Versioned, View
-from p2pkv.tensors import cuda
+from p2pkv.server.monitoring.findings import findings
+from p2pkv.server.monitoring.observation import Buckets, Observation
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import ucx_library

@@ -18,8 +18,8 @@ from p2pkv.commands.hosts import etcd_log, own_etcd, services, settings
 from p2pkv.commands.output import FAILED, USAGE
 from p2pkv.config import host_files, replace
 from p2pkv.etcd_server import find_etcd
-from p2pkv.lifecycle.metadata_backup import LocalCopy
 from p2pkv.protocol import tenants
+from p2pkv.server.lifecycle.metadata_backup import LocalCopy
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]

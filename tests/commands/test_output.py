@@ -11,11 +11,11 @@ from rich.console import Console
 
 from p2pkv.commands import screen, status
 from p2pkv.commands.tables import FittedTable
-from p2pkv.monitoring.logs import TextFormatter
-from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.overview import NODE_METRICS, overview
-from p2pkv.monitoring.reports import NodeResponse
 from p2pkv.protocol.wire import NodeStats
+from p2pkv.server.monitoring.logs import TextFormatter
+from p2pkv.server.monitoring.observation import Observation
+from p2pkv.server.monitoring.overview import NODE_METRICS, overview
+from p2pkv.server.monitoring.reports import NodeResponse
 from p2pkv.types import Member
 
 NAMES = ["gpu-node-17", "ip-10-0-1-23.eu-central-1.compute.internal", "n" * 64]
@@ -75,7 +75,7 @@ def test_a_message_of_the_text_log_is_one_line():
 def test_warnings_and_uncaught_exceptions_are_logged_as_json():
     program = """
 import threading, warnings
-from p2pkv.monitoring import logs
+from p2pkv.server.monitoring import logs
 logs.start("json")
 warnings.warn("careful")
 thread = threading.Thread(target=lambda: [][0])

@@ -12,12 +12,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from loopback_hosts import loopback_hosts, make_cluster
 
+from p2pkv.cluster.etcd.terms import if_host_is_lost
 from p2pkv.commands.hosts import own_etcd
 from p2pkv.commands.output import UNREACHABLE, USAGE
 from p2pkv.config import replace
 from p2pkv.errors import P2PKVError
-from p2pkv.etcd.terms import if_host_is_lost
-from p2pkv.lifecycle.term_exchange import TermExchange
+from p2pkv.server.lifecycle.term_exchange import TermExchange
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -16,12 +16,12 @@ from ways import Blocking
 
 from p2pkv import Client, Node
 from p2pkv.cli import app
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.records import FORMAT_VERSION, FORMAT_WITH_TENANTS, NodeRecord
 from p2pkv.commands import survey
 from p2pkv.config import ClientConfig
 from p2pkv.config import load as load_config
 from p2pkv.errors import ClusterMismatch, ConfigError
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.records import FORMAT_VERSION, FORMAT_WITH_TENANTS, NodeRecord
 from p2pkv.protocol import tenants
 from p2pkv.testing.etcd import restore
 from p2pkv.testing.waiting import TIMEOUT_S

@@ -26,12 +26,12 @@ from deployed import (
 from onduty import program
 
 from p2pkv import __version__
+from p2pkv.cluster.metadata import joining
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.hosts import settings
 from p2pkv.config import FLEET_BUCKETS, ClientConfig, NodeConfig, load, parse_size
 from p2pkv.config.config_sources import fields, origins
 from p2pkv.host import local_state
-from p2pkv.placement import joining
-from p2pkv.placement.records import View
 from p2pkv.transport import cluster_key
 
 KNOWN = {f"P2PKV_{name.replace('.', '__').upper()}" for name in fields(NodeConfig)}

@@ -24,9 +24,9 @@ from test_crash_consistency import (
 from test_disk_folders import VALUES, content, fill, opened
 
 from p2pkv import clock
-from p2pkv.disk import folders, reshaping
-from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.protocol.replica_messages import HARD_PIN, WRITE_ONCE
+from p2pkv.store.disk import folders, reshaping
+from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.testing.memory_device import MARKS
 
 HOUR = 60 * MINUTE

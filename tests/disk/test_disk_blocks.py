@@ -8,10 +8,10 @@ from random import Random
 import pytest
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.disk import upkeep
-from p2pkv.disk.blocks import Block, WriteOutcome
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.tenants import prefix_of
+from p2pkv.store.disk import upkeep
+from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.store.tier import BLOCK_OVERHEAD_BYTES
 from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 

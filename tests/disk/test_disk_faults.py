@@ -7,9 +7,9 @@ from typing import get_args
 
 import pytest
 
-from p2pkv.disk.blocks import Block, WriteOutcome
-from p2pkv.disk.reshaping import RingLayout
 from p2pkv.protocol.replica_messages import WRITE_ONCE
+from p2pkv.store.disk.blocks import Block, WriteOutcome
+from p2pkv.store.disk.reshaping import RingLayout
 from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17

@@ -22,11 +22,11 @@ from typer.testing import CliRunner
 
 from p2pkv import clock
 from p2pkv.cli import app
-from p2pkv.disk import folders, mounts
-from p2pkv.disk.blocks import Block, WriteOutcome
-from p2pkv.disk.pages import ListingPages
 from p2pkv.errors import ConfigError
 from p2pkv.host.processes import python_command
+from p2pkv.store.disk import folders, mounts
+from p2pkv.store.disk.blocks import Block, WriteOutcome
+from p2pkv.store.disk.pages import ListingPages
 
 VALUES = {b"%d" % n: bytes([n]) * (n * 997) for n in range(40)}
 
@@ -64,7 +64,7 @@ def command(name, paths):
 READS_AND_RESTS = """
 import re, sys
 from pathlib import Path
-from p2pkv.disk import folders
+from p2pkv.store.disk import folders
 from p2pkv.testing.waiting import wait_for
 
 def held_kib():
@@ -109,7 +109,7 @@ def test_the_disk_works_without_direct_io(paths, monkeypatch):
 
 KILLED = """
 import os, resource, sys
-from p2pkv.disk import blocks, folders
+from p2pkv.store.disk import blocks, folders
 disk = folders.open_disk(sys.argv[2:], 4 << 20, cluster="c", node_id="n", buckets=2)
 {before}
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[1]),) * 2)
@@ -342,8 +342,8 @@ def test_opening_logs_the_found_and_dropped_blocks(paths, caplog):
 SMALL_DRIVE = """
 import sys
 from p2pkv import clock
-from p2pkv.disk import blocks, folders
-from p2pkv.disk.folders import Disk
+from p2pkv.store.disk import blocks, folders
+from p2pkv.store.disk.folders import Disk
 
 def without_threads(name, shape, options, *more):
     return Disk(name, shape, options | {"threads": False}, *more)

@@ -10,10 +10,10 @@ from storeside import Keyed
 from xxhash import xxh3_64_intdigest
 
 from p2pkv import clock
-from p2pkv.disk.blocks import Block, WriteOutcome
-from p2pkv.disk.folders import open_disk
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.store.arena import Arena
+from p2pkv.store.disk.blocks import Block, WriteOutcome
+from p2pkv.store.disk.folders import open_disk
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions

@@ -16,12 +16,12 @@ from nodeside import KIB, Host, S, answered
 from seeds import new_seed
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.disk.blocks import Block
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Kind, PutOptions
 from p2pkv.store.arena import Arena
+from p2pkv.store.disk.blocks import Block
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.memory_device import MARKS, MemoryDevice

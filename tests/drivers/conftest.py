@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 from untimed import FOREVER_S
 
-from p2pkv.drivers import data_connection
-from p2pkv.drivers.calls import Call, Timeouts
-from p2pkv.drivers.channel import Channel
+from p2pkv.calls.drivers import data_connection
+from p2pkv.calls.drivers.calls import Call, Timeouts
+from p2pkv.calls.drivers.channel import Channel
 from p2pkv.transport import stream, zeromq
 
 

@@ -19,13 +19,13 @@ from rawpeer import echo, table_of
 from seeds import new_random
 from untimed import FOREVER_S
 
+from p2pkv.calls.drivers import data_connection
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import monotonic, seconds
 from p2pkv.config import ClientConfig, Limits
-from p2pkv.drivers import data_connection
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Request
 from p2pkv.protocol.wire import Fault, Kind
@@ -207,7 +207,7 @@ async def test_a_response_may_arrive_byte_by_byte(step: int) -> None:
 async def test_a_short_gap_within_a_response_is_not_hedged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("p2pkv.drivers.channel.GAP_MAX_NS", seconds(FOREVER_S))
+    monkeypatch.setattr("p2pkv.calls.drivers.channel.GAP_MAX_NS", seconds(FOREVER_S))
 
     def pauses(peer: Wire) -> None:
         data = values_of(peer.receive()[0].request, wire.Values(b"", [MIB], []), bytes(MIB))
@@ -249,7 +249,7 @@ async def test_later_sends_do_not_delay_the_timeout_for_an_unresponsive_node() -
 async def test_without_a_data_connection_everything_goes_over_zeromq(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.drivers.peer.NO_DATA_NS", round(FOREVER_S * 1e9))
+    monkeypatch.setattr("p2pkv.calls.drivers.peer.NO_DATA_NS", round(FOREVER_S * 1e9))
     if how == "given up":  # Otherwise a call that waited for a mute peer would get no answer.
         monkeypatch.setattr(data_connection, "CONNECT_TIMEOUT_S", 0.1)
     config = {"path": "zmq"} if how == "forced" else {}

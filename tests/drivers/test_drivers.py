@@ -18,14 +18,14 @@ from nodeside import MIB
 from rawpeer import Answer, RawPeer, echo, error, silent, table_of
 from untimed import FOREVER_S
 
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig, Limits
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.drivers.blocking_driver import SocketDriver
 from p2pkv.errors import ClosedClient, DeadlineExceeded, ForkedClient, Miss, TooManyOpenFiles
 from p2pkv.host import descriptors
 from p2pkv.host.finalizers import _Socket as Socket
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Pause, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions

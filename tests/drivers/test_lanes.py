@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.drivers.lanes import cut
+from p2pkv.calls.drivers.lanes import cut
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from p2pkv.drivers.pool import Pool
+from p2pkv.calls.drivers.pool import Pool
 from p2pkv.errors import ClosedClient, DeadlineExceeded
 from p2pkv.testing.waiting import wait_for
 

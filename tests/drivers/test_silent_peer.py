@@ -6,7 +6,7 @@ import pytest
 from keyside import NEW, key_file
 
 from p2pkv import Client, P2PKVError
-from p2pkv.drivers.peer import NodePeer
+from p2pkv.calls.drivers.peer import NodePeer
 
 
 def test_a_client_with_a_key_does_not_poll_for_the_handshake(tmp_path, monkeypatch):

@@ -19,9 +19,9 @@ from ways import KIB, MIB, a_client, a_node
 
 from p2pkv import AsyncClient, NodeThread
 from p2pkv._native.library import ffi, lib
+from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.config import Limits
-from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import tiny_model
 
-from p2pkv.engine_versions import SUPPORTED
+from p2pkv.engine_fit.versions import SUPPORTED
 from p2pkv.etcd_server import EtcdCluster
 
 HERE = Path(__file__).parent

@@ -24,7 +24,7 @@ from clusters import Cluster
 from p2pkv import Client
 from p2pkv.adapters import mooncake
 from p2pkv.commands.mooncake import SHIM
-from p2pkv.engine_versions import SUPPORTED, folder_of
+from p2pkv.engine_fit.versions import SUPPORTED, folder_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

@@ -24,7 +24,7 @@ from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 from p2pkv.adapters.sglang import configuration, defaults, hits, internals, offloads
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
-from p2pkv.engine_versions import folder_of, version_of
+from p2pkv.engine_fit.versions import folder_of, version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

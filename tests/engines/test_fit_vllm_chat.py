@@ -6,7 +6,7 @@ import pytest
 import vllm_models
 from vllm_forks import Engine, members
 
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -11,7 +11,7 @@ import vllm_models
 from clusters import Cluster
 from vllm_forks import BLOCK, WHOLE, clear_own_caches, connector, core_of, end_saves, greedy, prompt
 
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -15,7 +15,7 @@ from clusters import Cluster
 from vllm_forks import clear_own_caches, connector, core_of, end_saves, greedy, prompt, tier
 
 from p2pkv.adapters.vllm import internals, patches
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -26,7 +26,7 @@ from sglang_pages import PATIENCE
 from test_sglang_engine import LORAS, write_lora
 
 from p2pkv.adapters.sglang.disk_admission import QUIET_S
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 from p2pkv.testing.waiting import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default"), pytest.mark.timeout(900)]

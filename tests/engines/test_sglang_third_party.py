@@ -33,7 +33,7 @@ from test_vllm import LMCACHE, lmcache_server
 from weight_locks import being_read
 
 from p2pkv.commands.mooncake import SHIM
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

@@ -23,7 +23,7 @@ import zmq
 from clusters import Cluster
 from vllm_process import Engine, engines
 
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

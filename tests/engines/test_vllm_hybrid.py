@@ -24,7 +24,7 @@ from vllm_traffic import TOKENS, differences, first_turns, next_turns, random_to
 
 from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES
 from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 
 pytestmark = pytest.mark.timeout(900)
 

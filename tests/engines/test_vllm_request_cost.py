@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import p2pkv
-from p2pkv.engine_versions import version_of
+from p2pkv.engine_fit.versions import version_of
 
 pytestmark = [
     pytest.mark.timeout(900),

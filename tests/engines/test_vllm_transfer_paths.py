@@ -23,8 +23,8 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker import local_copies
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.drivers import fast_path
-from p2pkv.drivers.shared_index import LocalIndexes
+from p2pkv.calls.drivers import fast_path
+from p2pkv.calls.drivers.shared_index import LocalIndexes
 from p2pkv.errors import InvalidArgument
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for

@@ -15,7 +15,7 @@ from unittest import mock
 from vllm_forks import BLOCK, core_of, greedy
 from vllm_on_fake_gpu import on_fake_gpu
 
-from p2pkv.tensors.local_values import LocalValues
+from p2pkv.calls.tensors.local_values import LocalValues
 
 TOKEN, FOLLOWER = 0, 1
 """A position of the cache holds its token, and the next one as a layer of MTP would."""

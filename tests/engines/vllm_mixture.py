@@ -9,7 +9,7 @@ import pytest
 
 def is_installed():
     # Each engine imports this module, and a test looks at what else it has imported of p2pkv.
-    from p2pkv.engine_versions import folder_of
+    from p2pkv.engine_fit.versions import folder_of
 
     return (folder_of("vllm") / "missing_operators.so").exists()
 

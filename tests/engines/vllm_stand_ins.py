@@ -154,7 +154,7 @@ class WorkerOnMockGpu(WorkerWithoutKernels):
     def init_device(self):
         from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-        from p2pkv.tensors import cuda
+        from p2pkv.calls.tensors import cuda
         from p2pkv.testing.fakecuda import FakeCuda
         from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.processes
 PROGRAM = """
 import asyncio, socket
 from p2pkv.config import EtcdConfig
-from p2pkv.etcd.client import EtcdClient
+from p2pkv.cluster.etcd.client import EtcdClient
 
 async def leave_a_call(config):
     async with EtcdClient(config) as etcd:

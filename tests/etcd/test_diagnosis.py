@@ -7,8 +7,8 @@ import logging
 import pytest
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.etcd.diagnosis import EtcdDiagnosis, EtcdFailureCause, explain, refusal
-from p2pkv.etcd.outage_log import Outage
+from p2pkv.cluster.etcd.diagnosis import EtcdDiagnosis, EtcdFailureCause, explain, refusal
+from p2pkv.cluster.etcd.outage_log import Outage
 
 LEARNER = "etcdserver: rpc not supported for learner"
 DOWN = EtcdDiagnosis("refused")

@@ -24,12 +24,10 @@ from untimed import FOREVER_S
 
 from p2pkv import etcd_server
 from p2pkv.clock import monotonic, seconds
-from p2pkv.config import EtcdConfig
-from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
-from p2pkv.etcd import _etcd_pb2 as pb
-from p2pkv.etcd import channels
-from p2pkv.etcd import client as etcd_module
-from p2pkv.etcd.client import (
+from p2pkv.cluster.etcd import _etcd_pb2 as pb
+from p2pkv.cluster.etcd import channels
+from p2pkv.cluster.etcd import client as etcd_module
+from p2pkv.cluster.etcd.client import (
     Compacted,
     EtcdClient,
     LeaseLost,
@@ -39,7 +37,9 @@ from p2pkv.etcd.client import (
     if_value,
     put,
 )
-from p2pkv.etcd.watch import WatchStream
+from p2pkv.cluster.etcd.watch import WatchStream
+from p2pkv.config import EtcdConfig
+from p2pkv.errors import AuthorityUnavailable, ConfigError, InvalidArgument
 from p2pkv.testing.etcd import (
     EtcdCluster,
     enable_auth,

@@ -9,10 +9,10 @@ import time
 import msgspec
 import pytest
 
+from p2pkv.cluster.etcd.term_files import TERM_FILE, TermFiles, can_move, term_of
+from p2pkv.cluster.etcd.terms import FORMER_PEERS_MAX, Peers, Term, TermStep, is_majority, step_for
 from p2pkv.commands.hosts import certificates
 from p2pkv.config import EtcdConfig
-from p2pkv.etcd.term_files import TERM_FILE, TermFiles, can_move, term_of
-from p2pkv.etcd.terms import FORMER_PEERS_MAX, Peers, Term, TermStep, is_majority, step_for
 
 FIRST = Term()
 LOSER = FIRST.taken_over("aaaa", "https://127.0.0.2:1", {"b": "", "c": ""})

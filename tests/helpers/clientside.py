@@ -9,10 +9,10 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from p2pkv import ring
+from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig, Limits
-from p2pkv.operations.calls import Operations
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.requests import (

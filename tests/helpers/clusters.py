@@ -22,10 +22,10 @@ import forked
 import tiers
 
 from p2pkv import AsyncClient, Client
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata.etcd_view import Keys
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
 from p2pkv.config import ClientConfig, EtcdConfig, NodeConfig, build
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement.etcd_view import Keys
-from p2pkv.placement.planner import Planner, PlannerLimits, registered
 from p2pkv.testing import cluster as released
 from p2pkv.testing.waiting import TIMEOUT_S
 

@@ -16,8 +16,8 @@ from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.data_connections import DataServer
-from p2pkv.server.sessions import Session
+from p2pkv.server.requests.data_connections import DataServer
+from p2pkv.server.requests.sessions import Session
 from p2pkv.store.arena import Arena
 from p2pkv.transport.stream import PREFACE, SIZES, message
 from p2pkv.types import BootId, Member, NodeId

@@ -8,10 +8,10 @@ from unittest.mock import patch
 import msgspec
 from clusters import LONG_S, PATIENT_ETCD
 
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement.authority import discover
-from p2pkv.placement.etcd_view import Keys
-from p2pkv.placement.records import BucketRecord
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata.authority import discover
+from p2pkv.cluster.metadata.etcd_view import Keys
+from p2pkv.cluster.metadata.records import BucketRecord
 from p2pkv.testing.waiting import until
 
 
@@ -87,7 +87,7 @@ class Metadata(AsyncExitStack):
             self.clients.append(LaggingClient(*arguments, **options))
             return self.clients[-1]
 
-        self.enter_context(patch("p2pkv.placement.authority.EtcdClient", new_client))
+        self.enter_context(patch("p2pkv.cluster.metadata.authority.EtcdClient", new_client))
         self.etcd = await self.enter_async_context(EtcdClient(self.config))
         return self
 

@@ -19,7 +19,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
-from p2pkv.tensors import registrar
+from p2pkv.calls.tensors import registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 
 from p2pkv import Client
+from p2pkv.cluster.etcd.term_files import term_of
 from p2pkv.commands.hosts import settings
 from p2pkv.config import ClientConfig, NodeConfig, host_files, load
-from p2pkv.etcd.term_files import term_of
 from p2pkv.etcd_server import find_etcd, is_sound
 from p2pkv.host.local_state import ProcessIdentity
 from p2pkv.testing.waiting import wait_for

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 import msgspec
 import zmq
 
-from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.overview import NODE_METRICS
-from p2pkv.monitoring.reports import Event, NodeReport, NodeResponse
-from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Restart, Versioned, View
+from p2pkv.cluster.metadata.records import BucketRecord, Meta, NodeRecord, Restart, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
+from p2pkv.server.monitoring.observation import Observation
+from p2pkv.server.monitoring.overview import NODE_METRICS
+from p2pkv.server.monitoring.reports import Event, NodeReport, NodeResponse
 from p2pkv.transport.zeromq import new_context
 from p2pkv.types import Member
 

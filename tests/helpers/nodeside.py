@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from p2pkv import ring
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned
 from p2pkv.config import Limits
-from p2pkv.placement.records import BucketRecord, Versioned
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.buffers import ArenaRun
 from p2pkv.protocol.replica_messages import (
@@ -19,11 +19,11 @@ from p2pkv.protocol.replica_messages import (
 )
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.replicas.local_replicas import Objects, ReplicaPace, Replicas
-from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Settings
-from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.replicas.local_replicas import Objects, ReplicaPace, Replicas
+from p2pkv.server.replicas.state_machine import Journal
+from p2pkv.server.requests.handlers import Handlers
+from p2pkv.server.requests.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object
 from p2pkv.store.replication_log import Batch

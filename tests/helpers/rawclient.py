@@ -9,7 +9,7 @@ from dataside import DataNode
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.sessions import Session
+from p2pkv.server.requests.sessions import Session
 from p2pkv.transport import stream
 from p2pkv.transport.stream import SIZES, message
 

@@ -9,10 +9,10 @@ import msgspec
 from nodeside import batches
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.placement.records import BucketChange, BucketRecord, Versioned
+from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import ControlMessage, Op, OpKind, PrepareAck, SyncSession
-from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.replication import Copy, Replica, Settings, Timing
+from p2pkv.server.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import Arrival, Batch, LogOptions, Results
 from p2pkv.testing.sim.objects import SimObjects

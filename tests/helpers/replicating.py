@@ -11,21 +11,21 @@ import msgspec
 from nodeside import LIMITS, MIB, MS, A, B, C, S, answered, batches, flat, make_store
 
 from p2pkv import ring
-from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
-from p2pkv.replicas.quorum_leases import QuorumLeases
-from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
-from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
-from p2pkv.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
-from p2pkv.replicas.state_machine import Journal
 from p2pkv.replication import Copy, Settings, Timing
-from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import Session, Sessions
+from p2pkv.server.replicas.local_replicas import ReplicaPace, Replicas
+from p2pkv.server.replicas.quorum_leases import QuorumLeases
+from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
+from p2pkv.server.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
+from p2pkv.server.replicas.state_machine import Journal
+from p2pkv.server.requests.handlers import Handlers
+from p2pkv.server.requests.sessions import Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
 from p2pkv.store.replication_log import Batch, LogOptions

@@ -17,10 +17,10 @@ from random import Random
 from typing import Any, TypeVar
 
 from p2pkv import ring
+from p2pkv.calls.operations.abandoned_writes import Abandoned, in_order
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import MILLISECOND_NS
 from p2pkv.config import Limits
-from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import (
     DECLINED,

@@ -7,11 +7,11 @@ from nodeside import KIB, Host, answered, flat
 
 from p2pkv import ring
 from p2pkv.clock import monotonic
-from p2pkv.disk.blocks import Block
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.responses import Deferred
 from p2pkv.protocol.wire import Kind, Status
+from p2pkv.store.disk.blocks import Block
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
 from p2pkv.testing.memory_device import MemoryDevice

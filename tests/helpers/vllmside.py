@@ -27,10 +27,10 @@ from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.operations.registered_memory import RegisteredMemory
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Unreachable
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.operations.registered_memory import RegisteredMemory
 
 BLOCK = 4
 """Tokens."""

@@ -7,7 +7,7 @@ import pytest
 
 from p2pkv.config import NodeConfig
 from p2pkv.host.cores import sockets_to_use, usable_cores
-from p2pkv.server.listeners import thread_count
+from p2pkv.server.requests.listeners import thread_count
 from p2pkv.store.arena import Arena
 
 

@@ -19,7 +19,7 @@ from untimed import FOREVER_S
 from p2pkv import AsyncClient, ClientConfig, __version__
 from p2pkv.config import build
 from p2pkv.protocol.requests import VIEWS_MAX
-from p2pkv.server.sessions import ALLOCS_MAX, TOKENS_MAX
+from p2pkv.server.requests.sessions import ALLOCS_MAX, TOKENS_MAX
 from p2pkv.testing.waiting import wait_for
 
 UCX_OVER_LOOPBACK = {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}

@@ -5,14 +5,14 @@ import time
 import pytest
 from clusters import PATIENT_ETCD, Cluster
 
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata import load_board
+from p2pkv.cluster.metadata.authority import clusters
+from p2pkv.cluster.metadata.load_reports import LoadReport
+from p2pkv.cluster.planning.balancer import Factor
 from p2pkv.config import MiB
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement import load_board
-from p2pkv.placement.authority import clusters
-from p2pkv.placement.balancer import Factor
-from p2pkv.placement.loads import LoadReport
 from p2pkv.testing.etcd import enable_auth
 
 ROUND_S = 0.15

@@ -12,8 +12,8 @@ from clusters import Cluster
 
 from p2pkv import Node
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.lifecycle import life, starting
-from p2pkv.lifecycle.warm_restart import WarmRestart
+from p2pkv.server.lifecycle import life, starting
+from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.testing.waiting import until
 
 STEPS = {"open_arena": WarmRestart, "open_store": starting, "disk_of": life}

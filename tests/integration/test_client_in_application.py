@@ -24,7 +24,7 @@ from support import KINDS, client_of
 from untimed import FOREVER_S
 
 from p2pkv import Client, ConfigError, InvalidArgument, TooLarge
-from p2pkv.drivers import blocking_driver
+from p2pkv.calls.drivers import blocking_driver
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.host import descriptors
 from p2pkv.protocol.wire import Usage

@@ -12,11 +12,11 @@ from keyside import NEW, key_file
 from untimed import FOREVER_S
 
 from p2pkv import AsyncClient, Indeterminate
+from p2pkv.calls.drivers import async_driver, coalescing
+from p2pkv.calls.operations import coalesced
 from p2pkv.config import NodeConfig, build
-from p2pkv.drivers import async_driver, coalescing
 from p2pkv.node import Node
-from p2pkv.operations import coalesced
-from p2pkv.server import disk_requests
+from p2pkv.server.requests import disk_requests
 from p2pkv.testing.waiting import until
 
 

@@ -18,7 +18,7 @@ from p2pkv.commands.shm_checks import check_of
 from p2pkv.config import NodeConfig
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
-from p2pkv.server.frontend import abilities_of
+from p2pkv.server.requests.frontend import abilities_of
 from p2pkv.store.arena import Arena
 from p2pkv.transport.shared_memory import arena_of
 from p2pkv.types import Member, NodeId

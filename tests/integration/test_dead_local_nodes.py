@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from clusters import Cluster
 
+from p2pkv.cluster.metadata.authority import EtcdAuthority
 from p2pkv.config import MiB
 from p2pkv.host import SHM_DIRECTORY
-from p2pkv.placement.authority import EtcdAuthority
 from p2pkv.ring import bucket_of
 from p2pkv.types import Member
 

@@ -17,8 +17,8 @@ from support import KINDS, RawPeer, client_of, configured
 from untimed import FOREVER_S
 
 from p2pkv import BatchError, DeadlineExceeded, Indeterminate, Stalled, Unreachable, ring
+from p2pkv.calls.operations.routing import CallContext
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.routing import CallContext
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.testing.waiting import wait_for

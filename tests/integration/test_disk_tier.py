@@ -19,18 +19,18 @@ from untimed import FOREVER_S
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache, CacheConfig
+from p2pkv.calls.operations.calls import Operations
 from p2pkv.cli import app
+from p2pkv.cluster.metadata.authority import discover
 from p2pkv.commands.drain import held
 from p2pkv.config import NodeConfig, build
-from p2pkv.disk.folders import RECEIPT
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.host.processes import python_command
-from p2pkv.lifecycle.life import End
 from p2pkv.node import Node
-from p2pkv.operations.calls import Operations
-from p2pkv.placement.authority import discover
-from p2pkv.server import disk_requests
+from p2pkv.server.lifecycle.life import End
+from p2pkv.server.requests import disk_requests
 from p2pkv.store import loads
+from p2pkv.store.disk.folders import RECEIPT
 from p2pkv.testing.etcd import restore
 from p2pkv.testing.waiting import until, wait_for
 
@@ -322,7 +322,7 @@ async def test_a_stop_skips_disk_blocks_only_for_lack_of_time(
     etcd, tmp_path, monkeypatch, disk_fits
 ):
     # The reserve for handovers exceeds the limit, as it does with thousands of buckets.
-    monkeypatch.setattr("p2pkv.lifecycle.draining.HANDOVER_S", FOREVER_S)
+    monkeypatch.setattr("p2pkv.server.lifecycle.draining.HANDOVER_S", FOREVER_S)
     own = {"disk_path": [str(tmp_path / "n0")], "disk_limit": 256 * MIB, "drain_timeout_s": 60}
     own |= {"move_bytes_per_s": 512 * MIB if disk_fits else 16 * KIB}
     old = {b"old/%d" % n: bytes(64 * KIB) for n in range(200)}

@@ -15,22 +15,22 @@ from etcd_races import DelayedCall, Metadata, record
 from msgspec.structs import force_setattr, replace
 
 from p2pkv.clock import SECOND_NS, monotonic, seconds
+from p2pkv.cluster.etcd.term_files import TermFiles
+from p2pkv.cluster.etcd.terms import Term
+from p2pkv.cluster.membership.fencing import Fencing
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.etcd_buckets import ChangeOutcome, ChangeResult
+from p2pkv.cluster.metadata.etcd_follower import Replaced
+from p2pkv.cluster.metadata.etcd_view import Declared
+from p2pkv.cluster.metadata.metadata_restore import MetadataRestore
+from p2pkv.cluster.metadata.records import BucketChange, Meta, NodeRecord
+from p2pkv.cluster.metadata.voting import Voting
 from p2pkv.config import local
 from p2pkv.errors import AuthorityUnavailable, Conflict
-from p2pkv.etcd.term_files import TermFiles
-from p2pkv.etcd.terms import Term
-from p2pkv.lifecycle.etcd_switchover import EtcdSwitchover
-from p2pkv.lifecycle.term_exchange import TermExchange, TermQuestion
-from p2pkv.membership.fencing import Fencing
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
-from p2pkv.placement.etcd_follower import Replaced
-from p2pkv.placement.etcd_view import Declared
-from p2pkv.placement.metadata_restore import MetadataRestore
-from p2pkv.placement.records import BucketChange, Meta, NodeRecord
-from p2pkv.placement.voting import Voting
 from p2pkv.protocol import wire
+from p2pkv.server.lifecycle.etcd_switchover import EtcdSwitchover
+from p2pkv.server.lifecycle.term_exchange import TermExchange, TermQuestion
 from p2pkv.testing.waiting import until
 from p2pkv.types import Member
 
@@ -283,7 +283,7 @@ async def restart_raft_log(a):
 
 
 async def test_a_restore_that_lost_nothing_known_is_detected_by_its_raft_index(a, monkeypatch):
-    monkeypatch.setattr("p2pkv.placement.etcd_follower.CONFIRMATIONS", 1)
+    monkeypatch.setattr("p2pkv.cluster.metadata.etcd_follower.CONFIRMATIONS", 1)
     await restart_raft_log(a)
     with pytest.raises(Replaced):
         await a.follower.opened()
@@ -325,7 +325,7 @@ async def test_forget_after_a_data_loss_also_supersedes_unrecorded_boots(a, meta
 
 @pytest.fixture
 def voting(a, monkeypatch):
-    monkeypatch.setattr("p2pkv.placement.voting.PAUSE_S", 0)
+    monkeypatch.setattr("p2pkv.cluster.metadata.voting.PAUSE_S", 0)
     return Voting(a.authority, a.cluster_view, a.fencing, every_s=LONG_S)
 
 

@@ -14,8 +14,8 @@ import pytest
 import zmq
 from clusters import Cluster
 
+from p2pkv.calls.operations.prefixes import Prefix, PrefixPart
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.prefixes import Prefix, PrefixPart
 from p2pkv.testing.waiting import wait_for
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"

@@ -11,8 +11,8 @@ from clusters import SOON_GOSSIP, SOON_SLOW, Cluster
 from untimed import FOREVER_S
 
 from p2pkv import Node
-from p2pkv.lifecycle import exit_limits
-from p2pkv.placement.elected_planner import ElectedPlanner
+from p2pkv.cluster.planning.elected_planner import ElectedPlanner
+from p2pkv.server.lifecycle import exit_limits
 from p2pkv.testing.waiting import TIMEOUT_S, until
 
 pytestmark = pytest.mark.timed

@@ -18,8 +18,8 @@ from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.nodes import hosts, survey
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.async_client import AsyncClient
+from p2pkv.calls.drivers import blocking_driver, channel, idle_connections
 from p2pkv.clock import seconds
-from p2pkv.drivers import blocking_driver, channel, idle_connections
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.testing.waiting import wait_for

@@ -17,9 +17,9 @@ from p2pkv import Client, NodeThread
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.mooncake import MooncakeDistributedStore
+from p2pkv.calls.operations.registered_memory import DevicePool, RegisteredMemory
 from p2pkv.errors import ClosedClient
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.registered_memory import DevicePool, RegisteredMemory
 from p2pkv.testing.waiting import wait_for
 
 

@@ -39,9 +39,9 @@ from p2pkv.adapters.vllm.worker import (
     worker,
 )
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.calls.operations.routing import ValuePlace
+from p2pkv.calls.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena, staging
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations.routing import ValuePlace
-from p2pkv.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for

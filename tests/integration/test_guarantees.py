@@ -20,7 +20,7 @@ from support import client_of
 from untimed import FOREVER_S
 
 from p2pkv import NodeThread
-from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.errors import CorruptValue, DeadlineExceeded, Indeterminate, Stalled, Unreachable
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from p2pkv import AsyncClient, Client, Unreachable
 from p2pkv.cli import app
+from p2pkv.cluster.discovery import seeds
+from p2pkv.cluster.etcd.client import EtcdClient
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.etcd.client import EtcdClient
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement import seeds
 
 
 @pytest.fixture

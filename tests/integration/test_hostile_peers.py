@@ -25,7 +25,7 @@ from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind, Status
-from p2pkv.server.sessions import OWNER_BYTES
+from p2pkv.server.requests.sessions import OWNER_BYTES
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
 from p2pkv.types import Member, NodeId

@@ -29,7 +29,7 @@ OWN_MEMORY = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /dev/shm &&
 DYING_NODE = f"""
 import signal
 from p2pkv.commands.bare_node import main
-from p2pkv.replicas.staged_values import Oversized
+from p2pkv.server.replicas.staged_values import Oversized
 
 def take(self, *arguments, take=Oversized.take):
     if self.staged_bytes > {MESSAGE}:

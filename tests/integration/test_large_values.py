@@ -15,12 +15,12 @@ from keyside import NEW, key_file
 from support import client_of
 
 from p2pkv import Client
-from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.errors import TooLarge
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.transport.rdma.ucx_library import doctor
 
@@ -134,7 +134,7 @@ def test_a_put_whose_commit_is_lost_runs_exactly_once(
 STOPS_MIDWAY = """
 import sys
 from p2pkv import Client
-from p2pkv.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.transport.shared_memory import SharedArena
 
 name, seed, key_file, path, size = sys.argv[1:]

@@ -18,10 +18,10 @@ from xxhash import xxh3_128_digest
 
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache, CacheConfig, NotAsked
+from p2pkv.calls.operations.cache_reads import Unconfirmed
 from p2pkv.cli import app
+from p2pkv.cluster.metadata.provisional import has_provisional_records
 from p2pkv.errors import DeadlineExceeded, Stalled
-from p2pkv.operations.cache_reads import Unconfirmed
-from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.testing import etcd as etcds
 from p2pkv.testing.waiting import wait_for
 

@@ -11,7 +11,7 @@ from support import figure
 from typer.testing import CliRunner
 
 from p2pkv.cli import app
-from p2pkv.placement.provisional import has_provisional_records
+from p2pkv.cluster.metadata.provisional import has_provisional_records
 from p2pkv.ring import buckets_of
 from p2pkv.testing.etcd import empty
 from p2pkv.testing.waiting import wait_for

@@ -23,9 +23,9 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.cli import app
-from p2pkv.monitoring import catalog, prometheus
 from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
 from p2pkv.protocol.wire import USAGE, Usage
+from p2pkv.server.monitoring import catalog, prometheus
 
 pytestmark = pytest.mark.slow
 MANUAL = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()

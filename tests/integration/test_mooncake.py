@@ -37,8 +37,8 @@ from p2pkv.adapters.mooncake import (
     ReplicateConfig,
     SoftPinAction,
 )
+from p2pkv.calls.drivers.blocking_driver import BlockingChannel
 from p2pkv.config import CacheConfig
-from p2pkv.drivers.blocking_driver import BlockingChannel
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.buffers import address_of
 from p2pkv.testing.waiting import wait_for

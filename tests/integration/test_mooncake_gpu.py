@@ -21,11 +21,11 @@ from timeouts import PATIENT_ENVIRON
 
 from p2pkv import Client
 from p2pkv.adapters.mooncake import ErrorCode, MooncakeDistributedStore
+from p2pkv.calls.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeviceError
 from p2pkv.host import cuda_state
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 
@@ -246,7 +246,7 @@ def test_a_host_program_never_initializes_cuda(cluster, monkeypatch, is_loaded):
 def test_node_memory_beyond_the_registration_limit_is_staged(
     cluster, gpu, monkeypatch, given, limit
 ):
-    monkeypatch.setattr("p2pkv.tensors.page_tables.REGISTERED_BYTES_MIN", 1 << 20)
+    monkeypatch.setattr("p2pkv.calls.tensors.page_tables.REGISTERED_BYTES_MIN", 1 << 20)
     with store_of(cluster, mooncake_gpu_registered_bytes_max=given) as store:
         store.remove_all()
         source, target = KvCache(store, gpu), KvCache(store, gpu)

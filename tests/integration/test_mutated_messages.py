@@ -21,9 +21,9 @@ from mutated import GOSSIP, Mutations
 from seeds import new_seed
 from support import Traffic, figure
 
+from p2pkv.cluster.metadata.records import View
 from p2pkv.errors import ProtocolError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement.records import View
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import wait_for

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 from clusters import Cluster
 
-from p2pkv.drivers import fast_path
-from p2pkv.drivers.transfers import SharedTransfers
+from p2pkv.calls.drivers import fast_path
+from p2pkv.calls.drivers.transfers import SharedTransfers
 from p2pkv.testing.waiting import wait_for
 
 MIB = 1 << 20

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 from clusters import Cluster
 
-from p2pkv.drivers import idle_connections
+from p2pkv.calls.drivers import idle_connections
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol import wire
 from p2pkv.testing.waiting import wait_for

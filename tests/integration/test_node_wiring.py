@@ -19,29 +19,29 @@ from typer.testing import CliRunner
 import p2pkv.node
 from p2pkv import clock
 from p2pkv._native.index import Reader
-from p2pkv.background import hot_holder, hot_primary
 from p2pkv.cli import app
 from p2pkv.clock import monotonic, seconds
+from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
+from p2pkv.cluster.membership.read_leases import grace_ns
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.disk_board import DiskBoard
+from p2pkv.cluster.metadata.etcd_buckets import ChangeOutcome, ChangeResult
+from p2pkv.cluster.metadata.records import BucketChange, Versioned, View
+from p2pkv.cluster.planning.planner import Planner
 from p2pkv.commands import forget
 from p2pkv.config import MiB, local
-from p2pkv.disk.folders import RECEIPT
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.host.node_lock import HostLock
-from p2pkv.lifecycle import dead_neighbours, life, rollback_detection, starting
-from p2pkv.membership.hot_leases import HOT_LEASE_NS
-from p2pkv.membership.read_leases import grace_ns
 from p2pkv.node import Node
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.disk_board import DiskBoard
-from p2pkv.placement.etcd_buckets import ChangeOutcome, ChangeResult
-from p2pkv.placement.planner import Planner
-from p2pkv.placement.records import BucketChange, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Beacon, ControlMessage, encode
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.hot_leasing import HotLeaseGranter
+from p2pkv.server.background import hot_holder, hot_primary
+from p2pkv.server.lifecycle import dead_neighbours, life, rollback_detection, starting
+from p2pkv.server.replicas.hot_leasing import HotLeaseGranter
 from p2pkv.store import kept_memory
+from p2pkv.store.disk.folders import RECEIPT
 from p2pkv.testing.waiting import until
 from p2pkv.types import Member
 

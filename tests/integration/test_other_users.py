@@ -17,12 +17,12 @@ from keyside import NEW, key_file
 from onduty import get, urls
 
 import p2pkv
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata.etcd_view import Keys
 from p2pkv.commands.survey import ask_nodes
 from p2pkv.config import Limits
 from p2pkv.errors import ClusterMismatch, Unreachable
-from p2pkv.etcd.client import EtcdClient
 from p2pkv.host import local_state
-from p2pkv.placement.etcd_view import Keys
 from p2pkv.protocol import wire
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream

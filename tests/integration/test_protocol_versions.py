@@ -10,10 +10,10 @@ from clusters import Cluster
 from support import RawPeer
 
 from p2pkv import ConfigError, Node
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement import records
-from p2pkv.placement.records import NodeRecord, NodeSizing, Restart, View
-from p2pkv.placement.weights import specs
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata import records
+from p2pkv.cluster.metadata.records import NodeRecord, NodeSizing, Restart, View
+from p2pkv.cluster.planning.weights import specs
 from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind
 

@@ -22,7 +22,7 @@ from p2pkv import Client, ConfigError, Node
 from p2pkv.config import KiB, MiB
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import HotLease
-from p2pkv.replicas.hot_leasing import Holder
+from p2pkv.server.replicas.hot_leasing import Holder
 from p2pkv.transport.rdma import ucx_library
 from p2pkv.types import Member
 

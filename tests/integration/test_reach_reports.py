@@ -3,8 +3,8 @@
 from clusters import Cluster
 
 from p2pkv import clock
-from p2pkv.drivers.blocking_driver import SocketDriver
-from p2pkv.operations.routing import Router
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.operations.routing import Router
 from p2pkv.protocol.requests import Exchange, Request
 from p2pkv.protocol.wire import Kind, Unreached
 from p2pkv.types import Member

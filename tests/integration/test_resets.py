@@ -9,10 +9,10 @@ from signal import Signals
 import pytest
 from clusters import SOON_FENCE, Cluster
 
-from p2pkv.etcd.client import delete
+from p2pkv.cluster.etcd.client import delete
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.provisional import has_provisional_records
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.provisional import has_provisional_records
 from p2pkv.testing.etcd import empty
 from p2pkv.types import Member
 

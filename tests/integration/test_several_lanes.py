@@ -18,8 +18,8 @@ from untimed import FOREVER_S
 
 from p2pkv import BatchError, Client, ClosedClient, InvalidArgument, TooLarge
 from p2pkv.adapters.cache import Cache
-from p2pkv.drivers import lanes
-from p2pkv.drivers.value_batch import ValueBatch
+from p2pkv.calls.drivers import lanes
+from p2pkv.calls.drivers.value_batch import ValueBatch
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import until, wait_for
 

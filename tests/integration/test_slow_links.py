@@ -14,11 +14,11 @@ from support import client_of, figure
 from untimed import FOREVER_S
 
 from p2pkv import DeadlineExceeded
+from p2pkv.calls.operations import routing
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import Limits
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations import routing
-from p2pkv.replicas.snapshots import ACK_TIMEOUT_NS
+from p2pkv.server.replicas.snapshots import ACK_TIMEOUT_NS
 from p2pkv.testing.observer import lacking
 
 MIB = 1 << 20
@@ -105,7 +105,7 @@ def test_a_client_that_is_killed_amid_a_large_value_leaves_nothing_held(
 ) -> None:
     cluster, proxy = slow
     program = (
-        "import os, sys, p2pkv, p2pkv.config, p2pkv.operations.large_values as large\n"
+        "import os, sys, p2pkv, p2pkv.config, p2pkv.calls.operations.large_values as large\n"
         "large._write_pieces = large._read_pieces = lambda *_: os._exit(7)\n"
         "limits = p2pkv.config.Limits(message_bytes_max=1 << 20)\n"
         "kv = p2pkv.Client(seeds=sys.argv[1], cluster=sys.argv[2], path=sys.argv[3],\n"

@@ -14,13 +14,13 @@ from support import KINDS, client_of, figure
 
 from p2pkv import InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, Reason
+from p2pkv.calls.drivers.calls import LATE
+from p2pkv.calls.drivers.channel import NOTES_EVERY, Channel
+from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.operations import node_health
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import SECOND_NS, monotonic
-from p2pkv.drivers.calls import LATE
-from p2pkv.drivers.channel import NOTES_EVERY, Channel
-from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.operations import node_health
-from p2pkv.operations.routing import Router
 from p2pkv.protocol.requests import OVERDUE, Lost
 
 
@@ -107,7 +107,7 @@ def test_gets_go_around_a_node_that_sends_slowly(
 ) -> None:
     monkeypatch.setattr(node_health.LatencyEstimate, "overdue_ns", lambda *_: 20 * SECOND_NS)
     monkeypatch.setattr(DataConnection, "silence_ns", lambda *_: 0)
-    monkeypatch.setattr("p2pkv.operations.hedging.WATCH_BATCHES", 1)
+    monkeypatch.setattr("p2pkv.calls.operations.hedging.WATCH_BATCHES", 1)
     monkeypatch.setattr("flipping.CHUNK_BYTES", 4096)
     hedged, give_up = list[object](), Channel.give_up
 

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from support import figure
 
 from p2pkv import Node
-from p2pkv.lifecycle import starting
-from p2pkv.lifecycle.rollback_detection import RollbackDetector
-from p2pkv.lifecycle.warm_restart import WarmRestart
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.records import BucketChange
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.records import BucketChange
+from p2pkv.server.lifecycle import starting
+from p2pkv.server.lifecycle.rollback_detection import RollbackDetector
+from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.store import kept_memory
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 
@@ -49,7 +49,7 @@ def with_etcd(cluster, call):
 async def test_a_node_stopped_without_etcd_keeps_only_values_covered_by_rollback_detection(
     monkeypatch, is_covered
 ):
-    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", 0.1)
+    monkeypatch.setattr("p2pkv.server.lifecycle.exit_limits.ETCD_CALL_S", 0.1)
     take, covered = RollbackDetector.take, asyncio.Event()
 
     async def watched(receipts, view):
@@ -161,7 +161,7 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
     async def cancelled(_):
         raise asyncio.CancelledError
 
-    monkeypatch.setattr("p2pkv.background.hot_primary.HotPrimary.close", cancelled)
+    monkeypatch.setattr("p2pkv.server.background.hot_primary.HotPrimary.close", cancelled)
     async with Cluster(0, etcd=etcd, **KEEPING) as cluster:
         node = Node(cluster.node_config("n0"))
         await node.start()
@@ -171,8 +171,8 @@ async def test_a_stop_that_is_cancelled_before_the_memory_is_frozen_keeps_none(e
 
 
 async def test_a_drained_node_records_in_etcd_that_it_kept_no_values(etcd, monkeypatch):
-    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_CALL_S", TIMEOUT_S)
-    monkeypatch.setattr("p2pkv.lifecycle.exit_limits.ETCD_TOTAL_S", TIMEOUT_S)
+    monkeypatch.setattr("p2pkv.server.lifecycle.exit_limits.ETCD_CALL_S", TIMEOUT_S)
+    monkeypatch.setattr("p2pkv.server.lifecycle.exit_limits.ETCD_TOTAL_S", TIMEOUT_S)
     async with Cluster(1, etcd=etcd, **KEEPING) as cluster:
 
         def keepers():

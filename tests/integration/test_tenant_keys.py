@@ -20,13 +20,13 @@ from p2pkv import AsyncClient, Client
 from p2pkv.adapters.events import ledger
 from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.mooncake.store import MooncakeDistributedStore
+from p2pkv.calls.operations.removals import RemovalCursor
+from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.cli import app
 from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
-from p2pkv.monitoring.engines import TENANT_KEPT_MAX
-from p2pkv.operations.removals import RemovalCursor
 from p2pkv.protocol.wire import Touching, TouchSpan, Usage
+from p2pkv.server.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.store.digests import key_hash
-from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 

@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 from p2pkv import Client, NodeThread
 from p2pkv.cli import app
 from p2pkv.errors import OutOfMemory, QuotaExceeded
-from p2pkv.monitoring import catalog
 from p2pkv.protocol import tenants
+from p2pkv.server.monitoring import catalog
 
 KIB, MIB = 1 << 10, 1 << 20
 QUIET = {f"k{i}": bytes([i]) * 60 * KIB for i in range(50)}

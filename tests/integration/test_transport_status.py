@@ -12,9 +12,9 @@ from test_large_copies import OWN_MEMORY, _why_not
 from typer.testing import CliRunner
 
 from p2pkv.cli import app
+from p2pkv.cluster.planning.elected_planner import ElectedPlanner
 from p2pkv.config import MiB
-from p2pkv.monitoring import observation
-from p2pkv.placement.elected_planner import ElectedPlanner
+from p2pkv.server.monitoring import observation
 from p2pkv.transport.rdma import routes, ucx_library
 
 needs_ucx = pytest.mark.skipif(not ucx_library.available(), reason="there is no UCX")

@@ -134,7 +134,7 @@ def test_a_client_leaves_cuda_to_its_forked_worker(run) -> None:
 def test_a_node_leaves_cuda_alone_and_keeps_zero_copy_when_its_process_uses_a_gpu(run) -> None:
     program = """
         import asyncio
-        from p2pkv.server.one_sided import Fabric
+        from p2pkv.server.requests.one_sided import Fabric
         from p2pkv.store.arena import Arena
 
         async def main():

@@ -24,9 +24,9 @@ from untimed import FOREVER_S
 
 from p2pkv import ConfigError, DeadlineExceeded, P2PKVError
 from p2pkv._native.library import ffi, lib
-from p2pkv.drivers import fast_path
+from p2pkv.calls.drivers import fast_path
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.server import quarantine
+from p2pkv.server.requests import quarantine
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.registrations import UcxRegistration
@@ -475,7 +475,7 @@ def test_an_abandoned_rdma_write_is_quarantined_and_corrupts_no_value(
     etcd: EtcdCluster, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     """The node is stopped between ALLOC and the write, and wakes after the client has given up."""
-    monkeypatch.setattr("p2pkv.drivers.fast_path.FastPath.put", lambda *_: None)
+    monkeypatch.setattr("p2pkv.calls.drivers.fast_path.FastPath.put", lambda *_: None)
     with (
         make_cluster(etcd, 1) as cluster,
         client_of(kind, cluster, path="ucx", timeout_s=20.0) as kv,
@@ -508,7 +508,7 @@ def test_an_abandoned_rdma_write_is_quarantined_and_corrupts_no_value(
 CHILD = """
 import sys, time
 from p2pkv import Client
-from p2pkv.drivers.fast_path import FastPath
+from p2pkv.calls.drivers.fast_path import FastPath
 from p2pkv.transport.rdma.remote_memory import RemotePut
 from p2pkv.config import ClientConfig, build
 

@@ -11,7 +11,7 @@ from clusters import SOON_SLOW, Cluster
 from support import KINDS, client_of
 
 from p2pkv import Unreachable
-from p2pkv.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.drivers.blocking_driver import SocketDriver
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.namespaces import Namespaces
 

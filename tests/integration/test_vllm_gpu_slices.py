@@ -24,9 +24,9 @@ from p2pkv import Client
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan
 from p2pkv.adapters.vllm.worker import whole_saves
+from p2pkv.calls.drivers.blocking_driver import BlockingChannel
+from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.client_access import ClientAccess
-from p2pkv.drivers.blocking_driver import BlockingChannel
-from p2pkv.drivers.data_connection import DataConnection
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, Touching

@@ -25,9 +25,9 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.vllm.worker import loads, reserve, whole_loads
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.calls.tensors import gpu_arena, registrar
 from p2pkv.errors import DeviceError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.tensors import gpu_arena, registrar
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
@@ -239,7 +239,7 @@ def test_memory_counts_as_kept_while_its_file_has_any_name(tmp_path: Path) -> No
 def test_the_gpu_reserve_holds_buffers_in_torch_and_page_tables_outside_it(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.tensors.page_tables.REGISTERED_BYTES_MIN", 1)
+    monkeypatch.setattr("p2pkv.calls.tensors.page_tables.REGISTERED_BYTES_MIN", 1)
     monkeypatch.setattr(reserve, "_registered_bytes_max", 0)
     where = {"cluster": cluster.name, "etcd_endpoints": list(cluster.etcd.endpoints)}
     extra = where | {"connect_timeout_s": 60}

@@ -5,7 +5,7 @@ from keyside import NEW, key_file
 
 from p2pkv.adapters.events import ledger
 from p2pkv.adapters.events.watching import Watcher
-from p2pkv.operations.removals import RemovalCursor
+from p2pkv.calls.operations.removals import RemovalCursor
 from p2pkv.store.digests import key_hash
 
 

@@ -11,12 +11,12 @@ from untimed import FOREVER_S
 from ways import Blocking
 
 from p2pkv import Client, Indeterminate, NodeThread
-from p2pkv.drivers import data_connection
-from p2pkv.drivers.peer import NodePeer
-from p2pkv.operations import routing
+from p2pkv.calls.drivers import data_connection
+from p2pkv.calls.drivers.peer import NodePeer
+from p2pkv.calls.operations import routing
 from p2pkv.protocol.responses import Deferred
-from p2pkv.server.handlers import Handlers
-from p2pkv.server.listeners import Listeners
+from p2pkv.server.requests.handlers import Handlers
+from p2pkv.server.requests.listeners import Listeners
 from p2pkv.testing.waiting import wait_for
 
 WAYS = [(kind, path) for kind in (Client.from_config, Blocking) for path in ("auto", "tcp", "zmq")]

@@ -16,18 +16,18 @@ from nodeside import MIB, A, B, S, make_store
 from untimed import FOREVER_S
 
 from p2pkv import clock
+from p2pkv.cluster.membership.failure_detector import FailureDetector
+from p2pkv.cluster.membership.members import Left
+from p2pkv.cluster.membership.messages import Digest
+from p2pkv.cluster.membership.swim import Swim
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.config import SwimConfig
 from p2pkv.errors import AuthorityUnavailable
-from p2pkv.lifecycle.draining import Draining, LeftBehind
-from p2pkv.membership.failure_detector import FailureDetector
-from p2pkv.membership.members import Left
-from p2pkv.membership.messages import Digest
-from p2pkv.membership.swim import Swim
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol import wire
-from p2pkv.replicas.backup_check import BackupCheck
-from p2pkv.server.sessions import Sessions
+from p2pkv.server.lifecycle.draining import Draining, LeftBehind
+from p2pkv.server.replicas.backup_check import BackupCheck
+from p2pkv.server.requests.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
 

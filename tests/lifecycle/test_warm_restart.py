@@ -20,17 +20,17 @@ from typer.testing import CliRunner
 from p2pkv import clock
 from p2pkv.cli import app
 from p2pkv.config import NodeConfig, build
-from p2pkv.disk.folders import DiskTrustRecords as Receipt
 from p2pkv.errors import ConfigError
 from p2pkv.host import mapping_locks
-from p2pkv.lifecycle.life import _watch_backlog
-from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Status
+from p2pkv.server.lifecycle.life import _watch_backlog
+from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.store import arena as arenas
 from p2pkv.store import backlog, kept_memory
+from p2pkv.store.disk.folders import DiskTrustRecords as Receipt
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.objects import DECIDED, Tombstones
 from p2pkv.store.recovery import Lineage, Succession
@@ -420,7 +420,7 @@ def test_kept_values_survive_a_second_restart_before_their_bucket_is_assigned(
 
 
 def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypatch):
-    monkeypatch.setattr("p2pkv.lifecycle.warm_restart.MOVE_BYTES", 10 * KIB)
+    monkeypatch.setattr("p2pkv.server.lifecycle.warm_restart.MOVE_BYTES", 10 * KIB)
     first = start().serve(1)
     first.fill(KEYS)
     with first.map_as_client() as mapping:
@@ -494,7 +494,7 @@ def test_a_cluster_with_another_etcd_keeps_its_memory_while_it_lives(
             patch.setattr(time, "time", lambda: 1.0)
             first.stop()
         if other == "too large":
-            monkeypatch.setattr("p2pkv.lifecycle.other_clusters.headroom", lambda: 0)
+            monkeypatch.setattr("p2pkv.server.lifecycle.other_clusters.headroom", lambda: 0)
         start(cluster_id="new", is_first=other != "deleted later")
         assert first.warm_restart.path.exists() == (other == "live")
         # A deleted cluster looks like one whose etcd is down, so the log says only what is known.

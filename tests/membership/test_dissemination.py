@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from p2pkv.membership.dissemination import Rumors
-from p2pkv.membership.messages import MemberStatus, Rumor
+from p2pkv.cluster.membership.dissemination import Rumors
+from p2pkv.cluster.membership.messages import MemberStatus, Rumor
 from p2pkv.types import BootId, Member, NodeId
 
 

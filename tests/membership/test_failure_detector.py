@@ -13,12 +13,12 @@ from nodeside import A, B, C
 from untimed import FOREVER_S
 
 from p2pkv import clock
+from p2pkv.cluster.membership.failure_detector import PACKET, FailureDetector
+from p2pkv.cluster.membership.members import Alive, Dead, Event, Suspect
+from p2pkv.cluster.membership.messages import Digest, MemberStatus
+from p2pkv.cluster.membership.swim import Swim
 from p2pkv.config import Limits, SwimConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.membership.failure_detector import PACKET, FailureDetector
-from p2pkv.membership.members import Alive, Dead, Event, Suspect
-from p2pkv.membership.messages import Digest, MemberStatus
-from p2pkv.membership.swim import Swim
 from p2pkv.testing.waiting import until
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import Member

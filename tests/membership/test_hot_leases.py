@@ -3,8 +3,8 @@
 import pytest
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.membership.hot_leases import HOT_LEASE_NS, RECALL_NS, HotLeases
-from p2pkv.membership.read_leases import RATE_ERROR
+from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS, RECALL_NS, HotLeases
+from p2pkv.cluster.membership.read_leases import RATE_ERROR
 
 NOW = 100 * SECOND_NS
 END = NOW + HOT_LEASE_NS

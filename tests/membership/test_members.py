@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.clock import seconds
+from p2pkv.cluster.membership import members as roster_module
+from p2pkv.cluster.membership.members import Alive, Dead, Left, Roster, Suspect, refuted
+from p2pkv.cluster.membership.messages import INCARNATION_MAX, Digest, MemberStatus, Rumor
 from p2pkv.config import SwimConfig
-from p2pkv.membership import members as roster_module
-from p2pkv.membership.members import Alive, Dead, Left, Roster, Suspect, refuted
-from p2pkv.membership.messages import INCARNATION_MAX, Digest, MemberStatus, Rumor
 from p2pkv.types import BootId, Member, NodeId
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
+from p2pkv.cluster.membership import probing
+from p2pkv.cluster.membership.members import Roster
+from p2pkv.cluster.membership.messages import MemberStatus, Rumor
+from p2pkv.cluster.membership.probing import PendingPing, Probing, Relay
 from p2pkv.config import SwimConfig
-from p2pkv.membership import probing
-from p2pkv.membership.members import Roster
-from p2pkv.membership.messages import MemberStatus, Rumor
-from p2pkv.membership.probing import PendingPing, Probing, Relay
 from p2pkv.types import BootId, Member, NodeId
 
 ME, *OTHERS = (Member(NodeId(name), BootId(1)) for name in ("me", "a", "b", "c", "d"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.membership.read_leases import BEACONS_MAX, RATE_ERROR, ReadLeases, grace_ns
+from p2pkv.cluster.membership.read_leases import BEACONS_MAX, RATE_ERROR, ReadLeases, grace_ns
 from p2pkv.protocol.replica_messages import Beacon, Grant
 from p2pkv.types import BootId, Member, NodeId
 

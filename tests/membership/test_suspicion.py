@@ -4,7 +4,7 @@ from math import log10
 
 import pytest
 
-from p2pkv.membership.suspicion import Awareness, Suspicion, retransmits, shortest_ns
+from p2pkv.cluster.membership.suspicion import Awareness, Suspicion, retransmits, shortest_ns
 from p2pkv.types import NodeId
 
 A, B, C, D = map(NodeId, "abcd")

@@ -8,9 +8,8 @@ from typing import Any, TypeVar
 import pytest
 
 from p2pkv.clock import seconds
-from p2pkv.config import SwimConfig
-from p2pkv.membership.members import Alive, Dead, Event, Left, Suspect
-from p2pkv.membership.messages import (
+from p2pkv.cluster.membership.members import Alive, Dead, Event, Left, Suspect
+from p2pkv.cluster.membership.messages import (
     INCARNATION_MAX,
     Ack,
     AnyPacket,
@@ -24,7 +23,8 @@ from p2pkv.membership.messages import (
     Rumor,
     Sync,
 )
-from p2pkv.membership.swim import RECONNECT_PROBES, Action, Send, Swim
+from p2pkv.cluster.membership.swim import RECONNECT_PROBES, Action, Send, Swim
+from p2pkv.config import SwimConfig
 from p2pkv.types import BootId, Member, NodeId
 
 P = TypeVar("P", bound=AnyPacket)
@@ -224,7 +224,7 @@ def test_a_ping_request_for_an_unknown_member_is_ignored() -> None:
 
 
 def test_ping_requests_above_the_relay_limit_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pkv.membership.probing.RELAYS_MAX", 1)
+    monkeypatch.setattr("p2pkv.cluster.membership.probing.RELAYS_MAX", 1)
     node = Driven(B, C)
     node.receive(PingRequest(*header(B), 7, C))
     node.receive(PingRequest(*header(B), 8, C))

@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pkv.errors import ProtocolError
-from p2pkv.membership import messages
-from p2pkv.membership.messages import (
+from p2pkv.cluster.membership import messages
+from p2pkv.cluster.membership.messages import (
     RUMORS_MAX,
     Ack,
     AnyPacket,
@@ -26,6 +25,7 @@ from p2pkv.membership.messages import (
     decode,
     encode,
 )
+from p2pkv.errors import ProtocolError
 from p2pkv.types import BootId, Member, NodeId
 
 A, B = (Member(NodeId(name), BootId(1)) for name in "ab")

@@ -12,9 +12,9 @@ import sys
 import pytest
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.cluster.membership.members import Alive, Dead, Left, Suspect
+from p2pkv.cluster.membership.messages import MemberStatus
 from p2pkv.config import SwimConfig
-from p2pkv.membership.members import Alive, Dead, Left, Suspect
-from p2pkv.membership.messages import MemberStatus
 from p2pkv.testing.swim_sim import GossipSimulation, detection, figures, healthy_run
 from p2pkv.types import Member, NodeId
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from p2pkv.membership.timer_coalescing import IDLE_BEATS, TimerCoalescer
+from p2pkv.cluster.membership.timer_coalescing import IDLE_BEATS, TimerCoalescer
 
 HOUR_S = 3600
 

@@ -9,7 +9,7 @@ from onduty import get
 
 from p2pkv.config import NodeConfig, build
 from p2pkv.errors import ConfigError
-from p2pkv.monitoring.http_server import CONNECTIONS_MAX, HttpResponse, HttpServer
+from p2pkv.server.monitoring.http_server import CONNECTIONS_MAX, HttpResponse, HttpServer
 
 LARGE = 32 << 20
 

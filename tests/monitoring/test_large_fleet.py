@@ -15,8 +15,8 @@ from p2pkv import ClientConfig, clock
 from p2pkv.commands import checks, doctor, measure, screen, status
 from p2pkv.commands.survey import ClusterObserver
 from p2pkv.host import descriptors
-from p2pkv.monitoring.overview import overview
 from p2pkv.protocol.wire import Kind, Welcome
+from p2pkv.server.monitoring.overview import overview
 from p2pkv.transport.shared_memory import host_id
 from p2pkv.types import Member
 

@@ -4,7 +4,7 @@ import pytest
 from storeside import account
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.monitoring.lifetimes import LIFETIME_MAX_S, Lifetimes, obtainable_bytes
+from p2pkv.server.monitoring.lifetimes import LIFETIME_MAX_S, Lifetimes, obtainable_bytes
 
 NOBODY = account(most=1000)
 

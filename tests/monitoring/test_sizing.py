@@ -2,11 +2,11 @@
 
 import pytest
 
-from p2pkv.monitoring.observation import Observation
-from p2pkv.monitoring.reports import EngineUsage, NodeReport, NodeResponse
-from p2pkv.monitoring.sizing import sizing
-from p2pkv.placement.records import View
+from p2pkv.cluster.metadata.records import View
 from p2pkv.protocol.wire import NodeStats
+from p2pkv.server.monitoring.observation import Observation
+from p2pkv.server.monitoring.reports import EngineUsage, NodeReport, NodeResponse
+from p2pkv.server.monitoring.sizing import sizing
 from p2pkv.store.miss_ratio_curve import PRESENT, STEPS, MissRatioCurve
 from p2pkv.types import Member
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.processes
 LINES = 10_000
 START = """
 import ctypes, logging, os, resource
-from p2pkv.monitoring import logs, stderr
+from p2pkv.server.monitoring import logs, stderr
 logs.start("text")
 stderr.report_crashes()
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

@@ -7,9 +7,9 @@ from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS, Tally
 from p2pkv.clock import seconds
-from p2pkv.monitoring.vllm_counters import KEPT_MAX, VllmCounters
 from p2pkv.protocol.vllm_usage import COMMON, NONFINITE_IN, SERIES, to_report
 from p2pkv.protocol.wire import Usage
+from p2pkv.server.monitoring.vllm_counters import KEPT_MAX, VllmCounters
 
 NAMES = COUNTS | ENCODER_COUNTS | TIER_COUNTS
 

@@ -12,10 +12,10 @@ from keyside import NEW, key_file
 from moves.lru import Routes
 from moves.model import Copy
 from p2pkv import P2PKVError
-from p2pkv.monitoring.polling import document
-from p2pkv.monitoring.reports import KeyTrace, NodeReport
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
+from p2pkv.server.monitoring.polling import document
+from p2pkv.server.monitoring.reports import KeyTrace, NodeReport
 from p2pkv.testing.waiting import wait_for
 
 PATIENCE_S = 120.0

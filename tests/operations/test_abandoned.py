@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from p2pkv.calls.operations.abandoned_writes import Abandoned, in_order
+from p2pkv.calls.operations.routing import Router
 from p2pkv.errors import Unreachable
-from p2pkv.operations.abandoned_writes import Abandoned, in_order
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Operation, Reply, Request
 from p2pkv.protocol.wire import CANCELS_MAX, Fault, Kind

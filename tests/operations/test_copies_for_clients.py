@@ -23,9 +23,9 @@ from clientside import (
 from msgspec.structs import replace
 
 from p2pkv import Indeterminate, ProtocolError, Unreachable
+from p2pkv.calls.operations.retries import ROUNDS_WITHOUT
+from p2pkv.calls.operations.routing import RoutingTable
 from p2pkv.clock import SECOND_NS
-from p2pkv.operations.retries import ROUNDS_WITHOUT
-from p2pkv.operations.routing import RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Pause, Reply
 from p2pkv.protocol.tenants import prefix_of

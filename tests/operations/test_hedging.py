@@ -9,8 +9,8 @@ import pytest
 from clientside import BUCKETS, A, B, C, Desk, Script, key_in, reply, table, values
 from msgspec.structs import replace
 
+from p2pkv.calls.operations.hedging import Hedging, ResponseProgress, which_copies
 from p2pkv.clock import MILLISECOND_NS as MS
-from p2pkv.operations.hedging import Hedging, ResponseProgress, which_copies
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE
 from p2pkv.protocol.wire import Kind, Status

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from clientside import Desk, reply, statuses, table
 
+from p2pkv.calls.operations.near_cache import NearCache
 from p2pkv.clock import SECOND_NS
-from p2pkv.operations.near_cache import NearCache
 from p2pkv.protocol import wire
 
 ONCE = reply(wire.Values(b"", [4], [], b"\1"), b"abcd")

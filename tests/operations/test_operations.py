@@ -27,6 +27,9 @@ from clientside import (
 )
 
 from p2pkv import ring
+from p2pkv.calls.operations.arguments import encode_key, encode_value, milliseconds, view_of
+from p2pkv.calls.operations.calls import Operations, ScanCursor
+from p2pkv.calls.operations.scans import PAGES_LISTED, fetch_batches
 from p2pkv.config import Limits
 from p2pkv.errors import (
     BatchError,
@@ -44,9 +47,6 @@ from p2pkv.errors import (
     TooLarge,
     Unreachable,
 )
-from p2pkv.operations.arguments import encode_key, encode_value, milliseconds, view_of
-from p2pkv.operations.calls import Operations, ScanCursor
-from p2pkv.operations.scans import PAGES_LISTED, fetch_batches
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Pause, Reply
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status

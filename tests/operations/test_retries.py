@@ -21,11 +21,11 @@ from clientside import (
     values,
 )
 
+from p2pkv.calls.operations.cache_reads import CacheReads, Unconfirmed
+from p2pkv.calls.operations.near_cache import NearCache
+from p2pkv.calls.operations.retries import BatchOperation, keyed
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import Conflict, Indeterminate, ProtocolError, Stalled, Unreachable
-from p2pkv.operations.cache_reads import CacheReads, Unconfirmed
-from p2pkv.operations.near_cache import NearCache
-from p2pkv.operations.retries import BatchOperation, keyed
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import OVERDUE, Lost, PartialResult, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status

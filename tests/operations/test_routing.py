@@ -23,6 +23,10 @@ from clientside import (
     values,
 )
 
+from p2pkv.calls.operations.backoff import BACKOFF_LAST_NS
+from p2pkv.calls.operations.outcomes import error_of
+from p2pkv.calls.operations.retries import BatchOperation
+from p2pkv.calls.operations.routing import Location, Router, RoutingTable
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.errors import (
     BatchError,
@@ -41,10 +45,6 @@ from p2pkv.errors import (
     TooLarge,
     Unreachable,
 )
-from p2pkv.operations.backoff import BACKOFF_LAST_NS
-from p2pkv.operations.outcomes import error_of
-from p2pkv.operations.retries import BatchOperation
-from p2pkv.operations.routing import Location, Router, RoutingTable
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Nowhere, Pause, Rediscover, Reply, Request
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status

@@ -19,6 +19,7 @@ from msgspec.structs import force_setattr
 from seeds import schedules
 from simcluster import LIMITS, Mishaps, SimCluster
 
+from p2pkv.calls.operations.calls import Operations, ScanCursor
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig
 from p2pkv.errors import (
@@ -30,7 +31,6 @@ from p2pkv.errors import (
     Stalled,
     Unreachable,
 )
-from p2pkv.operations.calls import Operations, ScanCursor
 from p2pkv.protocol.buffers import copy
 from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.ring import bucket_of

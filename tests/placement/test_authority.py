@@ -12,19 +12,10 @@ import pytest
 from clusters import PATIENT_ETCD
 
 from p2pkv.clock import monotonic, seconds
-from p2pkv.config import EtcdConfig
-from p2pkv.errors import (
-    AuthorityUnavailable,
-    ClusterMismatch,
-    ConfigError,
-    Conflict,
-    InvalidArgument,
-    TooLarge,
-)
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.placement.authority import EtcdAuthority, discover
-from p2pkv.placement.etcd_buckets import ChangeResult
-from p2pkv.placement.records import (
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.metadata.authority import EtcdAuthority, discover
+from p2pkv.cluster.metadata.etcd_buckets import ChangeResult
+from p2pkv.cluster.metadata.records import (
     BucketChange,
     BucketRecord,
     Delta,
@@ -35,6 +26,15 @@ from p2pkv.placement.records import (
     View,
     apply,
     difference,
+)
+from p2pkv.config import EtcdConfig
+from p2pkv.errors import (
+    AuthorityUnavailable,
+    ClusterMismatch,
+    ConfigError,
+    Conflict,
+    InvalidArgument,
+    TooLarge,
 )
 from p2pkv.testing.etcd import EtcdCluster, survives_kills
 from p2pkv.testing.waiting import until

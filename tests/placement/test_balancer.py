@@ -7,13 +7,13 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from p2pkv.cluster.metadata.load_reports import LoadReport, Meter, Sample
+from p2pkv.cluster.metadata.records import LinkReport, NodeSizing, Restart
+from p2pkv.cluster.planning.balancer import RESTART_ROUNDS, Balancer, buckets_for
+from p2pkv.cluster.planning.planner import Planner, registered
+from p2pkv.cluster.planning.usage import MEMORY, USABLE
 from p2pkv.commands.checks import bucket_count
 from p2pkv.host.network import link_bytes_per_s
-from p2pkv.placement.balancer import RESTART_ROUNDS, Balancer, buckets_for
-from p2pkv.placement.loads import LoadReport, Meter, Sample
-from p2pkv.placement.planner import Planner, registered
-from p2pkv.placement.records import LinkReport, NodeSizing, Restart
-from p2pkv.placement.usage import MEMORY, USABLE
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.store.objects import Carried
 from p2pkv.testing.load_sim import scenarios

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pkv.placement.client_reach import REPORT_LASTS_NS, hidden_weight, is_hidden
-from p2pkv.placement.records import Meta, NodeRecord, View
+from p2pkv.cluster.metadata.records import Meta, NodeRecord, View
+from p2pkv.cluster.planning.client_reach import REPORT_LASTS_NS, hidden_weight, is_hidden
 from p2pkv.ring import NodeSpec, plan
 
 

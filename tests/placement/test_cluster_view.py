@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from nodeside import MIB, A, B, C
 
-from p2pkv.operations.routing import RoutingTable
-from p2pkv.placement.cluster_view import ClusterView, News
-from p2pkv.placement.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
+from p2pkv.calls.operations.routing import RoutingTable
+from p2pkv.cluster.metadata.cluster_view import ClusterView, News
+from p2pkv.cluster.metadata.records import BucketRecord, Delta, Meta, NodeRecord, Versioned, View
 from p2pkv.protocol import wire
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.records import BucketChange, BucketRecord, Meta, NodeRecord
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Meta, NodeRecord
 from p2pkv.testing.etcd import EtcdCluster, empty, restore
 from p2pkv.testing.waiting import until
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from nodeside import A, B, C
 
-from p2pkv.commands.hosts.taking_over import _absent
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.histories import (
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.histories import (
     MARGIN,
     brought_back,
     continues,
@@ -23,8 +22,8 @@ from p2pkv.placement.histories import (
     replaces,
     written_back,
 )
-from p2pkv.placement.provisional import Provisional
-from p2pkv.placement.records import (
+from p2pkv.cluster.metadata.provisional import Provisional
+from p2pkv.cluster.metadata.records import (
     BucketChange,
     BucketRecord,
     Delta,
@@ -36,6 +35,7 @@ from p2pkv.placement.records import (
     apply,
     difference,
 )
+from p2pkv.commands.hosts.taking_over import _absent
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision
 
 K, L = BucketId(0), BucketId(1)

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from p2pkv.operations.hot_keys import choose
-from p2pkv.placement.hot_copies import COOLING, HeavyHitters, HotBlock, HotCopies, KnownPeers
+from p2pkv.calls.operations.hot_keys import choose
+from p2pkv.cluster.planning.hot_copies import COOLING, HeavyHitters, HotBlock, HotCopies, KnownPeers
 from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 
 

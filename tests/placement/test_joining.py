@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from p2pkv.cluster.metadata import joining
+from p2pkv.cluster.metadata.records import Meta, NodeRecord, View
 from p2pkv.config import NodeConfig, load
-from p2pkv.placement import joining
-from p2pkv.placement.records import Meta, NodeRecord, View
 
 META = Meta(bucket_count=8, hash_scheme="h", cluster_id="f", replication_factor=3, min_in_sync=2)
 

@@ -10,10 +10,15 @@ from msgspec.structs import replace
 from replicated import Cluster, member
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
-from p2pkv.placement.link_monitor import NEIGHBOURS, OTHERS_PER_INTERVAL, LinkMonitor, LinkTimeouts
-from p2pkv.placement.links import Links, LinkVerdict, goes_on_without
-from p2pkv.placement.partition_avoidance import PartitionAvoidance
-from p2pkv.placement.records import BucketRecord, LinkReport, NodeRecord, View
+from p2pkv.cluster.links.link_monitor import (
+    NEIGHBOURS,
+    OTHERS_PER_INTERVAL,
+    LinkMonitor,
+    LinkTimeouts,
+)
+from p2pkv.cluster.links.partition_avoidance import PartitionAvoidance
+from p2pkv.cluster.links.partitions import Links, LinkVerdict, goes_on_without
+from p2pkv.cluster.metadata.records import BucketRecord, LinkReport, NodeRecord, View
 from p2pkv.protocol.replica_messages import Grant
 from p2pkv.types import BootId, BucketId, Epoch, NodeId
 
@@ -189,8 +194,8 @@ def test_an_isolated_primary_does_not_remove_a_backup_whose_link_report_is_late(
 
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> Ears:
-    monkeypatch.setattr("p2pkv.placement.link_monitor.NEIGHBOURS", 2)
-    monkeypatch.setattr("p2pkv.placement.link_monitor.BROKEN_FOR_ALL", 2)
+    monkeypatch.setattr("p2pkv.cluster.links.link_monitor.NEIGHBOURS", 2)
+    monkeypatch.setattr("p2pkv.cluster.links.link_monitor.BROKEN_FOR_ALL", 2)
     return Ears("abcdefgh")
 
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from p2pkv.placement.local_metadata import (
+from p2pkv.cluster.metadata.local_metadata import (
     Claims,
     OperatorRecords,
     caught_up,
@@ -10,7 +10,7 @@ from p2pkv.placement.local_metadata import (
     held_by,
     homecomings,
 )
-from p2pkv.placement.records import BucketRecord, EtcdHistory, Versioned, View
+from p2pkv.cluster.metadata.records import BucketRecord, EtcdHistory, Versioned, View
 from p2pkv.protocol import tenants
 from p2pkv.types import Member
 

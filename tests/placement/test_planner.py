@@ -12,10 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from seeds import amount
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.errors import InvalidArgument
-from p2pkv.placement import bucket_index, planner
-from p2pkv.placement.planner import Planner, PlannerLimits
-from p2pkv.placement.records import (
+from p2pkv.cluster.metadata import bucket_index
+from p2pkv.cluster.metadata.records import (
     BucketChange,
     BucketRecord,
     EtcdHistory,
@@ -24,6 +22,9 @@ from p2pkv.placement.records import (
     Versioned,
     View,
 )
+from p2pkv.cluster.planning import planner
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
+from p2pkv.errors import InvalidArgument
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 AT_ONCE = PlannerLimits(settle_s=0, rebuild_delay_s=0, moves_in_flight=4, moves_per_node=2)

@@ -8,8 +8,8 @@ import pytest
 from storeside import KIB, MIB, Keyed, S
 from test_room import GIB, Fleet
 
-from p2pkv.placement.usage import UNKNOWN, USABLE, Resource, ResourceUsage, report_of
-from p2pkv.placement.usage_survey import survey
+from p2pkv.cluster.planning.usage import UNKNOWN, USABLE, Resource, ResourceUsage, report_of
+from p2pkv.cluster.planning.usage_survey import survey
 from p2pkv.protocol.requests import Lost, Reply
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind, UsageReport

@@ -20,9 +20,9 @@ from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
-from p2pkv.replicas.incoming_snapshot import Incoming
-from p2pkv.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.replication import Copy, Copying
+from p2pkv.server.replicas.incoming_snapshot import Incoming
+from p2pkv.server.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import RemovalReason
 from p2pkv.store.store import Store

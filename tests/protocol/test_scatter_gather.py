@@ -16,8 +16,8 @@ from seeds import amount
 from ways import KIB, MIB, WAYS, a_client, a_node
 
 from p2pkv import NodeThread
+from p2pkv.calls.operations.registered_memory import RegisteredMemory
 from p2pkv.errors import BatchError, InvalidArgument, OutOfRange, ProtocolError, TooLarge
-from p2pkv.operations.registered_memory import RegisteredMemory
 from p2pkv.protocol.payloads import gathered
 from p2pkv.protocol.scatter_gather import cut, fill, flat, joined, size_of, sizes_of
 

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from keyside import NEW, OLD
 
+from p2pkv.cluster.etcd._etcd_pb2 import KeyValue
+from p2pkv.cluster.metadata.etcd_view import Decoder, Keys
+from p2pkv.cluster.metadata.records import View
 from p2pkv.errors import InvalidArgument
-from p2pkv.etcd._etcd_pb2 import KeyValue
-from p2pkv.placement.etcd_view import Decoder, Keys
-from p2pkv.placement.records import View
 from p2pkv.protocol import tenant_limits, tenants
 from p2pkv.protocol.tenants import TENANTS_MAX, Tenants
 from p2pkv.transport.cluster_key import KeyFile, Purpose, parse, render_for_tenant, tenant_keys

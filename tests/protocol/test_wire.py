@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from seeds import amount
 
 from p2pkv._native.library import ffi, lib
+from p2pkv.calls.operations.arguments import TTL_S_MAX, milliseconds
+from p2pkv.cluster.membership import fencing, messages
 from p2pkv.errors import ProtocolError
-from p2pkv.membership import fencing, messages
-from p2pkv.operations.arguments import TTL_S_MAX, milliseconds
 from p2pkv.protocol import replica_messages, wire
 from p2pkv.protocol.wire import (
     BODIES,

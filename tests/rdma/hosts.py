@@ -24,9 +24,9 @@ from typing import Any
 import fabric
 
 from p2pkv import AsyncClient, Client
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands import serving
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.placement.records import View
 from p2pkv.testing import selfdescribing
 from p2pkv.testing.cluster import Cluster, NodeProcess, wait_for
 from p2pkv.transport.cluster_key import Key, render

@@ -18,8 +18,8 @@ from hosts import Engine, Fork, KiB, Lab, MiB, Warnings, metric, rdma_metrics, v
 
 from p2pkv import P2PKVError
 from p2pkv.commands import survey
-from p2pkv.monitoring import transports
-from p2pkv.monitoring.overview import overview
+from p2pkv.server.monitoring import transports
+from p2pkv.server.monitoring.overview import overview
 
 VALUE = value_of("key", MiB)
 PART_BYTES = 256 * KiB

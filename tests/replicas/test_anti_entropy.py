@@ -18,10 +18,10 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Lost, Reply, Request
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas import state_machine
-from p2pkv.replicas.anti_entropy import AntiEntropy
 from p2pkv.ring import bucket_of
-from p2pkv.server import replica_requests
+from p2pkv.server.replicas import state_machine
+from p2pkv.server.replicas.anti_entropy import AntiEntropy
+from p2pkv.server.requests import replica_requests
 from p2pkv.store.digests import key_hash
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.types import BucketId, Member

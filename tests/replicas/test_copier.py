@@ -13,14 +13,14 @@ from rawpeer import Answer, RawPeer
 from replicating import BEACON_NS, BUCKETS, Cluster, keys_in, plant, same
 
 from p2pkv import clock
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.operations.routing import Router
 from p2pkv.config import ClientConfig, Limits, NodeConfig
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas import copier, snapshots
-from p2pkv.replicas.copier import Copier
 from p2pkv.replication import Copy
+from p2pkv.server.replicas import copier, snapshots
+from p2pkv.server.replicas.copier import Copier
 from p2pkv.types import BucketId
 
 LIMITS = Limits(

@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS as MS
-from p2pkv.membership import hot_leases
-from p2pkv.membership.hot_leases import HotLeases
+from p2pkv.cluster.membership import hot_leases
+from p2pkv.cluster.membership.hot_leases import HotLeases
 from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
 from p2pkv.protocol.wire import Status
-from p2pkv.replicas.hot_leasing import Holder, HotLeaseGranter
-from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.state_machine import Journal, RequestOutcome
+from p2pkv.server.replicas.hot_leasing import Holder, HotLeaseGranter
+from p2pkv.server.replicas.local_replicas import Replicas
+from p2pkv.server.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.replication_log import Logs
 from p2pkv.testing.sim import node, plan, simulation

@@ -11,8 +11,8 @@ from test_anti_entropy import Compared
 
 from p2pkv.protocol.replica_messages import HARD_PIN
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.pin_check import PinCheck
-from p2pkv.replicas.state_machine import RequestOutcome
+from p2pkv.server.replicas.pin_check import PinCheck
+from p2pkv.server.replicas.state_machine import RequestOutcome
 from p2pkv.store.objects import RemovalReason
 
 KEYS = keys_in(0, 14)

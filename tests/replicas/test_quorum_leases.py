@@ -14,12 +14,12 @@ from nodeside import A, B, C, answered
 from replicating import AWAY_NS, BEACON_NS, BUCKETS, TERM_NS, Cluster, keys_in
 from xxhash import xxh3_64_intdigest
 
+from p2pkv.cluster.metadata.records import BucketChange, Meta, NodeRecord, View
 from p2pkv.errors import ProtocolError
-from p2pkv.placement.records import BucketChange, Meta, NodeRecord, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import ControlMessage, decode_lease_message, encode
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.replicas.quorum_leases import WITNESSES_PER_TERM, QuorumLeases
+from p2pkv.server.replicas.quorum_leases import WITNESSES_PER_TERM, QuorumLeases
 from p2pkv.types import BootId, Member
 
 K, L, ABSENT = keys_in(0, 3)
@@ -225,7 +225,7 @@ def test_lease_messages_per_second_are_bounded(outage: Outage, nodes: int) -> No
 def test_a_longer_lease_period_is_honored_after_the_cluster_shrinks(
     cluster: Cluster, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.replicas.quorum_leases.WITNESSES_PER_TERM", 1)
+    monkeypatch.setattr("p2pkv.server.replicas.quorum_leases.WITNESSES_PER_TERM", 1)
     outage.lose(A)
     assert cluster[B].get(K, any_copy=True) == [b"1"]
     outage.with_etcd.add(B)

@@ -13,12 +13,12 @@ from replicating import keys_in
 from test_anti_entropy import Compared, lose
 
 from p2pkv import ring
-from p2pkv.background.recency_sync import IN_USE_NS, RecencySync
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.hot_leasing import HotLeaseGranter
+from p2pkv.server.background.recency_sync import IN_USE_NS, RecencySync
+from p2pkv.server.replicas.hot_leasing import HotLeaseGranter
 
 VALUE = b"v" * 3000
 FITTING = 64 * KIB // 3072

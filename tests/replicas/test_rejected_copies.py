@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.replicas.rejected_copies import RejectedCopies, is_optional
+from p2pkv.server.replicas.rejected_copies import RejectedCopies, is_optional
 from p2pkv.types import Member
 
 

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from nodeside import MIB, MS, A, B, S, make_replicas, make_store, owned
 
-from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned
 from p2pkv.protocol.wire import Status
-from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.server.sessions import Sessions
+from p2pkv.server.replicas.local_replicas import Replicas
+from p2pkv.server.requests.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.types import BucketId, Member, Revision
 

@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from replicated import BEACON_NS, BUCKET, LEASE_NS, SLOW_NS, Cluster, Node, member
 
+from p2pkv.cluster.links.partitions import LinkVerdict
+from p2pkv.cluster.metadata.histories import following
+from p2pkv.cluster.metadata.provisional import RESET_AFTER_NS
+from p2pkv.cluster.metadata.records import BucketChange, NodeRecord, Versioned, View
 from p2pkv.config import local
-from p2pkv.placement.histories import following
-from p2pkv.placement.links import LinkVerdict
-from p2pkv.placement.provisional import RESET_AFTER_NS
-from p2pkv.placement.records import BucketChange, NodeRecord, Versioned, View
 from p2pkv.protocol.replica_messages import (
     LOG_ENTRIES_MAX,
     Beacon,

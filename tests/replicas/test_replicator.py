@@ -15,21 +15,21 @@ from nodeside import A, B, C
 from replicating import Cluster, Node, keys_in
 
 from p2pkv import clock
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.operations.routing import Router
+from p2pkv.cluster.links.link_monitor import LinkMonitor, LinkTimeouts
+from p2pkv.cluster.membership.timer_coalescing import TimerCoalescer
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.records import NodeRecord, View
 from p2pkv.config import ClientConfig, Limits, NodeConfig
-from p2pkv.drivers.async_driver import AsyncDriver
 from p2pkv.errors import ProtocolError
-from p2pkv.membership.timer_coalescing import TimerCoalescer
-from p2pkv.operations.routing import Router
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
-from p2pkv.placement.records import NodeRecord, View
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Beacon, ControlMessage, Grant, decode, encode
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.link_prober import LinkProber
-from p2pkv.replicas.pulling_peers import PullingPeers
-from p2pkv.replicas.replicator import Replicator
-from p2pkv.server.data_connections import DataServer
+from p2pkv.server.replicas.link_prober import LinkProber
+from p2pkv.server.replicas.pulling_peers import PullingPeers
+from p2pkv.server.replicas.replicator import Replicator
+from p2pkv.server.requests.data_connections import DataServer
 from p2pkv.store.replication_log import LogOptions
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import BootId

@@ -15,16 +15,16 @@ from dataside import DataNode, DataPeer, Wire
 from nodeside import KIB, MIB, PLAIN, A, B, S, leaked_bytes
 from rawclient import Greeted
 
+from p2pkv.calls.drivers.async_driver import AsyncDriver
+from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.async_driver import AsyncDriver
-from p2pkv.operations.routing import Router
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import PrepareAck, SyncSession
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.pulling_peers import WATCH_NS, PullingPeers
-from p2pkv.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, BatchSender
+from p2pkv.server.replicas.pulling_peers import WATCH_NS, PullingPeers
+from p2pkv.server.replicas.senders import BATCH_TIMEOUT_NS, BATCHES_MAX, BatchSender
 from p2pkv.store.arena import Arena
 from p2pkv.testing.waiting import until
 from p2pkv.transport.stream import PREFACE, SIZES, message

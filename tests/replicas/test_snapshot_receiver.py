@@ -12,8 +12,8 @@ from replicating import Cluster, Node
 
 from p2pkv.protocol.checksums import checksums_of
 from p2pkv.protocol.wire import Entry, Snapshot, Status
-from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.replication import Role
+from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store.objects import Object
 from p2pkv.types import BucketId, Member
 

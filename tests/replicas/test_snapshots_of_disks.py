@@ -8,15 +8,15 @@ import pytest
 from nodeside import A, B
 from storeside import KIB, PAGE, Keyed, S, named
 
-from p2pkv.disk.blocks import Block
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, IF_FREE, PIN_FOLLOWS, SyncSession
 from p2pkv.protocol.requests import Exchange, Reply
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
-from p2pkv.replicas.incoming_snapshot import Incoming
-from p2pkv.replicas.snapshots import OutgoingSnapshot, Wait
 from p2pkv.replication import Copy
+from p2pkv.server.replicas.incoming_snapshot import Incoming
+from p2pkv.server.replicas.snapshots import OutgoingSnapshot, Wait
+from p2pkv.store.disk.blocks import Block
 from p2pkv.store.objects import COLD
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions

@@ -14,7 +14,7 @@ from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Kind, Staged, Status
-from p2pkv.replicas import staged_values
+from p2pkv.server.replicas import staged_values
 from p2pkv.store.replication_log import Batch
 from p2pkv.types import BucketId, Member
 

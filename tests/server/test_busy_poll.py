@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pkv.server.busy_poll import BusyPoller
+from p2pkv.server.requests.busy_poll import BusyPoller
 
 
 @pytest.mark.parametrize(("burst", "least", "most"), [(2, 1, 100), (20, 1000, 1000)])

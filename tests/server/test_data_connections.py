@@ -32,8 +32,8 @@ from p2pkv.protocol.replica_messages import (
     Prepare,
 )
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
-from p2pkv.server.busy_poll import RECENT_REQUESTS, BusyPoller
-from p2pkv.server.events import Transport
+from p2pkv.server.requests.busy_poll import RECENT_REQUESTS, BusyPoller
+from p2pkv.server.requests.events import Transport
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import IF_ABSENT, Object
 from p2pkv.testing.waiting import until

@@ -17,15 +17,15 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import ring
 from p2pkv._native.index import Reader
+from p2pkv.calls.operations.routing import NOT_IN_MEMORY, THERE
 from p2pkv.clock import monotonic
-from p2pkv.disk.blocks import Block
-from p2pkv.operations.routing import NOT_IN_MEMORY, THERE
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import BATCH, WRITE_ONCE, SyncSession
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store import prefetches, recovery
 from p2pkv.store.arena import Arena
+from p2pkv.store.disk.blocks import Block
 from p2pkv.store.objects import RemovalReason
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions

@@ -12,8 +12,8 @@ from p2pkv.config import Limits
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
-from p2pkv.server.handlers import Handlers
-from p2pkv.server.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
+from p2pkv.server.requests.handlers import Handlers
+from p2pkv.server.requests.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
 from p2pkv.store import pages
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN
@@ -683,7 +683,7 @@ def test_alloc_reports_why_there_is_nothing_to_fill(host: Host) -> None:
 def test_too_many_allocations_of_one_session_are_refused(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.allocations.ALLOCS_MAX", 3)
+    monkeypatch.setattr("p2pkv.server.requests.allocations.ALLOCS_MAX", 3)
     answered(host.ask(Kind.ALLOC, wire.Alloc([b"a", b"b"], [1, 1], PLAIN)), Kind.ALLOCATED)
     body = wire.Alloc([b"c", b"d"], [1, 1], PLAIN)
     assert "more than 3 allocations" in refused(host, Kind.ALLOC, body, fault=Fault.NOT_READY)
@@ -1218,7 +1218,7 @@ def test_a_range_request_with_a_duplicate_bucket_is_rejected(
 def test_a_range_request_over_many_buckets_is_processed_in_chunks(
     host: Host, monkeypatch: pytest.MonkeyPatch, kind: Kind
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.ranges.BUCKETS_PER_CHUNK", 3)
+    monkeypatch.setattr("p2pkv.server.requests.ranges.BUCKETS_PER_CHUNK", 3)
     host.put({b"%d" % i: b"" for i in range(9)})
     left, rounds = [3, 0, 2, 1], []
     while left:
@@ -1235,7 +1235,7 @@ def test_a_range_request_over_many_buckets_is_processed_in_chunks(
 async def test_a_large_bucket_is_sorted_incrementally_and_never_within_a_page(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.server.ranges.KEYS_PER_CHUNK", 2)
+    monkeypatch.setattr("p2pkv.server.requests.ranges.KEYS_PER_CHUNK", 2)
     monkeypatch.setattr("p2pkv.store.store.SORT_STEPS", 2)
     keys = host.keys_in(0, 7)
     host.put(dict.fromkeys(keys, b""))

@@ -11,7 +11,7 @@ from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import Op, OpKind
 from p2pkv.protocol.wire import Fault, Kind, Status
-from p2pkv.server.large_puts import LargePuts
+from p2pkv.server.requests.large_puts import LargePuts
 
 SIZE, COUNT = 3 * MIB, 8192
 [KEY] = keys_in(0, 1)
@@ -53,7 +53,7 @@ class FullNode:
 
 @pytest.fixture
 def full(monkeypatch):
-    monkeypatch.setattr("p2pkv.server.large_puts.LARGE_BYTES", MIB)
+    monkeypatch.setattr("p2pkv.server.requests.large_puts.LARGE_BYTES", MIB)
     with ExitStack() as stack, Cluster(stack, arena_bytes=8 * MIB) as cluster:
         cluster.start(A, B, buckets=(0, 1))
         yield lambda member, sender=None: FullNode(cluster[member], cluster.now, sender)

@@ -6,7 +6,7 @@ import pytest
 from nodeside import A, B, C
 from replicating import BUCKETS, Cluster, Writing, keys_in, plant
 
-from p2pkv.operations.pruning import skippable
+from p2pkv.calls.operations.pruning import skippable
 from p2pkv.protocol import wire
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import PRUNING_NS, Kind

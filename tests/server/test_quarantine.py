@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2pkv.server.quarantine import ARENA_DIVISOR, TICK_MAX_NS, Quarantine
+from p2pkv.server.requests.quarantine import ARENA_DIVISOR, TICK_MAX_NS, Quarantine
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.store.store import Store

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
-from p2pkv.background import revocations
 from p2pkv.config import NodeConfig, build
 from p2pkv.protocol import tenants
+from p2pkv.server.background import revocations
 
 CONFIG = build(NodeConfig, {"cluster": "c", "node_id": "n0"})
 RECORD = tenants.added(tenants.Tenants(), "a", bytes(5), **tenants.accepting(7))

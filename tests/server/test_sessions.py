@@ -10,7 +10,7 @@ from nodeside import MIB, MS, B, S, holds_of, leaked_bytes, make_store, stored
 from seeds import amount
 
 from p2pkv.protocol.wire import CANCELS_MAX, Kind, Status, Statuses
-from p2pkv.server.sessions import CANCELLED, FORGOTTEN, Allocation, Session, Sessions
+from p2pkv.server.requests.sessions import CANCELLED, FORGOTTEN, Allocation, Session, Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN, Object
 from p2pkv.store.pins import KeyPins

@@ -15,8 +15,8 @@ from p2pkv.clock import monotonic
 from p2pkv.config import Limits
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Checksums, Fault, Kind, PutOptions, Status
-from p2pkv.server.frontend import Frontend
-from p2pkv.server.sessions import ALLOCS_MAX
+from p2pkv.server.requests.frontend import Frontend
+from p2pkv.server.requests.sessions import ALLOCS_MAX
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import extent_bytes
 from p2pkv.testing.waiting import until
@@ -300,7 +300,7 @@ async def test_rdma_writers_are_refused_only_while_the_quarantine_is_full(node, 
 
 @pytest.fixture
 async def stepping(arena, monkeypatch):
-    monkeypatch.setattr("p2pkv.server.core.TURN_BYTES", 1001)
+    monkeypatch.setattr("p2pkv.server.requests.core.TURN_BYTES", 1001)
     async with DataNode(arena, threads=0, arriving=Checksums.ALL) as node:
         node.store.take_pages(arena.size)
         async with Writer(node) as large, Writer(node) as small:

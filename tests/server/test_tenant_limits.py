@@ -16,9 +16,9 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of, session_mark
 from p2pkv.protocol.wire import Fault, Kind
-from p2pkv.server.events import Transport
-from p2pkv.server.held_memory_quota import Held, HeldMemoryQuota, weight_of
-from p2pkv.server.sessions import Sessions
+from p2pkv.server.requests.events import Transport
+from p2pkv.server.requests.held_memory_quota import Held, HeldMemoryQuota, weight_of
+from p2pkv.server.requests.sessions import Sessions
 from p2pkv.store.arena import Arena
 from p2pkv.testing.waiting import until
 from p2pkv.transport.cluster_key import KeyFile, tenant_keys

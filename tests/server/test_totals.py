@@ -7,7 +7,7 @@ from nodeside import KIB, Host, answered
 from tiered import Tiered
 
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.operations import totals
+from p2pkv.calls.operations import totals
 from p2pkv.protocol import wire
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.protocol.wire import Group, Kind, PutOptions
@@ -97,7 +97,7 @@ async def test_expired_values_and_tenants_values_are_left_out(host):
 async def test_a_disk_with_more_groups_than_fit_into_a_response_is_summed_exactly(
     host, monkeypatch
 ):
-    monkeypatch.setattr("p2pkv.server.totals.WORK_NS", 1 << 62)
+    monkeypatch.setattr("p2pkv.server.requests.totals.WORK_NS", 1 << 62)
     for number in range(2500):
         host.write_to_disk(b"%d/key" % number, b"")
         host.work()
@@ -108,7 +108,7 @@ async def test_a_disk_with_more_groups_than_fit_into_a_response_is_summed_exactl
 
 
 async def test_a_large_memory_is_summed_in_steps_and_a_request_may_be_repeated(monkeypatch):
-    monkeypatch.setattr("p2pkv.server.totals.WORK_NS", 0)
+    monkeypatch.setattr("p2pkv.server.requests.totals.WORK_NS", 0)
     with Arena.create(2048 * KIB, prefault=True) as arena:
         host = Host(arena, metadata_limit_bytes=4096 * KIB)
         for start in range(0, 5000, 10):

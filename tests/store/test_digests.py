@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from nodeside import MIB, A, B, C, make_store
 from replicating import Cluster, Node, keys_in, plant
 
-from p2pkv.replicas.state_machine import RequestOutcome
+from p2pkv.server.replicas.state_machine import RequestOutcome
 from p2pkv.store.arena import Arena
 from p2pkv.store.digests import (
     NOTES_MAX,

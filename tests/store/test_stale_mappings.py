@@ -11,9 +11,9 @@ from storeside import KIB, MIB, PAGE, Keyed, named, value_of
 
 from p2pkv.config import NodeConfig, build
 from p2pkv.host import mapping_locks
-from p2pkv.lifecycle.final_shutdown import FinalShutdown
-from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol import wire
+from p2pkv.server.lifecycle.final_shutdown import FinalShutdown
+from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.store.objects import Object
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.stale_mappings import StaleMappings

@@ -8,15 +8,15 @@ import pytest
 from storeside import KIB, PAGE, Keyed, S, named
 
 from p2pkv.clock import monotonic
-from p2pkv.disk.blocks import Block
-from p2pkv.disk.folders import open_disk
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.protocol.requests import Exchange, Pause, Reply
 from p2pkv.protocol.wire import Kind
-from p2pkv.replicas.snapshots import CutOver, OutgoingSnapshot
 from p2pkv.replication import Copy
+from p2pkv.server.replicas.snapshots import CutOver, OutgoingSnapshot
 from p2pkv.store.digests import key_hash
+from p2pkv.store.disk.blocks import Block
+from p2pkv.store.disk.folders import open_disk
 from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL

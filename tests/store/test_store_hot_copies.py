@@ -6,7 +6,7 @@ from storeside import KIB, MIB, Keyed, value_of
 from p2pkv._native.index import Reader
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.protocol.wire import HotLease
-from p2pkv.replicas.hot_leasing import Holder
+from p2pkv.server.replicas.hot_leasing import Holder
 
 SIZE = 8 * KIB - 64
 """Of which 128 fill a MiB."""

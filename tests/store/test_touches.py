@@ -5,9 +5,9 @@ from storeside import KIB, Keyed
 
 from p2pkv.adapters.keys import OVERFLOW_HOME_MIN, placed_tag
 from p2pkv.clock import SECOND_NS
-from p2pkv.monitoring.lifetimes import Lifetimes
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.wire import Touching, TouchSpan
+from p2pkv.server.monitoring.lifetimes import Lifetimes
 
 PAGES = 16
 ONE, OTHER = 1, 2

@@ -12,10 +12,10 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from p2pkv.calls.operations.registered_memory import check_mapped
+from p2pkv.calls.tensors import cuda
 from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
-from p2pkv.operations.registered_memory import check_mapped
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.fakecuda.library import BATCH_COPIES_MAX

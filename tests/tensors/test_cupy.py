@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from ways import WAYS, a_client, a_node
 
+from p2pkv.calls.tensors import staging
+from p2pkv.calls.tensors.header import FLOAT4_PAIR, TensorHeader
 from p2pkv.errors import InvalidArgument
-from p2pkv.tensors import staging
-from p2pkv.tensors.header import FLOAT4_PAIR, TensorHeader
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.fakecuda.cupy_shim import contents, installed
 

@@ -14,10 +14,10 @@ from test_direct_copies import LIMITS, a_gpu, kinds, near, numbers
 from ways import KIB, a_client, a_node
 
 from p2pkv import Client, NodeThread
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.tensors import staging
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, DeviceError, InvalidArgument, OutOfRange, TooLarge
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.tensors import staging
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda
 
 pytestmark = pytest.mark.processes

@@ -16,11 +16,11 @@ import pytest
 from ways import KIB, MIB, a_client, a_node
 
 from p2pkv import Client, NodeThread
+from p2pkv.calls.operations.routing import ASK
+from p2pkv.calls.tensors import cuda, gpu_arena, staging
+from p2pkv.calls.tensors.cuda import Run
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import BatchError, DeviceError, TensorMismatch
-from p2pkv.operations.routing import ASK
-from p2pkv.tensors import cuda, gpu_arena, staging
-from p2pkv.tensors.cuda import Run
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 

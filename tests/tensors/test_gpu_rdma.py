@@ -20,9 +20,9 @@ from test_direct_copies import a_gpu, numbers
 from ways import KIB, MIB, Blocking
 
 from p2pkv import Client
+from p2pkv.calls.tensors import staging
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, TensorMismatch, TooLarge
-from p2pkv.tensors import staging
 from p2pkv.testing.fakecuda import FakeArray, FakeCuda, register_as_host
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from ways import KIB, MIB, WAYS, a_client, a_node
 
+from p2pkv.calls.tensors import arrays
 from p2pkv.errors import InvalidArgument
 from p2pkv.protocol.buffers import bytes_of
-from p2pkv.tensors import arrays
 from p2pkv.transport.shared_memory import SharedArena
 
 pytestmark = [pytest.mark.processes, pytest.mark.filterwarnings("ignore")]

@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from p2pkv.calls.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.config import NodeConfig, build
 from p2pkv.host import mapping_locks
-from p2pkv.lifecycle.warm_restart import WarmRestart
 from p2pkv.protocol.arena_layout import BEHIND
+from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.store import kept_memory
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
-from p2pkv.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena

@@ -26,6 +26,9 @@ from seeds import amount
 from ways import KIB, MIB, WAYS, a_client, a_node
 
 from p2pkv import NodeThread
+from p2pkv.calls.tensors import arrays, cuda, dlpack, staging
+from p2pkv.calls.tensors.header import ITEMSIZES, PREFIX, TensorHeader, decode
+from p2pkv.calls.tensors.layouts import Layout, packed
 from p2pkv.errors import (
     BatchError,
     ClosedClient,
@@ -38,9 +41,6 @@ from p2pkv.errors import (
 )
 from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import arrays, cuda, dlpack, staging
-from p2pkv.tensors.header import ITEMSIZES, PREFIX, TensorHeader, decode
-from p2pkv.tensors.layouts import Layout, packed
 from p2pkv.testing.fakecuda import FakeCuda, synchronize
 
 try:

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from p2pkv import ring
+from p2pkv.cluster.metadata.records import BucketRecord, Meta, NodeRecord, Versioned, View
 from p2pkv.config import EtcdConfig
 from p2pkv.errors import ConfigError
-from p2pkv.placement.records import BucketRecord, Meta, NodeRecord, Versioned, View
 from p2pkv.testing.failover import Plan, shortcomings, unavailable
 from p2pkv.testing.faultplan import (
     DURATIONS_S,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from test_judge import FAILED, get, if_absent, put
 
-from p2pkv.operations.node_health import REST_MAX_NS
+from p2pkv.calls.operations.node_health import REST_MAX_NS
 from p2pkv.ring import bucket_of
 from p2pkv.testing.failover import shortcomings
 from p2pkv.testing.faultplan import FaultKind

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from replicated import BUCKET, LEASE_NS, Cluster, member
 
-from p2pkv.placement.records import EtcdHistory, Versioned, View
+from p2pkv.cluster.metadata.records import EtcdHistory, Versioned, View
 from p2pkv.protocol.replica_messages import NewEpoch, SyncSession
 
 

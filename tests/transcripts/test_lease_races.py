@@ -9,10 +9,10 @@ from replicating import Cluster, keys_in
 from storeside import mapped
 
 from p2pkv._native.index import Reader
-from p2pkv.membership.hot_leases import HOT_LEASE_NS
-from p2pkv.membership.read_leases import RATE_ERROR
+from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
+from p2pkv.cluster.membership.read_leases import RATE_ERROR
 from p2pkv.protocol.wire import Status
-from p2pkv.replicas.hot_leasing import Holder, HotLeaseGranter
+from p2pkv.server.replicas.hot_leasing import Holder, HotLeaseGranter
 
 [KEY] = keys_in(0, 1)
 NEVER = 1 << 62

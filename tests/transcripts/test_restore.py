@@ -6,9 +6,9 @@ import msgspec
 import pytest
 from replicated import BEACON_NS, BUCKET, SLOW_NS, Cluster
 
-from p2pkv.placement.histories import following, replaces, written_back
-from p2pkv.placement.provisional import RESET_AFTER_NS
-from p2pkv.placement.records import BucketRecord, NodeRecord, Versioned, View
+from p2pkv.cluster.metadata.histories import following, replaces, written_back
+from p2pkv.cluster.metadata.provisional import RESET_AFTER_NS
+from p2pkv.cluster.metadata.records import BucketRecord, NodeRecord, Versioned, View
 from p2pkv.protocol.replica_messages import WRITE_ONCE, Op, OpKind
 from p2pkv.types import BootId, NodeId, Revision
 

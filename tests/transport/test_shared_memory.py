@@ -12,9 +12,9 @@ from dataside import PEER, get, put
 from storeside import Keyed, S
 
 from p2pkv._native.index import Reader
+from p2pkv.calls.drivers.shared_index import LocalIndexes
 from p2pkv.clock import monotonic
 from p2pkv.config import ClientConfig
-from p2pkv.drivers.shared_index import LocalIndexes
 from p2pkv.errors import ProtocolError
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request

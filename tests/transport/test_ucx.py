@@ -35,7 +35,7 @@ from p2pkv.errors import (
     ProtocolError,
     TooLarge,
 )
-from p2pkv.server.pulls import SILENCES_PER_SLOW
+from p2pkv.server.requests.pulls import SILENCES_PER_SLOW
 from p2pkv.testing.waiting import TIMEOUT_S, until
 from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.ucx_library import doctor, options_for

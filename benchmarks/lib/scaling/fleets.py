@@ -21,10 +21,10 @@ from typing import Any
 from lib.scaling import simulated
 from lib.scaling.simulated import name_of, reads_in
 from p2pkv import ring
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Meta
 from p2pkv.config import FLEET_BUCKETS, NodeConfig, default, replace
 from p2pkv.host.node_lock import remove_stale_locks
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.records import BucketChange, BucketRecord, Meta
 from p2pkv.testing.cluster import FAST, Cluster, NodeProcess
 from p2pkv.transport.cluster_key import Key, render
 from p2pkv.types import BootId, BucketId, Epoch, Member, Revision

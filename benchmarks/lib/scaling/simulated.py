@@ -27,15 +27,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pkv import clock
+from p2pkv.cluster.membership.fencing import HEARTBEAT
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.bucket_index import BucketIndex
+from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.records import NodeRecord, Versioned, View
 from p2pkv.config import NodeConfig, default
 from p2pkv.host import node_lock
-from p2pkv.membership.fencing import HEARTBEAT
 from p2pkv.node import Node
 from p2pkv.node_thread import new_event_loop
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.bucket_index import BucketIndex
-from p2pkv.placement.cluster_view import ClusterView
-from p2pkv.placement.records import NodeRecord, Versioned, View
 from p2pkv.store import arena
 from p2pkv.transport.datagrams import GossipSocket
 from p2pkv.types import BootId, BucketId, Member, NodeId

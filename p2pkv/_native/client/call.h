@@ -3,7 +3,7 @@
  *
  * It does no failure handling. If a node is slow, a connection fails, a signal arrives, or a
  * response needs further action such as a retry, the call stops, even in the middle of a message.
- * Python then continues the same request on the same connection (drivers/fast_path.py). */
+ * Python then continues the same request on the same connection (calls/drivers/fast_path.py). */
 #pragma once
 #include "client_api.h"
 #include "rdma/rdma.h"

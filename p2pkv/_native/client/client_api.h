@@ -66,7 +66,7 @@ typedef struct {
      * whole timeout, since Python could not resume a transfer. */
     int64_t time_parts;
     /* The remaining fields are for hedged reads, in which a get queries another replica if the
-     * primary is slow (operations/hedging.py). */
+     * primary is slow (calls/operations/hedging.py). */
     /* If this is not 0, a get sleeps at most this long before Python takes over, which may query
      * another replica. */
     int64_t overdue_ns;

@@ -11,7 +11,7 @@
 
 enum { ROUTES, KIND, KEYS, BUFFERS, RANGES, POOLS, OPTIONS, REQUEST, WAIT_NS, ARGUMENTS };
 
-/* drivers/fast_path.py adds this bit to a put's message kind if each value may be a list of
+/* calls/drivers/fast_path.py adds this bit to a put's message kind if each value may be a list of
  * buffers. */
 enum { IN_PARTS = 1 << 8 };
 

@@ -6,7 +6,7 @@
 enum { P2PKV_ALLOCS_MAX = 65536 };
 
 /* The store, sessions, limits and counters with which native code serves a node's requests. Python
- * fills this in (server/core.py). */
+ * fills this in (server/requests/core.py). */
 struct p2pkv_service {
     struct p2pkv_store *store;
     struct p2pkv_sessions *sessions;
@@ -20,7 +20,7 @@ struct p2pkv_service {
     uint64_t turn_bytes;
     /* Whether native threads may serve an RDMA writer's ALLOC without Python's approval. They reset
      * it to 0 when they quarantine memory, because Python must then check whether the quarantine is
-     * full (server/quarantine.py). It changes while threads run. */
+     * full (server/requests/quarantine.py). It changes while threads run. */
     uint32_t admits_remote;
     /* The number of arena ranges (extents) allocated for clients to write directly, and how many of
      * them were for RDMA writers on other hosts. Both change only under the store's lock. */

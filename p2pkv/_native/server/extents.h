@@ -9,7 +9,7 @@
  * reference to each extent from its ALLOC until the client lists it in a COMMIT or ABORT, or the
  * connection closes. If the allocation expires or its bucket is dropped, the commit fails, but the
  * memory is not freed early. Extents that RDMA writes may reach even after an ABORT or a close are
- * *quarantined*: server/quarantine.py delays their reuse.
+ * *quarantined*: server/requests/quarantine.py delays their reuse.
  *
  * The caller holds the store's lock for all functions that take `service`. */
 

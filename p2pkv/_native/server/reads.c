@@ -7,8 +7,8 @@
  * arena. */
 enum { LOCATE_MIN = 8 << 10 };
 /* When Python rejects a key, it adds this bit to the status if the local replica has a quorum read
- * lease (server/admission.py). Under that lease no failover can happen, so the replica may still
- * serve a hit to a read with `any_copy`. */
+ * lease (server/requests/admission.py). Under that lease no failover can happen, so the replica may
+ * still serve a hit to a read with `any_copy`. */
 enum { QUORUM_LEASED = 0x80 };
 
 /* Returns true if the local replica may serve the key to a read with `any_copy`, although this node

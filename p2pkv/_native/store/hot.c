@@ -1,5 +1,5 @@
 /* Hot-key replication: stores hot copies of other nodes' values, and tracks which local keys have
- * hot copies elsewhere. See membership/hot_leases.py.
+ * hot copies elsewhere. See cluster/membership/hot_leases.py.
  *
  * Hot copies are stored in an extra bucket that is never open, so logs, scans, digests and the disk
  * ignore them. A hot copy's `expires_at` is the expiry of its lease. The copy is kept after that

@@ -2,7 +2,7 @@
 #define P2PKV_PIECES_H
 
 /* Builds and stores the *pieces* in which a bucket's values move to another node (a *learner*).
- * replicas/snapshots.py has the protocol. The caller holds the store's lock. */
+ * server/replicas/snapshots.py has the protocol. The caller holds the store's lock. */
 
 #include "store.h"
 

@@ -1,4 +1,4 @@
-/* Finds the buckets that a scan or a range deletion need not visit. server/pruning.py says how they
+/* Finds the buckets that a scan or a range deletion need not visit. server/requests/pruning.py says how they
  * are used. */
 
 #include "key_paths.h"

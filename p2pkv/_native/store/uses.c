@@ -1,4 +1,4 @@
-/* Propagates reference bits from a primary to its backups. See background/recency_sync.py.
+/* Propagates reference bits from a primary to its backups. See server/background/recency_sync.py.
  *
  * This adds no work to reads. A sweep compares each reference bit with `reported`, its last
  * propagated value, and collects the keys for which they differ. A reference bit holds the second

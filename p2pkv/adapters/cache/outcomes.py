@@ -8,8 +8,8 @@ from operator import is_
 from typing import Any
 
 from p2pkv import errors
+from p2pkv.calls.operations.arguments import Key
 from p2pkv.errors import BatchError, P2PKVError
-from p2pkv.operations.arguments import Key
 
 TROUBLE = (
     errors.Unreachable,

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from p2pkv.adapters import logs
 from p2pkv.adapters.cache.hits import REPORT_NS
 from p2pkv.adapters.cache.usage import Reporter
-from p2pkv.monitoring.formatting import savings_in_words
+from p2pkv.server.monitoring.formatting import savings_in_words
 
 log = logs.logger(__name__)
 

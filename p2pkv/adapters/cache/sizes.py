@@ -10,9 +10,9 @@ from contextlib import suppress
 from operator import index
 from typing import Any
 
+from p2pkv.calls.operations.piece_tables import is_block
+from p2pkv.calls.operations.registered_memory import is_place
 from p2pkv.errors import InvalidArgument
-from p2pkv.operations.piece_tables import is_block
-from p2pkv.operations.registered_memory import is_place
 from p2pkv.protocol.buffers import bytes_of
 
 

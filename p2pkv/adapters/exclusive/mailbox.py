@@ -1,7 +1,8 @@
 """An engine's mailbox, through which it exchanges the messages of recalls with other engines.
 
-The mailbox is on a node (``server/mailboxes.py``), under a key with the engine's id. That id is in
-the engine's directory entries. One thread waits for messages, and others send in the background.
+The mailbox is on a node (``server/requests/mailboxes.py``), under a key with the engine's id. That
+id is in the engine's directory entries. One thread waits for messages, and others send in the
+background.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.exclusive.recalls import Message
+from p2pkv.calls.operations import mailboxes
 from p2pkv.client_access import ClientAccess
 from p2pkv.errors import P2PKVError
-from p2pkv.operations import mailboxes
 
 log = logs.logger(__name__)
 

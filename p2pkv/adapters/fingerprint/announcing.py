@@ -26,9 +26,9 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.failure_log import REMIND_NS, FailureLog
 from p2pkv.adapters.fingerprint.settings import differences, shown
 from p2pkv.adapters.keys import Fingerprint
+from p2pkv.calls.operations.neighbourhood import NEIGHBOURS
 from p2pkv.client import Client
 from p2pkv.errors import ConfigError, P2PKVError, PermissionDenied
-from p2pkv.operations.neighbourhood import NEIGHBOURS
 
 log = logs.logger(__name__)
 

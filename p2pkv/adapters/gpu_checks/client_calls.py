@@ -21,9 +21,9 @@ from p2pkv.adapters.gpu_checks.copies import dma_rates, sizes
 from p2pkv.adapters.gpu_checks.rank import GpuRank, is_direct, on_new_thread
 from p2pkv.adapters.gpu_checks.registering import register_all
 from p2pkv.async_client import AsyncClient
+from p2pkv.calls.tensors import staging
 from p2pkv.client import Client
 from p2pkv.commands.gpu.plan import KIB, MIB
-from p2pkv.tensors import staging
 from p2pkv.transport.rdma.routes import rdma_of
 from p2pkv.transport.rdma.ucx_library import options_for
 

@@ -12,8 +12,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from typing import Any, Protocol, cast
 
+from p2pkv.calls.tensors import cuda
 from p2pkv.errors import ConfigError, DeviceError
-from p2pkv.tensors import cuda
 
 PRODUCT_SHAPE = 4096, 8192, 8192
 """The (m, k, n) of a matmul that takes about 1 ms on an H100, like those in a large prefill."""

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from p2pkv.adapters.gpu_checks import frameworks
+from p2pkv.calls.tensors import gpu_arena, staging
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.commands.connection import client_config
 from p2pkv.commands.gpu.plan import CLUSTER, LIMITS, GpuSetup
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded
-from p2pkv.tensors import gpu_arena, staging
 
 T = TypeVar("T")
 

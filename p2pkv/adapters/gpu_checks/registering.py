@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from p2pkv.adapters.gpu_checks.frameworks import as_engine
 from p2pkv.adapters.gpu_checks.rank import GpuRank, comes_true, on_new_thread
+from p2pkv.calls.tensors import gpu_arena
+from p2pkv.calls.tensors.registrar import ArenaRegistrar
 from p2pkv.client import Client
 from p2pkv.commands.gpu.plan import GIB
 from p2pkv.errors import DeadlineExceeded
-from p2pkv.tensors import gpu_arena
-from p2pkv.tensors.registrar import ArenaRegistrar
 
 IDLE_S, REGISTERING_S = 0.5, 10.0
 """How long kernel launches are timed before and, at most, during memory registration."""

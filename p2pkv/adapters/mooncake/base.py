@@ -16,12 +16,12 @@ from p2pkv.adapters.mooncake.engines import ScopeOf, as_they_are
 from p2pkv.adapters.mooncake.memory import CallerMemory
 from p2pkv.adapters.mooncake.types import ReplicateConfig, SoftPinAction
 from p2pkv.adapters.third_party import Scope
+from p2pkv.calls.operations.arguments import PinRules
+from p2pkv.calls.tensors.device_buffers import COPY_STREAM
 from p2pkv.config import Limits
 from p2pkv.errors import InvalidArgument, P2PKVError
-from p2pkv.operations.arguments import PinRules
 from p2pkv.protocol.buffers import bytes_of
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
-from p2pkv.tensors.device_buffers import COPY_STREAM
 
 log = logs.logger("p2pkv.adapters.mooncake")
 

@@ -9,11 +9,11 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from p2pkv.adapters import logs
+from p2pkv.cluster.metadata.authority import discover
 from p2pkv.config import ClientConfig, NodeConfig, config_sources, load
 from p2pkv.errors import ConfigError
 from p2pkv.host.node_lock import NodeIdInUse
 from p2pkv.node_thread import NodeThread
-from p2pkv.placement.authority import discover
 from p2pkv.transport.cluster_key import KeyFile
 
 log = logs.logger("p2pkv.adapters.mooncake")

@@ -1,8 +1,8 @@
 """Registers the GPU memory of Mooncake's callers, and translates its addresses for the client.
 
-The client's GPU paths move the bytes (``tensors/device_calls.py``). Mooncake knows nothing of CUDA
-streams: its callers synchronize before a put, and use the data as soon as a get returns. So all
-copies run on ``COPY_STREAM``, where they neither wait for kernels nor join a graph capture.
+The client's GPU paths move the bytes (``calls/tensors/device_calls.py``). Mooncake knows nothing of
+CUDA streams: its callers synchronize before a put, and use the data as soon as a get returns. So
+all copies run on ``COPY_STREAM``, where they neither wait for kernels nor join a graph capture.
 
 This code has run only on a mock GPU.
 
@@ -22,17 +22,17 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from p2pkv.adapters.mooncake.options import REGISTERED_VARIABLE
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.operations.registered_memory import DevicePool
+from p2pkv.calls.tensors import arrays, cuda
+from p2pkv.calls.tensors.device_buffers import COPY_STREAM, of_parts
+from p2pkv.calls.tensors.header import TensorHeader
+from p2pkv.calls.tensors.page_tables import registration_limit
+from p2pkv.calls.tensors.registrar import ArenaRegistrar
+from p2pkv.calls.tensors.staging import Uploads, keep_stages
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.operations.registered_memory import DevicePool
-from p2pkv.tensors import arrays, cuda
-from p2pkv.tensors.device_buffers import COPY_STREAM, of_parts
-from p2pkv.tensors.header import TensorHeader
-from p2pkv.tensors.page_tables import registration_limit
-from p2pkv.tensors.registrar import ArenaRegistrar
-from p2pkv.tensors.staging import Uploads, keep_stages
 
 CONCURRENT_CALLS = 8
 """Staging buffers are kept for this many calls. SGLang's linker makes five at a time."""

@@ -11,12 +11,12 @@ from numbers import Integral
 from typing import Any
 
 from p2pkv.adapters.mooncake.gpu_memory import GpuMemory
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.operations.registered_memory import RegisteredMemory, check_mapped, is_place
+from p2pkv.calls.tensors import cuda
 from p2pkv.client import Client
 from p2pkv.errors import InvalidArgument
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.operations.registered_memory import RegisteredMemory, check_mapped, is_place
 from p2pkv.protocol.buffers import address_of
-from p2pkv.tensors import cuda
 
 Memory = memoryview | list[Any] | tuple[int, PieceTable]
 """A value's memory as the client takes it: views of host memory, and addresses on GPUs."""

@@ -5,8 +5,8 @@ normally go to a node on the engine's host. They go to another host if no local 
 or if the local node is full and memory elsewhere is underused (*overflow*).
 
 To detect underused memory, each node reports how long a new value is expected to stay in its memory
-(``monitoring/lifetimes.py``). A node's *turnover* is the cluster's average lifetime divided by that
-node's lifetime, so a node with a turnover of 2 evicts blocks at half the usual age.
+(``server/monitoring/lifetimes.py``). A node's *turnover* is the cluster's average lifetime divided
+by that node's lifetime, so a node with a turnover of 2 evicts blocks at half the usual age.
 
 Does no I/O.
 """

@@ -27,8 +27,8 @@ from p2pkv.adapters.placement.directory import NOWHERE, RUNS_BACK, DirectoryEntr
 from p2pkv.adapters.placement.homes import OwnHomes
 from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.search_plan import BlockQuery, Search, SearchPlan
+from p2pkv.calls.operations.routing import ASK, NOT_IN_MEMORY, THERE
 from p2pkv.errors import DeadlineExceeded, P2PKVError
-from p2pkv.operations.routing import ASK, NOT_IN_MEMORY, THERE
 
 ENTRIES_PART = 0.4
 """A directory read may use this fraction of the lookup's remaining time. If one node is

@@ -31,7 +31,7 @@ from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
-from p2pkv.operations.disk_admission import PromptSpan
+from p2pkv.calls.operations.disk_admission import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 RUN_TOKENS = 1024

@@ -18,7 +18,7 @@ from functools import partial
 
 from p2pkv.adapters.placement.touches import Toucher
 from p2pkv.adapters.sglang.disk_admission import PAGES_MAX, QUIET_S
-from p2pkv.operations.touches import Prompts
+from p2pkv.calls.operations.touches import Prompts
 
 GROWTH = 1.25
 """A prompt's recency is updated again once it has grown by this factor. All updates of a request

@@ -33,7 +33,7 @@ _FOUND_IN = {
 def __getattr__(name: str) -> Any:
     if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from p2pkv.engine_versions import importing  # Every engine imports this package.
+    from p2pkv.engine_fit.versions import importing  # Every engine imports this package.
 
     with importing("vllm", name):
         return getattr(import_module(_FOUND_IN[name]), name)

@@ -22,9 +22,9 @@ from p2pkv.adapters.placement.touches import spans_of
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
 from p2pkv.adapters.vllm.metadata import Run
+from p2pkv.calls.operations.disk_admission import PromptOffer, PromptSpan
+from p2pkv.calls.operations.touches import Prompts
 from p2pkv.errors import P2PKVError
-from p2pkv.operations.disk_admission import PromptOffer, PromptSpan
-from p2pkv.operations.touches import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
-from p2pkv.monitoring.formatting import size
+from p2pkv.server.monitoring.formatting import size
 
 GpuRow = dict[str, Any]
 

@@ -17,8 +17,8 @@ import tempfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from p2pkv.cluster.etcd.term_files import AUTHORITY_NAME, CERTIFIED_ADDRESS
 from p2pkv.commands.hosts.programs import run
-from p2pkv.etcd.term_files import AUTHORITY_NAME, CERTIFIED_ADDRESS
 
 AUTHORITY_DAYS = 36500
 """The CA certificate's validity. It is 100 years, because the CA is never renewed."""

@@ -10,6 +10,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from p2pkv.cluster.etcd.term_files import RECORDS_FILE, TermFiles, can_move
+from p2pkv.cluster.metadata.local_metadata import LocalMetadata
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.hosts import addresses, certificates, own_etcd
 from p2pkv.commands.hosts.installation import AUTHORITY_KEY, SHARED_FILES, Installation
 from p2pkv.commands.hosts.services import services_of
@@ -17,9 +20,6 @@ from p2pkv.commands.hosts.ticket import JoinTicket
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.etcd.term_files import RECORDS_FILE, TermFiles, can_move
-from p2pkv.placement.local_metadata import LocalMetadata
-from p2pkv.placement.records import View
 
 
 def make(host: Installation, config: NodeConfig) -> None:

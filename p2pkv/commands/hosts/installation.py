@@ -17,12 +17,12 @@ from typing import NamedTuple
 import msgspec
 import typer
 
+from p2pkv.cluster.etcd.term_files import PEERS_FILE, RECORDS_FILE, TERM_FILE, folder_of_notes
+from p2pkv.cluster.etcd.terms import Term
 from p2pkv.commands.hosts.programs import run
 from p2pkv.commands.output import USAGE, Failure, say
 from p2pkv.commands.secret_files import write_mounted_secret, write_secret
 from p2pkv.config import host_files
-from p2pkv.etcd.term_files import PEERS_FILE, RECORDS_FILE, TERM_FILE, folder_of_notes
-from p2pkv.etcd.terms import Term
 
 ETCD_ACCOUNT = "p2pkv-etcd"
 """The account that runs etcd. The node runs with its group, to read etcd's TLS key."""
@@ -119,7 +119,7 @@ class InstallRecord(msgspec.Struct, frozen=True, kw_only=True):
     etcd_program: str = ""
     """The path of the etcd binary that this host runs, or "" if it runs no etcd."""
     etcd_term: Term = msgspec.field(default_factory=Term)
-    """The term (``etcd/terms.py``) of the etcd that runs, or last ran, on this host."""
+    """The term (``cluster/etcd/terms.py``) of the etcd that runs, or last ran, on this host."""
     has_node: bool = True
     is_complete: bool = False
     """False until all files are written. No process is started before that."""

@@ -7,6 +7,8 @@ import os
 import time
 from contextlib import suppress
 
+from p2pkv.cluster.etcd.term_files import term_of
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands import survey
 from p2pkv.commands.drain import (
     POLL_S,
@@ -31,11 +33,9 @@ from p2pkv.commands.hosts.services import services_of
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, say
 from p2pkv.config import NodeConfig, host_files
 from p2pkv.errors import AuthorityUnavailable, ConfigError, P2PKVError
-from p2pkv.etcd.term_files import term_of
 from p2pkv.host.node_lock import remove_stale_locks
-from p2pkv.lifecycle.other_clusters import has_other_etcd
-from p2pkv.monitoring.formatting import counted
-from p2pkv.placement.records import View
+from p2pkv.server.lifecycle.other_clusters import has_other_etcd
+from p2pkv.server.monitoring.formatting import counted
 from p2pkv.store import arena, kept_memory
 from p2pkv.types import NodeId
 

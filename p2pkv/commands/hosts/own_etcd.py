@@ -10,6 +10,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from p2pkv.cluster.etcd.term_files import can_move
+from p2pkv.cluster.etcd.terms import Term, highest
+from p2pkv.cluster.metadata.provisional import has_provisional_records
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
 from p2pkv.commands.hosts import addresses, certificates, settings
@@ -30,12 +34,8 @@ from p2pkv.commands.hosts.services import (
 from p2pkv.commands.output import MISS, UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.etcd.term_files import can_move
-from p2pkv.etcd.terms import Term, highest
 from p2pkv.etcd_server import ENVIRONMENT, find_etcd, is_sound
-from p2pkv.lifecycle.term_exchange import TermExchange
-from p2pkv.placement.provisional import has_provisional_records
-from p2pkv.placement.records import View
+from p2pkv.server.lifecycle.term_exchange import TermExchange
 
 ETCD_START_S = 120.0
 """A new etcd may take this long from opening its port to its first response."""

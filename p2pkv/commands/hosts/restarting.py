@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 
+from p2pkv.cluster.etcd.client import EtcdClient
+from p2pkv.cluster.etcd.terms import Term
 from p2pkv.commands.hosts import addresses, own_etcd, settings, taking_over
 from p2pkv.commands.hosts.changing import HostChange
 from p2pkv.commands.hosts.installation import NODE_SETTINGS, Installation
@@ -17,8 +19,6 @@ from p2pkv.commands.output import UNREACHABLE, Failure
 from p2pkv.commands.secret_files import check_writable
 from p2pkv.config import EtcdConfig, NodeConfig
 from p2pkv.errors import P2PKVError
-from p2pkv.etcd.client import EtcdClient
-from p2pkv.etcd.terms import Term
 from p2pkv.transport import cluster_key
 
 

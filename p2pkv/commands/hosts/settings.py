@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from p2pkv.cluster.etcd.term_files import can_move, term_of
+from p2pkv.cluster.etcd.terms import Term
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands.hosts.addresses import free_port, is_own, with_port
 from p2pkv.commands.hosts.installation import AUTHORITY_KEY, NODE_SETTINGS, Installation
 from p2pkv.commands.hosts.ticket import OF_THE_CLUSTER, JoinTicket
@@ -27,9 +30,6 @@ from p2pkv.config import (
     load,
     replace,
 )
-from p2pkv.etcd.term_files import can_move, term_of
-from p2pkv.etcd.terms import Term
-from p2pkv.placement.records import View
 from p2pkv.transport.zeromq import endpoint_of
 
 ADVICE = {"prefault": True, "on_stop": "keep", "restart_timeout_s": 600}

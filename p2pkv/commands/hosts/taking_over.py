@@ -1,9 +1,9 @@
 """Implements ``p2pkv init --take-over``, which moves the cluster's etcd to this host.
 
 The command queries all nodes and sends those that respond a new *term*, a numbered record that
-identifies the new etcd (``etcd/terms.py``). Only then does it start an empty etcd, into which the
-nodes restore the cluster metadata. If no node is running, the local node recreates the cluster from
-this host's saved copy of the metadata. Without that copy, the cluster starts empty.
+identifies the new etcd (``cluster/etcd/terms.py``). Only then does it start an empty etcd, into
+which the nodes restore the cluster metadata. If no node is running, the local node recreates the
+cluster from this host's saved copy of the metadata. Without that copy, the cluster starts empty.
 
 If the command is run again, it continues with this host's etcd if that works and already has the
 cluster's metadata. Otherwise it starts a higher term, so an interrupted run needs no rollback.
@@ -22,6 +22,12 @@ from typing import NamedTuple
 import msgspec
 import typer
 
+from p2pkv.cluster.etcd.term_files import RECORDS_FILE, can_move, term_of
+from p2pkv.cluster.etcd.terms import Peers, Term, TermStep, highest, is_majority, step_for
+from p2pkv.cluster.metadata.authority import EtcdAuthority
+from p2pkv.cluster.metadata.bucket_index import BucketIndex, voters_of
+from p2pkv.cluster.metadata.provisional import awaited_idle_voters, has_provisional_records
+from p2pkv.cluster.metadata.records import View
 from p2pkv.commands import survey
 from p2pkv.commands.drain import POLL_S
 from p2pkv.commands.hosts import own_etcd, settings
@@ -31,15 +37,9 @@ from p2pkv.commands.hosts.services import require_access, services_of
 from p2pkv.commands.output import UNREACHABLE, USAGE, Failure, progress, say
 from p2pkv.config import NodeConfig, replace
 from p2pkv.errors import AuthorityUnavailable, ConfigError
-from p2pkv.etcd.term_files import RECORDS_FILE, can_move, term_of
-from p2pkv.etcd.terms import Peers, Term, TermStep, highest, is_majority, step_for
 from p2pkv.host import descriptors
-from p2pkv.lifecycle.metadata_backup import LocalCopy
-from p2pkv.lifecycle.term_exchange import FOREIGN, RESPONSE_S, TermExchange, TermReport
-from p2pkv.placement.authority import EtcdAuthority
-from p2pkv.placement.bucket_index import BucketIndex, voters_of
-from p2pkv.placement.provisional import awaited_idle_voters, has_provisional_records
-from p2pkv.placement.records import View
+from p2pkv.server.lifecycle.metadata_backup import LocalCopy
+from p2pkv.server.lifecycle.term_exchange import FOREIGN, RESPONSE_S, TermExchange, TermReport
 from p2pkv.transport.zeromq import endpoint_of
 from p2pkv.types import NodeId
 

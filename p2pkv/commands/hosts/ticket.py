@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
+from p2pkv.cluster.etcd.terms import Term
 from p2pkv.commands.output import USAGE, Failure
-from p2pkv.etcd.terms import Term
 
 HEADER = b"p2pkv-ticket-1:"
 _BYTES_MAX = 1 << 20

@@ -37,7 +37,7 @@ class Document(Body, frozen=True):
     """The response to INSPECT and TRACE: one of ``monitoring.reports``, encoded as MessagePack.
 
     TERM and its response also use this body, for the signed messages of
-    ``lifecycle/term_exchange.py``.
+    ``server/lifecycle/term_exchange.py``.
     """
 
     content: bytes
@@ -69,7 +69,7 @@ class Usage(Body, frozen=True):
 
 class UsageReport(Body, frozen=True):
     """The response to USAGE_BY_BUCKET: what a node holds, and can hold,
-    of the resources that ``placement/usage.py`` names."""
+    of the resources that ``cluster/planning/usage.py`` names."""
 
     limits: dict[Name, Size]
     used: dict[Name, Size]

@@ -22,7 +22,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from p2pkv.tensors import cuda
+from p2pkv.calls.tensors import cuda
 from p2pkv.testing.fakecuda.driver import FakeCuda
 from p2pkv.testing.fakecuda.library import UNKNOWN
 from p2pkv.testing.fakecuda.runtime import FakeRuntime

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from p2pkv.calls.tensors import cuda
 from p2pkv.errors import DeviceError
-from p2pkv.tensors import cuda
 from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, register_as_host
 
 PRODUCTS_S = 0.004

@@ -17,8 +17,8 @@ from unittest import mock
 
 import torch
 
+from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.errors import DeviceError
-from p2pkv.tensors import cuda, gpu_arena, staging
 from p2pkv.testing.fakecuda.driver import FakeCuda
 from p2pkv.testing.fakecuda.memory import AddressRange
 

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import msgspec
 
 from p2pkv import ring
+from p2pkv.cluster.planning.balancer import buckets_for
 from p2pkv.config import NodeConfig, default
-from p2pkv.placement.balancer import buckets_for
 from p2pkv.testing.load_sim.world import BLOCK_BYTES, BUCKET_BYTES, ROUND_S, SPEED, LoadWorld
 from p2pkv.types import NodeId
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from p2pkv.placement.bucket_index import copies
-from p2pkv.placement.records import BucketRecord, Versioned
+from p2pkv.cluster.metadata.bucket_index import copies
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned
 from p2pkv.protocol.replica_messages import OpKind
-from p2pkv.replicas.local_replicas import Replicas
 from p2pkv.replication import Replica
+from p2pkv.server.replicas.local_replicas import Replicas
 from p2pkv.store.replication_log import LogEntry, Traced
 from p2pkv.testing.sim.etcd_model import EtcdModel
 from p2pkv.testing.sim.objects import Content, SimObjects, changed

@@ -1,8 +1,8 @@
 """Short simulations with link failures, which check the recovery guarantees and their deadlines.
 
 etcd and the working links have low latency here, which the recovery guarantees of
-``p2pkv.placement.links`` require. The simulator's longer runs check that safety holds without this
-assumption.
+``p2pkv.cluster.links.partitions`` require. The simulator's longer runs check that safety holds
+without this assumption.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import combinations
 
-from p2pkv.placement.planner import copies
-from p2pkv.placement.records import BucketRecord
+from p2pkv.cluster.metadata.records import BucketRecord
+from p2pkv.cluster.planning.planner import copies
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.clients import check_histories

@@ -7,9 +7,9 @@ nodes' state directly.
 
 from __future__ import annotations
 
-from p2pkv.membership.read_leases import ReadLeases
-from p2pkv.placement.bucket_index import copies
-from p2pkv.placement.links import Verdicts
+from p2pkv.cluster.links.partitions import Verdicts
+from p2pkv.cluster.membership.read_leases import ReadLeases
+from p2pkv.cluster.metadata.bucket_index import copies
 from p2pkv.replication import Copying, Replica
 from p2pkv.store.replication_log import Progress
 from p2pkv.testing.sim import plan as measures

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.placement.records import Versioned
+from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Abilities, Kind
-from p2pkv.replicas.snapshot_receiver import SnapshotReceiver
-from p2pkv.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.replication import Copy, Replica
+from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.store.recovery import Lineage, is_heir
 from p2pkv.store.replication_log import Row
 from p2pkv.store.tier import Tier, TierOptions

@@ -2,8 +2,8 @@
 
 Its data may be restored from a backup, or erased. After such a rollback, the nodes start a new
 *history*, which is the period until the next rollback. A history has a unique id (its *mark*) and
-an offset that keeps revisions increasing (``p2pkv.placement.histories``). The revisions in ``view``
-are etcd's raw ones, without that offset.
+an offset that keeps revisions increasing (``p2pkv.cluster.metadata.histories``). The revisions in
+``view`` are etcd's raw ones, without that offset.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any
 
 import msgspec
 
-from p2pkv.placement.etcd_view import copy
-from p2pkv.placement.histories import counts, replaces
-from p2pkv.placement.records import (
+from p2pkv.cluster.metadata.etcd_view import copy
+from p2pkv.cluster.metadata.histories import counts, replaces
+from p2pkv.cluster.metadata.records import (
     BucketChange,
     EtcdHistory,
     LinkReport,

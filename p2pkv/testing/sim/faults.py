@@ -10,7 +10,7 @@ from p2pkv.testing.sim.orderly_stop import OrderlyStop
 from p2pkv.testing.sim.world import CONTROL_MESSAGES, REPLIES, REQUESTS, WAYS, Wire
 
 if TYPE_CHECKING:
-    from p2pkv.placement.records import Versioned
+    from p2pkv.cluster.metadata.records import Versioned
     from p2pkv.testing.sim.node import SimNode, Surroundings
 
 WEIGHTS = {

@@ -16,11 +16,11 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pkv.clock import MILLISECOND_NS
-from p2pkv.lifecycle.late_rejoin import reclaimed
-from p2pkv.lifecycle.starting import confirm_successions
-from p2pkv.placement.records import Versioned
+from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
+from p2pkv.server.lifecycle.late_rejoin import reclaimed
+from p2pkv.server.lifecycle.starting import confirm_successions
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.recovery import Lineage

@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from p2pkv.membership import fencing
-from p2pkv.placement import link_monitor
-from p2pkv.replicas import quorum_leases
+from p2pkv.cluster.links import link_monitor
+from p2pkv.cluster.membership import fencing
+from p2pkv.server.replicas import quorum_leases
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.departures import UsualFaults
 

@@ -17,26 +17,26 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from p2pkv._native.library import FLAVOUR
-from p2pkv.disk.blocks import Disk
-from p2pkv.membership.fencing import Fencing
-from p2pkv.membership.read_leases import ReadLeases
-from p2pkv.placement import cluster_view
-from p2pkv.placement.histories import counts
-from p2pkv.placement.link_monitor import LinkMonitor
-from p2pkv.placement.links import Links, LinkVerdict
-from p2pkv.placement.partition_avoidance import PartitionAvoidance
-from p2pkv.placement.planner import Planner
-from p2pkv.placement.provisional import Provisional
+from p2pkv.cluster.links.link_monitor import LinkMonitor
+from p2pkv.cluster.links.partition_avoidance import PartitionAvoidance
+from p2pkv.cluster.links.partitions import Links, LinkVerdict
+from p2pkv.cluster.membership.fencing import Fencing
+from p2pkv.cluster.membership.read_leases import ReadLeases
+from p2pkv.cluster.metadata import cluster_view
+from p2pkv.cluster.metadata.histories import counts
+from p2pkv.cluster.metadata.provisional import Provisional
+from p2pkv.cluster.planning.planner import Planner
 from p2pkv.protocol.replica_messages import SyncSession
-from p2pkv.replicas import quorum_leases
-from p2pkv.replicas.local_replicas import Replicas
-from p2pkv.replicas.quorum_leases import QuorumLeases
 from p2pkv.replication import (
     Copying,
     Follower,
     Replica,
 )
+from p2pkv.server.replicas import quorum_leases
+from p2pkv.server.replicas.local_replicas import Replicas
+from p2pkv.server.replicas.quorum_leases import QuorumLeases
 from p2pkv.store import recovery
+from p2pkv.store.disk.blocks import Disk
 from p2pkv.store.dormant_values import DormantValues
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.sim import etcd_model, node

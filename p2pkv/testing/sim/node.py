@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.membership.timer_coalescing import TimerCoalescer
-from p2pkv.placement.cluster_view import ClusterView, News
-from p2pkv.placement.histories import brought_back, following, is_ahead
-from p2pkv.placement.link_monitor import LinkMonitor, LinkTimeouts
-from p2pkv.placement.links import Verdicts
-from p2pkv.placement.provisional import Provisional
-from p2pkv.placement.records import (
+from p2pkv.cluster.links.link_monitor import LinkMonitor, LinkTimeouts
+from p2pkv.cluster.links.partitions import Verdicts
+from p2pkv.cluster.membership.timer_coalescing import TimerCoalescer
+from p2pkv.cluster.metadata.cluster_view import ClusterView, News
+from p2pkv.cluster.metadata.histories import brought_back, following, is_ahead
+from p2pkv.cluster.metadata.provisional import Provisional
+from p2pkv.cluster.metadata.records import (
     BucketChange,
     Delta,
     EtcdHistory,
@@ -37,10 +37,10 @@ from p2pkv.protocol.replica_messages import (
     encode,
 )
 from p2pkv.protocol.wire import Replicate, Status
-from p2pkv.replicas.local_replicas import ReplicaPace, Replicas
-from p2pkv.replicas.quorum_leases import QuorumLeases
-from p2pkv.replicas.ticker import Ticker
 from p2pkv.replication import Copy, Settings, Timing
+from p2pkv.server.replicas.local_replicas import ReplicaPace, Replicas
+from p2pkv.server.replicas.quorum_leases import QuorumLeases
+from p2pkv.server.replicas.ticker import Ticker
 from p2pkv.store.replication_log import Arrival, Batch, LogOptions
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import Auditor, InvariantViolation
@@ -691,7 +691,7 @@ class Life:
         )
         self._count_contacts()
 
-    # -- when etcd's data are replaced; see p2pkv.placement.etcd_follower
+    # -- when etcd's data are replaced; see p2pkv.cluster.metadata.etcd_follower
 
     def _declared(self) -> None:
         """Handles a new etcd history that was declared while this node's watch stayed open."""

@@ -54,7 +54,7 @@ def _arena() -> Arena:
 
 
 class SimObjects:
-    """Implements ``p2pkv.replicas.local_replicas.Objects`` on a small real Store."""
+    """Implements ``p2pkv.server.replicas.local_replicas.Objects`` on a small real Store."""
 
     def __init__(
         self,

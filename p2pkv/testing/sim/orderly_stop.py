@@ -1,4 +1,4 @@
-"""Models a node's graceful stop for a restart, following ``lifecycle/restarting.py``."""
+"""Models a node's graceful stop for a restart, following ``server/lifecycle/restarting.py``."""
 
 from __future__ import annotations
 

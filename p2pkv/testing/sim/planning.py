@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from p2pkv.placement.histories import counts
-from p2pkv.placement.planner import Planner, PlannerLimits, registered
+from p2pkv.cluster.metadata.histories import counts
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.etcd_model import EtcdModel

@@ -1,7 +1,7 @@
 """Simulations in which etcd is replaced (a take-over) while some or all nodes are stopped.
 
-The stopped nodes return later with their disks. The rules in ``placement/local_metadata.py`` and
-the real store decide which values on those disks are still valid.
+The stopped nodes return later with their disks. The rules in ``cluster/metadata/local_metadata.py``
+and the real store decide which values on those disks are still valid.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from collections.abc import Callable
 
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.placement.histories import following
-from p2pkv.placement.local_metadata import (
+from p2pkv.cluster.metadata.histories import following
+from p2pkv.cluster.metadata.local_metadata import (
     Claims,
     HeldBucket,
     claims_of_founder,
     held_by,
     homecomings,
 )
-from p2pkv.placement.records import Versioned, View
+from p2pkv.cluster.metadata.records import Versioned, View
 from p2pkv.store.recovery import Lineage
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import CommitHistory, InvariantViolation

@@ -6,7 +6,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from p2pkv.placement.records import Versioned
+from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.node import Life
 from p2pkv.testing.sim.simulation import Simulation

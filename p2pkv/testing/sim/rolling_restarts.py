@@ -6,8 +6,8 @@ from random import Random
 
 from msgspec.structs import replace
 
-from p2pkv.placement.bucket_index import copies
-from p2pkv.placement.records import Versioned
+from p2pkv.cluster.metadata.bucket_index import copies
+from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.testing.sim import plan as measures
 from p2pkv.testing.sim.audit import InvariantViolation
 from p2pkv.testing.sim.node import SimNode

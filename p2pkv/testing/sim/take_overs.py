@@ -14,10 +14,10 @@ from random import Random
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from p2pkv.etcd.terms import Term, TermStep, step_for
-from p2pkv.placement.cluster_view import News
-from p2pkv.placement.histories import counts
-from p2pkv.placement.records import BucketRecord
+from p2pkv.cluster.etcd.terms import Term, TermStep, step_for
+from p2pkv.cluster.metadata.cluster_view import News
+from p2pkv.cluster.metadata.histories import counts
+from p2pkv.cluster.metadata.records import BucketRecord
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replication import Replica
 from p2pkv.store.recovery import Lineage

@@ -19,8 +19,8 @@ from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.encoder.names import NamedMedium
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import EncoderOptions
+from p2pkv.calls.tensors.header import decode
 from p2pkv.errors import P2PKVError, TensorMismatch
-from p2pkv.tensors.header import decode
 
 log = logs.logger(LOG)
 

@@ -12,8 +12,8 @@ from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.tensors import arrays, cuda
-from p2pkv.tensors.header import decode
+from p2pkv.calls.tensors import arrays, cuda
+from p2pkv.calls.tensors.header import decode
 
 _failure_log = FailureLog(logs.logger(LOG))
 

@@ -31,5 +31,5 @@ At startup:
 
 A save starts in ``saves``, is checked for NaNs in ``finite_check``, and takes the same paths in
 reverse. The client's code for copying to and from a GPU is independent of vLLM, and is in
-``p2pkv.tensors``.
+``p2pkv.calls.tensors``.
 """

@@ -20,7 +20,7 @@ from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
-from p2pkv.tensors import cuda
+from p2pkv.calls.tensors import cuda
 
 
 class GroupMemory(NamedTuple):

@@ -39,8 +39,8 @@ from p2pkv.adapters.vllm.worker.local_copies import copy_local
 from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
+from p2pkv.calls.tensors.local_values import LocalValues
 from p2pkv.client_access import ClientAccess
-from p2pkv.tensors.local_values import LocalValues
 
 log = logs.logger(LOG)
 

@@ -25,9 +25,9 @@ from contextlib import contextmanager, nullcontext
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
 
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.tensors import arrays
 from p2pkv.errors import ConfigError
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.tensors import arrays
 
 DEVICES = ("cpu", "cuda")
 STAGED_BYTES = 16 << 20

@@ -19,9 +19,9 @@ from p2pkv.adapters.placement.homes import home_on
 from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.worker.pages import Extent, Pages, StagingBuffer, joined
+from p2pkv.calls.operations.piece_tables import PieceTable
+from p2pkv.calls.tensors.registrar import ArenaRegistrar
 from p2pkv.errors import P2PKVError
-from p2pkv.operations.piece_tables import PieceTable
-from p2pkv.tensors.registrar import ArenaRegistrar
 
 log = logs.logger(LOG)
 

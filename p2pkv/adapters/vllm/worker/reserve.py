@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 from p2pkv.adapters import logs
 from p2pkv.adapters.vllm import configured
 from p2pkv.adapters.vllm.metadata import LOG
+from p2pkv.calls.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
 from p2pkv.errors import ConfigError, P2PKVError
-from p2pkv.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
 
 if TYPE_CHECKING:
     from p2pkv.adapters.vllm.options import Options
@@ -41,8 +41,8 @@ def take(transfer: Mapping[str, Any], device: Any) -> None:
     import torch
 
     from p2pkv.adapters.vllm.options import read
-    from p2pkv.tensors import cuda
-    from p2pkv.tensors.registrar import BYTES_PER_TABLE_BYTE
+    from p2pkv.calls.tensors import cuda
+    from p2pkv.calls.tensors.registrar import BYTES_PER_TABLE_BYTE
 
     ours = [read(options) for options in given]
     mirrors = sum(options.staging_bytes + INDEXES_BYTES for options in ours)

@@ -19,8 +19,8 @@ from typing import Any
 
 from p2pkv.adapters.vllm.worker.batches import Buffers
 from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging
-from p2pkv.tensors import arrays
-from p2pkv.tensors.local_values import LocalValues
+from p2pkv.calls.tensors import arrays
+from p2pkv.calls.tensors.local_values import LocalValues
 
 ROUNDS = 4
 """A slice fills each GPU staging buffer this many times, which is 1.25 GiB in total by default."""

@@ -34,9 +34,9 @@ from typing import Any
 from p2pkv import clock
 from p2pkv.adapters.cache.cache import Cache, store_slice
 from p2pkv.adapters.vllm.worker.batches import BlockBatch, Buffers
+from p2pkv.calls.tensors import arrays, cuda, gpu_arena
 from p2pkv.client_access import ClientAccess
 from p2pkv.errors import OutOfMemory
-from p2pkv.tensors import arrays, cuda, gpu_arena
 from p2pkv.transport.shared_memory import SharedArena
 
 SLICE_BATCHES_MAX = 16

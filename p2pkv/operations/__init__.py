@@ -1,5 +1,0 @@
-"""The logic of client calls: validation, routing and retries, as sans-I/O generators.
-
-Each such generator is an *operation*. It yields requests, and ``drivers/`` sends them and passes
-back the responses. ``protocol/requests.py`` defines this interface.
-"""
