@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 from seeds import new_seed
+from simulators.memory_device import MARKS
 from test_crash_consistency import (
     LARGE,
     MINUTE,
@@ -27,7 +28,6 @@ from p2pkv import clock
 from p2pkv.protocol.replica_messages import HARD_PIN, WRITE_ONCE
 from p2pkv.store.disk import folders, reshaping
 from p2pkv.store.disk.blocks import Block, WriteOutcome
-from p2pkv.testing.memory_device import MARKS
 
 HOUR = 60 * MINUTE
 HEADER_BYTES = 56

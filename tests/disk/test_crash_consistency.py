@@ -5,12 +5,12 @@ from itertools import count
 from random import Random
 
 import pytest
+from simulators.memory_device import MARKS, SECTOR, WITNESS, MemoryDevice
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.tenants import prefix_of
 from p2pkv.store.disk.blocks import Block
-from p2pkv.testing.memory_device import MARKS, SECTOR, WITNESS, MemoryDevice
 
 MINUTE, WALL = 60 * 10**9, 18 * 10**17
 LARGE = 6000

@@ -6,6 +6,7 @@ import errno
 from random import Random
 
 import pytest
+from simulators.memory_device import MARKS, SEGMENTS, MemoryDevice
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.errors import InvalidArgument
@@ -13,7 +14,6 @@ from p2pkv.protocol.tenants import prefix_of
 from p2pkv.store.disk import upkeep
 from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.store.tier import BLOCK_OVERHEAD_BYTES
-from p2pkv.testing.memory_device import MARKS, SEGMENTS, MemoryDevice
 
 SECOND, WALL = 10**9, 18 * 10**17
 

@@ -6,11 +6,11 @@ from random import Random
 from typing import get_args
 
 import pytest
+from simulators.memory_device import Fault, MemoryDevice
 
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.store.disk.reshaping import RingLayout
-from p2pkv.testing.memory_device import Fault, MemoryDevice
 
 BUCKETS, SECOND, WALL = 3, 10**9, 18 * 10**17
 KEYS = [(bucket, b"%c%d" % (c, n)) for bucket in range(BUCKETS) for c in b"ab" for n in range(2)]

@@ -5,11 +5,11 @@ from random import Random
 
 import pytest
 from seeds import new_random
+from simulators.memory_device import MemoryDevice
 
 from p2pkv.protocol.tenants import in_range
 from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.store.disk.pages import ListingPages
-from p2pkv.testing.memory_device import MemoryDevice
 
 BUCKETS, WALL = 4, 18 * 10**17
 

@@ -6,6 +6,7 @@ from itertools import count
 from random import Random
 
 import pytest
+from simulators.memory_device import MARKS, MemoryDevice
 from storeside import Keyed
 from xxhash import xxh3_64_intdigest
 
@@ -17,7 +18,6 @@ from p2pkv.store.disk.folders import open_disk
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MARKS, MemoryDevice
 from p2pkv.testing.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -14,6 +14,7 @@ from random import Random
 import pytest
 from nodeside import KIB, Host, S, answered
 from seeds import new_seed
+from simulators.memory_device import MARKS, MemoryDevice
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.protocol import wire
@@ -24,7 +25,6 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.disk.blocks import Block
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MARKS, MemoryDevice
 
 WALL = 18 * 10**17
 BUSY = prefix_of(1, bytes(5))

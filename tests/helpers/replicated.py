@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 from nodeside import batches
+from simulators.replication.objects import SimObjects
 
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS
 from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Versioned
@@ -15,7 +16,6 @@ from p2pkv.replication import Copy, Replica, Settings, Timing
 from p2pkv.server.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.replication_log import Arrival, Batch, LogOptions, Results
-from p2pkv.testing.sim.objects import SimObjects
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
 
 BUCKET = BucketId(7)

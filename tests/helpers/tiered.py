@@ -4,6 +4,7 @@ from contextlib import closing
 from random import Random
 
 from nodeside import KIB, Host, answered, flat
+from simulators.memory_device import MemoryDevice
 
 from p2pkv import ring
 from p2pkv.clock import monotonic
@@ -14,7 +15,6 @@ from p2pkv.protocol.wire import Kind, Status
 from p2pkv.store.disk.blocks import Block
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 
 MEMORY = 64 * KIB
 FIRST = Lineage("", 0)

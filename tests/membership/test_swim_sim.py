@@ -1,6 +1,6 @@
 """Many nodes on a simulated network: how quick they are, whom they wrong, what it costs.
 
-``python -m p2pkv.testing.swim_sim`` runs the same at full length.
+``python -m simulators.swim`` runs the same at full length.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import subprocess
 import sys
 
 import pytest
+from simulators.swim import GossipSimulation, detection, figures, healthy_run
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.cluster.membership.members import Alive, Dead, Left, Suspect
 from p2pkv.cluster.membership.messages import MemberStatus
 from p2pkv.config import SwimConfig
-from p2pkv.testing.swim_sim import GossipSimulation, detection, figures, healthy_run
 from p2pkv.types import Member, NodeId
 
 LAN, LOCAL = SwimConfig(), SwimConfig(preset="local")
@@ -212,7 +212,7 @@ def test_gossip_traffic_returns_to_its_baseline_after_a_death() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 def test_the_simulator_command_prints_its_results_as_json() -> None:
-    module = "p2pkv.testing.swim_sim"
+    module = "simulators.swim"
     command = [sys.executable, "-m", module, "--nodes=8", "--seconds=5", "--json"]
     done = subprocess.run(command, capture_output=True, check=True, timeout=60)
     report = json.loads(done.stdout)

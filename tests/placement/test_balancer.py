@@ -6,6 +6,9 @@ import sys
 
 import pytest
 from msgspec.structs import replace
+from simulators.load import scenarios
+from simulators.load.scenarios import Start, busiest_over_mean, least_bytes
+from simulators.load.world import SPEED, LoadWorld
 
 from p2pkv.cluster.metadata.load_reports import LoadReport, Meter, Sample
 from p2pkv.cluster.metadata.records import LinkReport, NodeSizing, Restart
@@ -16,9 +19,6 @@ from p2pkv.commands.checks import bucket_count
 from p2pkv.host.network import link_bytes_per_s
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.store.objects import Carried
-from p2pkv.testing.load_sim import scenarios
-from p2pkv.testing.load_sim.scenarios import Start, busiest_over_mean, least_bytes
-from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 from p2pkv.types import Member
 
 
@@ -42,7 +42,7 @@ def moves_in(world, seconds):
 
 @pytest.mark.processes
 def test_the_small_scenarios_meet_their_targets():
-    command = [sys.executable, "-m", "p2pkv.testing.load_sim", "--nodes", "8", "--json"]
+    command = [sys.executable, "-m", "simulators.load", "--nodes", "8", "--json"]
     results = json.loads(subprocess.check_output(command))["scenarios"]
     assert len(results) == 5
     for result in results:

@@ -4,10 +4,10 @@ from collections import Counter
 from random import Random
 
 import pytest
+from simulators.load.world import SPEED, LoadWorld
 
 from p2pkv.calls.operations.hot_keys import choose
 from p2pkv.cluster.planning.hot_copies import COOLING, HeavyHitters, HotBlock, HotCopies, KnownPeers
-from p2pkv.testing.load_sim.world import SPEED, LoadWorld
 
 
 def test_the_sketch_is_bounded_and_finds_the_most_frequent_key():

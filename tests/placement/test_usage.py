@@ -5,6 +5,7 @@ from contextlib import closing, contextmanager
 from random import Random
 
 import pytest
+from simulators.memory_device import MemoryDevice
 from storeside import KIB, MIB, Keyed, S
 from test_room import GIB, Fleet
 
@@ -15,7 +16,6 @@ from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Kind, UsageReport
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 
 MEMORY_BYTES, INDEX_BYTES = 256 * KIB, MIB
 SEGMENTS, SEGMENT_BYTES = 32, 128 * KIB

@@ -14,6 +14,11 @@ from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
+from simulators.replication import node, plan, simulation
+from simulators.replication.audit import Auditor, InvariantViolation
+from simulators.replication.objects import VALUE_BYTES, SimObjects
+from simulators.replication.running import make_replayable
+from simulators.replication.world import REQUESTS
 
 from p2pkv import ring
 from p2pkv.clock import MILLISECOND_NS as MS
@@ -26,11 +31,6 @@ from p2pkv.server.replicas.local_replicas import Replicas
 from p2pkv.server.replicas.state_machine import Journal, RequestOutcome
 from p2pkv.store.objects import Object, RemovalReason
 from p2pkv.store.replication_log import Logs
-from p2pkv.testing.sim import node, plan, simulation
-from p2pkv.testing.sim.audit import Auditor, InvariantViolation
-from p2pkv.testing.sim.objects import VALUE_BYTES, SimObjects
-from p2pkv.testing.sim.running import make_replayable
-from p2pkv.testing.sim.world import REQUESTS
 
 NAMES = [b"k%d" % i for i in range(64)]
 KEYS = {next(k for k in NAMES if ring.bucket_of(k, 4) == b): b for b in range(plan.BUCKETS)}

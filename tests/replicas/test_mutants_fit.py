@@ -4,9 +4,9 @@ import re
 from pathlib import Path
 
 import pytest
+from simulators.replication.mutants import MUTANTS, SWITCHES, planted
 
 from p2pkv import _native
-from p2pkv.testing.sim.mutants import MUTANTS, SWITCHES, planted
 
 
 @pytest.mark.parametrize("name", sorted(MUTANTS))

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from nodeside import A, B
+from simulators.memory_device import MemoryDevice
 from storeside import KIB, PAGE, Keyed, S, named
 
 from p2pkv.protocol import wire
@@ -20,7 +21,6 @@ from p2pkv.store.disk.blocks import Block
 from p2pkv.store.objects import COLD
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 
 SESSION = SyncSession(1, 1)
 PREFIX = prefix_of(1, b"aaaaa")

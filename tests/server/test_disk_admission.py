@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 from nodeside import KIB, Host, S, answered, leaked_bytes
+from simulators.memory_device import MemoryDevice
 
 from p2pkv import ring
 from p2pkv._native.library import ffi, lib
@@ -15,7 +16,6 @@ from p2pkv.server.requests.touches import Touches
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 
 VALUE = bytes(4 * KIB - 256)
 OFFERED = PutOptions(write_once=True, offered=True)

@@ -11,6 +11,7 @@ from dataside import DataNode
 from msgspec.structs import replace
 from nodeside import KIB, A, B, Host, S, answered, batches, flat, leaked_bytes, owned
 from rawclient import Greeted
+from simulators.memory_device import MemoryDevice
 from storeside import mapped
 from tiered import FIRST, MEMORY, Tiered, value_of
 from xxhash import xxh3_64_intdigest
@@ -29,7 +30,6 @@ from p2pkv.store.disk.blocks import Block
 from p2pkv.store.objects import RemovalReason
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 from p2pkv.testing.waiting import until
 
 OK, MISS = Status.OK, Status.MISS

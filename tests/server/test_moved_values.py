@@ -12,6 +12,7 @@ from dataside import DataNode
 from msgspec.structs import replace
 from nodeside import KIB, LIMITS, MIB, B, Host, leaked_bytes, owned
 from rawclient import Greeted
+from simulators.memory_device import MemoryDevice
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import monotonic
@@ -24,7 +25,6 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.objects import COLD
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 from p2pkv.testing.waiting import until
 from p2pkv.transport.stream import message
 

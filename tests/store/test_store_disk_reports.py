@@ -5,6 +5,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from simulators.memory_device import MemoryDevice
 from storeside import KIB, PAGE, Keyed, S, named
 
 from p2pkv.clock import monotonic
@@ -21,7 +22,6 @@ from p2pkv.store.miss_ratio_curve import PRESENT
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import ALL
 from p2pkv.store.tier import TierOptions
-from p2pkv.testing.memory_device import MemoryDevice
 from p2pkv.testing.waiting import wait_for
 from p2pkv.types import Member
 

@@ -23,7 +23,7 @@
 #include "tenant.h"
 #include "wire_api.h"
 
-/* MUTANT switches on a deliberate bug for the simulator to find. See testing/sim/mutants.py. */
+/* MUTANT switches on a deliberate bug for the simulator to find. See tests/simulators/replication/mutants.py. */
 #ifdef P2PKV_MUTANTS
 #define MUTANT(name) (getenv("P2PKV_TEST_MUTANT") && !strcmp(getenv("P2PKV_TEST_MUTANT"), #name))
 #else
