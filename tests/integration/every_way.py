@@ -1,7 +1,7 @@
 """The list of every way that a get or a put can take, and clients that are made to take them.
 
 ``test_guarantees.py`` runs each guarantee over ``WAYS`` and ``SHAPES``. A new way, or a new shape
-of argument, belongs in these lists. Copies straight to a GPU are tested in ``tests/tensors``.
+of argument, belongs in these lists. Copies straight to a GPU are tested in ``tests/calls/tensors``.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from p2pkv.commands.gpu import plan, rows, run
 from p2pkv.commands.gpu.plan import GIB, MIB, GpuCheck
 from p2pkv.commands.output import Failure
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "check_gpu.py"
+SCRIPT = Path(__file__).parents[3] / "scripts" / "check_gpu.py"
 OF_VLLM = ["vLLM's blocks, mirrored", "vLLM's blocks, staged"]
 SMALL = ["--fake", "--json", "--largest", "1048576", "--report", os.devnull]
 CHECKS = {check.name: check for check in plan.LOCAL}

@@ -1,7 +1,7 @@
 """No hot copy serves a value that its bucket's primary has replaced, whatever goes wrong.
 
 The simulator's nodes, with their real replicas and stores, also lend all that they can. For more
-schedules: ``PYTHONHASHSEED=0 python tests/replicas/test_hot_leasing.py COUNT [MUTANT ...]``.
+schedules: ``PYTHONHASHSEED=0 python tests/server/replicas/test_hot_leasing.py COUNT [MUTANT ...]``.
 """
 
 import itertools
