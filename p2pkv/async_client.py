@@ -32,13 +32,13 @@ from p2pkv.calls.operations.arguments import (
     within_ms,
 )
 from p2pkv.calls.operations.batches import Make, matched
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.outcomes import all_of, only
 from p2pkv.calls.operations.prefixes import Prefix
 from p2pkv.calls.operations.scans import PAGES_LISTED, Listing, fetch_batches
-from p2pkv.calls.tensors.calls import AsyncTensorCalls
 from p2pkv.calls.tensors.device_buffers import of_parts
 from p2pkv.calls.tensors.device_calls import get_parts, put_parts
+from p2pkv.calls.tensors.tensor_calls import AsyncTensorCalls
 from p2pkv.client import PIN_TTL_S, BaseClient, _Connection
 from p2pkv.clock import Seconds
 from p2pkv.errors import BatchError, ClosedClient

@@ -1,10 +1,10 @@
 """The blocking client. One instance serves all threads of a process.
 
 An ordinary put, get, delete or existence check begins in C (``calls/drivers/fast_path.py``). Python
-code in ``calls/operations/calls.py`` finishes whatever the C code leaves undone, and implements the
-other calls. Both run in the calling thread, which has sockets of its own until the call returns.
-Responses from the nodes keep the client's routing table (the *ring*) current. One background thread
-releases what an idle client no longer needs (``calls/drivers/upkeep.py``).
+code in ``calls/operations/client_calls.py`` finishes whatever the C code leaves undone, and
+implements the other calls. Both run in the calling thread, which has sockets of its own until the
+call returns. Responses from the nodes keep the client's routing table (the *ring*) current. One
+background thread releases what an idle client no longer needs (``calls/drivers/upkeep.py``).
 
 After changing a call of ``Client``, run ``scripts/gen_async_client.py``.
 """
@@ -27,6 +27,7 @@ from p2pkv.calls.drivers.blocking_driver import SocketDriver
 from p2pkv.calls.drivers.fast_path import EXISTS, GET, MATCH, PUT, PUT_PARTS, FastPath
 from p2pkv.calls.drivers.lanes import Lanes, Split
 from p2pkv.calls.drivers.value_batch import ValueBatch
+from p2pkv.calls.operations.admission_requests import PromptOffer, offer
 from p2pkv.calls.operations.arguments import (
     DELETING,
     UNPINNING,
@@ -42,8 +43,7 @@ from p2pkv.calls.operations.arguments import (
     within_ms,
 )
 from p2pkv.calls.operations.batches import Make, matched
-from p2pkv.calls.operations.calls import Operations
-from p2pkv.calls.operations.disk_admission import PromptOffer, offer
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.near_cache import NearCache
 from p2pkv.calls.operations.outcomes import all_of, only
 from p2pkv.calls.operations.prefixes import Prefix
@@ -51,10 +51,10 @@ from p2pkv.calls.operations.registered_memory import RegisteredMemory
 from p2pkv.calls.operations.removals import RemovalCursor, RemovedKeys, follow
 from p2pkv.calls.operations.routing import Location, Router, RoutingTable
 from p2pkv.calls.operations.scans import PAGES_LISTED, Listing, fetch_batches
-from p2pkv.calls.operations.touches import Prompts, TouchResult, touch
-from p2pkv.calls.tensors.calls import TensorCalls
+from p2pkv.calls.operations.touch_requests import Prompts, TouchResult, touch
 from p2pkv.calls.tensors.device_buffers import of_parts, pool_of
 from p2pkv.calls.tensors.device_calls import get_parts, put_parts, reaches_directly
+from p2pkv.calls.tensors.tensor_calls import TensorCalls
 from p2pkv.clock import Seconds
 from p2pkv.cluster.discovery.first_node import known_nodes, require_address
 from p2pkv.config import ClientConfig, EtcdConfig, default, load, parse_size

@@ -14,7 +14,7 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from p2pkv import Client
-from p2pkv.calls.operations.touches import touch
+from p2pkv.calls.operations.touch_requests import touch
 from p2pkv.client_access import ClientAccess
 from p2pkv.protocol.replica_messages import WRITE_ONCE
 from p2pkv.protocol.wire import Touching, TouchSpan

@@ -19,7 +19,7 @@ from typing import Final
 
 from p2pkv.host import mapping_locks
 from p2pkv.protocol.arena_layout import GRANULE
-from p2pkv.store import pages
+from p2pkv.store import prefaulting as pages
 from p2pkv.store.arena import BEHIND_BYTES
 from p2pkv.store.dormant_values import Part
 from p2pkv.store.kept_memory import LentPart

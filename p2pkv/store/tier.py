@@ -13,7 +13,7 @@ from p2pkv.store.backlog import Counting, Job, steps_of
 from p2pkv.store.disk.blocks import Disk
 from p2pkv.store.disk.folders import DiskTrustRecords, open_disk
 from p2pkv.store.disk_admission import DiskAdmission
-from p2pkv.store.loads import Loads
+from p2pkv.store.disk_loads import Loads
 from p2pkv.store.objects import TierCounts
 from p2pkv.store.recovery import Lineage, Recovery
 

@@ -2,8 +2,15 @@ from __future__ import annotations
 
 import pytest
 
-from p2pkv.adapters.cache.history import KeyHistory, KeyNote, KeyOutcome, Reason, explain, with_disk
-from p2pkv.adapters.cache.hits import REPORT_NS, HitCounter
+from p2pkv.adapters.cache.hit_counts import REPORT_NS, HitCounter
+from p2pkv.adapters.cache.key_history import (
+    KeyHistory,
+    KeyNote,
+    KeyOutcome,
+    Reason,
+    explain,
+    with_disk,
+)
 
 S = 1_000_000_000
 

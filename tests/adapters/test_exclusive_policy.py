@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.adapters.exclusive import history
-from p2pkv.adapters.exclusive.history import CacheMode, History
+from p2pkv.adapters.exclusive import reuse_distances as history
 from p2pkv.adapters.exclusive.policy import Hit, Policy, State, StoreState, is_slow
 from p2pkv.adapters.exclusive.reporting import REASONS, StateReporter
+from p2pkv.adapters.exclusive.reuse_distances import CacheMode, History
 
 BLOCK, BLOCKS, CACHE = 16, 8, 16
 """A prompt has 8 blocks, and the engine's cache holds 16 prompts."""

@@ -23,7 +23,7 @@ from vllmside import (
 
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
 from p2pkv.adapters.exclusive.recalls import Outcome, Recall, Recalls
-from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
+from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options

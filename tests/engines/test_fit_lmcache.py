@@ -23,7 +23,7 @@ from cold_values import MIB, map_indexes, nodes_with_disks
 from p2pkv import Client
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import ObjectNames
-from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 

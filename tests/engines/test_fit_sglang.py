@@ -21,7 +21,8 @@ from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
-from p2pkv.adapters.sglang import configuration, defaults, hits, internals, offloads
+from p2pkv.adapters.sglang import configuration, defaults, internals, offloads
+from p2pkv.adapters.sglang import hit_length as hits
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
 from p2pkv.engine_fit.versions import folder_of, version_of

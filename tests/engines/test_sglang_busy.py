@@ -25,7 +25,7 @@ from sglang_failed_loads import TOGETHER
 from sglang_pages import PATIENCE
 from test_sglang_engine import LORAS, write_lora
 
-from p2pkv.adapters.sglang.disk_admission import QUIET_S
+from p2pkv.adapters.sglang.prompt_admission import QUIET_S
 from p2pkv.engine_fit.versions import version_of
 from p2pkv.testing.waiting import wait_for
 

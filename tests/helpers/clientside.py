@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import force_setattr
 
 from p2pkv import ring
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig, Limits

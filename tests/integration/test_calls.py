@@ -28,7 +28,7 @@ from p2pkv import (
     TooLarge,
     decode_tensor,
 )
-from p2pkv.calls.tensors import calls as tensor_calls
+from p2pkv.calls.tensors import tensor_calls
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 

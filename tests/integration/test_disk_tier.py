@@ -19,7 +19,7 @@ from untimed import FOREVER_S
 
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.cli import app
 from p2pkv.cluster.metadata.authority import discover
 from p2pkv.commands.drain import held
@@ -29,7 +29,7 @@ from p2pkv.host.processes import python_command
 from p2pkv.node import Node
 from p2pkv.server.lifecycle.life import End
 from p2pkv.server.requests import disk_requests
-from p2pkv.store import loads
+from p2pkv.store import disk_loads as loads
 from p2pkv.store.disk.folders import RECEIPT
 from p2pkv.testing.etcd import restore
 from p2pkv.testing.waiting import until, wait_for

@@ -14,9 +14,9 @@ from support import KINDS, client_of, figure
 
 from p2pkv import InvalidArgument
 from p2pkv.adapters.cache import Cache, CacheConfig, Reason
-from p2pkv.calls.drivers.calls import LATE
 from p2pkv.calls.drivers.channel import NOTES_EVERY, Channel
 from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.in_flight import LATE
 from p2pkv.calls.operations import node_health
 from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import SECOND_NS, monotonic

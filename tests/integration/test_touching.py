@@ -6,7 +6,7 @@ from clusters import Cluster
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import HASHED, BlockKeys, Fingerprint, of_run
-from p2pkv.adapters.placement.touches import Toucher, spans_of
+from p2pkv.adapters.placement.toucher import Toucher, spans_of
 from p2pkv.protocol.wire import Touching
 from p2pkv.testing.waiting import wait_for
 

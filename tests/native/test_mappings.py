@@ -12,7 +12,7 @@ import pytest
 from p2pkv._native import mappings
 from p2pkv._native.library import lib
 from p2pkv._native.mappings import FileMapping
-from p2pkv.store import pages
+from p2pkv.store import prefaulting as pages
 from p2pkv.store.arena import THP_SWITCH, Arena
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena

@@ -21,7 +21,7 @@ from p2pkv.protocol.requests import Reply
 from p2pkv.protocol.scatter_gather import Parts
 from p2pkv.protocol.wire import Checksums, Kind, PutOptions, Status
 from p2pkv.replication import Copy, Copying
-from p2pkv.server.replicas.incoming_snapshot import Incoming
+from p2pkv.server.replicas.snapshot_writer import Incoming
 from p2pkv.server.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import RemovalReason

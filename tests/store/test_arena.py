@@ -29,7 +29,7 @@ from p2pkv.store.arena import (
     gives_huge_pages,
     remove_stale,
 )
-from p2pkv.store.pages import AHEAD_DIVISOR, STEP_BYTES, populate
+from p2pkv.store.prefaulting import AHEAD_DIVISOR, STEP_BYTES, populate
 
 MIB = 1 << 20
 DEAD_PID = 2**22 + 1  # above the kernel's largest
@@ -293,7 +293,7 @@ def test_other_threads_run_while_memory_is_prefaulted(monkeypatch: pytest.Monkey
         taken.append(size)
         return populate(address, size)
 
-    monkeypatch.setattr("p2pkv.store.pages.populate", noted)
+    monkeypatch.setattr("p2pkv.store.prefaulting.populate", noted)
     with Arena.create(64 * MIB, "prefault", prefault=True) as arena:
         assert arena.path.stat().st_blocks * 512 >= sum(taken) == arena.size
         assert releases_the_gil(lambda: populate(arena.address, arena.size))

@@ -18,9 +18,9 @@ from storeside import named
 from untimed import FOREVER_S
 
 from p2pkv.protocol.wire import Status
-from p2pkv.store import pages as reserve
+from p2pkv.store import prefaulting as reserve
 from p2pkv.store.arena import Arena
-from p2pkv.store.pages import STEP_BYTES
+from p2pkv.store.prefaulting import STEP_BYTES
 from p2pkv.store.store import Store
 from p2pkv.testing.waiting import wait_for
 

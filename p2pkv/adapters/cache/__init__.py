@@ -22,7 +22,7 @@ The other modules collect statistics, and never change the result of a lookup, l
 """
 
 from p2pkv.adapters.cache.cache import Cache
-from p2pkv.adapters.cache.history import Reason, WhyMiss
+from p2pkv.adapters.cache.key_history import Reason, WhyMiss
 from p2pkv.adapters.cache.outcomes import NotAsked
 from p2pkv.adapters.cache.sizes import size_of
 from p2pkv.config import CacheConfig

@@ -28,9 +28,9 @@ from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.bounds import LOOKUP_KEYS_MAX
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.cache.guarded_calls import Call, GuardedCalls, Read
-from p2pkv.adapters.cache.history import Reason, WhyMiss
-from p2pkv.adapters.cache.hits import HitCounter
+from p2pkv.adapters.cache.hit_counts import HitCounter
 from p2pkv.adapters.cache.job_pool import Job, JobPool, StorePool
+from p2pkv.adapters.cache.key_history import Reason, WhyMiss
 from p2pkv.adapters.cache.load_pool import LoadPool
 from p2pkv.adapters.cache.misses import MissExplainer, as_bytes
 from p2pkv.adapters.cache.outcomes import TROUBLE, NotAsked, attempt, hits_from_start

@@ -1,7 +1,7 @@
 """Implements ``Cache.why_miss``, a diagnostic call that explains why a key was not found.
 
 The explanation combines this cache's recent operations on the key with the metrics of the node that
-serves the key. ``history.py`` stores the operations and derives the reason.
+serves the key. ``key_history.py`` stores the operations and derives the reason.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from p2pkv import clock
-from p2pkv.adapters.cache.history import (
+from p2pkv.adapters.cache.key_history import (
     KeyHistory,
     KeyNote,
     KeyOutcome,

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from p2pkv.adapters import logs
-from p2pkv.adapters.cache.hits import REPORT_NS
+from p2pkv.adapters.cache.hit_counts import REPORT_NS
 from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.server.monitoring.formatting import savings_in_words
 

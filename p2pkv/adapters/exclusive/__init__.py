@@ -6,9 +6,9 @@ stored blocks that its GPU also has as *redundant*, and the store evicts those f
 even save its new blocks. Before the engine evicts a block from the GPU, it saves it (a
 *write-back*).
 
-``policy.py`` chooses between the two modes, from the reuse distances that ``history.py`` measures.
-``reporting.py`` logs and counts that choice. The adapters of vLLM and SGLang report events to the
-policy, and perform the write-backs.
+``policy.py`` chooses between the two modes, from the reuse distances that ``reuse_distances.py``
+measures. ``reporting.py`` logs and counts that choice. The adapters of vLLM and SGLang report
+events to the policy, and perform the write-backs.
 
 A conversation that moves to another engine is *recalled* from the first one's GPU. ``recalls.py``
 has the decisions of that protocol, and ``mailbox.py`` carries its messages.

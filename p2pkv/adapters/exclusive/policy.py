@@ -43,7 +43,7 @@ from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from p2pkv.adapters.exclusive.history import REACH, CacheMode, History, Reuse, Samples
+from p2pkv.adapters.exclusive.reuse_distances import REACH, CacheMode, History, Reuse, Samples
 
 THRESHOLD = 0.1
 """Exclusive caching starts when demand and balance reach this fraction of the engine's cache."""

@@ -20,7 +20,7 @@ from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.pools import PoolView
 from p2pkv.adapters.sglang.used_pages import UsedSpan
 from p2pkv.adapters.sglang.write_backs import PageWriteBacks
-from p2pkv.calls.operations.touches import Prompts
+from p2pkv.calls.operations.touch_requests import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 

@@ -22,7 +22,8 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
-from p2pkv.adapters.sglang import draining, hits, offloads, own_pages, positions
+from p2pkv.adapters.sglang import draining, offloads, own_pages, positions
+from p2pkv.adapters.sglang import hit_length as hits
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
 from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share

@@ -26,12 +26,12 @@ from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.sglang.counters import SGLangCounters
-from p2pkv.adapters.sglang.disk_admission import RankDiskAdmission
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.options import BATCH_PAGES
+from p2pkv.adapters.sglang.prompt_admission import RankDiskAdmission
 from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
-from p2pkv.calls.operations.disk_admission import PromptSpan
+from p2pkv.calls.operations.admission_requests import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 RUN_TOKENS = 1024

@@ -19,9 +19,10 @@ from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded
-from p2pkv.adapters.sglang import hits, host_pool
+from p2pkv.adapters.sglang import hit_length as hits
+from p2pkv.adapters.sglang import host_pool
 from p2pkv.adapters.sglang.counters import SGLangCounters
-from p2pkv.adapters.sglang.hits import Hits, WantedPool
+from p2pkv.adapters.sglang.hit_length import Hits, WantedPool
 from p2pkv.adapters.sglang.identity import KV
 from p2pkv.adapters.sglang.locator import PageLocator, PageSpan
 from p2pkv.adapters.sglang.pools import PoolView

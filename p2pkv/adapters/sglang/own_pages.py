@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.sglang import hits
+from p2pkv.adapters.sglang import hit_length as hits
 
 
 class _Node(NamedTuple):

@@ -30,7 +30,7 @@ from p2pkv import clock
 from p2pkv.adapters import logs
 from p2pkv.adapters.exclusive.policy import Hit, Policy, is_slow
 from p2pkv.adapters.exclusive.reporting import StateReporter
-from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.sglang.draining import largest_of_ranks
 from p2pkv.adapters.sglang.forecast import Due, EvictionForecast
 from p2pkv.adapters.sglang.lookahead import MATCHES_MAX

@@ -18,12 +18,12 @@ from p2pkv.adapters.placement.chains import BlockLocations
 from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
-from p2pkv.adapters.placement.touches import spans_of
+from p2pkv.adapters.placement.toucher import spans_of
 from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
 from p2pkv.adapters.vllm.metadata import Run
-from p2pkv.calls.operations.disk_admission import PromptOffer, PromptSpan
-from p2pkv.calls.operations.touches import Prompts
+from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
+from p2pkv.calls.operations.touch_requests import Prompts
 from p2pkv.errors import P2PKVError
 from p2pkv.protocol.wire import Touching, TouchSpan
 

@@ -13,10 +13,10 @@ import zmq
 
 from p2pkv.calls.drivers import idle_connections
 from p2pkv.calls.drivers.blocking_driver import SocketDriver
-from p2pkv.calls.drivers.calls import CLOSED, Call, Countdown, Timeouts, outcomes
 from p2pkv.calls.drivers.channel import Channel, Shared
 from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.calls.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
+from p2pkv.calls.drivers.in_flight import CLOSED, Call, Countdown, Timeouts, outcomes
 from p2pkv.calls.drivers.shared_index import LocalIndexes
 from p2pkv.calls.drivers.transfers import OFF_LOOP_MIN
 from p2pkv.calls.operations.abandoned_writes import in_order

@@ -16,12 +16,12 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from p2pkv.calls.drivers.calls import Call, Countdown, Timeouts, outcomes
 from p2pkv.calls.drivers.channel import Channel, Shared
 from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.calls.drivers.delete_queue import removals_max
 from p2pkv.calls.drivers.fast_path import WRITES, Buffers, FastPath, Outcome
 from p2pkv.calls.drivers.idle_connections import LINK_DESCRIPTORS, surplus
+from p2pkv.calls.drivers.in_flight import Call, Countdown, Timeouts, outcomes
 from p2pkv.calls.drivers.pool import Checkout, Pool
 from p2pkv.calls.drivers.reactor import Reactor
 from p2pkv.calls.drivers.shared_index import LocalIndexes

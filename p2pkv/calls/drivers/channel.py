@@ -18,10 +18,10 @@ from typing import Any
 
 import zmq
 
-from p2pkv.calls.drivers.calls import LATE, Call, Timeouts
 from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.calls.drivers.fast_path import GET, Buffers, NativeRoutes, Outcome, native_call
 from p2pkv.calls.drivers.idle_connections import PeerUse
+from p2pkv.calls.drivers.in_flight import LATE, Call, Timeouts
 from p2pkv.calls.drivers.peer import NodePeer
 from p2pkv.calls.drivers.shared_index import LocalIndexes
 from p2pkv.calls.drivers.transfers import SharedTransfers

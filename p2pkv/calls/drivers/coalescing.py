@@ -21,12 +21,12 @@ from typing import Any, Final
 
 from p2pkv import ring
 from p2pkv.calls.drivers.async_driver import AsyncDriver
-from p2pkv.calls.drivers.calls import Call
 from p2pkv.calls.drivers.fast_path import GET, PUT, PUT_PARTS, TIME_PARTS, WRITES, Buffers, Outcome
+from p2pkv.calls.drivers.in_flight import Call
 from p2pkv.calls.operations import coalesced
 from p2pkv.calls.operations.arguments import encode_key, encode_parts, encode_target, encode_value
 from p2pkv.calls.operations.batches import no_room
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.coalesced import ALONE, DeferredValue
 from p2pkv.calls.operations.near_cache import NearCache
 from p2pkv.calls.operations.outcomes import DEADLINE, gave_up, indeterminate, name_of

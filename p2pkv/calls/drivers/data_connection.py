@@ -19,8 +19,8 @@ from typing import Any, Protocol
 
 from p2pkv import _native
 from p2pkv._native.library import ffi, lib
-from p2pkv.calls.drivers.calls import LATE, Call
 from p2pkv.calls.drivers.delete_queue import REMOVALS
+from p2pkv.calls.drivers.in_flight import LATE, Call
 from p2pkv.calls.drivers.transfers import Transfers
 from p2pkv.calls.operations.hedging import ResponseProgress
 from p2pkv.calls.operations.registered_memory import are_mapped

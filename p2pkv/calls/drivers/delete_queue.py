@@ -11,7 +11,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
-from p2pkv.calls.drivers.calls import Call
+from p2pkv.calls.drivers.in_flight import Call
 from p2pkv.protocol.wire import MUTATING, Kind
 
 REMOVALS: Final = frozenset({Kind.DELETE, Kind.DELETE_RANGE, Kind.PRUNE_DELETE, Kind.EXPIRE})

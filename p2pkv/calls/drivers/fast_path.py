@@ -6,8 +6,8 @@ take longer than the node and the kernel together. Both steps accept every form 
 registered addresses, and sequences of those (``_native/python_arguments.h``).
 
 Retries, invalid arguments and special cases, such as zero-copy gets, are left to the call's Python
-implementation (``calls/operations/calls.py``). It receives the fast path's partial result, if any,
-as a ``PartialResult`` object, and continues from there.
+implementation (``calls/operations/client_calls.py``). It receives the fast path's partial result,
+if any, as a ``PartialResult`` object, and continues from there.
 """
 
 from __future__ import annotations

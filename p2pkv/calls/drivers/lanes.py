@@ -30,7 +30,7 @@ from p2pkv.calls.drivers.blocking_driver import SocketDriver, stopping_at
 from p2pkv.calls.drivers.fast_path import GET, FastPath
 from p2pkv.calls.drivers.value_batch import ValueBatch
 from p2pkv.calls.operations.arguments import encode_ranges, nanoseconds
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.outcomes import all_of
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds, monotonic
 from p2pkv.errors import BatchError, ClosedClient, P2PKVError

@@ -17,10 +17,10 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Protocol
 
-from p2pkv.calls.drivers.calls import CLOSED, LATE, Call
 from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.calls.drivers.delete_queue import REMOVALS, RemovalQueue, removals_max
 from p2pkv.calls.drivers.idle_connections import PeerUse
+from p2pkv.calls.drivers.in_flight import CLOSED, LATE, Call
 from p2pkv.calls.drivers.rdma_transfers import RdmaTransfers
 from p2pkv.calls.drivers.transfers import SharedTransfers, Transfers
 from p2pkv.calls.operations.routing import Router

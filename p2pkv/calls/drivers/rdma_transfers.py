@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from p2pkv.calls.drivers.calls import LATE, Call, Steps
+from p2pkv.calls.drivers.in_flight import LATE, Call, Steps
 from p2pkv.calls.drivers.transfers import Carrier, Transfers, ask, in_place_of
 from p2pkv.clock import monotonic
 from p2pkv.host.thread_pool import ThreadPool

@@ -25,7 +25,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from p2pkv._native.library import lib
-from p2pkv.calls.drivers.calls import LATE, Call, Steps
+from p2pkv.calls.drivers.in_flight import LATE, Call, Steps
 from p2pkv.host.thread_pool import ThreadPool
 from p2pkv.protocol import wire
 from p2pkv.protocol.arena_layout import GRANULE, HEADER_BYTES

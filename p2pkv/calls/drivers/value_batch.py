@@ -9,7 +9,7 @@ import msgspec
 
 from p2pkv import _native
 from p2pkv.calls.drivers.fast_path import GET, PUT, PUT_PARTS, Buffers, FastPath, Outcome
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.clock import Seconds
 from p2pkv.protocol.requests import Operation, PartialResult
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from p2pkv import ring
 from p2pkv.calls.operations.batches import FlagBatch, GetBatch, GetFresh, PutBatch, check_number
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.retries import BatchOperation, keyed
 from p2pkv.errors import Indeterminate, NotEnoughReplicas, P2PKVError, ProtocolError
 from p2pkv.protocol import wire

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from p2pkv.calls.operations.arguments import check_value_size, encode_ranges, nanoseconds
 from p2pkv.calls.operations.batches import NOT_LOCATED
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.routing import ValuePlace
 from p2pkv.calls.tensors import gpu_arena
 from p2pkv.calls.tensors.device_buffers import DeviceBuffers

@@ -34,7 +34,7 @@ from p2pkv.server.replicas.anti_entropy import RESPONSE_TIMEOUT_NS, AntiEntropy,
 from p2pkv.server.replicas.state_machine import Journal
 from p2pkv.server.requests.responses import Frames, Handler
 from p2pkv.server.requests.sessions import Session
-from p2pkv.store.loads import Place
+from p2pkv.store.disk_loads import Place
 from p2pkv.store.objects import Object, extent_bytes
 from p2pkv.types import Member
 

@@ -35,7 +35,8 @@ from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
 from p2pkv.server.lifecycle.other_clusters import etcd_addresses, why_to_free
-from p2pkv.store import kept_memory, pages
+from p2pkv.store import kept_memory
+from p2pkv.store import prefaulting as pages
 from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file, rename_new
 from p2pkv.store.disk.folders import DiskTrustRecords
 from p2pkv.store.dormant_values import Earlier

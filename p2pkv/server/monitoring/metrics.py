@@ -48,7 +48,7 @@ from p2pkv.server.requests.handlers import Handlers
 from p2pkv.server.requests.listeners import Listeners
 from p2pkv.server.requests.one_sided import Fabric
 from p2pkv.server.requests.sessions import Sessions
-from p2pkv.server.requests.touches import Touches
+from p2pkv.server.requests.touch_handler import Touches
 from p2pkv.store.objects import RemovalReason, StoreStats
 from p2pkv.store.store import Store
 from p2pkv.transport import tls

@@ -15,7 +15,7 @@ import msgspec
 
 from p2pkv import clock
 from p2pkv.calls.drivers.async_driver import AsyncDriver
-from p2pkv.calls.drivers.calls import Call
+from p2pkv.calls.drivers.in_flight import Call
 from p2pkv.cluster.links.link_monitor import LinkMonitor
 from p2pkv.cluster.links.partitions import Verdicts
 from p2pkv.cluster.metadata.authority import Authority

@@ -24,7 +24,7 @@ from msgspec.msgpack import encode
 
 from p2pkv import clock
 from p2pkv.calls.drivers.async_driver import AsyncDriver
-from p2pkv.calls.drivers.calls import Call
+from p2pkv.calls.drivers.in_flight import Call
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Exchange, Reply, Request, RequestResult
 from p2pkv.protocol.wire import Kind, Welcome

@@ -12,8 +12,8 @@ from p2pkv.clock import SECOND_NS
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, PIN_FOLLOWS, SOFT_PIN, SyncSession
 from p2pkv.protocol.wire import Status
-from p2pkv.server.replicas.incoming_snapshot import Incoming, Placed
 from p2pkv.server.replicas.local_replicas import Replicas
+from p2pkv.server.replicas.snapshot_writer import Incoming, Placed
 from p2pkv.store.objects import CLIENT_PIN, Object, Presence, Tombstones
 from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member

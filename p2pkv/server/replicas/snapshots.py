@@ -31,7 +31,7 @@ whether the learner already has that version, and sends only the values it misse
 tombstones (records of deleted and replaced keys) are sent after the cut.
 
 A learner with a disk responds DEFERRED while its disk is behind, and the primary repeats the piece
-(``incoming_snapshot.py``).
+(``snapshot_writer.py``).
 
 A learner without a disk receives some values only into its free memory: those on the primary's
 disk, and unread blocks that leave their host. Values as large as one that did not fit are not sent.

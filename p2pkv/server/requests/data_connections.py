@@ -28,9 +28,9 @@ from p2pkv.protocol.buffers import ArenaRun, address_of
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.tenants import slot_of_session
-from p2pkv.server.replicas.incoming_snapshot import Placed
 from p2pkv.server.replicas.senders import BY_RDMA, BatchProgress
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.replicas.snapshot_writer import Placed
 from p2pkv.server.replicas.snapshots import GROWN_PIECE_BYTES
 from p2pkv.server.requests import events
 from p2pkv.server.requests.busy_poll import BusyPoller

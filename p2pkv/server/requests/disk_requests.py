@@ -23,15 +23,15 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Deferred, Response, mapped
 from p2pkv.protocol.tenants import in_range
 from p2pkv.protocol.wire import Kind, Status
-from p2pkv.server.replicas.incoming_snapshot import DISK_WAIT_NS
+from p2pkv.server.replicas.snapshot_writer import DISK_WAIT_NS
 from p2pkv.server.requests.admission import Admission
 from p2pkv.server.requests.ranges import KEYS_PER_CHUNK, Ranges, after_job
 from p2pkv.server.requests.reads import ReadHandlers
 from p2pkv.server.requests.responses import Frames, Handler
 from p2pkv.server.requests.sessions import Session
 from p2pkv.store.disk.blocks import Block
-from p2pkv.store.disk.pages import ListingPages
-from p2pkv.store.loads import Place
+from p2pkv.store.disk.listing import ListingPages
+from p2pkv.store.disk_loads import Place
 from p2pkv.store.store import Store
 from p2pkv.store.tier import Tier
 

@@ -6,8 +6,8 @@ import pytest
 from untimed import FOREVER_S
 
 from p2pkv.calls.drivers import data_connection
-from p2pkv.calls.drivers.calls import Call, Timeouts
 from p2pkv.calls.drivers.channel import Channel
+from p2pkv.calls.drivers.in_flight import Call, Timeouts
 from p2pkv.transport import stream, zeromq
 
 

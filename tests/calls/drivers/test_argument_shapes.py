@@ -19,7 +19,7 @@ from ways import KIB, MIB, a_node
 import p2pkv
 from p2pkv import AsyncClient, BatchError, Client, ClientConfig, InvalidArgument, NodeThread
 from p2pkv.calls.drivers import async_driver, fast_path
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.piece_tables import PieceTable
 from p2pkv.config import Limits
 from p2pkv.errors import OutOfRange, TooLarge

@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv import BatchError, Client, ClientConfig, errors, ring
 from p2pkv.calls.drivers import fast_path
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.requests import PartialResult
 from p2pkv.protocol.wire import Fault, Kind, Status

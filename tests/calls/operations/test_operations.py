@@ -28,7 +28,7 @@ from clientside import (
 
 from p2pkv import ring
 from p2pkv.calls.operations.arguments import encode_key, encode_value, milliseconds, view_of
-from p2pkv.calls.operations.calls import Operations, ScanCursor
+from p2pkv.calls.operations.client_calls import Operations, ScanCursor
 from p2pkv.calls.operations.scans import PAGES_LISTED, fetch_batches
 from p2pkv.config import Limits
 from p2pkv.errors import (

@@ -19,7 +19,7 @@ from msgspec.structs import force_setattr
 from seeds import schedules
 from simcluster import LIMITS, Mishaps, SimCluster
 
-from p2pkv.calls.operations.calls import Operations, ScanCursor
+from p2pkv.calls.operations.client_calls import Operations, ScanCursor
 from p2pkv.clock import SECOND_NS
 from p2pkv.config import ClientConfig
 from p2pkv.errors import (

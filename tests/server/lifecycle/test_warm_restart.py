@@ -437,7 +437,7 @@ def test_values_move_out_of_a_removed_file_and_spare_its_readers(start, monkeypa
 def test_a_removed_file_that_cannot_be_moved_leaves_nothing(start, monkeypatch, caplog):
     first = start().serve(1)
     first.arena.path.unlink()
-    monkeypatch.setattr("p2pkv.store.pages.headroom", lambda: 0)
+    monkeypatch.setattr("p2pkv.store.prefaulting.headroom", lambda: 0)
     first.stop()
     assert "could not be kept" in caplog.text
     assert not [*Path("/dev/shm").glob(f"p2pkv-n-{os.getpid()}-*")]

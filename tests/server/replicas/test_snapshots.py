@@ -21,9 +21,9 @@ from p2pkv.protocol.requests import Exchange, Lost, Reply
 from p2pkv.protocol.wire import Entry, Kind, PutOptions, Snapshot, Status
 from p2pkv.replication import Copy
 from p2pkv.server.replicas import snapshots
-from p2pkv.server.replicas.incoming_snapshot import Incoming
 from p2pkv.server.replicas.key_pages import PAGE_ITEMS, KeySet
 from p2pkv.server.replicas.snapshot_receiver import EARLY_PIN_NS
+from p2pkv.server.replicas.snapshot_writer import Incoming
 from p2pkv.server.replicas.snapshots import CutOver, Failed, NotYet
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN, Tombstones

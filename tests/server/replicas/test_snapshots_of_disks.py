@@ -15,7 +15,7 @@ from p2pkv.protocol.requests import Exchange, Reply
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy
-from p2pkv.server.replicas.incoming_snapshot import Incoming
+from p2pkv.server.replicas.snapshot_writer import Incoming
 from p2pkv.server.replicas.snapshots import OutgoingSnapshot, Wait
 from p2pkv.store.disk.blocks import Block
 from p2pkv.store.objects import COLD

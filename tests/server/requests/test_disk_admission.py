@@ -12,7 +12,7 @@ from p2pkv._native.library import ffi, lib
 from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.wire import Kind, PutOptions, Status
-from p2pkv.server.requests.touches import Touches
+from p2pkv.server.requests.touch_handler import Touches
 from p2pkv.store.arena import Arena
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions

@@ -14,10 +14,10 @@ from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 from p2pkv.server.requests.handlers import Handlers
 from p2pkv.server.requests.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
-from p2pkv.store import pages
+from p2pkv.store import prefaulting as pages
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN
-from p2pkv.store.pages import STEP_BYTES
+from p2pkv.store.prefaulting import STEP_BYTES
 from p2pkv.testing.waiting import wait_for
 
 IF_ABSENT, ONCE = PutOptions(if_absent=True), PutOptions(write_once=True)

@@ -19,8 +19,8 @@ from p2pkv.clock import monotonic
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, IF_FREE, MAY_WAIT, SyncSession
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
-from p2pkv.server.replicas.incoming_snapshot import Incoming
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
+from p2pkv.server.replicas.snapshot_writer import Incoming
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import COLD
 from p2pkv.store.recovery import Lineage

@@ -26,7 +26,7 @@ from p2pkv.errors import ConfigError
 from p2pkv.host.processes import python_command
 from p2pkv.store.disk import folders, mounts
 from p2pkv.store.disk.blocks import Block, WriteOutcome
-from p2pkv.store.disk.pages import ListingPages
+from p2pkv.store.disk.listing import ListingPages
 
 VALUES = {b"%d" % n: bytes([n]) * (n * 997) for n in range(40)}
 

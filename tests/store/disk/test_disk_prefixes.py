@@ -9,7 +9,7 @@ from simulators.memory_device import MemoryDevice
 
 from p2pkv.protocol.tenants import in_range
 from p2pkv.store.disk.blocks import Block, WriteOutcome
-from p2pkv.store.disk.pages import ListingPages
+from p2pkv.store.disk.listing import ListingPages
 
 BUCKETS, WALL = 4, 18 * 10**17
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.exclusive.recalls import Recall
-from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
 from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Run

@@ -28,7 +28,7 @@ from typing import NamedTuple
 from p2pkv.adapters.exclusive.policy import Hit, Policy
 from p2pkv.adapters.exclusive.recalls import Recalls
 from p2pkv.adapters.exclusive.reporting import StateReporter
-from p2pkv.adapters.placement.touches import Toucher
+from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.vllm.metadata import Ageing, Transfer
 from p2pkv.adapters.vllm.scheduler.block_states import ONLY_IN_ENGINE, BlockEvent
 from p2pkv.adapters.vllm.scheduler.candidates import Candidates, Parts

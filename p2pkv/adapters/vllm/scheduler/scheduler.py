@@ -28,7 +28,6 @@ from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.candidates import Parts
-from p2pkv.adapters.vllm.scheduler.disk_admission import RequestDiskAdmission
 from p2pkv.adapters.vllm.scheduler.eviction_order import Caching, EvictionOrder
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.hits import RequestLookups
@@ -38,6 +37,7 @@ from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, FINGERPRINT_PAR
 from p2pkv.adapters.vllm.scheduler.other_connectors import LoadersOf, OtherConnector, Proofs
 from p2pkv.adapters.vllm.scheduler.output_saving import OutputHistory
 from p2pkv.adapters.vllm.scheduler.prefills import PrefillTimes
+from p2pkv.adapters.vllm.scheduler.prompt_admission import RequestDiskAdmission
 from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves

@@ -14,8 +14,8 @@ from functools import partial
 
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import HASHED, BlockKeys
-from p2pkv.adapters.placement.touches import Toucher, spans_of
-from p2pkv.calls.operations.touches import Prompts
+from p2pkv.adapters.placement.toucher import Toucher, spans_of
+from p2pkv.calls.operations.touch_requests import Prompts
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 

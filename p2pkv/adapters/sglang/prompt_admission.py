@@ -16,9 +16,9 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from p2pkv.adapters.placement.disk_admission import DiskAdmissionSender
+from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
 from p2pkv.adapters.sglang.identity import page_hash
-from p2pkv.calls.operations.disk_admission import PromptOffer, PromptSpan
+from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
 
 QUIET_S = 0.25
 PAGES_MAX = 4096

@@ -25,7 +25,7 @@ from p2pkv.calls.operations.arguments import (
     put_options,
 )
 from p2pkv.calls.operations.batches import Make
-from p2pkv.calls.operations.calls import Operations
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.outcomes import all_of, name_of, only
 from p2pkv.calls.operations.routing import ValuePlace
 from p2pkv.calls.tensors import arrays, device_buffers, device_calls
