@@ -180,8 +180,8 @@ static int add_place(struct p2pkv_memory *memory, struct value *value, struct pl
            add_piece(memory, value, (struct iovec){(void *)place.address, place.length});
 }
 
-/* A row of a `PieceTable` (calls/operations/piece_tables.py) locates one piece of every KV block: for
- * block n, it has `length` bytes at `address` + n * `stride`. */
+/* A row of a `PieceTable` (calls/operations/piece_tables.py) locates one piece of every KV block:
+ * for block n, it has `length` bytes at `address` + n * `stride`. */
 struct table_row {
     size_t address, stride, length;
 };

@@ -8,8 +8,8 @@
 #pragma once
 #include "native.h"
 
-/* A pool is memory that the program has registered with the client. calls/operations/registered_memory.py
- * packs this struct. */
+/* A pool is memory that the program has registered with the client.
+ * calls/operations/registered_memory.py packs this struct. */
 struct p2pkv_pool {
     size_t address, bytes, writable;
 };

@@ -19,7 +19,7 @@ from typing import Final
 
 from p2pkv.host import mapping_locks
 from p2pkv.protocol.arena_layout import GRANULE
-from p2pkv.store import prefaulting as pages
+from p2pkv.store import prefaulting
 from p2pkv.store.arena import BEHIND_BYTES
 from p2pkv.store.dormant_values import Part
 from p2pkv.store.kept_memory import LentPart
@@ -81,7 +81,7 @@ class StaleMappings:
         parts = self.within(taken, size)
         end = max((at + length for at, length in parts), default=taken)
         for gap in self.gaps(taken, end):
-            pages.allocate(fd, *gap)
+            prefaulting.allocate(fd, *gap)
         for part in parts:  # An old index is sparse, and ``allocate`` might zero live data.
             os.posix_fallocate(fd, *part)
         return end

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pkv.adapters.exclusive import reuse_distances as history
+from p2pkv.adapters.exclusive import reuse_distances
 from p2pkv.adapters.exclusive.policy import Hit, Policy, State, StoreState, is_slow
 from p2pkv.adapters.exclusive.reporting import REASONS, StateReporter
 from p2pkv.adapters.exclusive.reuse_distances import CacheMode, History
@@ -298,7 +298,7 @@ def test_the_history_of_a_large_cache_is_bounded_and_accurate():
     seen = History(cache_tokens=20_000, block_tokens=1)
     for prompt in range(100):
         seen.use(seen.sample(names(prompt, 1000)), 1000, CacheMode.INCLUSIVE)
-    assert len(seen._last_use) < 2 * history.REACH * history.SAMPLES_PER_CACHE
+    assert len(seen._last_use) < 2 * reuse_distances.REACH * reuse_distances.SAMPLES_PER_CACHE
     assert not list(seen.reuses(seen.sample(names(0, 1000))))
     *_, last = seen.reuses(seen.sample(names(70, 1000)))
     assert last.distance == pytest.approx(30_000, rel=0.1)

@@ -21,8 +21,7 @@ from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
-from p2pkv.adapters.sglang import configuration, defaults, internals, offloads
-from p2pkv.adapters.sglang import hit_length as hits
+from p2pkv.adapters.sglang import configuration, defaults, hit_length, internals, offloads
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
 from p2pkv.engine_fit.versions import folder_of, version_of
@@ -340,7 +339,7 @@ def test_offloads_are_declined_if_they_lack_what_a_hit_needs() -> None:
 def test_the_adapter_supports_every_sglang_hit_policy() -> None:
     for policy in of_sglang("mem_cache.hicache_storage:PoolHitPolicy"):
         transfer = of_sglang("mem_cache.hicache_storage:PoolTransfer")("swa", hit_policy=policy)
-        assert hits.served([True], internals.wanted(transfer)) == {1}
+        assert hit_length.served([True], internals.wanted(transfer)) == {1}
 
 
 @pytest.mark.parametrize("rule", REQUESTS, ids=lambda rule: rule.owner.split(":")[1])

@@ -29,7 +29,7 @@ from p2pkv.host.processes import python_command
 from p2pkv.node import Node
 from p2pkv.server.lifecycle.life import End
 from p2pkv.server.requests import disk_requests
-from p2pkv.store import disk_loads as loads
+from p2pkv.store import disk_loads
 from p2pkv.store.disk.folders import RECEIPT
 from p2pkv.testing.etcd import restore
 from p2pkv.testing.waiting import until, wait_for
@@ -394,7 +394,7 @@ async def test_a_get_waits_for_a_busy_disk_and_misses_on_a_stalled_disk(
     async with Node(config) as node:
         await node.client(timeout=FOREVER_S).batch_put(list(values.items()))
     monkeypatch.setattr(disk_requests, "TIMEOUT_MS", 200)
-    monkeypatch.setattr(loads, "LOADS_MAX", 1)
+    monkeypatch.setattr(disk_loads, "LOADS_MAX", 1)
     async with Node(config) as node:
         kv, queue = node.client(timeout=FOREVER_S), node._store.tier.loads
         assert await kv.batch_exists(list(values)) == [True] * len(values)

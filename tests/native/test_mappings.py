@@ -12,7 +12,7 @@ import pytest
 from p2pkv._native import mappings
 from p2pkv._native.library import lib
 from p2pkv._native.mappings import FileMapping
-from p2pkv.store import prefaulting as pages
+from p2pkv.store import prefaulting
 from p2pkv.store.arena import THP_SWITCH, Arena
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena
@@ -93,7 +93,7 @@ def test_a_client_maps_huge_pages_without_an_option_of_the_mount(prefault):
 
 
 def test_a_kernel_that_refuses_huge_pages_gives_small_ones(monkeypatch):
-    monkeypatch.setattr(pages, "_MADV_COLLAPSE", 9999)
+    monkeypatch.setattr(prefaulting, "_MADV_COLLAPSE", 9999)
     with Arena.create(16 * MIB, "small", tuned=True) as node:
         assert node.reserve.reach(node.size)
         assert node.path.stat().st_blocks * 512 >= node.size

@@ -31,8 +31,8 @@ struct __attribute__((packed)) p2pkv_frame {
     uint64_t number, revision;
 };
 
-/* A connection reports these kinds of events to Python. server/requests/events.py explains each, and has the
- * same numbers. */
+/* A connection reports these kinds of events to Python. server/requests/events.py explains each,
+ * and has the same numbers. */
 enum p2pkv_event {
     P2PKV_EVENT_REQUEST,
     P2PKV_EVENT_ARRIVED,

@@ -1,5 +1,5 @@
-/* Finds the buckets that a scan or a range deletion need not visit. server/requests/pruning.py says how they
- * are used. */
+/* Finds the buckets that a scan or a range deletion need not visit. server/requests/pruning.py says
+ * how they are used. */
 
 #include "key_paths.h"
 #include "private.h"

@@ -23,7 +23,8 @@
 #include "tenant.h"
 #include "wire_api.h"
 
-/* MUTANT switches on a deliberate bug for the simulator to find. See tests/simulators/replication/mutants.py. */
+/* MUTANT switches on a deliberate bug for the simulator to find. See
+ * tests/simulators/replication/mutants.py. */
 #ifdef P2PKV_MUTANTS
 #define MUTANT(name) (getenv("P2PKV_TEST_MUTANT") && !strcmp(getenv("P2PKV_TEST_MUTANT"), #name))
 #else
@@ -311,7 +312,8 @@ void p2pkv_seal(struct p2pkv_store *store, p2pkv_ref ref, uint64_t checksum);
 enum p2pkv_status p2pkv_commit(struct p2pkv_store *store, p2pkv_ref ref, uint64_t stamp,
                                p2pkv_ref parent, uint64_t now);
 
-/* Commits the object if it is a recomputation of its key's block on disk, and returns true if so. */
+/* Commits the object if it is a recomputation of its key's block on disk, and returns true if
+ * so. */
 bool p2pkv_commit_recomputed(struct p2pkv_store *store, p2pkv_ref ref, const struct p2pkv_key *key,
                              p2pkv_ref parent, uint64_t now);
 
@@ -625,7 +627,8 @@ bool p2pkv_tier_write(struct p2pkv_store *store, uint64_t now);
 bool p2pkv_is_on_disk(const struct p2pkv_store *store, const struct p2pkv_key *key, uint32_t *flags,
                       uint64_t now);
 void p2pkv_invalidate_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);
-/* Changes the expiry of the key's block on disk. Returns false if none is valid at the time `now`. */
+/* Changes the expiry of the key's block on disk. Returns false if none is valid at the time
+ * `now`. */
 bool p2pkv_expire_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key,
                           uint64_t expires_at, uint64_t now);
 void p2pkv_unpin_on_disk(struct p2pkv_store *store, const struct p2pkv_key *key);

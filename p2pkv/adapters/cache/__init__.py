@@ -14,11 +14,11 @@ Start with the class ``Cache``, in ``cache.py``. A call passes through these mod
 
 The other modules collect statistics, and never change the result of a lookup, load or save:
 
-    hits     counts each block of a request once, as a hit or as a miss
-    usage    reports an engine's counters to a node, for the cluster's metrics
-    savings  estimates the prefill time that loads have saved
-    misses   implements ``why_miss``
-    history  records recent operations on keys, and derives the reason for a miss
+    hit_counts   counts each block of a request once, as a hit or as a miss
+    usage        reports an engine's counters to a node, for the cluster's metrics
+    savings      estimates the prefill time that loads have saved
+    misses       implements ``why_miss``
+    key_history  records recent operations on keys, and derives the reason for a miss
 """
 
 from p2pkv.adapters.cache.cache import Cache

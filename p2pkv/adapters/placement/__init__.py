@@ -5,21 +5,21 @@ thereby their node. A writer steers a run to a node by putting a suitable number
 the tag. ``adapters.nodes`` chooses that node. Other hosts do not know which node was chosen, so the
 writer records the home in a small value, a *directory entry*.
 
-    placer         the entry point: finds a chain's blocks, and assigns homes to new blocks
-    chains         the blocks of a sequence (a chain), and their known homes
-    directory      the directory entries through which other hosts find blocks
-    entry_writer   writes directory entries in the background
-    lookup         runs the round trips of one lookup
-    search_plan    plans the queries of a lookup
-    local_index    looks blocks up in the local nodes' shared indexes
-    remote_search  decides whether a lookup needs more than those indexes
-    recent         caches recent lookup results
-    home_choice    decides where a chain's new blocks are saved
-    homes          computes the home that maps a run to a chosen node
-    disk_admission asks nodes whose disks cannot keep up to write a saved prompt to disk
-    touches        sends recency updates to the nodes, and tracks the local nodes' memory state
-    relay          fetches a remote hit once per host instead of once per rank
-    relay_buffers  the relay's buffer pool
+    placer            the entry point: finds a chain's blocks, and assigns homes to new blocks
+    chains            the blocks of a sequence (a chain), and their known homes
+    directory         the directory entries through which other hosts find blocks
+    entry_writer      writes directory entries in the background
+    lookup            runs the round trips of one lookup
+    search_plan       plans the queries of a lookup
+    local_index       looks blocks up in the local nodes' shared indexes
+    remote_search     decides whether a lookup needs more than those indexes
+    recent            caches recent lookup results
+    home_choice       decides where a chain's new blocks are saved
+    homes             computes the home that maps a run to a chosen node
+    admission_sender  asks nodes whose disks cannot keep up to write a saved prompt to disk
+    toucher           sends recency updates to the nodes, and tracks the local nodes' memory state
+    relay             fetches a remote hit once per host instead of once per rank
+    relay_buffers     the relay's buffer pool
 
 A save writes about one directory entry per run. A lookup reads entries where its hit ends, and
 wherever the hit starts or continues on a remote node. Each of these reads normally contacts at most

@@ -10,7 +10,7 @@ SGLang calls a KV cache block a *page*. The modules ``identity`` and ``ranks`` b
 ``pages`` locates pages in host memory, and ``engine`` tracks the weights. ``lookups`` finds hits,
 ``locator`` tracks which hosts hold the pages, and ``page_checks`` detects NaNs. ``requests`` and
 ``media`` add per-request inputs to the page hashes. ``eviction_order`` sends recency updates for
-whole prompts, and ``disk_admission`` asks nodes to write prompts to disk.
+whole prompts, and ``prompt_admission`` asks nodes to write prompts to disk.
 
 ``internals`` wraps the parts of SGLang outside its storage interface. Further modules hook into
 those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefixes again that the

@@ -22,8 +22,7 @@ from typing import Any, NamedTuple, Protocol
 from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 from p2pkv.adapters.fingerprint import checkpoints
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
-from p2pkv.adapters.sglang import draining, offloads, own_pages, positions
-from p2pkv.adapters.sglang import hit_length as hits
+from p2pkv.adapters.sglang import draining, hit_length, offloads, own_pages, positions
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
 from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
@@ -88,10 +87,10 @@ def unsupported_option(config: Any) -> str:
     return ""
 
 
-def wanted(transfer: Any) -> hits.WantedPool:
+def wanted(transfer: Any) -> hit_length.WantedPool:
     """Returns which pages of its pool a PoolTransfer needs. ``block_pages`` is new in 1.0."""
     policy, block = str(transfer.hit_policy.value), getattr(transfer, "block_pages", 1)
-    return hits.WantedPool(str(transfer.name), policy, len(transfer.keys or ()), block)
+    return hit_length.WantedPool(str(transfer.name), policy, len(transfer.keys or ()), block)
 
 
 def prefix_of(pages: Sequence[str], extra_info: Any, transfer: Any = None) -> Sequence[str] | None:
@@ -104,7 +103,7 @@ def prefix_of(pages: Sequence[str], extra_info: Any, transfer: Any = None) -> Se
     prefix: Sequence[str] | None = getattr(extra_info, "prefix_keys", None)
     if prefix is None or transfer is None or not pages:
         return prefix
-    if wanted(transfer).policy not in (hits.ALL_PAGES, hits.TRAILING_PAGES):
+    if wanted(transfer).policy not in (hit_length.ALL_PAGES, hit_length.TRAILING_PAGES):
         return None
     tail = prefix[-2 * len(pages) :]
     return prefix[: tail.index(pages[0]) - len(tail)] if pages[0] in tail else prefix

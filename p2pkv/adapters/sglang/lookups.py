@@ -19,8 +19,7 @@ from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.local_index import mark_keys
 from p2pkv.adapters.reasons import NotLoaded
-from p2pkv.adapters.sglang import hit_length as hits
-from p2pkv.adapters.sglang import host_pool
+from p2pkv.adapters.sglang import hit_length, host_pool
 from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.hit_length import Hits, WantedPool
 from p2pkv.adapters.sglang.identity import KV
@@ -61,10 +60,12 @@ class PageLookups:
         """Returns the longest prefix of ``pages`` that the KV pool and all ``wanted`` pools can
         serve."""
         if not (view.state.loads and pages):
-            return hits.NOTHING
-        policies = {KV: hits.ALL_PAGES} | {pool.name: pool.policy for pool in wanted}
+            return hit_length.NOTHING
+        policies = {KV: hit_length.ALL_PAGES} | {pool.name: pool.policy for pool in wanted}
         spans = {
-            name: view.pools[name].span(pages, ahead)._replace(has_gaps=policy != hits.ALL_PAGES)
+            name: view.pools[name]
+            .span(pages, ahead)
+            ._replace(has_gaps=policy != hit_length.ALL_PAGES)
             for name, policy in policies.items()
             if name in view.pools
         }
@@ -72,11 +73,11 @@ class PageLookups:
 
         def fold_outcomes(of_pools: Iterable[list[Any]], length: int) -> Hits:
             there = {
-                name: hits.whole([o is True for o in outcomes], len(span.pieces))
+                name: hit_length.whole([o is True for o in outcomes], len(span.pieces))
                 for (name, span), outcomes in zip(spans.items(), of_pools, strict=True)
             }
             kv = there.get(KV, [view.has_empty_kv] * len(pages))
-            return hits.fold(kv[:length], there, wanted)
+            return hit_length.fold(kv[:length], there, wanted)
 
         def fold(length: int) -> Hits:
             return fold_outcomes((outcomes for _, outcomes in rows.values()), length)
@@ -163,7 +164,7 @@ def _keys_read(
     rows: Mapping[str, Row], wanted: Sequence[WantedPool], asked: int, length: int
 ) -> list[bytes]:
     """Returns the keys that a hit of ``length`` pages reads, after a lookup of ``asked`` pages."""
-    needed = {pool.name: hits.needed(pool, length) for pool in wanted}
+    needed = {pool.name: hit_length.needed(pool, length) for pool in wanted}
     read: list[bytes] = []
     for name, (keys, _) in rows.items():
         each = len(keys) // asked

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from p2pkv.adapters.sglang import hit_length as hits
+from p2pkv.adapters.sglang import hit_length
 
 
 class _Node(NamedTuple):
@@ -83,7 +83,7 @@ def _without_windows(controller: Any) -> Iterator[None]:
     write = controller.write_storage
 
     def write_the_rest(*arguments: Any, extra_pools: Any = None, **keywords: Any) -> Any:
-        rest = [pool for pool in extra_pools or () if pool.hit_policy != hits.TRAILING_PAGES]
+        rest = [pool for pool in extra_pools or () if pool.hit_policy != hit_length.TRAILING_PAGES]
         return write(*arguments, extra_pools=rest or None, **keywords)
 
     controller.write_storage = write_the_rest

@@ -23,7 +23,7 @@ from p2pkv.calls.operations.abandoned_writes import in_order
 from p2pkv.calls.operations.coalesced import after_orphans
 from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds, monotonic
-from p2pkv.cluster.discovery import first_node as discovery
+from p2pkv.cluster.discovery import first_node
 from p2pkv.config import ClientConfig
 from p2pkv.errors import ClosedClient, P2PKVError, TooManyOpenFiles
 from p2pkv.host.finalizers import run_in_background
@@ -310,15 +310,15 @@ class AsyncDriver:
         return self._search(effect.deadline_ns)
 
     async def _search(self, deadline_ns: int) -> Found:
-        left = discovery.seconds_until(deadline_ns)
+        left = first_node.seconds_until(deadline_ns)
         if self._finding is None or self._finding.done():  # One search serves all calls.
             config = self._shared.search_config()
-            self._finding = asyncio.create_task(discovery.find(config, deadline_ns))
+            self._finding = asyncio.create_task(first_node.find(config, deadline_ns))
         finding = self._finding
         done, _ = await asyncio.wait({finding}, timeout=left)
         if done and not finding.cancelled():
             return finding.result()
-        return discovery.too_late(self._config)
+        return first_node.too_late(self._config)
 
     async def exchange(self, requests: Sequence[Request], deadline_ns: int) -> list[RequestResult]:
         """Send small requests with a fixed deadline, and await the responses. See ``carry_out``."""

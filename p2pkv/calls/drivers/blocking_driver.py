@@ -30,7 +30,7 @@ from p2pkv.calls.operations.abandoned_writes import in_order
 from p2pkv.calls.operations.arguments import nanoseconds
 from p2pkv.calls.operations.routing import Router
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds, monotonic
-from p2pkv.cluster.discovery import first_node as discovery
+from p2pkv.cluster.discovery import first_node
 from p2pkv.config import ClientConfig
 from p2pkv.errors import ClosedClient, DeadlineExceeded, P2PKVError
 from p2pkv.host import descriptors
@@ -433,9 +433,9 @@ class SocketDriver:
         """Look for the cluster's nodes. Only one search runs at a time, because each takes a
         thread, an event loop and connections to etcd."""
         try:
-            if not self._searching.acquire(timeout=discovery.seconds_until(deadline_ns)):
-                return discovery.too_late(self._config)
-            return discovery.find_blocking(self._shared.search_config(), deadline_ns)
+            if not self._searching.acquire(timeout=first_node.seconds_until(deadline_ns)):
+                return first_node.too_late(self._config)
+            return first_node.find_blocking(self._shared.search_config(), deadline_ns)
         # Always try to release, since an interrupt can hide whether ``acquire`` succeeded.
         finally:
             try:  # noqa: SIM105 (``suppress`` could be interrupted)

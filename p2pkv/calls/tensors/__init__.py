@@ -1,7 +1,7 @@
 """Client support for storing and loading tensors and GPU memory.
 
-The module ``calls`` has the client's tensor methods. ``arrays``, ``dlpack`` and ``layouts`` find a
-tensor's bytes, and ``header`` stores its dtype and shape.
+The module ``tensor_calls`` has the client's tensor methods. ``arrays``, ``dlpack`` and ``layouts``
+find a tensor's bytes, and ``header`` stores its dtype and shape.
 
 ``device_calls`` handles GPU memory, which ``device_buffers`` describes. Values move by DMA or
 GPUDirect RDMA in ``direct_copies``, or else through pinned host memory in ``staging``. For a DMA,

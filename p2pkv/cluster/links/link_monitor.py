@@ -13,7 +13,7 @@ Every node reads every report, so one node's death must not cause all nodes to w
 node therefore tests each new peer once. After that it monitors only its *partners* (peers that
 share a bucket with it), its *learners* (peers to which it is copying a bucket), a few fixed
 neighbours, and links that have failed. A node with ``BROKEN_FOR_ALL`` or more broken links monitors
-all peers, since the number of broken links determines its rank in ``links.py``, and whether it
+all peers, since the number of broken links determines its rank in ``partitions.py``, and whether it
 counts as isolated (``Links.is_cut_off``).
 
 A probe may need a new connection, and a thousand new connections would stall the event loop. So the

@@ -1,10 +1,10 @@
 """Load-based rebalancing: moves buckets from overloaded nodes to nodes with spare capacity.
 
 The balancer has two goals, traffic and memory, and computes a *level* per node for each goal. The
-traffic level is the node's load (``loads.py``). The memory level is the rate of newly stored bytes
-(the *inflow*) divided by the node's capacity. This ratio is the inverse of the age at which values
-will be evicted. The balancer does not use the measured eviction age as the level, because that age
-would reflect a move only much later.
+traffic level is the node's load (``load_reports.py``). The memory level is the rate of newly stored
+bytes (the *inflow*) divided by the node's capacity. This ratio is the inverse of the age at which
+values will be evicted. The balancer does not use the measured eviction age as the level, because
+that age would reflect a move only much later.
 
 **The plan converges.** Each goal has a threshold (its *line*), which is slightly above the mean
 level, or above a minimum if the mean is low. Each move reduces the total by which the nodes' levels

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from p2pkv import clock, ring
-from p2pkv.cluster.discovery import first_node as discovery
+from p2pkv.cluster.discovery import first_node
 from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.cluster.membership.read_leases import grace_ns
 from p2pkv.cluster.metadata.authority import Authority, EtcdAuthority
@@ -150,5 +150,5 @@ async def register(config: NodeConfig, authority: Authority, listeners: Listener
     """Registers a new boot of the node in etcd, and returns that member."""
     node = NodeId(config.node_id)
     boot = await authority.register(node, listeners.record())
-    discovery.know(config.etcd, config.cluster, [listeners.control_endpoint])
+    first_node.know(config.etcd, config.cluster, [listeners.control_endpoint])
     return Member(node, boot)

@@ -35,8 +35,7 @@ from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol.arena_layout import GRANULE
 from p2pkv.protocol.buffers import address_of
 from p2pkv.server.lifecycle.other_clusters import etcd_addresses, why_to_free
-from p2pkv.store import kept_memory
-from p2pkv.store import prefaulting as pages
+from p2pkv.store import kept_memory, prefaulting
 from p2pkv.store.arena import BEHIND_BYTES, Arena, EarlierFile, create_file, rename_new
 from p2pkv.store.disk.folders import DiskTrustRecords
 from p2pkv.store.dormant_values import Earlier
@@ -181,7 +180,7 @@ class WarmRestart:
             stale = StaleMappings(contents.description.lent)
             for part in stale.take_returned(fd):
                 if part[0] >= contents.description.memory_bytes:
-                    pages.free(fd, *part)
+                    prefaulting.free(fd, *part)
             self._check(contents.description, trust_records)
             size = stale.arena_bytes(self._config.memory_limit_bytes)
             self._check_stale_mappings(stale, fd, size)
@@ -219,7 +218,7 @@ class WarmRestart:
             raise Unusable("clients still access a part of it that the new memory limit needs")
         inside = sum(lengths)
         for_good = (part for part, boots in stale.boots.items() if FOR_GOOD in boots)
-        behind = sum(pages.backed(fd, *part) for part in for_good if part[0] >= size)
+        behind = sum(prefaulting.backed(fd, *part) for part in for_good if part[0] >= size)
         if inside + behind > size // LENT_DIVISOR:
             raise Unusable(f"clients may still access {inside + behind} bytes of it")
 
@@ -269,7 +268,7 @@ class WarmRestart:
 
     def _free_unmapped(self, fd: int, start: int, end: int) -> None:
         for gap in self._stale_mappings.gaps(start, end):
-            pages.free(fd, *gap)
+            prefaulting.free(fd, *gap)
 
     def restore_pins(self, store: Store) -> KeyPins:
         """Returns the node's pins from ``pin()``, which begin as those of its previous process."""
@@ -299,7 +298,7 @@ class WarmRestart:
         """Reuses or frees the regions that clients of earlier processes can no longer access."""
         for part in self._stale_mappings.take_returned(self._arena.fd):
             if not (store.dormant and store.dormant.release(part)):
-                pages.free(self._arena.fd, *part)
+                prefaulting.free(self._arena.fd, *part)
 
     # -- keeping
 
@@ -371,7 +370,7 @@ class WarmRestart:
         arena = self._arena
         for part in self._stale_mappings.take_returned(arena.fd):
             if part[0] >= arena.size:
-                pages.free(arena.fd, *part)
+                prefaulting.free(arena.fd, *part)
         if arena.is_removed:
             self._move_to_new_file(description, rows)
         else:
@@ -407,7 +406,7 @@ class WarmRestart:
             with open(fd, "wb", closefd=False) as file:
                 for start in range(0, end, MOVE_BYTES):
                     with arena.view[start : min(end, start + MOVE_BYTES)] as step:
-                        pages.allocate(fd, start, len(step))
+                        prefaulting.allocate(fd, start, len(step))
                         file.write(step)
                         self._free_unmapped(arena.fd, start, start + len(step))
             kept_memory.append(fd, description, rows)

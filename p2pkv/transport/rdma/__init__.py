@@ -30,8 +30,8 @@ This folder::
 
 The users of RDMA need sessions, stores or tensors, and so are in their own layers::
 
-    _native/client/remote.c, calls/drivers/rdma_transfers.py   a client's gets and puts
-    calls/tensors/direct_copies.py                             gets and puts of GPU memory
-    server/requests/one_sided.py, server/requests/quarantine.py            a node's memory, opened to clients
+    _native/client/remote.c, calls/drivers/rdma_transfers.py      a client's gets and puts
+    calls/tensors/direct_copies.py                                gets and puts of GPU memory
+    server/requests/one_sided.py, server/requests/quarantine.py   a node's memory, opened to clients
     server/requests/pulls.py, _native/server/pulls.c              copies between nodes
 """

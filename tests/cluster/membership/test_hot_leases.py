@@ -1,4 +1,4 @@
-"""The primary's table of hot-copy leases. ``replicas/test_hot_leasing.py`` simulates its use."""
+"""The primary's table of hot-copy leases. ``test_hot_leasing.py`` simulates its use."""
 
 import pytest
 

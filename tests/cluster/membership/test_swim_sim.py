@@ -10,6 +10,7 @@ import subprocess
 import sys
 
 import pytest
+from simulators import TESTS
 from simulators.swim import GossipSimulation, detection, figures, healthy_run
 
 from p2pkv.clock import SECOND_NS
@@ -214,7 +215,7 @@ def test_gossip_traffic_returns_to_its_baseline_after_a_death() -> None:
 def test_the_simulator_command_prints_its_results_as_json() -> None:
     module = "simulators.swim"
     command = [sys.executable, "-m", module, "--nodes=8", "--seconds=5", "--json"]
-    done = subprocess.run(command, capture_output=True, check=True, timeout=60)
+    done = subprocess.run(command, cwd=TESTS, capture_output=True, check=True, timeout=60)
     report = json.loads(done.stdout)
     assert report["healthy"]["healthy_dead_total"] == 0
     assert [run["nodes"] for run in report["scaling"]] == [16, 64, 128]

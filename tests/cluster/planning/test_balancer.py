@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from msgspec.structs import replace
+from simulators import TESTS
 from simulators.load import scenarios
 from simulators.load.scenarios import Start, busiest_over_mean, least_bytes
 from simulators.load.world import SPEED, LoadWorld
@@ -43,7 +44,7 @@ def moves_in(world, seconds):
 @pytest.mark.processes
 def test_the_small_scenarios_meet_their_targets():
     command = [sys.executable, "-m", "simulators.load", "--nodes", "8", "--json"]
-    results = json.loads(subprocess.check_output(command))["scenarios"]
+    results = json.loads(subprocess.check_output(command, cwd=TESTS))["scenarios"]
     assert len(results) == 5
     for result in results:
         assert result["busiest_over_mean"] < 1.15 < result["busiest_over_mean_before"]

@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
+from simulators import TESTS
 from simulators.replication import node, plan, simulation
 from simulators.replication.audit import Auditor, InvariantViolation
 from simulators.replication.objects import VALUE_BYTES, SimObjects
@@ -296,7 +297,9 @@ def test_no_hot_copy_serves_a_replaced_or_deleted_value():
 @pytest.mark.long
 @pytest.mark.processes
 def test_every_mutant_is_found():
-    command, env = [sys.executable, __file__, "500", *MUTANTS], os.environ | {"PYTHONHASHSEED": "0"}
+    command = [sys.executable, __file__, "500", *MUTANTS]
+    path = os.pathsep.join([str(TESTS), *filter(None, [os.environ.get("PYTHONPATH")])])
+    env = os.environ | {"PYTHONHASHSEED": "0", "PYTHONPATH": path}
     lines = subprocess.check_output(command, env=env, text=True).splitlines()
     for name, line in zip(MUTANTS, lines, strict=True):
         assert ("not-well:" if name == "starving" else "stale:") in line

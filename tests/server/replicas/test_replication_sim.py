@@ -10,6 +10,7 @@ from multiprocessing.pool import Pool
 import pytest
 from msgspec.structs import replace
 from seeds import schedules
+from simulators import TESTS
 from simulators.replication.__main__ import main
 from simulators.replication.bad_links import BadLinks
 from simulators.replication.departures import UsualFaults
@@ -381,7 +382,7 @@ def test_a_replica_that_dies_before_it_records_its_voters_again_is_declared_lost
 @pytest.mark.long
 def test_a_seed_gives_the_same_trace_in_each_process() -> None:
     command = [sys.executable, "-m", "simulators.replication", "--first", "709", "--trace"]
-    told = [subprocess.run(command, capture_output=True, check=True).stdout for _ in range(2)]
+    told = [subprocess.check_output(command, cwd=TESTS) for _ in range(2)]
     assert told[0] == told[1]
     assert b"promotions" in told[0]
 

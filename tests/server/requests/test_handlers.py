@@ -14,7 +14,7 @@ from p2pkv.protocol.arena_layout import read_header
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
 from p2pkv.server.requests.handlers import Handlers
 from p2pkv.server.requests.sessions import GAPS_MAX, TOKENS_MAX, Session, Shared
-from p2pkv.store import prefaulting as pages
+from p2pkv.store import prefaulting
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import CLIENT_PIN
 from p2pkv.store.prefaulting import STEP_BYTES
@@ -1109,7 +1109,7 @@ def short_host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
     def headroom() -> float:
         return left.pop() if left else 0.0
 
-    monkeypatch.setattr(pages, "headroom", headroom)
+    monkeypatch.setattr(prefaulting, "headroom", headroom)
     with Arena.create(64 * MIB, "short") as arena:
         yield Host(arena)
 
