@@ -29,10 +29,8 @@ def package_of(commit: str) -> Iterator[Path]:
         yield Path(commit).absolute()
         return
     with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(["git", "archive", commit, "p2pkv"], cwd=ROOT)
-        subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
-        build = [sys.executable, "p2pkv/_native/_build.py"]
-        subprocess.run(build, cwd=folder, check=True, stdout=sys.stderr)
+        unpack = [sys.executable, ROOT / "scripts/unpack_release.py", commit, folder]
+        subprocess.run(unpack, check=True)
         yield Path(folder)
 
 
