@@ -128,7 +128,7 @@ class LocalCluster:
         import asyncio
 
         from p2pkv.cluster.metadata.authority import EtcdAuthority
-        from p2pkv.cluster.planning.planner import holders
+        from p2pkv.cluster.metadata.records import holders
 
         async def forget() -> None:
             async with EtcdAuthority(self.config.etcd, self.cluster) as authority:
@@ -223,7 +223,7 @@ class LocalCluster:
 
     def missing(self, view: View) -> str:
         """Returns what still has to happen until the ring is complete, or "" if nothing."""
-        from p2pkv.cluster.planning.planner import registered
+        from p2pkv.cluster.metadata.records import registered
 
         absent = [n.node_id for n in self.nodes if n.node_id not in view.nodes]
         if absent:

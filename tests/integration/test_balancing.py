@@ -8,8 +8,7 @@ from clusters import PATIENT_ETCD, Cluster
 from p2pkv.cluster.etcd.client import EtcdClient
 from p2pkv.cluster.metadata import load_board
 from p2pkv.cluster.metadata.authority import clusters
-from p2pkv.cluster.metadata.load_reports import LoadReport
-from p2pkv.cluster.planning.balancer import Factor
+from p2pkv.cluster.metadata.load_reports import Factor, LoadReport
 from p2pkv.config import MiB
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.etcd_server import EtcdCluster

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from clusters import SOON_SLOW, Cluster
 
-from p2pkv.cluster.planning.planner import holders
+from p2pkv.cluster.metadata.records import holders
 from p2pkv.transport.stream import parse_endpoint
 from p2pkv.types import NodeId
 

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from p2pkv import Client, P2PKVError
 from p2pkv.cli import app
-from p2pkv.cluster.planning.planner import holders
+from p2pkv.cluster.metadata.records import holders
 from p2pkv.ring import buckets_of
 from p2pkv.testing.etcd import empty, restore
 from p2pkv.testing.waiting import wait_for

@@ -10,16 +10,11 @@ from itertools import compress
 from operator import attrgetter, is_not
 from typing import TypeVar
 
-from p2pkv.cluster.metadata.records import BucketRecord, Versioned, View
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned, View, copies
 from p2pkv.types import BucketId, Member, NodeId
 
 K = TypeVar("K")
 _NAMED = attrgetter("record.primary", "record.in_sync", "record.eligible", "record.assigned")
-
-
-def copies(record: BucketRecord) -> set[Member]:
-    """Returns the members that have, or may have, the bucket's data."""
-    return {record.primary, *record.in_sync, *record.eligible}
 
 
 def in_flight(record: BucketRecord, assigned: tuple[NodeId, ...]) -> bool:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
-from p2pkv.cluster.metadata.bucket_index import copies
 from p2pkv.cluster.metadata.histories import (
     forgotten,
     is_remembered,
@@ -30,6 +29,7 @@ from p2pkv.cluster.metadata.records import (
     Versioned,
     View,
     apply,
+    copies,
 )
 from p2pkv.protocol import tenants, wire
 from p2pkv.types import BootId, BucketId, Member, NodeId, Revision

@@ -20,8 +20,7 @@ import msgspec
 from p2pkv.cluster.etcd.client import EtcdClient, LeaseLost
 from p2pkv.cluster.etcd.watch import Compacted
 from p2pkv.cluster.metadata.etcd_view import ROOT
-from p2pkv.cluster.metadata.load_reports import LoadReport
-from p2pkv.cluster.planning.balancer import Factor
+from p2pkv.cluster.metadata.load_reports import Factor, LoadReport
 from p2pkv.errors import AuthorityUnavailable
 from p2pkv.types import NodeId
 

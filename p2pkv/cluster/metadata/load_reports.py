@@ -12,9 +12,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from heapq import nlargest
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
+from msgspec import Meta
 
 from p2pkv.store.objects import Carried
 
@@ -84,6 +85,20 @@ class LoadReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         tolerated = (last.inflow + self.capacity_bytes / YOUNG_S) / 20
         changed = bool(self.offers) or abs(self.inflow - last.inflow) > tolerated
         return changed and rounds >= MEMORY_ROUNDS
+
+
+_Times = Annotated[float, Meta(ge=0.01, le=100)]
+
+
+class Factor(NamedTuple):
+    """The factors by which balancing has scaled a node's shares of copies and of primaries.
+
+    They apply only while the node still has this ``weight``.
+    """
+
+    weight: float
+    copies: _Times = 1
+    primaries: _Times = 1
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):

@@ -38,7 +38,6 @@ from collections.abc import Collection, Container, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from p2pkv.cluster.metadata.bucket_index import copies
 from p2pkv.cluster.metadata.records import (
     NUMBER_MAX,
     BucketChange,
@@ -46,6 +45,7 @@ from p2pkv.cluster.metadata.records import (
     EtcdHistory,
     Meta,
     View,
+    copies,
 )
 from p2pkv.protocol.tenants import Tenants, recovered
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

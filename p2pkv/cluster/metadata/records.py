@@ -240,6 +240,21 @@ class View(msgspec.Struct, kw_only=True):
         return self.copies or (self.meta.replication_factor if self.meta else 1)
 
 
+def copies(record: BucketRecord) -> set[Member]:
+    """Returns the members that have, or may have, the bucket's data."""
+    return {record.primary, *record.in_sync, *record.eligible}
+
+
+def holders(view: View) -> set[Member]:
+    """Returns all members that a bucket record names as holding a copy."""
+    return {member for v in view.buckets.values() for member in copies(v.record)}
+
+
+def registered(view: View) -> set[Member]:
+    """Returns the members that have a node record."""
+    return {Member(node, record.boot) for node, record in view.nodes.items()}
+
+
 class Delta(msgspec.Struct, frozen=True, kw_only=True):
     """What changed in a View up to ``revision``; None stands for a record that was deleted.
 

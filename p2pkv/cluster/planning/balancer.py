@@ -22,15 +22,14 @@ from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 from itertools import islice
 from statistics import median
-from typing import Annotated, NamedTuple
-
-from msgspec import Meta
+from typing import NamedTuple
 
 from p2pkv.cluster.metadata.load_reports import (
     ENOUGH,
     LOAD_MIN,
     OVER,
     YOUNG_S,
+    Factor,
     LoadReport,
     MoveCandidate,
 )
@@ -56,19 +55,6 @@ FACTOR_MAX = 4
 """Balancing changes a node's weight-based share of buckets by at most this factor, up or down."""
 BUCKETS_PER_NODE = 64
 """The recommended minimum. With fewer buckets per node, moves are too coarse to even out load."""
-
-_Times = Annotated[float, Meta(ge=0.01, le=100)]
-
-
-class Factor(NamedTuple):
-    """The factors by which balancing has scaled a node's shares of copies and of primaries.
-
-    They apply only while the node still has this ``weight``.
-    """
-
-    weight: float
-    copies: _Times = 1
-    primaries: _Times = 1
 
 
 def buckets_for(nodes: int) -> int:

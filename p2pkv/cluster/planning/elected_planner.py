@@ -18,17 +18,17 @@ from p2pkv import clock
 from p2pkv.cluster.links.link_monitor import LinkMonitor
 from p2pkv.cluster.metadata.authority import Authority
 from p2pkv.cluster.metadata.cluster_view import ClusterView
+from p2pkv.cluster.metadata.load_reports import Factor
 from p2pkv.cluster.metadata.provisional import Provisional
-from p2pkv.cluster.metadata.records import BucketChange, View, is_same_cluster
+from p2pkv.cluster.metadata.records import BucketChange, View, is_same_cluster, registered
 from p2pkv.cluster.metadata.voting import Voting, is_deputy
-from p2pkv.cluster.planning.balancer import Balancer, Factor
+from p2pkv.cluster.planning.balancer import Balancer
 from p2pkv.cluster.planning.forecast import shortfall_of_drain
 from p2pkv.cluster.planning.planner import (
     Planner,
     PlannerLimits,
     moves_away,
     needs_moves,
-    registered,
 )
 from p2pkv.cluster.planning.room import Shortfall
 from p2pkv.cluster.planning.usage_survey import SURVEY_S, Ask, survey, survey_for_leaving

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from p2pkv import clock
-from p2pkv.cluster.metadata.records import EtcdHistory, View
-from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
+from p2pkv.cluster.metadata.records import EtcdHistory, View, registered
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from p2pkv.cluster.planning.room import Shortfall
 from p2pkv.cluster.planning.usage import MEMORY
 from p2pkv.protocol.wire import UsageReport

@@ -30,10 +30,17 @@ from xxhash import xxh3_64_intdigest
 from p2pkv.clock import MILLISECOND_NS, Clock, seconds
 from p2pkv.cluster.links.partition_avoidance import PartitionAvoidance
 from p2pkv.cluster.metadata.bucket_index import BucketIndex, in_flight, of_any
-from p2pkv.cluster.metadata.bucket_index import copies as copies
 from p2pkv.cluster.metadata.histories import counts, next_epoch
 from p2pkv.cluster.metadata.provisional import Provisional
-from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, EtcdHistory, Versioned, View
+from p2pkv.cluster.metadata.records import (
+    BucketChange,
+    BucketRecord,
+    EtcdHistory,
+    Versioned,
+    View,
+    copies,
+    registered,
+)
 from p2pkv.cluster.planning.room import ReportedRoom
 from p2pkv.cluster.planning.usage_schedule import UsageSchedule
 from p2pkv.cluster.planning.weights import specs
@@ -50,18 +57,6 @@ RUSH, RUSH_SETTLES_MAX = 4, 30
 no more than ``RUSH_SETTLES_MAX`` times ``settle_s``."""
 ROUND_BUCKETS = 1024
 """If more buckets than this need the same action, they are spread over several planning rounds."""
-
-# -- the table as nodes and clients read it --------------------------------------------------------
-
-
-def holders(view: View) -> set[Member]:
-    """Returns all members that a bucket record names as holding a copy."""
-    return {member for v in view.buckets.values() for member in copies(v.record)}
-
-
-def registered(view: View) -> set[Member]:
-    """Returns the members that have a node record."""
-    return {Member(node, record.boot) for node, record in view.nodes.items()}
 
 
 def _involves(record: BucketRecord, member: Member) -> bool:

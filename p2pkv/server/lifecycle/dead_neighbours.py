@@ -17,8 +17,7 @@ from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.cluster.membership.read_leases import grace_ns
 from p2pkv.cluster.membership.timer_coalescing import Pause
 from p2pkv.cluster.metadata.authority import Authority
-from p2pkv.cluster.metadata.records import View
-from p2pkv.cluster.planning.planner import registered
+from p2pkv.cluster.metadata.records import View, registered
 from p2pkv.errors import P2PKVError
 from p2pkv.host.node_lock import HostLock
 from p2pkv.store.arena import remove_stale

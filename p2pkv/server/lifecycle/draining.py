@@ -24,8 +24,7 @@ from p2pkv.cluster.membership.failure_detector import FailureDetector
 from p2pkv.cluster.membership.members import PRESENT, Event, Left, MemberEntry
 from p2pkv.cluster.metadata.authority import Authority
 from p2pkv.cluster.metadata.cluster_view import ClusterView, News
-from p2pkv.cluster.metadata.records import NodeRecord
-from p2pkv.cluster.planning.planner import holders, registered
+from p2pkv.cluster.metadata.records import NodeRecord, holders, registered
 from p2pkv.cluster.planning.room import Shortfall
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.host.listening import is_any_listening

@@ -14,8 +14,7 @@ from msgspec.structs import replace
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.cluster.membership import members
-from p2pkv.cluster.metadata.records import BucketRecord, Versioned, View
-from p2pkv.cluster.planning.planner import registered
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned, View, registered
 from p2pkv.server.monitoring.formatting import OTHER_KEY, counted, duration, listed
 from p2pkv.server.monitoring.observation import unsettled
 from p2pkv.server.monitoring.reports import Event

@@ -17,8 +17,7 @@ import msgspec
 from p2pkv.cluster.etcd.terms import if_host_is_lost
 from p2pkv.cluster.links.partitions import Links
 from p2pkv.cluster.metadata.provisional import provisional_base
-from p2pkv.cluster.metadata.records import View
-from p2pkv.cluster.planning.planner import copies
+from p2pkv.cluster.metadata.records import View, copies
 from p2pkv.cluster.planning.weights import specs
 from p2pkv.protocol import tenant_metrics
 from p2pkv.protocol.versions import too_old

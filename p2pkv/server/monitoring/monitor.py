@@ -19,7 +19,7 @@ from p2pkv import clock, ring
 from p2pkv.calls.drivers.async_driver import AsyncDriver
 from p2pkv.cluster.membership import members
 from p2pkv.cluster.membership.timer_coalescing import Pause
-from p2pkv.cluster.planning.planner import copies, registered
+from p2pkv.cluster.metadata.records import copies, registered
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN, WRITE_ONCE
 from p2pkv.protocol.responses import Response

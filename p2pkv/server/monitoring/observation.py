@@ -14,8 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from p2pkv.cluster.metadata.records import BucketRecord, View
-from p2pkv.cluster.planning.planner import copies, registered
+from p2pkv.cluster.metadata.records import BucketRecord, View, copies, registered
 from p2pkv.server.monitoring.engines import merged
 from p2pkv.server.monitoring.reports import EngineUsage, NodeReport, NodeResponse
 from p2pkv.types import Member, NodeId

@@ -19,8 +19,7 @@ import msgspec
 from p2pkv.clock import seconds
 from p2pkv.cluster.links.partitions import ALL_WELL, Verdicts, goes_on_without
 from p2pkv.cluster.membership.read_leases import ReadLeases
-from p2pkv.cluster.metadata.bucket_index import copies
-from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Versioned, View
+from p2pkv.cluster.metadata.records import BucketChange, BucketRecord, Versioned, View, copies
 from p2pkv.config import NodeConfig, default
 from p2pkv.protocol.replica_messages import (
     CONTROL_ITEMS_MAX,

@@ -60,9 +60,7 @@ from xxhash import xxh3_64_intdigest
 
 from p2pkv.cluster.membership.fencing import COUNTS_PER_ROUND
 from p2pkv.cluster.membership.read_leases import grace_ns
-from p2pkv.cluster.metadata.bucket_index import copies
-from p2pkv.cluster.metadata.records import BucketRecord, NodeRecord, View
-from p2pkv.cluster.planning.planner import registered
+from p2pkv.cluster.metadata.records import BucketRecord, NodeRecord, View, copies, registered
 from p2pkv.protocol.replica_messages import LeaseMessage
 from p2pkv.replication import Replica
 from p2pkv.server.replicas.local_replicas import Replicas

@@ -12,9 +12,9 @@ from simulators.load.scenarios import Start, busiest_over_mean, least_bytes
 from simulators.load.world import SPEED, LoadWorld
 
 from p2pkv.cluster.metadata.load_reports import LoadReport, Meter, Sample
-from p2pkv.cluster.metadata.records import LinkReport, NodeSizing, Restart
+from p2pkv.cluster.metadata.records import LinkReport, NodeSizing, Restart, registered
 from p2pkv.cluster.planning.balancer import RESTART_ROUNDS, Balancer, buckets_for
-from p2pkv.cluster.planning.planner import Planner, registered
+from p2pkv.cluster.planning.planner import Planner
 from p2pkv.cluster.planning.usage import MEMORY, USABLE
 from p2pkv.commands.checks import bucket_count
 from p2pkv.host.network import link_bytes_per_s

@@ -12,7 +12,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from seeds import amount
 
 from p2pkv.clock import SECOND_NS
-from p2pkv.cluster.metadata import bucket_index
 from p2pkv.cluster.metadata.records import (
     BucketChange,
     BucketRecord,
@@ -21,6 +20,9 @@ from p2pkv.cluster.metadata.records import (
     NodeRecord,
     Versioned,
     View,
+    copies,
+    holders,
+    registered,
 )
 from p2pkv.cluster.planning import planner
 from p2pkv.cluster.planning.planner import Planner, PlannerLimits
@@ -155,14 +157,14 @@ def test_a_limit_that_makes_no_sense_is_refused(field: str, value: int) -> None:
 def test_registered_returns_the_members_in_the_view() -> None:
     c, _ = cluster("a", bucket_count=4)
     a = Member(NodeId("a"), BootId(1))
-    assert planner.registered(c.view) == {a}
+    assert registered(c.view) == {a}
 
 
 def test_holders_are_all_members_that_may_have_data() -> None:
     c, _ = cluster("a", bucket_count=1)
     a, b, d = (Member(NodeId(name), BootId(1)) for name in "abd")
     c.put(0, in_sync=(a, b), eligible=(d,))
-    assert planner.holders(c.view) == {a, b, d}
+    assert holders(c.view) == {a, b, d}
 
 
 # -- creating buckets
@@ -648,7 +650,7 @@ class AnyCourse(RuleBasedStateMachine):
 
     @rule()
     def declare_lost(self) -> None:
-        members = planner.holders(self.c.view) - planner.registered(self.c.view)
+        members = holders(self.c.view) - registered(self.c.view)
         self.c.lost |= {m for m in members if m not in self.c.live}
 
     @rule()
@@ -668,7 +670,7 @@ class AnyCourse(RuleBasedStateMachine):
             assert before.primary in self.c.live
         else:
             assert after.generation == before.generation + 1
-            gone = bucket_index.copies(before)
+            gone = copies(before)
             assert all(m in self.c.lost or self.c.view.boots[m.node] > m.boot for m in gone)
 
     @precondition(lambda self: hasattr(self, "c"))

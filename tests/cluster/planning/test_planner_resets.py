@@ -8,8 +8,8 @@ from test_planner_restarts import with_two_copies
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.cluster.metadata.provisional import Provisional
-from p2pkv.cluster.metadata.records import EtcdHistory, Versioned
-from p2pkv.cluster.planning.planner import Planner, PlannerLimits, holders
+from p2pkv.cluster.metadata.records import EtcdHistory, Versioned, holders
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from p2pkv.types import Member
 
 PATIENT = PlannerLimits(settle_s=0, rebuild_delay_s=600)

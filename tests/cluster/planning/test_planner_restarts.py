@@ -6,8 +6,9 @@ import pytest
 from test_planner import AT_ONCE, Cluster, cluster
 
 from p2pkv.clock import SECOND_NS
+from p2pkv.cluster.metadata.load_reports import Factor
 from p2pkv.cluster.metadata.records import LinkReport, Restart
-from p2pkv.cluster.planning.balancer import Balancer, Factor
+from p2pkv.cluster.planning.balancer import Balancer
 from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from p2pkv.types import Member
 

@@ -11,9 +11,9 @@ from test_planner import Cluster
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.cluster.metadata.bucket_index import in_flight
-from p2pkv.cluster.metadata.records import NodeSizing
+from p2pkv.cluster.metadata.records import NodeSizing, registered
 from p2pkv.cluster.planning.forecast import gets_a_bucket, shortfall_of_drain
-from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from p2pkv.cluster.planning.usage import DISK, MEMORY, PINS, UNKNOWN, USABLE, VALUES
 from p2pkv.protocol.wire import UsageReport
 from p2pkv.ring import home_buckets

@@ -16,8 +16,9 @@ from p2pkv.cluster.metadata.records import (
     Restart,
     Versioned,
     View,
+    registered,
 )
-from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from p2pkv.protocol.wire import NodeStats, Usage
 from p2pkv.server.monitoring.engines import KEPT_MAX, Engines, local_fraction, merged
 from p2pkv.server.monitoring.event_log import EventLog

@@ -12,10 +12,17 @@ from random import Random
 
 from p2pkv.clock import SECOND_NS
 from p2pkv.cluster.metadata.load_reports import LoadReport, Meter, Sample
-from p2pkv.cluster.metadata.records import BucketRecord, Meta, NodeRecord, Versioned, View
+from p2pkv.cluster.metadata.records import (
+    BucketRecord,
+    Meta,
+    NodeRecord,
+    Versioned,
+    View,
+    registered,
+)
 from p2pkv.cluster.planning.balancer import Balancer
 from p2pkv.cluster.planning.hot_copies import HotBlock, HotCopies, KnownPeers
-from p2pkv.cluster.planning.planner import Planner, registered
+from p2pkv.cluster.planning.planner import Planner
 from p2pkv.config import GiB, MiB, NodeConfig, default
 from p2pkv.store.objects import Carried
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from p2pkv.cluster.metadata.bucket_index import copies
-from p2pkv.cluster.metadata.records import BucketRecord, Versioned
+from p2pkv.cluster.metadata.records import BucketRecord, Versioned, copies
 from p2pkv.protocol.replica_messages import OpKind
 from p2pkv.replication import Replica
 from p2pkv.server.replicas.local_replicas import Replicas

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import combinations
 
-from p2pkv.cluster.metadata.records import BucketRecord
-from p2pkv.cluster.planning.planner import copies
+from p2pkv.cluster.metadata.records import BucketRecord, copies
 from simulators.replication import plan as measures
 from simulators.replication.audit import InvariantViolation
 from simulators.replication.clients import check_histories

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from p2pkv.cluster.links.partitions import Verdicts
 from p2pkv.cluster.membership.read_leases import ReadLeases
-from p2pkv.cluster.metadata.bucket_index import copies
+from p2pkv.cluster.metadata.records import copies
 from p2pkv.replication import Copying, Replica
 from p2pkv.store.replication_log import Progress
 from p2pkv.types import Member

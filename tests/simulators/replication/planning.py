@@ -9,7 +9,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from p2pkv.cluster.metadata.histories import counts
-from p2pkv.cluster.planning.planner import Planner, PlannerLimits, registered
+from p2pkv.cluster.metadata.records import registered
+from p2pkv.cluster.planning.planner import Planner, PlannerLimits
 from simulators.replication import plan as measures
 from simulators.replication.audit import InvariantViolation
 from simulators.replication.etcd_model import EtcdModel

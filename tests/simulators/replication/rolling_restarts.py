@@ -6,8 +6,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from p2pkv.cluster.metadata.bucket_index import copies
-from p2pkv.cluster.metadata.records import Versioned
+from p2pkv.cluster.metadata.records import Versioned, copies
 from simulators.replication import plan as measures
 from simulators.replication.audit import InvariantViolation
 from simulators.replication.node import SimNode

@@ -10,8 +10,7 @@ from msgspec import UNSET
 
 from p2pkv.cluster.membership.fencing import Fencing, Heartbeat
 from p2pkv.cluster.metadata.bucket_index import BucketIndex, voters_of
-from p2pkv.cluster.metadata.records import Delta
-from p2pkv.cluster.planning.planner import registered
+from p2pkv.cluster.metadata.records import Delta, registered
 from p2pkv.config import local
 from p2pkv.types import Member, NodeId
 from simulators.replication import plan as measures
