@@ -248,7 +248,7 @@ class Replicas:
             (bucket, member.node)
             for bucket in sorted(self.shared)
             for member, follower in self.by_bucket[bucket].followers.items()
-            if follower.lacking_pins
+            if follower.pins.lacking
         ]
 
     @property
