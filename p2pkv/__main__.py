@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 
 
 def main() -> None:
@@ -16,12 +15,6 @@ def main() -> None:
     from p2pkv import cli
 
     cli.main()
-
-
-def run_subcommand(name: str) -> None:
-    """Runs ``p2pkv NAME`` with the arguments of this process, and exits with its code."""
-    sys.argv.insert(1, name)
-    main()
 
 
 if __name__ == "__main__":
