@@ -6,6 +6,9 @@ rejected if it breaks a rule in its adapter's list, unless ``P2PKV_UNTESTED_ENGI
 ``scripts/test-engines`` checks the oldest and the newest supported releases against the same lists.
 The check is static: it parses the engine's files (``sources.py``), because importing an engine
 takes seconds and may access a GPU.
+
+``versions.py`` has the tested releases. This package imports only the shared basics, and never an
+engine.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Operating system helpers: processes, forks, file descriptors and memory limits."""
+"""Operating system helpers: processes, forks, file descriptors and memory limits.
+
+They import nothing of p2pkv but its errors, types and clock.
+"""
 
 from pathlib import Path
 

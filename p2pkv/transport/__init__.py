@@ -1,1 +1,4 @@
-"""Transports: individual connections and shared-memory mappings between two peers."""
+"""Transports: individual connections and shared-memory mappings between two peers.
+
+They may import the protocol and the native library, but know nothing of buckets or stores.
+"""
