@@ -728,7 +728,7 @@ def test_exclusive_caching_gives_a_hybrid_model_hits_and_correct_outputs(etcd, t
     arguments["max_model_len"] = 1 << 14 if "Qwen" in name else 2048
     with tight_store(etcd) as cluster, Engine(model, connector(cluster), **arguments) as engine:
         block, cache_bytes, cache_tokens = engine.do(sizes_of)
-    start, own = random_tokens(chance, 2 * block), 20 * block + 40
+    start, own = random_tokens(chance, 2 * block), min(20, 12_000 // block) * block + 40
     prompts = [start + random_tokens(chance, own) for _ in range(int(1.2 * cache_tokens / own))]
     with (
         Cluster(1, etcd=etcd, memory_limit_bytes=cache_bytes) as cluster,

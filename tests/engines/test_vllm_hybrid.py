@@ -175,7 +175,7 @@ def block_tokens(llm):
 def test_the_next_turn_loads_the_recurrent_state_at_the_end_of_the_answer(etcd, tmp_path, name):
     family, chance = FAMILIES[name], random.Random(0)
     model = vllm_models.tiny(tmp_path, family.kind, **family.fields)
-    arguments = {"max_model_len": 1536, "kv_cache_memory_bytes": 64 << 20} | family.arguments
+    arguments = {"max_model_len": 3072, "kv_cache_memory_bytes": 64 << 20} | family.arguments
     with (
         Cluster(1, etcd=etcd) as cluster,
         Engine(model, connector(cluster), **arguments) as engine,
@@ -194,7 +194,11 @@ def test_the_next_turn_loads_the_recurrent_state_at_the_end_of_the_answer(etcd, 
     ("arguments", "advice"),
     [
         ({"enable_prefix_caching": False}, "start vLLM with --enable-prefix-caching"),
-        ({"prefix_match_unit": 16}, "leave out --prefix-match-unit"),
+        pytest.param(
+            {"prefix_match_unit": 16},
+            "leave out --prefix-match-unit",
+            marks=pytest.mark.skipif((version_of("vllm") or ()) >= (0, 35), reason="vLLM is fixed"),
+        ),
     ],
 )
 def test_settings_without_trustworthy_states_are_refused(etcd, tmp_path, arguments, advice):
