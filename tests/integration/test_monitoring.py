@@ -1,5 +1,6 @@
 """Real nodes, as Prometheus, Chromium and the commands see them."""
 
+import fnmatch
 import json
 import os
 import pty
@@ -249,8 +250,9 @@ def test_prometheus_discovers_all_nodes_and_scrapes_all_documented_metrics(clust
             assert "put" in query(timed, "operation")
         finally:
             server.kill()
-    cells = re.findall(r"^\| (`.*?) \|", MANUAL.partition("## Metrics")[2], re.MULTILINE)
-    assert set() < {f"p2pkv_{name}" for name in re.findall(r"\w+", " ".join(cells))} <= names
+    advised = re.findall(r"`(p2pkv_\S+)`", MANUAL.partition("## Metrics")[2].partition("##")[0])
+    assert advised
+    assert all(fnmatch.filter(names, pattern) for pattern in advised)
 
 
 def test_trace_shows_a_keys_replicas_transport_and_history(cluster):

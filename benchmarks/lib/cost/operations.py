@@ -43,7 +43,7 @@ OPERATIONS = {
         "placement.entry_writer:EntryWriter._write",
     ],
     "touch": [
-        "placement.touches:Toucher._send_waiting",
+        "placement.toucher:Toucher._send_waiting",
         "vllm.scheduler.eviction_order:EvictionOrder.begins",
         "vllm.worker.touching:SaveToucher.after_puts",
     ],
