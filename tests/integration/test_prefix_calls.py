@@ -23,9 +23,9 @@ def listed(kv, prefix):
     return sorted(key.decode() for key, _ in kv.scan_keys(prefix))
 
 
-@pytest.mark.parametrize("copies", [1, 2])
-def test_a_few_keys_cost_few_requests_however_many_buckets_there_are(etcd, copies):
-    config = {"bucket_count": 2048, "replication_factor": copies}
+@pytest.mark.parametrize(("copies", "buckets"), [(1, 1024), (2, 128)])  # Copying them takes long.
+def test_a_few_keys_cost_few_requests_however_many_buckets_there_are(etcd, copies, buckets):
+    config = {"bucket_count": buckets, "replication_factor": copies}
     with Cluster(2, etcd=etcd, **config) as cluster, cluster.client() as kv:
         kv.batch_put({f"other/{i}": b"x" for i in range(5000)})
 

@@ -70,8 +70,10 @@ def test_a_declined_hit_is_not_read_and_hits_in_memory_next_time(cluster, engine
     set_prefill_time(engine, READ_S / 8)
     kv = engine.cache.client
     loaded, blocks = figure(kv, "disk_loaded_bytes_total"), sorted(kv.scan_keys("kv:"))
-    assert len(engine.serve(names).saved) == BLOCKS
-    assert engine._scheduler.take_skipped()[0] == {NotLoaded.SLOWER: BLOCKS}
+    # The idle disk reads the first blocks to measure itself, and a repeated lookup finds those.
+    served = engine.serve(names)
+    assert len(served.saved) == BLOCKS - len(served.loaded) > BLOCKS / 2
+    assert engine._scheduler.take_skipped()[0] == {NotLoaded.SLOWER: len(served.saved)}
     again = engine.serve(names)
     assert (len(again.loaded), again.wrong) == (BLOCKS, 0)
     assert figure(kv, "disk_loaded_bytes_total") - loaded < BLOCKS * BLOCK_BYTES / 2
