@@ -136,7 +136,7 @@ def changes_in(engine: str, adapter: str) -> tuple[str, ...]:
 
 @cache
 def _changes(engine: str, adapter: str, folder: Path, version: tuple[int, ...]) -> tuple[str, ...]:
-    sources = Sources({engine: folder, "p2pkv": Path(__file__).parent})
+    sources = Sources({engine: folder, "p2pkv": Path(__file__).parents[1]})
     return tuple(changes(RELIED_ON[engine][adapter], sources, version))
 
 
