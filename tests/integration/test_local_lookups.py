@@ -369,3 +369,14 @@ def test_sglang_shares_the_fast_path_unless_more_pages_may_follow(engine):
         assert a.hit(names[:103]) == 100
     assert (jobs, a.counters.figures()["unsearched_pages_total"]) == ([], 3)
     assert a.hit(names) == BATCH_PAGES
+
+
+def test_a_lookup_after_a_weight_update_searches_no_checkpoint_beyond_its_names(engine):
+    """The update takes the names of a waiting request's blocks away."""
+    one = engine(model="recurrent")
+    tracked = RequestState(Request("r", 2 * BLOCK + 1, block_hashes=prompt(2)))
+    tracked.lookups.gpu_tokens = 100 * BLOCK
+    one.matcher.look_ahead(tracked, clock.monotonic(), is_due=True)
+    found = tracked.lookups.in_flight
+    one.settle()
+    assert (found.complete, found.question.gpu_tokens) == (True, 2 * BLOCK)
