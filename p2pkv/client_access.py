@@ -8,7 +8,7 @@ attributes. This interface may change in any release.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -51,12 +51,14 @@ class ClientAccess:
 
     def reading(self, reads: CacheReads) -> Client:
         """Returns a client that reads by these rules, and shares all else with this one."""
-        # These come first, because using them reopens a client that was forked or unpickled.
-        ops, fast_path = _shallow_copy(self._client._ops), _shallow_copy(self._client._direct)
-        view = _shallow_copy(self._client)
+        # The client comes last, because using the others reopens a client that was forked or
+        # unpickled.
+        ops, fast_path, view = _shallow_copies(
+            self._client._ops, self._client._direct, self._client
+        )
         view._ops, view._direct = ops, fast_path
         view._ops.reads = view._direct.reads = reads
-        return view
+        return cast("Client", view)
 
     def run(self, operation: Callable[[CallContext], Operation[T]], timeout_s: float) -> T:
         """Runs one of ``p2pkv.calls.operations`` in the calling thread. Raises P2PKVError."""
@@ -153,8 +155,10 @@ class ClientAccess:
                 router.neighbourhood.note_blocks(nodes, clock.monotonic())
 
 
-def _shallow_copy(original: T) -> T:
+def _shallow_copies(*originals: Any) -> list[Any]:
     """``copy.copy`` would give a client new connections, and is several times slower."""
-    copy = object.__new__(type(original))
-    copy.__dict__ = original.__dict__.copy()
-    return copy
+    copies = []
+    for original in originals:
+        copies.append(copy := object.__new__(type(original)))
+        copy.__dict__ = original.__dict__.copy()
+    return copies

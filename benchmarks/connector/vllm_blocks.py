@@ -59,7 +59,7 @@ TOKEN_BYTES = 512
 """The key and the value of one head, with 128 numbers of 2 bytes each."""
 DIRECT_COPIES_MAX = 1
 BATCH_CALLS_MAX = 40
-"""A batch by TCP takes 36 calls, whatever its size. One for each block would add 100."""
+"""A batch by TCP takes 40 calls, whatever its size. One for each block would add 100."""
 PATIENT = CacheConfig(transfer_timeout_s=60.0)
 FINGERPRINT = Fingerprint(model="m", dtype="bfloat16", block_tokens=TOKENS, layout="vllm")
 BATCHES = [each.__code__ for each in (copy_local, Loader._load_directly, Loader._load_by_buffer)]

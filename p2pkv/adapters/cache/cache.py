@@ -326,7 +326,10 @@ class Cache:
         options = {"within": within, "timeout": self.patience(size), "stream": stream}
 
         def call(client: Client, items: Sequence[int]) -> list[Any]:
-            some, get_into = ranges and _of(ranges, items), get or client.batch_get_into
+            get_into = get or client.batch_get_into
+            if len(items) == len(keys):
+                return get_into(list(keys), list(targets), ranges=ranges, **options)
+            some = ranges and _of(ranges, items)
             return get_into(_of(keys, items), _of(targets, items), ranges=some, **options)
 
         if not times:

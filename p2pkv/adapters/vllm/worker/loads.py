@@ -103,8 +103,9 @@ class QueuedLoad:
     @property
     def left_s(self) -> float | None:
         """Returns the seconds until the deadline, but never 0, which the client rejects."""
-        deadline = self.deadline
-        return None if deadline is None else max(0.001, deadline - time.perf_counter())
+        if not (within_s := self.transfer.within_s):
+            return None
+        return max(0.001, self.after.ready_at + within_s - time.perf_counter())
 
 
 class Loader:
