@@ -43,7 +43,7 @@ FULL = LayerGroup(0, LayerKind.FULL, BLOCK)
 MODELS = {
     "plain": [FULL],
     "windows": [FULL, LayerGroup(1, LayerKind.LOCAL, BLOCK, lambda n: max(0, n - WINDOW * BLOCK))],
-    "recurrent": [FULL, LayerGroup(1, LayerKind.RECURRENT, BLOCK, lambda n: max(0, n - 1))],
+    "recurrent": [FULL, LayerGroup(1, LayerKind.RECURRENT, BLOCK, lambda n: n - 1)],
 }
 TIMEOUTS = dict.fromkeys(("lookup_timeout_s", "transfer_timeout_s", "probe_timeout_s"), 30.0)
 
@@ -371,12 +371,13 @@ def test_sglang_shares_the_fast_path_unless_more_pages_may_follow(engine):
     assert a.hit(names) == BATCH_PAGES
 
 
-def test_a_lookup_after_a_weight_update_searches_no_checkpoint_beyond_its_names(engine):
-    """The update takes the names of a waiting request's blocks away."""
+def test_a_checkpoint_is_searched_from_the_start_of_a_prompt_shorter_than_a_run(engine, caplog):
+    """Before a recurrent model's first token, vLLM reports -1 skipped tokens."""
     one = engine(model="recurrent")
     tracked = RequestState(Request("r", 2 * BLOCK + 1, block_hashes=prompt(2)))
-    tracked.lookups.gpu_tokens = 100 * BLOCK
+    tracked.lookups.gpu_tokens = 2 * BLOCK
     one.matcher.look_ahead(tracked, clock.monotonic(), is_due=True)
     found = tracked.lookups.in_flight
     one.settle()
-    assert (found.complete, found.question.gpu_tokens) == (True, 2 * BLOCK)
+    assert (found.complete, found.checkpoint) == (True, 0)
+    assert "job failed" not in caplog.text

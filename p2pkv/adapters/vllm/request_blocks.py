@@ -82,7 +82,7 @@ class RequestBlocks:
             if group.kind is LayerKind.FULL:
                 search.into.found.update(dict.fromkeys(range(end // size), HASHED))
             else:
-                blocks = range(group.skipped(start) // size, end // size)
+                blocks = range(max(0, group.skipped(start)) // size, end // size)
                 wanted.append(search._replace(blocks=blocks, own=None))
         self._placer.find(wanted, trusts_recent=False, compute_s=None, prefetch=False)
         tokens = layers.longest_hit(_presence(searches), end, request_tokens)

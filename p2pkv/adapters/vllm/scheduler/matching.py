@@ -97,8 +97,7 @@ class Matcher:
             hinted_tokens=tracked.hinted_tokens if tracked.lookups.blocks is None else 0,
             asks_all=tracked.is_for_others,
             request_tokens=request.num_tokens,
-            # A weight update may have shortened the chain since.
-            gpu_tokens=min(tracked.lookups.gpu_tokens, usable),
+            gpu_tokens=tracked.lookups.gpu_tokens,
         )
 
     def matched(self, tracked: RequestState, own: int, now: int, free_tokens: int) -> int | None:
