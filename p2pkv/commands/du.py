@@ -70,8 +70,8 @@ def du(
 
     With --json: {"prefixes", "other", "total", "exact", "missing": {node: reason}}. Each of
     "prefixes" has "prefix", "prefix_hex" and "model". These, "other" and "total" have "keys",
-    "memory_bytes", "disk_bytes" and "pinned_bytes". "other" has all keys that no row has. "exact"
-    is false if there were so many prefixes that some of a row's keys may be in "other".
+    "memory_bytes", "disk_bytes" and "pinned_bytes". "other" sums the remaining keys. "exact" is
+    false if there were too many prefixes to track, so that a prefix's sums may be too low.
     """
     from p2pkv.calls.operations.totals import largest_first, total
 
