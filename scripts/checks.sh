@@ -73,9 +73,8 @@ prepare() {
         flock 9
         make_venv "$venv" "$P2PKV_TEST_EXTRAS"
     } 9<setup.py
-    # A few tests of tensors need torch. The engines' version of it is fetched anyway.
-    "$bin/python" -m pip install -qq --disable-pip-version-check --no-input --no-compile \
-        "$(grep '^torch==' tests/engines/constraints-vllm.txt)"
+    # A few tests of tensors need torch, which is too large for the README's test command.
+    "$bin/python" -m pip install -qq --disable-pip-version-check --no-input --no-compile torch
     find_etcd "$venv"
 }
 

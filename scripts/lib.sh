@@ -17,35 +17,29 @@ venv_of() {
     fi
 }
 
-default_python() {
+find_python() {
     local candidate
-    for candidate in ${P2PKV_PYTHON:-} python3 python3.14 python3.13 python3.12 python3.11; do
-        if command -v "$candidate" >/dev/null &&
-            "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-            command -v "$candidate"
+    for candidate in ${P2PKV_PYTHON:-} python3 python3.{15..11}; do
+        if "$candidate" -c 'import sys; sys.version_info >= (3, 11) or exit(1); print(sys.executable)' \
+            2>/dev/null; then
             return
         fi
     done
     die "Python 3.11 or later is needed: apt-get install python3 python3-venv, or set P2PKV_PYTHON"
 }
 
-# is_like_system_python PYTHON: whether the distribution's Python has the same minor version.
-is_like_system_python() {
-    local version
-    version=$("$1" -V)
-    [[ $(/usr/bin/python3 -V 2>/dev/null) == "${version%.*}".* ]]
-}
-
-# The tests are CPU-bound. Distributions build Python with profile-guided optimization, which pyenv
-# does not do by default, so theirs is used if it is complete. P2PKV_PYTHON overrides this.
-find_python() {
-    local python
-    python=$(default_python) || exit
-    if [ -z "${P2PKV_PYTHON:-}" ] && is_like_system_python "$python" &&
-        has_venv /usr/bin/python3 && has_headers /usr/bin/python3; then
-        python=/usr/bin/python3
+# python_of VERSION: that Python, such as 3.11. Unless PATH has one with venv, micromamba fetches it.
+python_of() {
+    local home
+    ! "python$1" -c 'import ensurepip, sys; print(sys.executable)' 2>/dev/null || return 0
+    home=$(venv_of "python$1")
+    if [ ! -e "$home/complete" ]; then
+        command -v micromamba >/dev/null || return 1
+        rm -rf "$home"
+        micromamba create -qy -p "$home" -c conda-forge "python=$1" python-gil >&2 || return 1
+        : >"$home/complete"
     fi
-    printf '%s\n' "$python"
+    printf '%s\n' "$home/bin/python$1"
 }
 
 has_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
@@ -144,7 +138,7 @@ ucx_digest() {
 # has itself.
 lend_model_libraries() {
     local python path
-    python=$(default_python)
+    python=$(find_python)
     for path in "$1"/lib/python3*/site-packages; do
         "$python" - >"$path/lent.pth" <<'END'
 from importlib.util import find_spec
