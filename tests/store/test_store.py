@@ -308,6 +308,7 @@ class TestLife:
         assert kv.delete(b"k") == [OK], "sizes are never taken from there"
 
     @pytest.mark.processes
+    @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
     def test_a_forked_process_changes_nothing(self, kv):
         kv.put(b"k")
         if not (child := os.fork()):

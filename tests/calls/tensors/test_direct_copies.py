@@ -486,6 +486,7 @@ def test_registrations_end_before_the_memory_is_unmapped(gpu: FakeCuda) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_process_leaves_registrations_alone(node: NodeThread, gpu: FakeCuda) -> None:
     with a_client(node, "auto") as client:
         near(client).put_tensor("fork", gpu.array(numbers(MIB)))
