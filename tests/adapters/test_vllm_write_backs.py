@@ -244,9 +244,13 @@ def test_a_preemption_for_a_reset_holds_no_block():
     assert not engine.scheduler.busy
 
 
+@pytest.mark.parametrize("store", [StoreState.FULL, StoreState.UNAVAILABLE])
 @pytest.mark.parametrize("fails", [False, True])
-def test_blocks_whose_checkpoint_only_the_store_has_are_written_back_for_a_waiting_request(fails):
+def test_blocks_whose_checkpoint_only_the_store_has_are_written_back_for_a_waiting_request(
+    fails, store
+):
     engine, turn = Engine(STATES), request(6 * BLOCK, request_id="next")
+    engine.policy.store = engine.toucher.store = store
     engine.request.num_computed_tokens = 0
     engine.step(engine.request.num_tokens, [(1, 8, 4 * BLOCK)])
     engine.step()

@@ -144,7 +144,7 @@ class Policy:
             return State.LARGE_STORE
         if not self._has_demand:
             return State.NO_MISSES
-        if self._backoff_left > 0:
+        if self.is_backing_off:
             return State.BACKOFF
         return State.EXCLUSIVE if self._has_gain else State.NO_GAIN
 
@@ -153,12 +153,17 @@ class Policy:
         return self.state is State.EXCLUSIVE
 
     @property
+    def is_backing_off(self) -> bool:
+        """Returns True for a while after a write-back has failed or was slow."""
+        return self._backoff_left > 0
+
+    @property
     def trusts_write_backs(self) -> bool:
         """Returns True if write-backs are healthy enough for new requests to wait for them.
 
         This can remain True after exclusive caching has been turned off.
         """
-        return self._backoff_left <= 0 and self.store is not StoreState.UNAVAILABLE
+        return not self.is_backing_off and self.store is not StoreState.UNAVAILABLE
 
     @property
     def may_become_exclusive(self) -> bool:
@@ -219,7 +224,7 @@ class Policy:
 
     def write_back_failed(self) -> None:
         """Reports a write-back that failed or is slow."""
-        if self._backoff_left > 0:
+        if self.is_backing_off:
             return
         # ``_backoff_left`` keeps decreasing below zero, where it counts the tokens admitted since
         # the last backoff expired. A failure soon after that doubles the backoff.

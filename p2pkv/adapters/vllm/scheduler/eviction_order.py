@@ -117,8 +117,11 @@ class EvictionOrder:
         return self._names.of(tracked.request)[step - 1 :: step]
 
     def completes_hit(self, tracked: RequestState, found: Found, own: int) -> bool:
-        """Returns True while a request waits for blocks that it can use only by loading them."""
-        is_possible = found.complete and self.policy.trusts_write_backs
+        """Returns True while a request waits for blocks that it can use only by loading them.
+
+        This needs no local node, since the wait holds up no other request.
+        """
+        is_possible = found.complete and not self.policy.is_backing_off
         return is_possible and self._split_hits.must_wait(tracked, found, own)
 
     def admitted(
