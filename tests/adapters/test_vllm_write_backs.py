@@ -206,6 +206,13 @@ def test_a_prefix_in_constant_use_is_saved_once(tokens, was_alone):
     assert not engine.saved
 
 
+def test_shared_blocks_are_saved_even_after_a_block_that_vllm_has_twice():
+    engine = Engine(blocks=8)
+    engine.tables[0][4] = duplicate = next(engine.unused)
+    start(engine, "second", 8 * BLOCK + 1, own=8)
+    assert engine.saved == [0, 1, 2, 3, 5, 6, 7, duplicate]
+
+
 def with_disk(engine):
     engine.toucher.has_disk = True
 

@@ -252,12 +252,12 @@ class EvictionOrder:
         if not (tables := tables_of(tracked.request.request_id)):
             return
         stop = self._planner.savable_blocks(tracked)
-        start = max(tracked.inclusive_blocks, self._used_by_others(tables, stop))
+        in_use = max(self._used_by_others(tables, stop), self._save_shared(tracked, tables, stop))
+        start = max(tracked.inclusive_blocks, in_use)
         # vLLM keeps no sliding window at an output's end, so only the store can serve a hit there.
         prompt = tracked.request.num_prompt_tokens // self._block
         tracked.exclusive = range(start, prompt if self._layers.windows else sys.maxsize)
         tracked.is_redundant = True
-        self._save_shared(tracked, tables, min(start, stop))
         self._states.apply(BlockEvent.DEFER, self._full_blocks(tables, start, tracked.computed))
         # A disk keeps the blocks that the memory evicts, so they outlast a crash of the engine.
         if not self._toucher.has_disk or self._blocks_of(tracked).wants_offers:
@@ -274,18 +274,26 @@ class EvictionOrder:
         start, names = tracked.inclusive_blocks * self._block, self._names.of(tracked.request)
         self._blocks_of(tracked).take_over(names, start, stop * self._block)
 
-    def _save_shared(self, tracked: RequestState, tables: Tables, stop: int) -> None:
+    def _save_shared(self, tracked: RequestState, tables: Tables, stop: int) -> int:
         """Has a request save the blocks before ``stop`` that it shares with running requests, and
-        that only the engine has. A prefix in constant use would never be written back."""
+        that only the engine has. A prefix in constant use would never be written back.
+
+        Returns the position after the last of them. They may follow an unshared block, since vLLM
+        can have two blocks with the same contents.
+        """
         only_here = self._states.among(self._full_blocks(tables, 0, stop), ONLY_IN_ENGINE)
         if not (shared := set(only_here).difference(self._held_blocks.unshared(only_here))):
-            return
+            return 0
         self._states.apply(BlockEvent.SAVE, shared)
-        first = next(at for at in range(stop) if shared & {*self._full_blocks(tables, at, at + 1)})
+        first, last = (
+            next(at for at in order if shared & {*self._full_blocks(tables, at, at + 1)})
+            for order in (range(stop), reversed(range(stop)))
+        )
         if tracked.there:
             self._touch(tracked, first, stop, Touching.USED)()
         else:  # No lookup has shown that the store lacks them.
             tracked.saved = min(tracked.saved, first)
+        return last + 1
 
     def _full_blocks(self, tables: Tables, start: int, stop: int) -> list[int]:
         """Returns the ids of a request's full-attention blocks at positions ``start:stop``."""
