@@ -54,6 +54,17 @@ class Deployment(Fleet):
         caches = self.node_bytes / self._unit * BLOCK_BYTES / extent_bytes(BLOCK_BYTES)
         return int(caches * self.settings.layout.blocks)
 
+    @property
+    def prompt_tokens_max(self):
+        """Returns the longest prompt that the nodes must keep. It is short only if events have
+        removed the nodes of all engines' hosts, since the others may be smaller than one prompt."""
+        largest = max(self._memory_of(node.name) for node in self.cluster if node.running)
+        if largest >= self.node_bytes:
+            return self.settings.layout.cache_tokens
+        layout = self.settings.layout
+        block_bytes = BLOCK_BYTES * self.settings.shards * len(layout.groups)
+        return largest // 2 // block_bytes * layout.block_tokens
+
     # -- nodes
 
     def _node_settings(self):

@@ -31,7 +31,7 @@ def needless_misses(deployment, prompts, counts):
     settings = deployment.settings
     chance, engines = settings.random("hits"), range(len(deployment.engines))
     for writer in engines:
-        prompt = chance.randbytes(chance.randint(*LONG) | 1)
+        prompt = chance.randbytes(min(chance.randint(*LONG), deployment.prompt_tokens_max) | 1)
         deployment.engines[writer].call("clear_own_caches")  # This ends exclusive caching.
         _, why = _ask(deployment, writer, Turn("new", prompt))
         before = counts["checked_hits"]
