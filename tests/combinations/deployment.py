@@ -118,6 +118,10 @@ class Deployment(Fleet):
         fits = not (self.settings.sizes == "unequal" and self.settings.copies > 1)
         return not unsettled(self.cluster.view(), [n.name for n in nodes], needs_shares=fits)
 
+    def moving_buckets(self):
+        records = (bucket.record for bucket in self.cluster.view().buckets.values())
+        return sum(record.assigned[0] != record.primary.node for record in records)
+
     def metric(self, name):
         """Returns the sum of a metric over the nodes."""
         return sum(stats.figures.get(name, 0) for stats in self.admin.stats().values())

@@ -4,6 +4,7 @@ An event is a generator, which yields whenever the engines should run on. It ret
 really happened. Node events follow each other, and cache events overlap them.
 """
 
+import math
 import os
 import resource
 import signal
@@ -78,9 +79,16 @@ class Events:
         return self._chance.choice([self._nodes[0], *self._nodes])
 
     def _recovery(self):
-        nodes = self._nodes
+        """Moves from a slow disk may take minutes, so each one renews the deadline."""
+        nodes, deployment, left = self._nodes, self._deployment, math.inf
+
+        def has_advanced():
+            return deployment.is_settled(nodes) or 0 < deployment.moving_buckets() < left
+
         yield from until(lambda: all(node.serves for node in nodes), "the nodes serve")
-        yield from until(lambda: self._deployment.is_settled(nodes), "no bucket moves")
+        while not deployment.is_settled(nodes):
+            yield from until(has_advanced, "another bucket has moved")
+            left = min(left, deployment.moving_buckets())
         return True
 
     def pause(self):
