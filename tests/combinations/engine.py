@@ -166,9 +166,12 @@ class Engine(plain_engine.Engine):
         self._transfers.release_all()
 
     def may_reset(self):
-        """vLLM fails a reset while its own offloading loads a request."""
-        loading = (name for name, each in self._open.items() if "REMOTE_KVS" in each.status.name)
-        return all(name in self._ours._loads._unreported for name in loading)
+        """vLLM fails a reset while a request holds blocks for a load of its own offloading. That
+        request may have been aborted, or wait for more blocks."""
+        scheduler = self._scheduler
+        blocks_of = scheduler.kv_cache_manager.get_block_ids
+        idle = (name for name, each in scheduler.requests.items() if each.status.name != "RUNNING")
+        return all(name in self._ours._loads._loads for name in idle if any(blocks_of(name)))
 
     def reset(self, clears_store):
         self._transfers.release_all()  # The connector waits only for what its threads have.
