@@ -219,8 +219,8 @@ class Admissions:
             return "an answer was not saved, since the previous ones had gone unused"
         if self._settings.layers == "recurrent" and all(len(a.prompt) == ideal for a in earlier):
             return "a state at a prompt's very end is not saved, which is uncertain with drafts"
-        if self._settings.layers == "recurrent" and all(a.has_lacked_room for a in earlier):
-            return "a state was dropped, since saves had pinned their share of the GPU"
+        if layout.groups[1:] and all(a.has_lacked_room for a in earlier):
+            return "a save was dropped, since others had pinned their share of the GPU"
         ends = (text for a in earlier for text in (a.prompt, a.prompt + a.answer))
         if layout.groups[1:] and ideal not in map(layout.longest_hit, ends):
             return "no earlier prompt or answer ends there, so it has no checkpoint"
