@@ -144,6 +144,10 @@ class Tier:
         """Does one iteration of the writer thread's work. Returns True if it made progress."""
         return bool(self._call("write", now))
 
+    def pause_queues(self, until: int) -> None:
+        """Begins no write of a queued value before that time. Evicted values are still written."""
+        self._call("pause_queues", until)
+
     @contextmanager
     def keeping_evicted(self) -> Iterator[None]:
         """Meanwhile, evicted values are written regardless of admission policy and budgets."""

@@ -283,6 +283,8 @@ struct tier {
     /* A bucket transfer is allocating memory, so evicted values are written whatever the admission
      * policy and the write budgets say. */
     bool keeps_evicted;
+    /* Until this time, the queues leave the disk to a bucket transfer. */
+    uint64_t paused_until;
     uint16_t *ghosts;
     uint32_t swept;
     /* Transfers to and from the disk hold this many references to values, which will be released

@@ -625,6 +625,10 @@ METHOD(keep_evicted) {
     store->tier.keeps_evicted = number(c);
 }
 
+METHOD(pause_queues) {
+    store->tier.paused_until = number(c);
+}
+
 /* Returns the fields of a PromptBacklog for each tenant whose blocks have a disk write backlog. */
 METHOD(backlogs) {
     struct p2pkv_items rows = {0};

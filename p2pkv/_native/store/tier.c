@@ -452,7 +452,7 @@ bool p2pkv_tier_write(Store *store, uint64_t now) {
     struct tier *tier = &store->tier;
     struct write writes[STEPS_PER_YIELD];
     uint64_t before = tier->counts.taken, debt = tier->debt;
-    uint64_t count = begin_queued(store, writes, now);
+    uint64_t count = now < tier->paused_until ? 0 : begin_queued(store, writes, now);
     tier->refcount += count;
     p2pkv_unlock(store);
     for (size_t i = 0; i < count; i++)

@@ -56,6 +56,9 @@ DISK_WAIT_NS = 2 * SECOND_NS
 
 A piece without MAY_WAIT then gives up the writes that are left.
 """
+DISK_TURN_NS = SECOND_NS
+"""A piece that has waited this long gets the disk for as long. Otherwise the node's own backlog of
+writes would take every buffer that becomes free, and the move would never end."""
 BUFFERED_BYTES_MAX = 128 << 20
 """Values that arrive in parts, and go straight to the disk, take at most this much heap memory."""
 HUGE_PARTS = 256
@@ -454,8 +457,11 @@ class Incoming:
         return bool(tier and fits and tier.disk.takes(entry.key, entry.size))
 
     def _may_wait(self, entries: Sequence[Entry], now: int) -> bool:
+        """Notes that the disk is busy. Returns False if the piece must go on without it."""
         if self._waiting_since is None:
             self._waiting_since = now
+        if self._store.tier and now - self._waiting_since >= DISK_TURN_NS:
+            self._store.tier.pause_queues(now + DISK_TURN_NS)
         is_repeated = bool(entries and entries[0].flags & MAY_WAIT)
         return is_repeated or now - self._waiting_since < DISK_WAIT_NS
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import closing
+from itertools import count
 from random import Random
 
 import pytest
@@ -20,7 +21,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, IF_FREE, MAY_WAIT, SyncSession
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
-from p2pkv.server.replicas.snapshot_writer import Incoming
+from p2pkv.server.replicas.snapshot_writer import DISK_TURN_NS, Incoming
 from p2pkv.store.arena import Arena
 from p2pkv.store.objects import COLD
 from p2pkv.store.recovery import Lineage
@@ -169,6 +170,41 @@ async def test_values_without_memory_go_to_the_disk_with_their_pins() -> None:
             assert read == list(VALUES.values())
             assert leaked_bytes(node.store) == 0
         node.store.close()
+
+
+def test_a_move_and_a_backlog_of_writes_take_turns_at_the_disk() -> None:
+    now, tick = monotonic(), DISK_TURN_NS // 10
+    disk = MemoryDevice(Random(1), 16, MIB).open(Host.BUCKETS, now, 10**18)
+    with closing(disk), Arena.create(64 * MIB, "moved") as arena:
+        options = TierOptions(disk, lambda: Lineage("", 0), "all", threaded=False)
+        node = Learner(arena, bucket_count=Host.BUCKETS, tier=options)
+        store, numbers = node.store, count()
+
+        def saturate_disk():
+            """Returns how many of the node's own values it has begun to write."""
+            disk.flush()
+            before = disk.metrics().written_blocks
+            while store.tier.write(now):
+                pass
+            return disk.metrics().written_blocks - before
+
+        def put(values):
+            keys = [b"own %d" % next(numbers) for _ in range(values)]
+            store.commit_batch(store.allocate_batch([1] * values, keys, [SIZE] * values, now), now)
+
+        put(100)
+        attempt = Incoming(store, 2, B, SyncSession(2, 1))
+        piece, began = Snapshot(2, 2, 1, 0, [whole(KEYS[0], MAY_WAIT)]), now
+        put(saturate_disk())
+        while attempt.take(piece, [VALUES[KEYS[0]]], now) is Status.DEFERRED:
+            now += tick
+            assert now - began < 2 * DISK_TURN_NS
+            put(saturate_disk())
+        assert now > began
+        assert disk.find(2, KEYS[0], now)
+        now += DISK_TURN_NS
+        assert saturate_disk()
+        store.close()
 
 
 async def test_a_value_waits_while_another_snapshots_piece_splits_the_free_memory(
