@@ -101,7 +101,7 @@ class Engine:
         return self._tokenizer(text, return_tensors="pt").input_ids
 
     def _next_token(self, tokens: torch.Tensor, cache: Any) -> int:
-        output = self._model(tokens.to(self._model.device), past_key_values=cache, logits_to_keep=1)
+        output = self._model(tokens.to(self._model.device), cache=cache, logits_to_keep=1)
         return int(output.logits[0, -1].argmax())
 
 

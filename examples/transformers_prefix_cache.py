@@ -27,11 +27,16 @@ if __name__ == "__main__":
     require("torch", "transformers", description=__doc__)
 
 import torch
+import transformers
+from packaging.version import Version
 from transformers import DynamicCache, DynamicLayer, LlamaConfig, LlamaForCausalLM
 
 import p2pkv
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
+
+if Version(transformers.__version__) < Version("5.27"):  # Its models may ignore `cache=`.
+    raise ImportError(f"transformers {transformers.__version__} is too old: install 5.27 or later")
 
 LAYERS, HEADS, DIMENSION, BLOCK = 2, 2, 32, 16
 PROMPT_TOKENS, PREFIX_TOKENS = 200, 160
@@ -109,7 +114,7 @@ def block_shapes(model: Any, block_tokens: int) -> list[torch.Size]:
             "with the same prefix can have different keys"
         )
     output = model(torch.zeros((1, 1), dtype=torch.long, device=model.device), use_cache=True)
-    cache = getattr(output, "past_key_values", None)
+    cache = getattr(output, "cache", None)
     if type(cache) is not DynamicCache or {type(layer) for layer in cache.layers} != {DynamicLayer}:
         raise ValueError(
             f"{name} is not supported: all layers must use full attention. For sliding windows or "
@@ -153,7 +158,7 @@ def make_prompt() -> torch.Tensor:
 def store(kv: Cache) -> None:
     model, prompt = make_model(), make_prompt()
     cache = DynamicCache(config=model.config)
-    model(prompt[:, :PREFIX_TOKENS], past_key_values=cache)
+    model(prompt[:, :PREFIX_TOKENS], cache=cache)
     outcomes = PrefixCache(kv, model, NAME).save(prompt[:, :PREFIX_TOKENS], cache)
     failed = [outcome for outcome in outcomes if not isinstance(outcome, int)]
     if failed:
@@ -176,12 +181,12 @@ def load(kv: Cache) -> None:
     )
     if not tokens:
         raise SystemExit(f"nothing to reuse: {kv.why_miss(keys[0]).text}")
-    mine = model(prompt[:, tokens:], past_key_values=cache).logits
+    mine = model(prompt[:, tokens:], cache=cache).logits
     truth = model(prompt).logits[:, tokens:]
     wrong = DynamicCache(config=model.config)
     for layer in range(LAYERS):
         wrong.update(*torch.zeros(2, 1, HEADS, tokens, DIMENSION), layer)
-    zeroed = model(prompt[:, tokens:], past_key_values=wrong).logits
+    zeroed = model(prompt[:, tokens:], cache=wrong).logits
     difference = (mine - truth).abs().max().item()
     print(
         f"logits of the other {PROMPT_TOKENS - tokens} tokens, with the fetched cache and all "

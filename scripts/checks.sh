@@ -113,11 +113,12 @@ upgrade() { if_possible "the tests with the previous release" scripts/test-upgra
 
 rdma() { if_possible "the tests over Soft-RoCE, whose guest cannot be had" scripts/test-rdma "$@"; }
 
-# vLLM's environment has torch and transformers too, which spares installing them again.
 transformers() {
-    scripts/test-engines --install vllm
-    env -u PYTHONDONTWRITEBYTECODE "$(venv_of engines)/vllm/bin/python" \
-        -m pytest -q -m transformers tests/engines/test_transformers.py
+    [ -d "$venv/transformers" ] ||
+        "$bin/python" -m pip install -qq --disable-pip-version-check --no-input --no-compile \
+            --target "$venv/transformers" transformers
+    PYTHONPATH=$venv/transformers env -u PYTHONDONTWRITEBYTECODE \
+        "$bin/python" -m pytest -q -m transformers tests/engines/test_transformers.py
 }
 
 fit() {

@@ -15,6 +15,7 @@ from vllm_models import LATENT, QWEN, SIZES, SLIDING
 pytestmark = [
     pytest.mark.engines,
     pytest.mark.timeout(300),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # Its dependencies cause some.
     pytest.mark.skipif(
         importlib.util.find_spec("transformers") is None
         or importlib.util.find_spec("torch") is None,
@@ -73,13 +74,13 @@ SUPPORTED = {"qwen2": {}, "qwen3": {}, "phi3": {}, "gpt2": {}, "falcon": {}, "de
 def test_a_loaded_prefix_gives_the_same_logits(example, kv, kind):
     model, prompt = tiny_model(kind, SUPPORTED[kind]), example.make_prompt()
     prefixes = example.PrefixCache(kv, model, kind)
-    computed = model(prompt[:, :170]).past_key_values
+    computed = model(prompt[:, :170]).cache
     with pytest.raises(ValueError, match="the cache has 170 of 200 tokens"):
         prefixes.save(prompt, computed)
     prefixes.save(prompt[:, :170], computed)
     cache = prefixes.load(prompt)
     assert cache.get_seq_length() == 160
-    logits = model(prompt[:, 160:], past_key_values=cache).logits
+    logits = model(prompt[:, 160:], cache=cache).logits
     assert logits.allclose(model(prompt).logits[:, 160:], atol=1e-3)
 
 
