@@ -99,9 +99,12 @@ class Wire:
         return bytes(data)
 
     def receive(self) -> tuple[wire.Head, bytes]:
-        """The next message and its payload."""
+        """Returns the next message and its payload. A client's BYE ends the connection."""
         head_bytes, payload_bytes = SIZES.unpack(self.read(SIZES.size))
-        return wire.decode(self.read(head_bytes), 1 << 25), self.read(payload_bytes)
+        head = wire.decode(self.read(head_bytes), 1 << 25)
+        if head.kind == Kind.BYE:
+            raise ConnectionError("closed")
+        return head, self.read(payload_bytes)
 
     def send(self, kind: Kind, request: int, body: wire.Body, payload: bytes = b"") -> None:
         self.sock.sendall(message(kind, request, 7, body, len(payload)) + payload)
