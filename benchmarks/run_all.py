@@ -36,6 +36,7 @@ SECTIONS = {
         f"{BUSY} turns_round_robin --arms p2pkv,mooncake",
         f"{BUSY} two_hosts --arms p2pkv,mooncake,offloading",
         f"{BUSY} decode --arms p2pkv,none",
+        f"{BUSY} turns_moving,turns,turns_ranks,turns_ranks_sticky --arms p2pkv",
     ],
     "busy_disks": [
         f"{BUSY} turns_saturated "
