@@ -137,13 +137,12 @@ class Admissions:
         yield "only the GPU has the checkpoint", gpu, stored
         gpu -= in_use - own
         yield "a running request has blocks that vLLM cannot use", gpu, stored
-        if self._servable(admission, gpu, stored) <= admission.hit + SHORT_TOKENS:
-            # Such a save pins the end of the last answer, while vLLM evicts the blocks before it.
-            gpu = {b for b in gpu if b in own or not self._is_being_saved(engine, admission, b)}
-            yield "a few blocks after a gap in the GPU were still being saved", gpu, stored
-            if layout.groups[1:]:
-                gpu &= own
-                yield "no checkpoint is searched for a few blocks in the GPU", gpu, stored
+        if (
+            layout.groups[1:]
+            and self._servable(admission, gpu, stored) <= admission.hit + SHORT_TOKENS
+        ):
+            gpu &= own
+            yield "no checkpoint is searched for a few blocks in the GPU", gpu, stored
         if layout.longest_hit(text) - admission.hit <= SHORT_TOKENS:
             # Only the directory leads to the blocks that another host has put on this one.
             guessed = {block for block in local if home_of(block.key) < OVERFLOW_HOME_MIN}
@@ -190,14 +189,6 @@ class Admissions:
             return "the directory does not name the other engine, which has an older copy"
         return None
 
-    def _is_being_saved(self, engine, admission, block):
-        """Returns True if the engine's ordinary save was in flight when the lookup began."""
-        return any(
-            save.at < admission.looked_up_at < save.reported_at
-            for writer, save in self._saves[block]
-            if writer == engine and not save.is_write_back
-        )
-
     def _is_new(self, engine, admission, block):
         """Returns True if a save of the block has ended since the lookup began. An engine must
         repeat its lookup after its own write-backs, so those count only until they are reported."""
@@ -219,8 +210,8 @@ class Admissions:
             return "an answer was not saved, since the previous ones had gone unused"
         if self._settings.layers == "recurrent" and all(len(a.prompt) == ideal for a in earlier):
             return "a state at a prompt's very end is not saved, which is uncertain with drafts"
-        if layout.groups[1:] and all(a.has_lacked_room for a in earlier):
-            return "a save was dropped, since others had pinned their share of the GPU"
+        if self._settings.layers == "recurrent" and all(a.has_lacked_room for a in earlier):
+            return "a state was dropped, since saves had pinned their share of the GPU"
         ends = (text for a in earlier for text in (a.prompt, a.prompt + a.answer))
         if layout.groups[1:] and ideal not in map(layout.longest_hit, ends):
             return "no earlier prompt or answer ends there, so it has no checkpoint"
