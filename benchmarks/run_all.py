@@ -32,6 +32,7 @@ ALL_ARMS, ROW = "--arms p2pkv,ideal,lazy_offload,lazy_tuned", "--row 1,450,512,0
 SECTIONS = {
     "busy": [
         f"{BUSY} turns_saturated,turns_queued --arms p2pkv,lazy_offload,ideal",
+        f"{BUSY} turns_hybrid --arms p2pkv,lazy_offload,offloading",
         f"{BUSY} turns_large_store --arms p2pkv,offloading",
         f"{BUSY} turns_round_robin --arms p2pkv,mooncake",
         f"{BUSY} two_hosts --arms p2pkv,mooncake,offloading",

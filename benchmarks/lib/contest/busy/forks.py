@@ -1,6 +1,6 @@
 """Imports vLLM once, and forks for each engine and each load generator (see ``forking``).
 
-Its argument is a folder, where it writes the model.
+Its argument is a folder, where it writes the models.
 """
 
 from __future__ import annotations
@@ -33,22 +33,30 @@ PRELOADED = (
 RESULT_FIELDS = ("output_lens", "start_times", "latencies", "ttfts", "itls", "errors")
 
 
-def write_model(folder: str, vocabulary: int, tokens_max: int) -> None:
+def write_model(folder: str, vocabulary: int, tokens_max: int, is_hybrid: bool = False) -> None:
     import torch
-    from transformers import LlamaConfig, LlamaForCausalLM
+    from transformers import AutoModelForCausalLM, Gemma3TextConfig, LlamaConfig
 
     torch.manual_seed(0)
-    config = LlamaConfig(
-        vocab_size=vocabulary,
-        hidden_size=32,
-        intermediate_size=32,
-        num_hidden_layers=workloads.LAYERS,
-        num_attention_heads=workloads.KV_HEADS,
-        num_key_value_heads=workloads.KV_HEADS,
-        head_dim=workloads.HEAD_SIZE,
-        max_position_embeddings=tokens_max,
-    )
-    LlamaForCausalLM(config).to(torch.bfloat16).save_pretrained(folder)
+    sizes = {
+        "vocab_size": vocabulary,
+        "hidden_size": 32,
+        "intermediate_size": 32,
+        "num_attention_heads": workloads.KV_HEADS,
+        "num_key_value_heads": workloads.KV_HEADS,
+        "head_dim": workloads.HEAD_SIZE,
+        "max_position_embeddings": tokens_max,
+    }
+    if is_hybrid:
+        config = Gemma3TextConfig(
+            num_hidden_layers=2 * workloads.LAYERS,
+            layer_types=["sliding_attention", "full_attention"] * workloads.LAYERS,
+            sliding_window=workloads.WINDOW_TOKENS,
+            **sizes,
+        )
+    else:
+        config = LlamaConfig(num_hidden_layers=workloads.LAYERS, **sizes)
+    AutoModelForCausalLM.from_config(config).to(torch.bfloat16).save_pretrained(folder)
 
 
 def _counters_in(path: str) -> steps.StepCounters:
@@ -99,7 +107,9 @@ def bench(result_file: str, urls: list[str], setup: list[Any], seed: int) -> Non
 def prepare() -> None:
     for name in PRELOADED:
         importlib.import_module(name)
-    write_model(sys.argv[1], workloads.VOCABULARY, workloads.MODEL_TOKENS_MAX)
+    for is_hybrid in (False, True):
+        folder = workloads.model_folder(sys.argv[1], is_hybrid)
+        write_model(folder, workloads.VOCABULARY, workloads.MODEL_TOKENS_MAX, is_hybrid)
 
 
 if __name__ == "__main__":

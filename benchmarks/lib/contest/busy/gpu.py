@@ -94,9 +94,11 @@ class SimulatedGpu:
         self._in_flight += bool(scheduled)
         self._counters.overlaps |= self._in_flight > 1
         if scheduled and self._counters.steps % steps.SAMPLE_STEPS == 0:
-            (manager,) = scheduler.kv_cache_manager.coordinator.single_type_managers
-            held = set().union(*(map(id, table) for table in manager.req_to_blocks.values()))
-            self._counters.sample(scheduled, len(held) / len(manager.block_pool.blocks))
+            cache = scheduler.kv_cache_manager
+            groups = cache.coordinator.single_type_managers
+            tables = (table for group in groups for table in group.req_to_blocks.values())
+            held = set().union(*(map(id, table) for table in tables))
+            self._counters.sample(scheduled, len(held) / len(cache.block_pool.blocks))
 
     def _launch(self) -> None:
         if self._scheduled and not self._counters.skips_sleep:

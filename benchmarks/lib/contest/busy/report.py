@@ -155,6 +155,10 @@ COMPARISONS = {
         Comparison("tokens_per_s", "over", "at least", 1.3),
         Comparison("tokens_per_s", "over", "at least", 1.4, other_arm=LAZY_OFFLOAD),
     ],
+    "turns_hybrid": [
+        Comparison("tokens_per_s", "over", "above", 1.0),
+        Comparison("tokens_per_s", "over", "above", 1.0, other_arm=OFFLOADING),
+    ],
     "turns_queued": [
         Comparison("tokens_per_s", "over", "at least", 1.2),
         Comparison("engine_cpu_s", "over", "at most", 1.6),

@@ -102,8 +102,8 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         for number in range(setup.engines // setup.ranks):
             host, port = (hosts[number], router.FIRST_ENGINE_PORT + number) if hosts else (None, 0)
             connection, log = _connection(rival, nodes, host), logs / f"vllm-{number}.log"
-            gpu = setup.cache_tokens_of(run.arm), setup.gpu_slowdown
-            servers.append(Server(stack, forks, connection, *gpu, log, host, port, setup.ranks))
+            cache_tokens = setup.cache_tokens_of(run.arm)
+            servers.append(Server(stack, forks, connection, setup, cache_tokens, log, host, port))
         engines = [engine for server in servers for engine in server.engines]
         if nodes:
             nodes.fill()
@@ -167,7 +167,7 @@ def _store_prefixes(nodes: Nodes, forks: ForkServer, setup: Setup, seed: int, lo
     """Has another engine compute the prefixes, until it finds them all in the store."""
     with ExitStack() as stack:
         connection, log = nodes.connection(cache=PATIENT), logs / "vllm-storing.log"
-        server = Server(stack, forks, connection, setup.cache_tokens, setup.gpu_slowdown, log)
+        server = Server(stack, forks, connection, setup, setup.cache_tokens, log)
         server.wait_until_up()
         (engine,) = server.engines
         _warm_up(engine, until_it_saves=True)

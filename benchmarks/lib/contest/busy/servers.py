@@ -25,7 +25,7 @@ from .hosts import Host
 from .report import counters_in
 from .steps import StepCounters
 from .turns import RANK_HEADER
-from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES
+from .workloads import BLOCK_TOKENS, MODEL, MODEL_TOKENS_MAX, TOKEN_BYTES, Setup, model_folder
 
 ANSWER_TIMEOUT_S = 60.0
 POLL_S = 0.05
@@ -122,13 +122,13 @@ class Server:
         stack: ExitStack,
         forks: ForkServer,
         connection: Connection,
+        setup: Setup,
         cache_tokens: int,
-        gpu_slowdown: float,
         log: Path,
         host: Host | None = None,
         port: int = 0,
-        ranks: int = 1,
     ) -> None:
+        ranks, gpu_slowdown = setup.ranks, setup.gpu_slowdown
         self._port = port or free_port()
         # An engine of the last run keeps its port until the kernel has freed its memory.
         wait_for(lambda: not connects(self._port), f"port {self._port} is free")
@@ -139,7 +139,7 @@ class Server:
             for rank, file in enumerate(files)
         ]
         arguments = [
-            forks.model,
+            model_folder(forks.model, setup.is_hybrid),
             f"--served-model-name={MODEL}",
             "--host=127.0.0.1",
             f"--port={self._port}",

@@ -15,6 +15,8 @@ VOCABULARY = 64
 LAYERS, KV_HEADS, HEAD_SIZE = 2, 8, 128
 TOKEN_BYTES = 2 * LAYERS * KV_HEADS * HEAD_SIZE * 2
 """Each head of each layer has a key and a value in bfloat16."""
+WINDOW_TOKENS = 128
+"""The hybrid model adds a layer with this sliding window to each of the others, as in gpt-oss."""
 BLOCK_TOKENS = 32
 MODEL_TOKENS_MAX = 8192
 
@@ -86,6 +88,8 @@ class Setup(NamedTuple):
     measured_turns: int = 200
     shares_host: bool = True
     """Otherwise each engine has a host of its own, as it always does behind a router."""
+    is_hybrid: bool = False
+    """Every second layer has a sliding window. Sizes in tokens count only the other layers."""
     gpu_slowdown: float = 1.0
     """The GPU is this many times slower, as are the links and drives that are scaled to it."""
 
@@ -168,6 +172,9 @@ WORKLOADS = {
     "two_hosts": Workload(OFFLOADING, _TWO._replace(shares_host=False)),
     "turns": Workload(OFFLOADING, _TURNS, (LAZY_OFFLOAD, BASELINE, FAIR, IDEAL)),
     "turns_saturated": Workload(OFFLOADING, _SATURATED, (LAZY_OFFLOAD, FAIR, IDEAL)),
+    "turns_hybrid": Workload(
+        LAZY_OFFLOAD, _SATURATED._replace(is_hybrid=True), (OFFLOADING, IDEAL)
+    ),
     "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED, (FAIR, IDEAL)),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
@@ -206,6 +213,10 @@ def runs(
 def slowed(runs: Iterable[Run], gpu_slowdown: float) -> list[Run]:
     """Gives the runs of either round a slower GPU."""
     return [run._replace(setup=run.setup._replace(gpu_slowdown=gpu_slowdown)) for run in runs]
+
+
+def model_folder(models: str, is_hybrid: bool) -> str:
+    return f"{models}/{'hybrid' if is_hybrid else 'full'}"
 
 
 def random_tokens(seed: str, count: int) -> list[int]:
