@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import shlex
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -376,6 +377,12 @@ def test_a_run_saves_each_output_and_goes_on_after_failures(tmp_path: Path, monk
     assert "No such file" in (out / "a-2.txt").read_text()
     assert (out / "b-1.txt").read_text().endswith("\n42\n")
     assert run_all.main([str(out), "--sections=b"]) == 0
+
+
+def test_the_run_gives_the_newest_vllm_to_the_replays_of_its_scheduler(capsys) -> None:
+    run_all.main(["out", "--list", "--sections=two_caches,branching"])
+    pythons = {shlex.split(line)[0] for line in capsys.readouterr().out.splitlines()}
+    assert [Path(python).parts[-3] for python in pythons] == ["vllm-on-cpu"]
 
 
 def test_the_run_has_each_script_that_the_results_name() -> None:
