@@ -14,8 +14,8 @@ ROOT = Path(__file__).absolute().parents[2]
 RESULTS, PICTURE = ROOT / "benchmarks/results.md", ROOT / "docs/images/busy-engine.svg"
 WORKLOADS = (
     "conversations, tight memory",
+    "conversations, hybrid model",
     "conversations, 200 waiting",
-    "shared prefixes, two hosts",
     "conversations, round robin",
     "conversations, ample memory",
 )
