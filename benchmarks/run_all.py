@@ -83,11 +83,6 @@ SECTIONS = {
     "moves": ["transfers/moves.py", "transfers/moves.py --encrypt --cases large,small"],
     "checksums": ["transfers/checksums.py --seconds 0.2 --rounds 5"],
     "encryption": ["transfers/encryption.py --rounds 5 --seconds 0.3"],
-    "gpu_estimates": [
-        "gpu_estimates.py --saves --ways mirrored --rounds 3",
-        "gpu_estimates.py --ways mooncake",
-        *(f"gpu/gpu_registering.py --seconds-per-gb {rate}" for rate in (0.023, 0.04, 0.1)),
-    ],
 }
 
 

@@ -61,20 +61,8 @@ def doctor(
     ] = "p2pkv-gpu-report.json",
     largest: Annotated[
         str,
-        typer.Option(
-            metavar="SIZE",
-            help="The largest transfer. Default: 1GiB, or 16MiB with --stand-in.",
-            rich_help_panel=_OF_GPUS,
-        ),
-    ] = "",
-    stand_in: Annotated[
-        bool,
-        typer.Option(
-            "--stand-in",
-            help="Use two emulated GPUs, which tests only the checks themselves.",
-            rich_help_panel=_OF_GPUS,
-        ),
-    ] = False,
+        typer.Option(metavar="SIZE", help="The largest transfer.", rich_help_panel=_OF_GPUS),
+    ] = "1GiB",
     as_json: Json = False,
 ) -> None:
     """Check this machine, etcd and the nodes, and show how to fix each problem.
@@ -96,9 +84,9 @@ def doctor(
     "bytes", "right", "slow", "each", ...}], ...}.
     """
     if gpu:
-        raise typer.Exit(_check_gpus(given, Path(report), largest, stand_in, as_json))
-    if any(is_given(context, name) for name in ("report", "largest", "stand_in")):
-        raise Failure("--report, --largest and --stand-in need --gpu", USAGE)
+        raise typer.Exit(_check_gpus(given, Path(report), largest, as_json))
+    if any(is_given(context, name) for name in ("report", "largest")):
+        raise Failure("--report and --largest need --gpu", USAGE)
 
     from p2pkv.commands import as_tenant, survey
     from p2pkv.commands import checks as look
@@ -132,25 +120,19 @@ def doctor(
         raise typer.Exit(FAILED)
 
 
-def _check_gpus(
-    given: dict[str, Any], report: Path, largest: str, stand_in: bool, as_json: bool
-) -> int:
+def _check_gpus(given: dict[str, Any], report: Path, largest: str, as_json: bool) -> int:
     from p2pkv.commands.connection import client_config
     from p2pkv.commands.gpu import plan
     from p2pkv.commands.gpu.run import check_gpus
 
-    size = parse_size(largest or ("16MiB" if stand_in else "1GiB"), "largest")
+    size = parse_size(largest, "largest")
     if size < 1:
         raise Failure(f"largest = {largest!r}: must be at least 1", USAGE)
     if given["seeds"]:
         client_config(given)  # A wrong option is rejected before anything starts.
     elif given["etcd_endpoints"]:
         raise Failure("--gpu starts its own etcd; specify a cluster's nodes with --seeds", USAGE)
-    setup = plan.GpuSetup(
-        largest=size,
-        stand_in=plan.STAND_IN if stand_in else "",
-        connection=given if given["seeds"] else None,
-    )
+    setup = plan.GpuSetup(largest=size, connection=given if given["seeds"] else None)
     return check_gpus(setup, report, as_json=as_json)
 
 

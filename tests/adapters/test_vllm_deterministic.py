@@ -7,11 +7,11 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 
 from p2pkv.adapters.vllm.worker import pages as pages_module
 from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 
 BLOCKS, SAVED, LOADED, CLEARED = 8, [4, 1, 2], [7, 0, 5], [3, 6]
 

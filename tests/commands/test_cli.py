@@ -21,6 +21,7 @@ import msgspec
 import psutil
 import pytest
 from clusters import FAILURE_TIMERS, LONG_S, Cluster
+from fakecuda import FakeCuda
 from typer.testing import CliRunner
 
 from p2pkv import Client, errors
@@ -46,7 +47,6 @@ from p2pkv.host.orphans import remove_ownerless
 from p2pkv.host.processes import start_time
 from p2pkv.server.monitoring.findings import findings
 from p2pkv.server.monitoring.observation import Buckets, Observation
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import ucx_library
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision

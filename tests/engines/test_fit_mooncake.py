@@ -199,14 +199,13 @@ def test_sglangs_linker_loads_into_a_gpu_and_reports_a_dead_node(
         pytest.skip("this test drives the linker of SGLang 1")
     import torch
     from dying_nodes import kill_during
+    from fakecuda import FakeCuda
+    from fakecuda.torch_shim import FakeTorchGpu
     from sglang.srt.mem_cache.cache_init_params import CacheInitParams
     from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
     from sglang.srt.mem_cache.hybrid_cache import linker_pool_assembler
     from sglang.srt.mem_cache.storage.mooncake_store import mooncake_direct_linker as module
     from sglang.srt.runtime_context import SpawnRanks, get_context, publish
-
-    from p2pkv.testing.fakecuda import FakeCuda
-    from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 
     layers, pages, page, gpu = 10, 6, 16, FakeCuda()
     latent = torch.randint(1, 255, (layers, 2 * pages * page, 1, 656), dtype=torch.uint8)

@@ -71,13 +71,13 @@ def extensible_caches(shim, engine, config):
 def on_fake_gpu(llm, seed):
     """Gives the stand-in, vLLM's hooks, and the contents of each layer as an array."""
     import torch
+    from fakecuda import FakeCuda
+    from fakecuda.torch_shim import FakeTorchGpu
     from vllm.distributed.kv_transfer import get_kv_transfer_group
     from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
     from p2pkv.adapters.vllm.worker import registered_pages, reserve
-    from p2pkv.testing.fakecuda import FakeCuda
-    from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 
     connector, engine = get_kv_transfer_group(), llm.llm_engine.vllm_config
     config = connector._kv_cache_config

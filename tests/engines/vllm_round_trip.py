@@ -5,6 +5,8 @@ from unittest import mock
 
 import numpy as np
 import torch
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 from vllm.v1.kv_cache_interface import MambaSpec, MLAAttentionSpec
 from vllmside import FINGERPRINT
 
@@ -14,8 +16,6 @@ from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.calls.tensors import registrar
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 
 HASH = bytes(32)
 NOISE = np.random.default_rng(0).integers(1, 64, 4 << 20, np.uint8)

@@ -152,11 +152,11 @@ class WorkerOnMockGpu(WorkerWithoutKernels):
     """Gives Mooncake's connector the KV cache at mock GPU addresses, which the CPU cannot read."""
 
     def init_device(self):
+        from fakecuda import FakeCuda
+        from fakecuda.torch_shim import FakeTorchGpu
         from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
         from p2pkv.calls.tensors import cuda
-        from p2pkv.testing.fakecuda import FakeCuda
-        from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 
         self.gpu = cuda._driver = FakeCuda()
         shim = FakeTorchGpu(self.gpu, 3)

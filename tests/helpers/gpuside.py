@@ -9,6 +9,8 @@ from typing import Any
 from unittest import mock
 
 import torch
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 from vllmside import FINGERPRINT, runs_of
 
 from p2pkv.adapters.cache import Cache
@@ -20,8 +22,6 @@ from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.calls.tensors import registrar
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 
 LAYERS, SHARDS, PIECE = 4, 2, 8 << 10

@@ -23,6 +23,8 @@ import pytest
 pytest.importorskip("torch")
 
 from clusters import Cluster
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 from gpuside import LAYERS, LOADED, WAYS, a_rank, await_index
 
 from p2pkv.adapters import finite
@@ -42,8 +44,6 @@ from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.calls.operations.routing import ValuePlace
 from p2pkv.calls.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena, staging
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma.remote_memory import RemoteArena
 from p2pkv.transport.rdma.routes import Route

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from clusters import Cluster
+from fakecuda import FakeCuda
 from keyside import NEW, key_file
 from support import client_of
 
@@ -21,7 +22,6 @@ from p2pkv.errors import TooLarge
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.transport.rdma.ucx_library import doctor
 
 MIB = 1 << 20

@@ -28,7 +28,8 @@ def examples(page, language, containing=""):
 @pytest.fixture
 def environ(tmp_path):
     environ = {k: v for k, v in os.environ.items() if k == "P2PKV_ETCD" or "P2PKV" not in k}
-    environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+    path = os.pathsep.join([str(ROOT), str(ROOT / "tests/helpers")])  # The latter has the mock GPU.
+    environ |= {"XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": path}
     environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environ['PATH']}"
     return environ
 
@@ -83,8 +84,8 @@ def test_the_python_page_runs_block_by_block_against_the_trial(shell, trial):
 
 
 ON_THE_MOCK = """
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 
 with FakeTorchGpu(FakeCuda()).installed() as mock:
 {example}
@@ -102,7 +103,7 @@ def test_the_example_for_gpus_runs_on_the_mock_driver(shell, trial):
 
 
 CUPY_ON_THE_MOCK = """
-from p2pkv.testing.fakecuda import FakeCuda, cupy_shim
+from fakecuda import FakeCuda, cupy_shim
 
 with cupy_shim.installed(gpu := FakeCuda()):
 {example}

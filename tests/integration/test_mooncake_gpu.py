@@ -16,6 +16,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from clusters import Cluster
+from fakecuda import FakeCuda
 from keyside import NEW, key_file
 from timeouts import PATIENT_ENVIRON
 
@@ -26,7 +27,6 @@ from p2pkv.config import CacheConfig
 from p2pkv.errors import DeviceError
 from p2pkv.host import cuda_state
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 
 INVALID = ErrorCode.INVALID_PARAMS
@@ -187,7 +187,7 @@ def test_one_call_may_mix_the_host_and_several_gpus(store, gpu):
 
 def test_tensors_by_address(cluster, gpu):
     torch = pytest.importorskip("torch")
-    from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+    from fakecuda.torch_shim import FakeTorchGpu
 
     tensor = torch.rand(64, 48).bfloat16().T
     with FakeTorchGpu(gpu, DEVICE).installed() as shim, store_of(cluster) as store:

@@ -8,6 +8,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 from clusters import Cluster
+from fakecuda import FakeCuda
 from keyside import NEW, key_file
 from msgspec.structs import replace
 from onduty import get
@@ -27,7 +28,6 @@ from p2pkv.errors import Miss, PermissionDenied, ProtocolError, TooLarge
 from p2pkv.protocol.wire import Touching, TouchSpan, Usage
 from p2pkv.server.monitoring.engines import TENANT_KEPT_MAX
 from p2pkv.store.digests import key_hash
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 
 KIB, MIB = 1 << 10, 1 << 20

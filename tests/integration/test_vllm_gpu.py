@@ -13,6 +13,8 @@ pytest.importorskip("torch")
 
 import seeds
 from clusters import Cluster
+from fakecuda import FakeCuda, register_as_host
+from fakecuda.costs import GpuCosts
 from gpuside import (
     BATCHES,
     BLOCK_BYTES,
@@ -33,8 +35,6 @@ from p2pkv.adapters.vllm.metadata import StepPlan
 from p2pkv.adapters.vllm.worker import buffer_plan, loads, worker
 from p2pkv.calls.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.fakecuda import FakeCuda, register_as_host
-from p2pkv.testing.fakecuda.costs import GpuCosts
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.persistent_mapping import PersistentMapping
 from p2pkv.transport.rdma import ucx_library

@@ -16,6 +16,7 @@ import pytest
 pytest.importorskip("torch")
 
 from clusters import Cluster
+from fakecuda.torch_shim import _VIEWS, FakeTorchGpu
 from gpuside import BATCHES, BLOCK_BYTES, BLOCKS, LOADED, SAVED, SHARDS, Rank, a_rank, await_index
 from keyside import NEW, key_file
 from vllmside import FINGERPRINT
@@ -30,7 +31,6 @@ from p2pkv.client_access import ClientAccess
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.requests import Request
 from p2pkv.protocol.wire import Kind, Touching
-from p2pkv.testing.fakecuda.torch_shim import _VIEWS, FakeTorchGpu
 
 MEMORY, ROWS = 64 << 20, BLOCKS // BATCHES
 VALUE_BYTES = BLOCK_BYTES // SHARDS

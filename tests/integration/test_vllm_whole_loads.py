@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mmap
-import runpy
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +17,8 @@ pytest.importorskip("torch")
 import seeds
 import torch
 from clusters import Cluster
+from fakecuda import FakeCuda
+from fakecuda.torch_shim import FakeTorchGpu
 from gpuside import BLOCK_BYTES, BLOCKS, LOADED, a_rank, await_index
 
 from p2pkv._native.mappings import FileMapping
@@ -28,15 +29,11 @@ from p2pkv.adapters.vllm.worker.pages import TorchPages
 from p2pkv.calls.tensors import gpu_arena, registrar
 from p2pkv.errors import DeviceError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena
 
 MEMORY = 64 << 20
 ONE_BLOCK_EACH = {"staging_bytes": 8 * BLOCK_BYTES}
-BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 
 @pytest.fixture(scope="module")
@@ -116,9 +113,10 @@ def test_a_load_ends_between_two_slices_when_its_time_is_up(
 def test_copies_into_one_gpu_buffer_overlap_the_kernels_of_another(cache: Cache) -> None:
     with a_rank(cache, **ONE_BLOCK_EACH) as rank:
         rank.save()
-        rank.gpu.library.costs = costs = GpuCosts(kernel_wait_s=1.0)
+        rank.gpu.log.clear()
         rank.check_load()
-    assert (costs.kernels, round(costs.seconds)) == (BLOCKS, BLOCKS // 4)
+        streams = [line.split()[-1] for line in rank.gpu.log if line.startswith("kernel")]
+    assert sorted(map(streams.count, set(streams))) == [BLOCKS // 4] * 4
 
 
 @pytest.mark.parametrize("blocks", [230, 15_001])
@@ -255,28 +253,3 @@ def test_the_gpu_reserve_holds_buffers_in_torch_and_page_tables_outside_it(
         assert free - shim.gpu.library.free_bytes == reserve.registered_bytes_max() // 512
         reserve.release()
         assert shim.gpu.library.free_bytes == free
-
-
-@pytest.mark.long
-def test_a_node_beyond_64_gib_is_registered_whole_without_holding_up_the_engines() -> None:
-    assert not runpy.run_path(str(BENCHMARKS / "gpu/gpu_registering.py"))["main"](["--gib", "66"])
-
-
-@pytest.mark.long
-def test_long_prompts_load_at_nearly_dma_speed_in_the_mock_gpus_cost_model(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
-    rows = estimates["measure"](100_000, ["mirrored"], rounds=1, saves=False)
-    assert min(row["of_dma"] for row in rows) >= estimates["OF_DMA_MIN"]
-
-
-@pytest.mark.long
-def test_the_mooncake_shim_loads_a_long_prompt_in_few_driver_calls(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    estimates = runpy.run_path(str(BENCHMARKS / "gpu_estimates.py"))
-    rows = estimates["measure"](10_000, ["mooncake"], rounds=1, saves=False)
-    assert max(row["driver_calls"] for row in rows) < 32

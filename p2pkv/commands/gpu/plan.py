@@ -15,7 +15,6 @@ REMOTE_BYTES_MAX = 500 * MIB
 NODE_BYTES_MIN = 64 * MIB
 CLUSTER = "doctor-gpu"
 LIMITS = Limits(value_bytes_max=2 * GIB, message_bytes_max=2 * GIB)
-STAND_IN = "p2pkv.testing.fakecuda.framework:FakeFramework"
 
 
 class GpuSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,7 +23,7 @@ class GpuSetup(msgspec.Struct, frozen=True, kw_only=True):
     largest: int
     """The maximum size of one transfer, in bytes."""
     stand_in: str = ""
-    """The class that emulates torch and the CUDA driver for ``--stand-in``, as ``module:name``."""
+    """A class that tests put in place of torch and the CUDA driver, as ``module:name``."""
     connection: dict[str, Any] | None = None
     """The connection options of a remote cluster, or None if the command starts its own node."""
     endpoint: str = ""

@@ -8,8 +8,8 @@ import time
 from functools import partial
 from pathlib import Path
 
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.framework import FakeFramework
+from fakecuda import FakeCuda
+from fakecuda.framework import FakeFramework
 
 
 class Forgetful(FakeFramework):

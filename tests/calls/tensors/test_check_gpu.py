@@ -1,10 +1,9 @@
-"""``p2pkv doctor --gpu`` and its script, on the stand-in for GPUs."""
+"""``p2pkv doctor --gpu`` on mock GPUs."""
 
 from __future__ import annotations
 
 import json
 import os
-import runpy
 import subprocess
 import sys
 from fnmatch import fnmatchcase
@@ -12,15 +11,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from fakecuda.doctor import MOCK, run_doctor
 
 from p2pkv import __version__
 from p2pkv.commands.gpu import plan, rows, run
 from p2pkv.commands.gpu.plan import GIB, MIB, GpuCheck
 from p2pkv.commands.output import Failure
 
-SCRIPT = Path(__file__).parents[3] / "scripts" / "check_gpu.py"
 OF_VLLM = ["vLLM's blocks, mirrored", "vLLM's blocks, staged"]
-SMALL = ["--fake", "--json", "--largest", "1048576", "--report", os.devnull]
 CHECKS = {check.name: check for check in plan.LOCAL}
 
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="torch is not installed")
@@ -33,10 +31,8 @@ def doctor(tmp_path, monkeypatch):
     monkeypatch.setenv("P2PKV_KEY_FILE", "/the/key/of/this/hosts/real/cluster")
 
     def check(*checks, gpus=""):
-        stand_in = f"faulty_gpus:{gpus}" if gpus else plan.STAND_IN
-        setup, path = plan.GpuSetup(largest=MIB, stand_in=stand_in), tmp_path / "report"
-        code = run.check_gpus(setup, path, as_json=False, checks=checks)
-        return code, json.loads(path.read_text())
+        framework = f"faulty_gpus:{gpus}" if gpus else MOCK
+        return run_doctor(tmp_path, monkeypatch, checks or None, framework=framework)
 
     return check
 
@@ -53,13 +49,10 @@ def failed(report):
 @pytest.mark.processes
 @pytest.mark.slow
 @needs_torch
-def test_every_check_runs_on_both_gpus_and_is_in_the_report(tmp_path, capsys):
-    path = tmp_path / "report"
-    assert runpy.run_path(str(SCRIPT))["main"]([*SMALL, "--report", str(path)]) == 0
-    out, err = capsys.readouterr()
-    report = json.loads(path.read_text())
-    assert json.loads(out) == report
-    assert str(path) in err
+def test_every_check_runs_on_both_gpus_and_is_in_the_report(doctor, tmp_path, capsys):
+    code, report = doctor()
+    assert code == 0
+    assert str(tmp_path / "report") in capsys.readouterr().err
     assert (report["right"], report["p2pkv"], report["gpus"]) == (True, __version__, 2)
     assert report["shared_memory"]["bytes"] > report["node_bytes"]
     assert all(report[fact] for fact in ("driver", "topology", "gpu", "host", "cpus"))
@@ -189,9 +182,9 @@ def test_an_interrupted_run_writes_a_partial_report_and_frees_its_shared_memory(
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_without_a_gpu_the_script_suggests_a_fix_and_writes_the_report(tmp_path):
+def test_without_a_gpu_the_command_suggests_a_fix_and_writes_the_report(tmp_path):
     environment = {**os.environ, "CUDA_VISIBLE_DEVICES": ""}
-    command = [sys.executable, SCRIPT]
+    command = [sys.executable, "-m", "p2pkv", "doctor", "--gpu"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
     assert done.returncode == 1
     assert "no GPU to check" in done.stderr

@@ -11,14 +11,13 @@ from unittest import mock
 
 import numpy as np
 import pytest
+from fakecuda import FakeCuda
+from fakecuda.library import BATCH_COPIES_MAX
 
 from p2pkv.calls.operations.registered_memory import check_mapped
 from p2pkv.calls.tensors import cuda
 from p2pkv.errors import ConfigError, DeviceError, InvalidArgument
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.testing.fakecuda.library import BATCH_COPIES_MAX
 from p2pkv.transport.rdma import registrations, ucx_library
 
 
@@ -170,13 +169,6 @@ def test_the_mock_gpu_detects_host_memory_freed_during_a_copy() -> None:
     gpu.scatter(0, [(address_of(pinned), gpu.allocate(8, 0), 8)], 7)
     del pinned
     assert gpu.faults == ["host memory was given up while it was copied"]
-
-
-@pytest.mark.parametrize(("kib", "rate"), [(8, 6.8), (16, 7.1), (28, 27.5), (64, 38.8)])
-def test_the_mock_gpus_copy_rates_match_published_measurements(kib: int, rate: float) -> None:
-    costs = GpuCosts()
-    costs.add_copies([kib << 10] * 10_000)
-    assert costs.copied_bytes / costs.seconds / 1e9 == pytest.approx(rate, rel=0.05)
 
 
 def test_gpudirect_needs_an_rdma_nic_and_dma_buf_or_peermem(

@@ -5,13 +5,13 @@ import os
 
 import numpy as np
 import pytest
+from fakecuda import FakeCuda
+from fakecuda.cupy_shim import contents, installed
 from ways import WAYS, a_client, a_node
 
 from p2pkv.calls.tensors import staging
 from p2pkv.calls.tensors.header import FLOAT4_PAIR, TensorHeader
 from p2pkv.errors import InvalidArgument
-from p2pkv.testing.fakecuda import FakeCuda
-from p2pkv.testing.fakecuda.cupy_shim import contents, installed
 
 pytest.importorskip("ml_dtypes")
 pytestmark = [

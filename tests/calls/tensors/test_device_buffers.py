@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fakecuda import FakeArray, FakeCuda
 from test_direct_copies import LIMITS, a_gpu, kinds, near, numbers
 from ways import KIB, a_client, a_node
 
@@ -18,7 +19,6 @@ from p2pkv.calls.operations.piece_tables import PieceTable
 from p2pkv.calls.tensors import staging
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, DeviceError, InvalidArgument, OutOfRange, TooLarge
-from p2pkv.testing.fakecuda import FakeArray, FakeCuda
 
 pytestmark = pytest.mark.processes
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fakecuda import FakeCuda
 from ways import KIB, MIB, a_client, a_node
 
 from p2pkv import Client, NodeThread
@@ -21,7 +22,6 @@ from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.calls.tensors.cuda import Run
 from p2pkv.config import ClientConfig, Limits
 from p2pkv.errors import BatchError, DeviceError, TensorMismatch
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 
 LIMITS = Limits(message_bytes_max=4 * MIB, value_bytes_max=16 * MIB)

@@ -7,23 +7,28 @@ and in which order, and nothing of what an adapter does with a GPU.
 from __future__ import annotations
 
 import json
-import runpy
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from clusters import Cluster
-from test_check_gpu import OF_VLLM, SCRIPT, SMALL
+from fakecuda import FakeArray, FakeCuda, register_as_host
+from fakecuda.doctor import run_doctor
+from test_check_gpu import OF_VLLM
 from test_device_buffers import PAGE, pages
 from test_direct_copies import a_gpu, numbers
+from typer.testing import CliRunner
 from ways import KIB, MIB, Blocking
 
 from p2pkv import Client
 from p2pkv.calls.tensors import staging
+from p2pkv.cli import app
+from p2pkv.commands.gpu import run
+from p2pkv.commands.gpu.plan import GpuSetup
 from p2pkv.config import ClientConfig
 from p2pkv.errors import BatchError, TensorMismatch, TooLarge
-from p2pkv.testing.fakecuda import FakeArray, FakeCuda, register_as_host
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma import routes, ucx_library
 from p2pkv.transport.rdma.ucx_library import UcxUnavailable
@@ -212,10 +217,16 @@ def test_gpus_need_a_recent_ucx_with_cuda() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_the_script_checks_rdma(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_doctor_checks_rdma(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def on_the_mock(setup: GpuSetup, path: Path, as_json: bool) -> int:
+        return run_doctor(tmp_path, monkeypatch, connection=setup.connection)[0]
+
+    monkeypatch.setattr(run, "check_gpus", on_the_mock)
     where = ["--seeds", cluster.endpoint(next(iter(cluster)).name), "--cluster", cluster.name]
-    assert runpy.run_path(str(SCRIPT))["main"]([*SMALL, *where]) == 0
-    checks = [row["check"] for row in json.loads(capsys.readouterr().out)["rows"]]
+    assert CliRunner().invoke(app, ["doctor", "--gpu", *where]).exit_code == 0
+    checks = [row["check"] for row in json.loads((tmp_path / "report").read_text())["rows"]]
     assert checks == [
         "cache of 8 KiB pages, rdma",
         "moved by RDMA",

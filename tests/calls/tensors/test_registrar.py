@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from fakecuda import FakeCuda
 
 from p2pkv.calls.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.config import NodeConfig, build
@@ -17,7 +18,6 @@ from p2pkv.server.lifecycle.warm_restart import WarmRestart
 from p2pkv.store import kept_memory
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.store import Store
-from p2pkv.testing.fakecuda import FakeCuda
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.shared_memory import SharedArena
 

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 import numpy as np
 import pytest
+from fakecuda import FakeCuda, synchronize
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from numpy.lib.stride_tricks import as_strided
@@ -41,7 +42,6 @@ from p2pkv.errors import (
 )
 from p2pkv.host.thread_jobs import to_the_end
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda import FakeCuda, synchronize
 
 try:
     import torch

@@ -22,10 +22,10 @@ from unittest.mock import patch
 
 import numpy as np
 
+from fakecuda.driver import FakeCuda
+from fakecuda.library import UNKNOWN
+from fakecuda.runtime import FakeRuntime
 from p2pkv.calls.tensors import cuda
-from p2pkv.testing.fakecuda.driver import FakeCuda
-from p2pkv.testing.fakecuda.library import UNKNOWN
-from p2pkv.testing.fakecuda.runtime import FakeRuntime
 
 _COPYING_MODULES = "cupy._core.core", "cupy._core._routines_indexing"
 _signature_of = ctypes.PYFUNCTYPE(c_char_p, py_object)(("PyCapsule_GetName", ctypes.pythonapi))

@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from fakecuda.driver import FakeArray, FakeCuda, register_as_host
 from p2pkv.calls.tensors import cuda
 from p2pkv.errors import DeviceError
-from p2pkv.testing.fakecuda.driver import FakeArray, FakeCuda, register_as_host
 
 PRODUCTS_S = 0.004
 
@@ -97,7 +97,7 @@ class FakeFramework:
 
     @contextmanager
     def layers(self, shapes: Sequence[tuple[int, int]]) -> Iterator[tuple[list[Any], list[Any]]]:
-        from p2pkv.testing.fakecuda.torch_shim import FakeTorchGpu
+        from fakecuda.torch_shim import FakeTorchGpu
 
         with FakeTorchGpu(self._fake, self._fake.thread.device, readable=True).installed() as shim:
             layers = shim.layers_of(shapes)

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
+from fakecuda.library import FakeLibcuda
+from fakecuda.memory import AddressRange, unreadable, zeros
 from p2pkv.calls.tensors.cuda import CudaDriver
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda.library import FakeLibcuda
-from p2pkv.testing.fakecuda.memory import AddressRange, unreadable, zeros
 
 
 class FakeCuda(CudaDriver):

@@ -8,9 +8,9 @@ from ctypes import c_int, c_uint64
 from functools import partial
 from itertools import count
 
+from fakecuda.driver import FakeCuda
+from fakecuda.library import DEVICES, NON_BLOCKING
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda.driver import FakeCuda
-from p2pkv.testing.fakecuda.library import DEVICES, NON_BLOCKING
 
 VERSION = 12090
 NOT_READY = 600

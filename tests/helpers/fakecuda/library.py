@@ -16,10 +16,10 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+from fakecuda.costs import GpuCosts
+from fakecuda.memory import AddressRange, AddressRanges, is_mapped, is_writable, zeros
+from fakecuda.streams import FakeStream
 from p2pkv.protocol.buffers import address_of
-from p2pkv.testing.fakecuda.costs import GpuCosts
-from p2pkv.testing.fakecuda.memory import AddressRange, AddressRanges, is_mapped, is_writable, zeros
-from p2pkv.testing.fakecuda.streams import FakeStream
 
 DEVICES = 8
 INVALID_VALUE, OUT_OF_MEMORY, INVALID_DEVICE, INVALID_CONTEXT = 1, 2, 101, 201
@@ -33,7 +33,7 @@ _DEVICE_ORDINAL, _USES_HOST_ADDRESSES, _DMA_BUF_SUPPORTED = 9, 91, 124
 _RELAXED_CAPTURE = 2
 BYTES_PER_TABLE_BYTE = 512
 BATCH_COPIES_MAX = 10_000
-"""The batch size that the cost model was fitted to. Larger batches may crash a real driver."""
+"""The largest batch that vLLM is known to make. Larger ones may crash a real driver."""
 
 
 class _Refusal(Exception):
@@ -92,8 +92,6 @@ class FakeLibcuda:
 
         It runs under the driver's lock, so all launches block until it returns.
         """
-        self.moves_bytes = True
-        """If False, copies and kernels are validated and counted, but move no data."""
         self.lost: set[int] = set()
         """The GPUs on which a kernel has failed. Every call in their contexts fails."""
         self.before_copies: Callable[[], None] | None = None
@@ -270,8 +268,7 @@ class FakeLibcuda:
         _require(fits, OUT_OF_MEMORY, "out of memory")
         is_new = not self.registered.overlap(begin, size)
         _require(is_new, ALREADY_REGISTERED, "part of it is registered")
-        is_memory = not self.moves_bytes or is_writable(begin, size)
-        _require(is_memory, INVALID_VALUE, "the memory is read-only, or not mapped")
+        _require(is_writable(begin, size), INVALID_VALUE, "the memory is read-only, or not mapped")
         self._take(size // BYTES_PER_TABLE_BYTE)
         self._reach(self.registered, begin, size)
 
@@ -346,9 +343,7 @@ class FakeLibcuda:
             real = address - allocation.shift
             moves.append((real, host, size) if up else (host, real, size))
         with self._lock:
-            self.costs.add_copies(sizes, self._for_costs(number), threading.get_ident(), up=up)
-        if not self.moves_bytes:
-            return
+            self.costs.add_copies(sizes)
         self.log.extend([f"{'to_device' if up else 'to_host'} {n} on {number}" for n in sizes])
         self._order.shuffle(moves)
         self.copying[call := next(self._handles)] = list(zip(hosts, sizes, strict=True))
@@ -366,10 +361,9 @@ class FakeLibcuda:
     def launch(self, stream: int, size: int, kernel: Callable[[], object]) -> None:
         """Queues a kernel that moves ``size`` bytes within a GPU."""
         with self._lock:
-            self.costs.add_kernel(size, self._for_costs(stream), threading.get_ident())
-        if self.moves_bytes:
-            self.log.append(f"kernel {size} on {stream}")
-            self.enqueue(stream, kernel)
+            self.costs.kernels += 1
+        self.log.append(f"kernel {size} on {stream}")
+        self.enqueue(stream, kernel)
 
     # -- streams and events
 
@@ -387,11 +381,6 @@ class FakeLibcuda:
             return number or LEGACY
         self.thread.stream = self.thread.stream or self.new_stream(None, blocking=True)
         return self.thread.stream
-
-    def _for_costs(self, number: int) -> int:
-        """The cost model has one queue for the legacy stream and all blocking streams."""
-        number = self._resolved(number)
-        return LEGACY if number in self._blocking else number
 
     def _ordered(self, number: int) -> FakeStream:
         """Returns the stream, after making it wait for what its next operation has to follow."""
@@ -413,14 +402,7 @@ class FakeLibcuda:
 
     def mark(self, stream: int) -> Callable[[], None]:
         """Returns a function that waits for the work that is on a stream now."""
-        costs, wait = self.costs, self._ordered(stream).mark()
-        end = costs.end_of(self._for_costs(stream))
-
-        def wait_and_count() -> None:
-            wait()
-            costs.wait_until(end, threading.get_ident())
-
-        return wait_and_count
+        return self._ordered(stream).mark()
 
     def new_stream(self, device: int | None, *, blocking: bool = False) -> int:
         """Returns a new stream. Only a blocking one synchronizes with the legacy default stream."""

@@ -17,10 +17,10 @@ from unittest import mock
 
 import torch
 
+from fakecuda.driver import FakeCuda
+from fakecuda.memory import AddressRange
 from p2pkv.calls.tensors import cuda, gpu_arena, staging
 from p2pkv.errors import DeviceError
-from p2pkv.testing.fakecuda.driver import FakeCuda
-from p2pkv.testing.fakecuda.memory import AddressRange
 
 _VIEWS = frozenset(
     {
