@@ -1,6 +1,6 @@
 """Implements the subcommands of ``p2pkv``.
 
-Only ``p2pkv.cli`` and the subprocesses of ``doctor --gpu`` import this package.
+Only ``p2pkv.cli`` imports this package.
 
 It may import everything but the adapters and the test clusters.
 """

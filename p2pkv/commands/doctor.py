@@ -78,10 +78,10 @@ def doctor(
     state is "ok", "note" (it works, but could be better) or "failed".
 
     With --gpu it starts its own node and etcd, checks and times all visible GPUs concurrently, and
-    writes one report. That needs torch or cupy. Allow 20 minutes if vLLM is installed. With --gpu
-    and --seeds it checks GPUDirect RDMA with that cluster instead, into which each GPU puts up to
-    500 MiB. --json prints the report: {"right", "complete", "failed", "slow", "rows": [{"check",
-    "bytes", "right", "slow", "each", ...}], ...}.
+    writes one report. That needs torch or cupy. Allow three minutes. With --gpu and --seeds it
+    checks GPUDirect RDMA with that cluster instead, into which each GPU puts up to 500 MiB. --json
+    prints the report: {"right", "complete", "failed", "slow", "rows": [{"check", "bytes", "right",
+    "slow", "each", ...}], ...}.
     """
     if gpu:
         raise typer.Exit(_check_gpus(given, Path(report), largest, as_json))

@@ -22,7 +22,7 @@ class GpuSetup(msgspec.Struct, frozen=True, kw_only=True):
 
     largest: int
     """The maximum size of one transfer, in bytes."""
-    stand_in: str = ""
+    framework: str = ""
     """A class that tests put in place of torch and the CUDA driver, as ``module:name``."""
     connection: dict[str, Any] | None = None
     """The connection options of a remote cluster, or None if the command starts its own node."""
@@ -38,44 +38,27 @@ class GpuCheck(NamedTuple):
     """The check's function, as ``module:name``. It is called with a ``GpuRank``."""
     on_each_gpu: bool = True
     """If False, the check runs in one new process, while no other process holds a GPU."""
-    limit_s: float = 300.0
+    limit_s: float = 120.0
+    """The check counts as hung after this long."""
     needs: str = ""
     """A required package. The check is skipped if it is not installed."""
 
 
 def _in(function: str) -> str:
-    return f"p2pkv.adapters.gpu_checks.{function}"
+    return f"p2pkv.commands.gpu.checks.{function}"
 
 
 PROBE = GpuCheck("GPUs", _in("rank:describe"), on_each_gpu=False)
-CONTEXTS = GpuCheck("contexts on other GPUs", _in("client_calls:check_contexts"))
 LOCAL = (
     GpuCheck("plain copies", _in("copies:check_copies")),
     GpuCheck("registering", _in("registering:check_rate")),
     GpuCheck("launches beside registering", _in("registering:check_launches")),
-    GpuCheck("capture beside registering", _in("registering:check_capture"), needs="torch"),
-    GpuCheck("the client's calls, direct", _in("client_calls:check_direct")),
-    GpuCheck("the client's calls, staged", _in("client_calls:check_staged")),
-    GpuCheck("vLLM's blocks, mirrored", _in("connector_paths:check_mirrored"), needs="torch"),
-    GpuCheck("vLLM's blocks, staged", _in("connector_paths:check_staged"), needs="torch"),
-    GpuCheck("beside matrix products", _in("connector_paths:check_products"), needs="torch"),
-    GpuCheck("two page sizes", _in("connector_paths:check_two_page_sizes"), needs="torch"),
-    GpuCheck("deterministic mode", _in("connector_paths:check_deterministic"), needs="torch"),
-    GpuCheck("capture beside a load", _in("connector_paths:check_capture"), needs="torch"),
-    GpuCheck("Mooncake shim", _in("mooncake_calls:check_shim"), needs="torch"),
-    CONTEXTS,
-    GpuCheck("one client for all GPUs", _in("client_calls:check_threads"), on_each_gpu=False),
-    # The timeouts are longer because vLLM compiles kernels on its first start.
-    GpuCheck("vLLM", _in("engine:check_hit"), on_each_gpu=False, limit_s=900.0, needs="vllm"),
-    GpuCheck(
-        "busy vLLM", _in("busy_engine:check_busy"), on_each_gpu=False, limit_s=1800.0, needs="vllm"
-    ),
+    GpuCheck("the client's calls, direct", _in("transfers:check_direct")),
+    GpuCheck("the client's calls, staged", _in("transfers:check_staged")),
+    # The limit is higher because vLLM builds some kernels at its first start.
+    GpuCheck("vLLM", _in("tokens:check_hit"), on_each_gpu=False, limit_s=300.0, needs="vllm"),
 )
-REMOTE = (
-    GpuCheck("the client's calls, rdma", _in("client_calls:check_rdma")),
-    *[check for check in LOCAL if check.name.startswith("vLLM's blocks")],
-    CONTEXTS,
-)
+REMOTE = (GpuCheck("the client's calls, rdma", _in("transfers:check_rdma")),)
 
 
 def node_bytes(largest: int, gpus: int) -> int:

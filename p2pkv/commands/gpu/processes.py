@@ -44,7 +44,7 @@ class _Process:
         arguments = [str(theirs.fileno()), str(gpu), msgspec.json.encode(setup).decode()]
         with theirs:
             self.child = subprocess.Popen(
-                [*python_command("p2pkv.adapters.gpu_checks"), *arguments],
+                [*python_command("p2pkv.commands.gpu.checks"), *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=self._log,
                 stderr=self._log,

@@ -3,8 +3,7 @@
 The rows form the report of ``p2pkv doctor --gpu``. A row has the name of its ``check``, the
 ``bytes`` of one transfer, and measurements. Rates are in GB/s per GPU. A transfer's ratio is its
 rate over that of a single DMA copy from or to pinned memory, also measured on all GPUs
-concurrently. ``products_ratio`` is the throughput of matrix products during loads over that without
-loads.
+concurrently.
 
 Does no I/O.
 """
@@ -21,7 +20,7 @@ GpuRow = dict[str, Any]
 
 JUDGED_BYTES_MIN = 200 << 20
 """Smaller transfers are latency-bound, so the minimum bandwidth ratios do not apply to them."""
-_MORE_IS_WORSE = ("_ms", "_share", "_minutes", "_p99", "kernels", "copied")
+_MORE_IS_WORSE = ("_ms", "_share", "_minutes", "copied")
 _NOT_SHOWN = ("check", "bytes", "right", "slow", "each", "log", "metrics", "skipped")
 
 
@@ -37,19 +36,10 @@ GOALS = (
     GpuGoal("launches beside registering", "longest_ms", 5.0),
     GpuGoal("launches beside registering", "held_share", 0.33),
     GpuGoal("round trip, direct", "*_ratio", 0.8),
-    GpuGoal("cache of 64 KiB pages, direct", "*_ratio", 0.7),
-    GpuGoal("cache of 64 KiB pages, rdma", "*_ratio", 0.7),
-    GpuGoal("Mooncake shim, 64 KiB pages", "*_ratio", 0.5),
-    GpuGoal("vLLM's blocks, mirrored*", "load_ratio", 0.8),
-    GpuGoal("vLLM's blocks, mirrored*", "save_ratio", 0.5),
-    GpuGoal("vLLM's blocks, mirrored*", "products_ratio", 0.8),
-    GpuGoal("vLLM's blocks, mirrored", "kernels", 1),
-    GpuGoal("vLLM's blocks, mirrored, two page sizes", "kernels", 2),
-    GpuGoal("*, staged", "*_ratio", 0.1),
-    GpuGoal("busy vLLM, compared", "relative_throughput", 0.97),
-    GpuGoal("busy vLLM, compared", "relative_itl_p99", 1.1),
+    GpuGoal("round trip, staged", "*_ratio", 0.1),
+    GpuGoal("KV cache, rdma", "*_ratio", 0.7),
 )
-"""The performance targets. They are estimates for an H100 on PCIe 5, not yet measured on a GPU."""
+"""The performance targets, for a GPU on PCIe 5."""
 
 
 def joined(found: Sequence[tuple[int, GpuRow]]) -> list[GpuRow]:
@@ -80,8 +70,6 @@ def _worst(name: str, values: list[Any]) -> Any:
         return max(values) if name.endswith(_MORE_IS_WORSE) else min(values)
     if isinstance(first, str):
         return "; ".join(dict.fromkeys(values))
-    if name == "touched":
-        return sorted({number for numbers in values for number in numbers})
     return first
 
 

@@ -1,4 +1,4 @@
-"""The real cupy on the mock of CUDA's driver, on every way to a node."""
+"""What only the mock can show of the real cupy. ``tests/gpu/`` has the rest."""
 
 import importlib.util
 import os
@@ -17,18 +17,6 @@ pytest.importorskip("ml_dtypes")
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(not importlib.util.find_spec("cupy"), reason="cupy is not installed"),
-]
-DTYPES = [
-    "bool",
-    "int8",
-    "uint16",
-    "int32",
-    "int64",
-    "float16",
-    "bfloat16",
-    "float32",
-    "float64",
-    "complex64",
 ]
 
 
@@ -76,15 +64,6 @@ def streams_used(gpu):
     return {int(line.split()[-1]) for line in gpu.log if line.startswith(("to_", "wait"))}
 
 
-def test_each_dtype_round_trips(kv, cupy):
-    for dtype in DTYPES:
-        data = numbers(30, 50, dtype=dtype)
-        kv.put_tensor(dtype, array := cupy.asarray(data))
-        assert same(kv.get_tensor(dtype), data)
-        assert same(kv.get_tensor(dtype, framework="cupy").get(), data)
-        assert same(contents(kv.get_tensor(dtype, out=cupy.zeros_like(array))), data)
-
-
 def test_a_dtype_that_cupy_lacks_names_the_alternative(far, cupy):
     far.put("float4", TensorHeader(FLOAT4_PAIR, (2,)).encode() + b"ab")
     with pytest.raises(InvalidArgument, match="cupy does not support it; pass framework='torch'"):
@@ -101,20 +80,9 @@ def test_values_are_loaded_into_a_registered_cache_of_bfloat16(kv, cupy):
     assert same(contents(cache[2]), page)
 
 
-@pytest.mark.parametrize("name", ["null", "ptds", "own"])
-def test_a_put_waits_for_the_pending_work_of_the_current_stream(kv, cupy, name):
-    data = numbers(64, 1000)
-    with cupy.cuda.Stream(non_blocking=True) if name == "own" else getattr(cupy.cuda.Stream, name):
-        array = cupy.asarray(data)
-        assert not contents(array).any()
-        kv.put_tensor("pending", array)
-    assert same(kv.get_tensor("pending"), data)
-
-
-@pytest.mark.parametrize("name", ["ptds", "blocking"])
-def test_batches_wait_for_the_pending_work_of_a_blocking_stream(kv, cupy, name):
+def test_batches_wait_for_the_pending_work_of_a_blocking_stream(kv, cupy):
     data, keys = numbers(8, 1000), [f"pending {n}" for n in range(8)]
-    with cupy.cuda.Stream.ptds if name == "ptds" else cupy.cuda.Stream():
+    with cupy.cuda.Stream():
         kv.batch_put_tensor({key: cupy.asarray(row) for key, row in zip(keys, data, strict=True)})
         outs = [cupy.asarray(row[::-1].copy()) for row in data]
         kv.batch_get_tensor(keys, outs=outs)

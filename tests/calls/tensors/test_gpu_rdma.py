@@ -16,7 +16,6 @@ import pytest
 from clusters import Cluster
 from fakecuda import FakeArray, FakeCuda, register_as_host
 from fakecuda.doctor import run_doctor
-from test_check_gpu import OF_VLLM
 from test_device_buffers import PAGE, pages
 from test_direct_copies import a_gpu, numbers
 from typer.testing import CliRunner
@@ -77,24 +76,6 @@ def moved() -> Any:
     """Returns the bytes that RDMA has moved directly, and through slots."""
     counts = routes.rdma_of(ucx_library.options_for("ucx")).metrics()
     return np.array([counts["direct_bytes"], counts["copied_bytes"]])
-
-
-@pytest.mark.processes
-def test_blocks_travel_without_a_copy_and_after_the_work_of_their_streams(
-    kv: Any, gpu: FakeCuda
-) -> None:
-    data = numbers(40, 20, PAGE)
-    source, target = (for_rdma(kv, gpu.array(np.zeros_like(data), stream=s)) for s in (3, 4))
-    source.write_later(data)
-    target.write_later(np.ones_like(data))
-    before = moved()
-    assert kv.batch_put_from(KEYS, pages(source, range(20))) == [1] * 20
-    sizes = kv.batch_get_into([*KEYS[1:], "missing"], pages(target, range(19, -1, -1)))
-    assert sizes == [BLOCK] * 19 + [None]
-    gpu.mark(0, 4)()
-    assert np.array_equal(target.host[:, :0:-1], data[:, 1:])
-    assert (target.host[:, 0] == 1).all()
-    assert (list(moved() - before), gpu.library.costs.launches) == ([39 * BLOCK, 0], 0)
 
 
 @pytest.mark.processes
@@ -227,9 +208,4 @@ def test_the_doctor_checks_rdma(
     where = ["--seeds", cluster.endpoint(next(iter(cluster)).name), "--cluster", cluster.name]
     assert CliRunner().invoke(app, ["doctor", "--gpu", *where]).exit_code == 0
     checks = [row["check"] for row in json.loads((tmp_path / "report").read_text())["rows"]]
-    assert checks == [
-        "cache of 8 KiB pages, rdma",
-        "moved by RDMA",
-        *OF_VLLM,
-        "contexts on other GPUs",
-    ]
+    assert checks == ["KV cache, rdma", "moved by RDMA"]

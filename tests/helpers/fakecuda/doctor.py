@@ -13,6 +13,6 @@ MOCK = "fakecuda.framework:FakeFramework"
 def run_doctor(folder, monkeypatch, checks=None, *, framework=MOCK, **setup):
     """Returns the exit code and the report."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
-    setup, path = plan.GpuSetup(largest=plan.MIB, stand_in=framework, **setup), folder / "report"
+    setup, path = plan.GpuSetup(largest=plan.MIB, framework=framework, **setup), folder / "report"
     code = check_gpus(setup, path, as_json=False, checks=checks)
     return code, json.loads(path.read_text())

@@ -124,12 +124,14 @@ class FakeTorchGpu:
             "Event": partial(_Event, self.gpu),
             "current_stream": lambda device=None: self._current.stream,
             "set_device": lambda device: self._choose(device.index),
-            "device": lambda device: self.gpu.on(device.index),
+            "current_device": lambda: self._number,
+            "device": lambda device: self.gpu.on(getattr(device, "index", device)),
             "stream": self._on_stream,
         }
         makers: dict[str, Any] = {
             name: partial(self._make, getattr(torch, name)) for name in ("empty", "zeros", "tensor")
         }
+        makers["empty_strided"] = partial(self._empty_strided, torch.empty_strided)
         makers["as_tensor"] = partial(self._as_tensor, torch.as_tensor)
         staging.forget_stages()
         with (
@@ -220,6 +222,12 @@ class FakeTorchGpu:
         if (interface["typestr"], options.get("device")) != ("|u1", self.device):
             raise DeviceError("the mock wraps only bytes, on their own GPU")
         return self.tensor_at(interface["data"][0], *interface["shape"])
+
+    def _empty_strided(self, original: Any, shape: Any, strides: Any, **options: Any) -> Any:
+        """On the GPU, the strides must leave no gaps."""
+        if str(options.get("device")) != str(self.device):
+            return original(shape, strides, **options)
+        return torch.empty(shape, **options | {"device": self.device}).as_strided(shape, strides)
 
     def _make(self, make: Any, *arguments: Any, **options: Any) -> Any:
         page_locked = options.pop("pin_memory", False)
@@ -323,6 +331,11 @@ class FakeTorchGpu:
             self.gpu.faults.append("a kernel has touched an address that is not mapped")
 
     def _copy(self, target: Any, source: Any, non_blocking: bool = False) -> None:
+        if target.is_cuda and source.is_cuda:
+            kernel = partial(torch.Tensor.copy_, *self.contents([target, source]))
+            stream = self._current.stream.cuda_stream
+            self.gpu.library.launch(stream, target.nbytes, torch.inference_mode()(kernel))
+            return
         is_whole = target.is_contiguous() and source.is_contiguous()
         if not (non_blocking and is_whole and target.nbytes == source.nbytes):
             raise DeviceError("torch would make this copy by a detour, or wait for it")

@@ -6,23 +6,20 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
-from p2pkv.adapters.gpu_checks import frameworks
 from p2pkv.calls.tensors import gpu_arena, staging
 from p2pkv.client import Client
 from p2pkv.client_access import ClientAccess
 from p2pkv.commands.connection import client_config
+from p2pkv.commands.gpu.checks import frameworks
 from p2pkv.commands.gpu.plan import CLUSTER, LIMITS, GpuSetup
 from p2pkv.config import ClientConfig
 from p2pkv.errors import DeadlineExceeded
-
-T = TypeVar("T")
 
 TIMES = 5
 TIMEOUT_S = 60.0
@@ -48,7 +45,7 @@ class GpuRank:
     @cached_property
     def gpu(self) -> frameworks.GpuFramework:
         """Created lazily, because vLLM must be the first to initialize a GPU."""
-        return frameworks.chosen(self.device, self.setup.stand_in)
+        return frameworks.chosen(self.device, self.setup.framework)
 
     def run(self, check: Callable[[GpuRank], None]) -> None:
         """Runs a check, and then releases its registered memory and tensors."""
@@ -130,19 +127,3 @@ def comes_true(condition: Callable[[], object]) -> bool:
             return False
         time.sleep(0.01)
     return True
-
-
-def is_direct(kv: Client, keys: list[Any]) -> bool:
-    """Waits until all these keys can be transferred without staging. Returns False on timeout."""
-
-    def reaches() -> bool:
-        kv.batch_exists(keys)
-        return all(kv.reaches_directly(keys))
-
-    return comes_true(reaches)
-
-
-def on_new_thread(call: Callable[[], T]) -> T:
-    """Runs ``call`` on a new thread, whose current GPU is 0 regardless of the caller's."""
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(call).result()

@@ -6,11 +6,10 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from p2pkv.adapters.gpu_checks.frameworks import as_engine
-from p2pkv.adapters.gpu_checks.rank import GpuRank, comes_true, on_new_thread
 from p2pkv.calls.tensors import gpu_arena
 from p2pkv.calls.tensors.registrar import ArenaRegistrar
 from p2pkv.client import Client
+from p2pkv.commands.gpu.checks.rank import GpuRank, comes_true
 from p2pkv.commands.gpu.plan import GIB
 from p2pkv.errors import DeadlineExceeded
 
@@ -19,19 +18,18 @@ IDLE_S, REGISTERING_S = 0.5, 10.0
 LAUNCH_PAUSE_S = 0.0001
 HELD_S_MIN = 0.0005
 """A kernel launch normally takes microseconds, and counts as stalled if it takes this long."""
-CAPTURE_STEPS = 4
 
 
-def _registrar(rank: GpuRank, kv: Client) -> ArenaRegistrar:
-    registrar = ArenaRegistrar(kv, rank.device, None)
-    if not comes_true(lambda: kv.get("warm") and registrar.mappings()):
+def _registrar(kv: Client, device: int) -> ArenaRegistrar:
+    registrar = ArenaRegistrar(kv, device, None)
+    if not comes_true(lambda: kv.put("warm", b"up") and kv.get("warm") and registrar.mappings()):
         raise DeadlineExceeded("the client does not read the node's index")
     return registrar
 
 
-def register_all(rank: GpuRank, kv: Client) -> str:
+def register_all(kv: Client, device: int) -> str:
     """Registers the node's whole memory with CUDA, unthrottled. Returns CUDA's error, or ""."""
-    registrar = _registrar(rank, kv)
+    registrar = _registrar(kv, device)
     while registrar.step():
         pass
     return gpu_arena.of(registrar.mappings()[0]).refused
@@ -40,10 +38,10 @@ def register_all(rank: GpuRank, kv: Client) -> str:
 def check_rate(rank: GpuRank) -> None:
     rank.gpu.synchronize()
     with rank.client() as kv:
-        size = len(_registrar(rank, kv).mappings()[0].view)
+        size = len(_registrar(kv, rank.device).mappings()[0].view)
         rank.together()
         start = time.perf_counter()
-        refused = register_all(rank, kv)
+        refused = register_all(kv, rank.device)
         rate = gpu_arena.covered_bytes() / (time.perf_counter() - start) / 1e9
         rank.add("node's memory, registered", size, rate=rate, refused=refused or "no")
 
@@ -73,7 +71,7 @@ def check_launches(rank: GpuRank) -> None:
             stop.set()
 
     with rank.client() as kv, ThreadPoolExecutor(1) as thread:
-        registrar = _registrar(rank, kv)
+        registrar = _registrar(kv, rank.device)
         rank.together()
         idle = watch(IDLE_S)
         rank.together()
@@ -93,19 +91,3 @@ def check_launches(rank: GpuRank) -> None:
             metrics["for_512_gib_minutes"] = 512 * GIB / size * seconds / 60
         rank.add("launches beside registering", 0, **metrics)
         rank.together()  # Closing the client unregisters its memory without pauses.
-
-
-def check_capture(rank: GpuRank) -> None:
-    """Checks that (un)registering memory on another thread does not break a CUDA graph capture."""
-    gpu = as_engine(rank.gpu)
-    with rank.client() as kv:
-        registrar, sizes = _registrar(rank, kv), []
-
-        def register() -> None:
-            for _ in range(CAPTURE_STEPS):
-                registrar.step()
-            sizes.append(gpu_arena.covered_bytes())
-            gpu_arena.forget()
-
-        works = gpu.captures(lambda: on_new_thread(register))
-        rank.add("capture beside registering", sizes[0], right=works and sizes[0] > 0)

@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from p2pkv.adapters.gpu_checks.rank import TIMES, GpuRank
 from p2pkv.calls.tensors import cuda
+from p2pkv.commands.gpu.checks.rank import TIMES, GpuRank
 from p2pkv.commands.gpu.plan import KIB, MIB, VALUE_BYTES_MAX
 from p2pkv.errors import DeviceError
 from p2pkv.protocol.buffers import address_of

@@ -40,7 +40,7 @@ def main(descriptor: str, device: str, setup: str) -> None:
         parent.sendall(json.dumps(message).encode() + b"\n")
 
     try:
-        from p2pkv.adapters.gpu_checks.rank import GpuRank  # This fails without numpy.
+        from p2pkv.commands.gpu.checks.rank import GpuRank  # This fails without numpy.
 
         rank = GpuRank(msgspec.json.decode(setup, type=GpuSetup), int(device), send, orders.get)
         while True:

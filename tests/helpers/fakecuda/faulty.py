@@ -12,15 +12,6 @@ from fakecuda import FakeCuda
 from fakecuda.framework import FakeFramework
 
 
-class Forgetful(FakeFramework):
-    """Its marks are reached at once, and what is still on the streams never happens."""
-
-    class driver_class(FakeCuda):
-        def mark(self, device, stream):
-            self.library.streams.clear()
-            return lambda: None
-
-
 class Lazy(FakeFramework):
     """It does not copy to the host."""
 
@@ -29,32 +20,8 @@ class Lazy(FakeFramework):
             pass
 
 
-class Overtaking(FakeFramework):
-    """Its batches wait only for the legacy stream."""
-
-    class driver_class(FakeCuda):
-        def _order_blocking_streams(self):
-            pass
-
-
-class Trespassing(FakeFramework):
-    """It pins memory by the context of GPU 0."""
-
-    class driver_class(FakeCuda):
-        def pinned(self, size, device):
-            return super().pinned(size, 0)
-
-
 class Refusing(FakeFramework):
     driver_class = partial(FakeCuda, registers=False)
-
-
-class Spoiling(FakeFramework):
-    """Its threads stay in the global mode of capture."""
-
-    def __init__(self, device):
-        super().__init__(device)
-        self._fake.library.functions.cuThreadExchangeStreamCaptureMode = lambda mode: 0
 
 
 def _on_gpu_1(fault, rank):
