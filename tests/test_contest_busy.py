@@ -356,8 +356,8 @@ def test_the_quick_round_has_one_pair_of_all_workloads_but_the_variants_of_turns
         ("--rounds=busy --arms=lmcache", "lmcache takes no part in busy"),
         ("--rounds=busy --workloads=thinking", "thinking is no part of busy"),
         ("--rounds=busy --pairs=0", "must be 1 or more"),
-        ("--rounds=busy --gpu-slowdown=0.5", "must be from 1 to 10"),
-        ("--rounds=busy --gpu-slowdown=nan", "must be from 1 to 10"),
+        ("--rounds=busy --gpu-slowdown=0.1", "must be from 0.2 to 10"),
+        ("--rounds=busy --gpu-slowdown=nan", "must be from 0.2 to 10"),
         ("--gpu-slowdown=2", "needs --rounds busy or sglang"),
     ],
 )

@@ -5,6 +5,7 @@ the stores, ``serving`` starts and queries the engines, ``running`` interleaves 
 ``report`` turns the responses into rows. ``first_token`` has the statistics of its round.
 
 The round ``tight_memory`` has a driver of its own. ``workloads`` writes its conversations, and
-``forked`` is its engine. The rounds ``busy`` and ``sglang`` have the packages ``busy`` and
-``busy_sglang``. ``fair`` and ``fair_store`` are the connector and the store of the arm ``fair``.
+``forked`` is its engine. The rounds ``busy``, ``sglang`` and ``gpu`` have the packages ``busy``,
+``busy_sglang`` and ``gpu``. ``fair`` and ``fair_store`` are the connector and the store of the arm
+``fair``.
 """

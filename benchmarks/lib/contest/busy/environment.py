@@ -52,7 +52,7 @@ def _python_of(name: str, need: str) -> str:
     return str(layer / "bin/python")
 
 
-def _need_etcd() -> None:
+def need_etcd() -> None:
     """Also looks where the test scripts unpack etcd. Exits if there is none."""
     homes = (_venv_of("engines") / "vllm", _venv_of("test"))
     path = os.pathsep.join([*os.get_exec_path(), *(f"{home}/etcd/usr/bin" for home in homes)])
@@ -69,7 +69,7 @@ def enter(python: str) -> None:
 
     The slow link needs isolation. Where that cannot be had, the other workloads run without it.
     """
-    _need_etcd()
+    need_etcd()
     if not isolation.inside() and not isolation.why_not():
         sys.exit(isolation.run([python, *sys.argv]))
     if python != sys.executable:

@@ -109,10 +109,9 @@ class Layout(NamedTuple):
     def slowed(self, gpu_slowdown: float) -> Layout:
         if gpu_slowdown == 1:
             return self
-        note = (
-            f"**Here the GPU's times are multiplied by {gpu_slowdown:g}.** That hides CPU time, so "
-            "compare cpu_ms_per_request too."
-        )
+        note = f"**Here the GPU's times are multiplied by {gpu_slowdown:g}.**"
+        if gpu_slowdown > 1:
+            note += " That hides CPU time, so compare cpu_ms_per_request too."
         return self._replace(formula=f"{self.formula} {note}")
 
 
@@ -350,7 +349,7 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
             }
 
 
-def _spread(values: Sequence[float], form: str) -> str:
+def spread(values: Sequence[float], form: str) -> str:
     median, low, high = (form.format(of(values)) for of in (statistics.median, min, max))
     return median if low == high else f"{median} ({low} to {high})"
 
@@ -359,7 +358,7 @@ def _how_many(marks: Sequence[bool]) -> str:
     return f"**{sum(marks)} of {len(marks)}**" if any(marks) else "no"
 
 
-def _markdown(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
+def markdown(head: Sequence[str], body: Iterable[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in [head, ["---"] * len(head), *body])
 
 
@@ -369,7 +368,7 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
     figures = [
         [
             *names,
-            *(_spread([row[name] for row in own.values()], form) for name, form in shown.items()),
+            *(spread([row[name] for row in own.values()], form) for name, form in shown.items()),
             _how_many([bool(row["cpu_bound"]) for row in own.values()]),
         ]
         for names, own in _grouped(rows, layout).items()
@@ -378,7 +377,7 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
     compared = [
         [
             *(each[name] for name in ("workload", "arm", "what")),
-            _spread(each["values"], "{:.3f}"),
+            spread(each["values"], "{:.3f}"),
             each["wanted"],
             verdicts[each["met"]],
             _how_many(each["cpu_bound"]),
@@ -386,8 +385,8 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
         for each in comparisons(rows, layout)
     ]
     parts = [
-        _markdown(["workload", "arm", *shown, "CPU-bound"], figures),
-        _markdown(
+        markdown(["workload", "arm", *shown, "CPU-bound"], figures),
+        markdown(
             ["workload", "arm", "comparison", "value", "wanted", "met", "CPU-bound"], compared
         ),
         f"A figure is the median of the pairs, with their range. {layout.formula}",
@@ -397,7 +396,7 @@ def tables(rows: Sequence[Row], layout: Layout = BUSY) -> str:
         parts.append(f"{cpu_bound.RULE} {advice}")
     for (workload, arm), own in _grouped(rows, layout).items():
         if sizes := [row["file_bytes"] / 2**30 for row in own.values() if row.get("file_bytes")]:
-            files = f"{_spread(sizes, '{:.2f}')} GiB of files"
+            files = f"{spread(sizes, '{:.2f}')} GiB of files"
             parts.append(f"In {workload}, {arm} took {files} in addition to its memory.")
     failures = [line(row, layout) for row in rows if row["reason"] or row["failed"]]
     return "\n\n".join([*parts, *(failures or ["No request has failed."])])
