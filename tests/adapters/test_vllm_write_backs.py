@@ -618,3 +618,22 @@ def test_a_flood_of_recalls_writes_each_block_once_at_a_time():
         engine.recall()
     engine.step()
     assert engine.saved == [0, 1, 2, 3]
+
+
+def test_a_recall_reads_no_block_before_the_step_that_computes_it():
+    """vLLM lets a new request hit the blocks that its sibling computes in the same step."""
+    engine = HolderEngine(before=inclusive)
+    engine.finish()
+    engine.report()
+    first = engine.request = request(8 * BLOCK + 1, request_id="first")
+    engine.admit(own=4)
+    tables = {"first": engine.tables}
+    engine.request = request(9 * BLOCK + 1, request_id="sibling")
+    engine.admit(own=8)
+    tables["sibling"] = engine.tables
+    engine.recall()
+    scheduled = {"first": first.num_tokens - 4 * BLOCK, "sibling": BLOCK + 1}
+    plan = engine.scheduler.plan(scheduled, tables.get, serves_recalls=True)
+    early = {block for save in plan.saves if save.is_computed for block in save.blocks}
+    assert early.isdisjoint(tables["first"][0][4:])
+    assert set(tables["first"][0][:4]) <= {b for save in plan.saves for b in save.blocks}
