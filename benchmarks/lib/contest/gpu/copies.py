@@ -15,14 +15,15 @@ import torch
 
 from lib.compare.processes import StoreFailed
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
+from p2pkv.adapters.keys import BlockKeys, Fingerprint, side_by_side
+from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
 from p2pkv.adapters.vllm.worker.pages import pages_by_head
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.client import Client
+from p2pkv.protocol.wire import Touching
 from p2pkv.testing.waiting import wait_for
 
 from . import model
@@ -95,6 +96,7 @@ class Blocks:
         self.size, self._tally = count * pages.block_bytes, Tally()
         self._places = random.Random(0).sample(range(count), count)
         self._hashes: list[bytes] = []
+        self._client = cache.client
         self.worker = ConnectorWorker(cache, pages, 0, OPTIONS, self._tally, check=check)
         keys = BlockKeys(FINGERPRINT).of([b"probe"])
 
@@ -108,7 +110,8 @@ class Blocks:
         blocks, length = [2 * place + offset for place in self._places], OPTIONS.blocks_per_group
         parts = [slice(first, first + length) for first in range(0, self._count, length)]
         runs = [Run(self._hashes[part][0], self._hashes[part], blocks[part]) for part in parts]
-        return [Transfer(1, "request", runs)]
+        ageing = Ageing(Touching.USED, engine=1, shards={0: range(model.KV_HEADS)})
+        return [Transfer(1, "request", runs, length=self._count, ageing=ageing)]
 
     def _rate(self, start: Callable[[StepPlan], None], plan: StepPlan, counter: str) -> float:
         seconds = _seconds(lambda: (start(plan), self.worker.settle(TIMEOUT_S)))
@@ -130,6 +133,13 @@ class Blocks:
             raise StoreFailed("a load has other bytes than were saved")
         return rate
 
+    def replace(self) -> None:
+        """Replaces the blocks with unread ones. Otherwise the node would soon hold only values that
+        were read, and evict new ones first. In an engine, the scheduler's touches prevent that."""
+        shards = [BlockKeys(FINGERPRINT, shard) for shard in range(model.KV_HEADS)]
+        self._client.batch_delete(side_by_side(shards, self._hashes))
+        self.save_rate()
+
 
 def blocks(own: Blocks) -> Figures:
     size = 1 << 30
@@ -138,6 +148,7 @@ def blocks(own: Blocks) -> Figures:
     figures |= {"save": own.save_rate() / down, "load": own.load_rate() / up}
     with _prefill():
         figures["load_beside_prefill"] = own.load_rate() / up
+    own.replace()
     return figures
 
 

@@ -125,7 +125,8 @@ def _time_copies(plan: Plan) -> Measured:
 
     with ExitStack() as stack:
         kv = stack.enter_context(start_node(stack, TIGHT.store_bytes).client())
-        cache = stack.enter_context(Cache(kv))
+        cache = stack.enter_context(Cache(kv, copies.OPTIONS.cache_config()))
+        cache.counts_savings = False  # As in the connector, whose scheduler counts them.
         cache.connect(copies.TIMEOUT_S)
         blocks = copies.Blocks(cache)
         stack.callback(blocks.worker.release_memory, copies.TIMEOUT_S)
