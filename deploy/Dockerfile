@@ -1,7 +1,7 @@
 # A node and the commands. From the top of the checkout:
 #
-#   docker build -f deploy/Dockerfile -t p2pkv:0.12.0 .
-#   docker build -f deploy/Dockerfile -t p2pkv:0.12.0-ucx --build-arg UCX=true .     (for RDMA)
+#   docker build -f deploy/Dockerfile -t p2pkv:0.13.0 .
+#   docker build -f deploy/Dockerfile -t p2pkv:0.13.0-ucx --build-arg UCX=true .     (for RDMA)
 FROM debian:trixie-slim AS base
 RUN apt-get update \
  && apt-get install -y --no-install-recommends python3 \

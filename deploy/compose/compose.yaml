@@ -9,7 +9,7 @@
 name: p2pkv
 
 x-node: &node
-  image: p2pkv:0.12.0
+  image: p2pkv:0.13.0
   pull_policy: never
   # Others need the node's address, which is known only once the container runs.
   entrypoint: [sh, -c, 'exec p2pkv node --bind "$$(hostname -i)"']
@@ -39,7 +39,7 @@ x-node: &node
 services:
   # Makes the cluster's key, once. Prometheus is another user, and can read only the token.
   key:
-    image: p2pkv:0.12.0
+    image: p2pkv:0.13.0
     pull_policy: build
     build: {context: ../.., dockerfile: deploy/Dockerfile}
     entrypoint: [sh, -ec, "cd /etc/p2pkv; test -e key || p2pkv keys new; p2pkv keys token >token"]

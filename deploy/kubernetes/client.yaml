@@ -16,7 +16,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: doctor
-      image: p2pkv:0.12.0
+      image: p2pkv:0.13.0
       args: [doctor]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       envFrom:

@@ -20,13 +20,13 @@ spec:
       securityContext: {runAsUser: 10001, runAsGroup: 10001}  # as the node
       initContainers:
         - name: free
-          image: p2pkv:0.12.0
+          image: p2pkv:0.13.0
           args: [memory, --free, --cluster=prod]
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
       containers:
         - name: done  # A DaemonSet would restart a pod that ends.
-          image: p2pkv:0.12.0
+          image: p2pkv:0.13.0
           command: [sleep, infinity]
       volumes:
         - name: shm

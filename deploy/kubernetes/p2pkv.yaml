@@ -100,7 +100,7 @@ spec:
               - matchExpressions: [{key: p2pkv/drain, operator: DoesNotExist}]
       containers:
         - name: node
-          image: p2pkv:0.12.0
+          image: p2pkv:0.13.0
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false

@@ -31,6 +31,7 @@ RELEASES = {
     "0.9": "7c77141",
     "0.10": "c5c8e3a",
     "0.11": "159706a",
+    "0.12": "a719390",
 }
 DISKS, TENANTS, INIT, TAKE_OVER = "0.2", "0.3", "0.5", "0.6"
 """The first release with each feature. Keys and kept memory came with tenants."""

@@ -84,7 +84,7 @@ make_release() {  # The checkout of an earlier release, with its image in image.
 
 prepare_previous() {
     local release version commit
-    for release in 0.4.0=8dee293 0.5.0=e05b62b 0.11.0=159706a; do
+    for release in 0.4.0=8dee293 0.5.0=e05b62b 0.12.0=a719390; do
         version=${release%=*} commit=${release#*=}
         git cat-file -e "$commit^{commit}" || fail "commit $commit is needed: git fetch --unshallow"
         once "release-$version" make_release
