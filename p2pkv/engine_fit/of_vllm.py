@@ -210,6 +210,7 @@ _SCHEDULER: list[FitRule] = [
     Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_pool"),
     Uses(f"{_CORE}.kv_cache_utils:FreeKVCacheBlockQueue", "_cached_head", since=(0, 36)),
     Uses("vllm.v1.engine.core:EngineCoreProc", "_handle_shutdown()"),
+    Uses("vllm.v1.engine.core:EngineCore", "batch_queue"),
     Uses(f"{_CORE}.block_pool:BlockPool", "get_cached_block(block_hash, kv_cache_group_ids)"),
     Uses(f"{_CORE}.block_pool:BlockPool", "num_hash_lookahead_tokens", since=(0, 33)),
     Uses(
@@ -289,6 +290,19 @@ _WORKER: list[FitRule] = [
     ),
     Uses("vllm.config:ModelConfig", "enable_sleep_mode get_total_num_hidden_layers()"),
 ]
+
+# ``unwritten_blocks.py`` uses these.
+_PREEMPTIONS: list[FitRule] = [
+    Uses(f"{_CORE}.sched.scheduler:Scheduler", "kv_cache_manager"),
+    Uses(
+        f"{_CORE}.kv_cache_manager:KVCacheManager",
+        "coordinator free(request) pop_blocks_for_free(request) evict_blocks(block_ids)",
+    ),
+    Uses(f"{_CORE}.single_type_kv_cache_manager:FullAttentionManager", "block_size req_to_blocks"),
+    Uses(f"{_CORE}.kv_cache_utils:KVCacheBlock", "block_id block_hash_num_tokens"),
+    Uses("vllm.v1.request:Request", "num_computed_tokens status"),
+]
+_OF_BLOCKS = [*_PREEMPTIONS, *_IDENTITY, *_REQUEST_FIELDS]
 
 _CONNECTOR: list[FitRule] = [
     Implements(
@@ -449,8 +463,8 @@ _THIRD_PARTY: list[FitRule] = [
 ]
 
 RELIED_ON = {
-    "third-party connectors": [*_THIRD_PARTY, *_IDENTITY, *_REQUEST_FIELDS],
-    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WINDOWS, *_WORKER, *_IDENTITY, *_REQUEST_FIELDS],
+    "third-party connectors": [*_THIRD_PARTY, *_OF_BLOCKS],
+    "P2PKVConnector": [*_CONNECTOR, *_SCHEDULER, *_WINDOWS, *_WORKER, *_OF_BLOCKS],
     "P2PKVEncoderConnector": [*_ENCODER, *_IDENTITY],
-    "P2PKVTier": [*_TIER, *_WINDOWS, *_IDENTITY, *_REQUEST_FIELDS],
+    "P2PKVTier": [*_TIER, *_WINDOWS, *_OF_BLOCKS],
 }

@@ -11,6 +11,7 @@ from vllmside import (
     FINGERPRINT,
     FULL,
     PLAIN,
+    CacheManager,
     Memory,
     Pool,
     Store,
@@ -33,6 +34,7 @@ from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, InFlightSaves
 from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.testing.waiting import wait_for
@@ -46,8 +48,9 @@ class Engine:
     def __init__(self, pool=1000, layers=PLAIN, **roles):
         self.store, self.pool, self.layers, self.now = Store(), Pool(pool), layers, 0
         lookups = Lookups(self.store, 0.0, Tally())
-        self.scheduler = scheduling_of(lookups, Options(), self.pool, layers, **roles)
         self.tables, self.unused = {}, iter(range(pool))
+        roles["unwritten"] = UnwrittenBlocks(CacheManager(self.pool, layers, self.tables))
+        self.scheduler = scheduling_of(lookups, Options(), self.pool, layers, **roles)
 
     def put(self, hashes):
         self.store.values |= dict.fromkeys(BlockKeys(FINGERPRINT, 0, 64).of(hashes), b"")
@@ -386,7 +389,7 @@ def test_output_is_saved_in_runs_and_when_the_request_ends():
     engine.end(asking)
     saves += engine.generate(1)
     assert sizes(saves) == [3, RUN_BLOCKS, RUN_BLOCKS, 5]
-    assert [save.is_computed for save in saves] == [False, False, False, True]
+    assert [save.begins_early for save in saves] == [False, False, False, True]
     assert [h for save in saves for run in save.runs for h in run.hashes] == asking.block_hashes
     assert not any(engine.pool.held)
 

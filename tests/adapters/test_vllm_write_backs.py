@@ -12,6 +12,7 @@ from vllmside import (
     FINGERPRINT,
     FULL,
     PLAIN,
+    CacheManager,
     Memory,
     Pool,
     Store,
@@ -31,6 +32,7 @@ from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
 from p2pkv.adapters.vllm.tally import Tally
+from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
 from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol.wire import Touching
@@ -60,6 +62,8 @@ class Engine:
         self.toucher = mock.Mock(engine=1, capacity=1, store=StoreState.FULL, has_disk=False)
         self.cached = {}
         self.policy = FixedPolicy(200 * BLOCK, BLOCK)
+        self.all_tables = {}
+        self.unwritten = UnwrittenBlocks(CacheManager(self.pool, layers, self.all_tables))
         self.scheduler = scheduling_of(
             Lookups(self.store, 0.0, Tally()),
             Options(**options),
@@ -67,6 +71,7 @@ class Engine:
             layers,
             ranks,
             caching=Caching(self.toucher, self.policy, mock.Mock(), self.recalls),
+            unwritten=self.unwritten,
         )
         self.request, self.unused, self.saves = request(blocks * BLOCK + 1), count(), []
         before(self)
@@ -77,6 +82,7 @@ class Engine:
         """The request gets new blocks, except for the first ``own`` that it had before."""
         kept = [table[:own] for table in self.tables] if own else [[] for _ in self.layers.groups]
         self.tables, self.request.num_computed_tokens = kept, own * BLOCK
+        self.all_tables[self.request.request_id] = self.tables
         self.scheduler.matched(self.request, own * BLOCK, 0)
         for group, table in zip(self.layers.groups, self.tables, strict=True):
             self.pool.touch(self.pool.blocks[block] for block in table)
@@ -517,7 +523,7 @@ def test_a_worker_reads_a_block_only_after_the_queued_steps(is_flush):
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), Tally())
     runs, ageing = runs_of(chain(1), [0], 0, 1, 64), Ageing(Touching.SAVED_LATE, 1, {})
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
-    plan = StepPlan(FINGERPRINT, [], [Transfer(1, "", runs, is_computed=True, ageing=ageing)])
+    plan = StepPlan(FINGERPRINT, [], [Transfer(1, "", runs, begins_early=True, ageing=ageing)])
     if is_flush:
         worker.write_back_now(plan, FOREVER_S)
     else:
@@ -535,7 +541,7 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), tally, check=check)
     runs = runs_of(chain(2), [0, 1], 0, 2, 64) + runs_of(chain(2, seed=1), [2, 3], 0, 2, 64)
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
-    save = Transfer(1, "", runs, is_computed=True, ageing=Ageing(Touching.SAVED_LATE, 1, {}))
+    save = Transfer(1, "", runs, begins_early=True, ageing=Ageing(Touching.SAVED_LATE, 1, {}))
     if is_flush:
         assert worker.write_back_now(StepPlan(FINGERPRINT, [], [save]), FOREVER_S)
     else:
@@ -627,13 +633,41 @@ def test_a_recall_reads_no_block_before_the_step_that_computes_it():
     engine.report()
     first = engine.request = request(8 * BLOCK + 1, request_id="first")
     engine.admit(own=4)
-    tables = {"first": engine.tables}
     engine.request = request(9 * BLOCK + 1, request_id="sibling")
     engine.admit(own=8)
-    tables["sibling"] = engine.tables
     engine.recall()
     scheduled = {"first": first.num_tokens - 4 * BLOCK, "sibling": BLOCK + 1}
-    plan = engine.scheduler.plan(scheduled, tables.get, serves_recalls=True)
-    early = {block for save in plan.saves if save.is_computed for block in save.blocks}
-    assert early.isdisjoint(tables["first"][0][4:])
-    assert set(tables["first"][0][:4]) <= {b for save in plan.saves for b in save.blocks}
+    plan = engine.scheduler.plan(scheduled, engine.all_tables.get, serves_recalls=True)
+    [write_back] = [save for save in plan.saves if save.is_late]
+    assert write_back.blocks == engine.tables[0][:8]
+    assert not any(save.begins_early for save in plan.saves)
+
+
+def test_a_recall_of_computed_blocks_does_not_wait_for_their_requests_next_step():
+    engine = HolderEngine()
+    engine.recall()
+    [write_back] = engine.step(1).saves
+    assert (write_back.blocks, write_back.begins_early) == ([0, 1, 2, 3], True)
+
+
+@pytest.mark.parametrize("layers", [PLAIN, HYBRID], ids=["full", "window"])
+def test_a_preempted_request_keeps_only_the_hashes_of_its_computed_blocks(layers):
+    engine = Engine(layers)
+    engine.request.num_computed_tokens = 2 * BLOCK + 1
+    partly_filled = engine.pool.blocks[engine.tables[0][2]]
+    partly_filled.block_hash_num_tokens = 2 * BLOCK + 1
+    engine.unwritten.withdraw(engine.request)
+    hashed = [[b for b in table if engine.pool.blocks[b].block_hash] for table in engine.tables]
+    assert hashed == [engine.tables[0][:3], *(table[:2] for table in engine.tables[1:])]
+
+
+def test_a_request_that_is_aborted_before_it_has_run_saves_no_recurrent_state():
+    engine = Engine(STATES, before=inclusive)
+    engine.finish()
+    engine.step()
+    engine.report()
+    engine.request = request(4 * BLOCK + 1)
+    engine.admit(own=4)
+    engine.scheduler._tracked[engine.request.request_id].saved = 4  # A load covers these blocks.
+    engine.finish([(1, engine.tables[1][3], 4 * BLOCK)])
+    assert not engine.step().saves

@@ -6,6 +6,7 @@ import mmap
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -175,7 +176,7 @@ class Pool:
     null_block = SimpleNamespace(block_id=-1)
 
     def __init__(self, size: int) -> None:
-        self.blocks = [SimpleNamespace(ref_cnt=0) for _ in range(size)]
+        self.blocks = [SimpleNamespace(block_id=number, ref_cnt=0) for number in range(size)]
 
     @property
     def held(self) -> list[int]:
@@ -191,6 +192,29 @@ class Pool:
     def free_blocks(self, ordered_blocks: Iterable[Any]) -> None:
         for block in ordered_blocks:
             block.ref_cnt -= 1
+
+
+class CacheManager:
+    """Stands for the engine's KVCacheManager. ``tables`` has each request's block ids by group."""
+
+    def __init__(self, pool: Pool, layers: LayerGroups, tables: dict[str, list[list[int]]]) -> None:
+        self._pool, self._tables = pool, tables
+        groups = [
+            SimpleNamespace(
+                block_size=group.block_tokens,
+                req_to_blocks=SimpleNamespace(get=partial(self._table, place)),
+            )
+            for place, group in enumerate(layers.groups)
+        ]
+        self.coordinator = SimpleNamespace(single_type_managers=groups)
+
+    def _table(self, place: int, name: str, default: Any) -> Any:
+        tables = self._tables.get(name)
+        return [self._pool.blocks[block] for block in tables[place]] if tables else default
+
+    def evict_blocks(self, blocks: Iterable[int]) -> None:
+        for block in blocks:
+            self._pool.blocks[block].block_hash = None
 
 
 def scheduling_of(

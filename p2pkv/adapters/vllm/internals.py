@@ -106,6 +106,11 @@ class EngineCoreAccess:
         return self._core.scheduler.connector
 
     @property
+    def cache_manager(self) -> Any:
+        """Returns the scheduler's KVCacheManager, once the scheduler has been created."""
+        return self._core.scheduler.kv_cache_manager
+
+    @property
     def defers_frees(self) -> bool:
         """Returns True if a request's blocks get no new owner while one of its steps may run."""
         return bool(self._core.scheduler.defer_block_free)

@@ -336,7 +336,7 @@ class SavePlanner:
                     whole[number][place] = block
         stop = self._within_room(tracked, full)
         if not tracked.has_gap and self._may_save():
-            self._save(tracked, chain, tables, stop, is_last=stop == full, is_computed=True)
+            self._save(tracked, chain, tables, stop, is_last=stop == full, is_urgent=True)
 
     def _save(
         self,
@@ -346,7 +346,7 @@ class SavePlanner:
         stop: int,
         *,
         is_last: bool,
-        is_computed: bool = False,
+        is_urgent: bool = False,
     ) -> None:
         """Plans one save of the unsaved attention-layer blocks before block ``stop``."""
         start, places = tracked.saved, self._blocks_of(tracked)
@@ -372,13 +372,13 @@ class SavePlanner:
         if wanted:
             save = self._transfer(tracked, chain, wanted)
             note = InStore(tracked.request, places, start, stop)
-            if is_computed:
+            if is_urgent:
                 # The next turn stops waiting once it finds the first group's blocks, so those are
                 # stored last.
                 first = self._layers.groups[0].number
                 save.runs.sort(key=lambda run: run.group == first)
             eviction_position = self._eviction_position_of(tracked, start, next(iter(wanted[0][1])))
-            save = save._replace(is_computed=is_computed, length=stop, ageing=eviction_position)
+            save = save._replace(is_urgent=is_urgent, length=stop, ageing=eviction_position)
             self._in_flight_saves.add(save, note)
             for run in save.runs:
                 self._homes.update(dict.fromkeys(run.blocks, run.home))
@@ -430,7 +430,9 @@ class SavePlanner:
     ) -> None:
         """Plans the save of the recurrent states that vLLM keeps at a finished output's end."""
         ends = {tokens for _, _, tokens in states}
-        if len(ends) == 1 and (end := ends.pop()) <= tracked.saved * self._block:
+        # A request that is aborted during its load has computed nothing, although it has blocks.
+        stop = min(tracked.saved, tracked.computed) * self._block
+        if len(ends) == 1 and (end := ends.pop()) <= stop:
             offered = {number: block for number, block, _ in states}
             tracked.has_output_state = self._save_states_at(tracked, end, offered, tables)
 

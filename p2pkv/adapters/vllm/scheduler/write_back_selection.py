@@ -41,11 +41,11 @@ The following steps show that a write-back never stores a wrong block under a ke
    request's own block table, and that record is dropped when the request is admitted again.
 4. The hash object is checked on the scheduler's thread, either while the block is held for the
    write-back, or in the same step that starts to hold it. The hold ends only when all ranks have
-   reported (``HeldBlocks``), and no rank reads the block after its report. A worker starts to read
-   only after all steps that were planned earlier, so the block is computed by then. A flush needs
-   no hold: it blocks the scheduler's thread until no rank reads any more, so nothing is allocated
-   meanwhile. Before a sleep, the flush runs before vLLM resets its cache. It is skipped after a
-   call to the workers that may have changed their memory, such as a weight update.
+   reported (``HeldBlocks``), and no rank reads the block after its report. A candidate need not be
+   computed yet: ``UnwrittenBlocks`` decides when its save begins. A flush needs no hold: it blocks
+   the scheduler's thread until no rank reads any more, so nothing is allocated meanwhile. Before a
+   sleep, the flush runs before vLLM resets its cache. It is skipped after a call to the workers
+   that may have changed their memory, such as a weight update.
 5. A key has the engine fingerprint of the step plan (the message to the workers) that carries its
    save. ``forget`` drops all candidates when the fingerprint changes and at every reset, and
    ``InFlightSaves.forget`` drops the saves that no plan has carried yet. So the fingerprint is the

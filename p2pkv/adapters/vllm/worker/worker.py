@@ -130,11 +130,11 @@ class ConnectorWorker:
 
     def start_early_saves(self, plan: StepPlan) -> StepPlan:
         """Starts the saves of blocks computed in earlier steps. Returns the plan without them."""
-        early = [save for save in plan.saves if save.is_computed]
+        early = [save for save in plan.saves if save.begins_early]
         if not early:
             return plan
         self._saver.start(self._keys_for(plan), early)
-        return plan._replace(saves=[save for save in plan.saves if not save.is_computed])
+        return plan._replace(saves=[save for save in plan.saves if not save.begins_early])
 
     def write_back_now(self, plan: StepPlan, timeout_s: float) -> bool:
         """Runs a plan's one write-back outside of a step. Returns True if it has succeeded."""
