@@ -352,3 +352,14 @@ def test_failed_recalls_end_exclusive_caching_until_they_stop():
     assert not host.policy.is_exclusive
     host.rounds(5)
     assert host.policy.is_exclusive
+
+
+def test_a_holder_that_fails_recalls_ends_exclusive_caching_until_it_gains_again():
+    host = RoundRobin()
+    host.rounds(5)
+    host.policy.recalls_failed(PROMPT)
+    assert host.policy.is_exclusive
+    host.policy.recalls_failed(100 * PROMPT)
+    assert host.policy.state is State.NO_GAIN
+    host.rounds(5)
+    assert host.policy.is_exclusive

@@ -6,6 +6,7 @@ from msgspec import msgpack
 from p2pkv.adapters.exclusive import recalls
 from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
 from p2pkv.adapters.placement.directory import SPANS_MAX, DirectoryEntry, leads
+from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
 from p2pkv.clock import SECOND_NS as S
 
 REQUESTER, HOLDER = 1, 2
@@ -22,14 +23,15 @@ class Engines:
     def _post(self, engine, message):
         self.sent.append((engine, msgpack.decode(msgpack.encode(message), type=Message)))
 
-    def deliver(self, now=0, refusal=None):
+    def deliver(self, now=0, refusal=None, delay_ns=0):
         while self.sent:
             engine, message = self.sent.pop(0)
-            (self.holder if engine == HOLDER else self.requester).received(message, refusal, now)
+            receiver = self.holder if engine == HOLDER else self.requester
+            receiver.received(message, refusal, now, delay_ns)
 
     def ask(self, now=0, compute_s=2.0, wait=None, start=0, names=(b"name",)):
         wait = wait or Recalls.begin(compute_s)
-        return self.requester.ask(wait, HOLDER, "digest", start, names, now) and wait
+        return self.requester.ask(wait, HOLDER, "digest", range(start, 100), names, now) and wait
 
     def answer_all(self, outcome=Outcome.WRITTEN):
         self.deliver()
@@ -81,6 +83,63 @@ def test_a_hung_holder_costs_one_wait_until_it_answers_again(engines):
     assert [waited for _, waited in engines.counted] == [2 * S, 0, 0]
     engines.answer_all(Outcome.TIMED_OUT)
     assert not engines.requester.has_ended(engines.ask(101 * S), 102 * S)
+
+
+def test_a_slow_holder_costs_one_wait_until_it_is_in_time_again(engines):
+    assert engines.requester.has_ended(engines.ask(), 2 * S)
+    for now in 3 * S, 4 * S:
+        engines.answer_all(Outcome.TIMED_OUT)
+        assert engines.requester.has_ended(engines.ask(now), now)
+    engines.answer_all(Outcome.TIMED_OUT)
+    assert not engines.requester.has_ended(engines.ask(5 * S, compute_s=3), 6 * S)
+    engines.answer_all()
+    assert not engines.requester.has_ended(engines.ask(7 * S), 8 * S)
+
+
+@pytest.mark.parametrize(("delay_s", "outcome"), [(1.4, None), (1.6, Outcome.REFUSED)])
+def test_a_busy_holder_refuses_at_once_what_cannot_arrive_in_time(engines, delay_s, outcome):
+    wait = engines.ask()
+    engines.deliver(delay_ns=int(delay_s * S))
+    assert (engines.requester.has_ended(wait, 0), wait.outcome) == (bool(outcome), outcome)
+    assert len(engines.holder.accepted) == (not outcome)
+
+
+@pytest.mark.parametrize("outcome", sorted(set(Outcome) - {Outcome.UNREACHABLE}))
+def test_a_holder_learns_once_of_each_recall_that_it_has_failed(engines, outcome):
+    wait = engines.ask(start=40)
+    engines.answer_all(outcome)
+    assert engines.requester.has_ended(wait, S)
+    engines.deliver()
+    assert [engines.holder.take_missed() for _ in range(2)] == [60 * outcome.has_failed, 0]
+
+
+def test_a_request_looks_for_announced_blocks_ever_more_rarely_and_needs_no_answer(engines):
+    wait = engines.ask()
+    engines.deliver()
+    engines.holder.announce(engines.holder.accepted[0], 64)
+    engines.deliver()
+    assert (engines.requester.has_ended(wait, 0), wait.end) == (False, 64)
+    looks = []
+    while wait.look_at < S:
+        looks.append(wait.look_at)
+        engines.requester.looked(wait, wait.look_at, has_arrived=False)
+    assert (looks[0], len(looks)) == (S // 100, 18)
+    engines.requester.looked(wait, S, has_arrived=True)
+    engines.answer_all(Outcome.TIMED_OUT)
+    assert engines.requester.has_ended(wait, S)
+    assert (engines.counted, engines.sent) == ([(Outcome.WRITTEN, S)], [])
+
+
+@pytest.mark.parametrize(("unreturned", "left"), [(0, 100), (1, 200)])
+def test_a_write_back_waits_for_the_steps_in_flight_however_wrong_earlier_estimates_were(
+    unreturned, left
+):
+    work = QueuedWork()
+    for now in range(0, 500, 10):  # Each step takes a tenth of its estimate.
+        work.planned(100, unreturned, now)
+    assert [work.left_ns(at) for at in (490, 500, 900)] == [left, left - 10, 0]
+    work.planned(0, 0, 500)
+    assert work.left_ns(500) == 0
 
 
 def test_a_short_recall_that_times_out_does_not_stop_a_long_one(engines):

@@ -23,7 +23,7 @@ from vllmside import (
 )
 
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
-from p2pkv.adapters.exclusive.recalls import Outcome, Recall, Recalls
+from p2pkv.adapters.exclusive.recalls import Answer, Missed, Outcome, Recall, Recalls, Writing
 from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
 from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
@@ -557,9 +557,13 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
 
 class HolderEngine(Engine):
     def __init__(self, *arguments, **options):
-        self.answers = []
-        self.recalls = Recalls(1, lambda _, answer: self.answers.append(answer.outcome), None)
+        self.sent = []
+        self.recalls = Recalls(1, lambda _, message: self.sent.append(message), None)
         super().__init__(*arguments, **options)
+
+    @property
+    def answers(self):
+        return [message.outcome for message in self.sent if isinstance(message, Answer)]
 
     def recall(self, start=0, digest=None, names=None, within_ns=SECOND_NS):
         names = names or self.request.block_hashes[start:]
@@ -575,10 +579,20 @@ def test_a_recall_is_answered_once_its_blocks_are_written_back(is_running):
     engine.recall(start=1)
     engine.step(int(is_running))
     engine.step()
-    assert (engine.saved, engine.answers) == ([1, 2, 3], [])
+    assert (engine.saved, engine.sent) == ([1, 2, 3], [Writing(1, 1, 4 * BLOCK)])
     engine.report()
     engine.step()
     assert (engine.saved, engine.answers) == ([], [Outcome.WRITTEN])
+
+
+@pytest.mark.parametrize(("before", "counted"), [(lambda engine: None, [64]), (inclusive, [])])
+def test_a_failed_recall_counts_against_the_holder_only_if_it_has_withheld_blocks(before, counted):
+    engine = HolderEngine(before=before)
+    engine.finish()
+    engine.policy.recalls_failed = (tokens := []).append
+    engine.recalls.received(Missed(2, 64), None, 0)
+    engine.step()
+    assert tokens == counted
 
 
 def test_a_recall_of_a_hybrid_model_also_writes_the_windows_back():

@@ -158,12 +158,16 @@ class CostModel:
         cost = None if self.always_loads else self.cost_s(self._block_bytes)
         return None if cost is None else blocks * cost + MARGIN_S
 
+    def remote_s(self, blocks: int, now: int) -> float:
+        """Returns the expected seconds to load these blocks from other hosts, or 0 if unknown."""
+        return self._remote.expected_s(blocks, now)
+
     def pays(self, blocks: int, now: int, local: int = 0) -> bool:
         """Returns True unless recent loads show that computing these blocks is faster.
 
         ``local`` of them are stored on the engine's host.
         """
-        budget, remote_s = self.budget_s(blocks), self._remote.expected_s(blocks - local, now)
+        budget, remote_s = self.budget_s(blocks), self.remote_s(blocks - local, now)
         return budget is None or self._local.expected_s(local, now) + remote_s <= budget
 
     def worth_loading(self, blocks: int, are_local: Callable[[], list[bool]], now: int) -> int:

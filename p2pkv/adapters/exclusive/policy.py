@@ -15,7 +15,8 @@ counts:
   slightly, so it empties when that reuse stops.
 * The *balance* is the hits gained minus the hits lost. Hits are lost when a block is evicted
   without a write-back, and when a conversation moves to an engine that cannot recall it. An engine
-  cannot see the conversations that leave, so it counts those that arrive.
+  cannot see the conversations that leave, so it counts those that arrive. Only if it has refused a
+  recall or was too slow for it, the other engine tells it.
 
 A conversation that can be recalled counts as if this engine had served its last turn. Its reuse
 distance is what this engine has used since that turn's directory entry was written.
@@ -108,6 +109,7 @@ class Hit(NamedTuple):
     """The wall-clock time at which that engine has used the blocks, or 0 unless the two engines can
     recall blocks from each other."""
     recall_failed: bool = False
+    """True if that engine could not be reached."""
 
 
 def is_slow(elapsed_s: float, prefill_s: float) -> bool:
@@ -221,6 +223,11 @@ class Policy:
         """Reports that a request has finished or was preempted, with ``stored_tokens`` cached."""
         if self.may_become_exclusive:
             self._history.use(self._history.sample(names, in_use), stored_tokens, self._stored)
+
+    def recalls_failed(self, tokens: int) -> None:
+        """Reports that other engines compute these many tokens, which only this one's GPU has."""
+        self._balance = max(-self._cache, self._balance - tokens)
+        self._has_gain &= self._balance > 0
 
     def write_back_failed(self) -> None:
         """Reports a write-back that failed or is slow."""

@@ -67,6 +67,11 @@ class EngineCoreAccess:
         return not self._core.scheduler.get_num_unfinished_requests()
 
     @property
+    def unreturned_steps(self) -> int:
+        """Returns how many steps the workers have been sent, but whose outputs are unread."""
+        return len(self._core.batch_queue or ())
+
+    @property
     def can_wake(self) -> bool:
         """Returns False for an in-process engine, which runs steps only for its own requests."""
         return hasattr(self._core, "input_queue")

@@ -9,6 +9,7 @@ from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
+from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
 from p2pkv.adapters.vllm.tally import Tally
 
 
@@ -23,11 +24,16 @@ class EngineRecalls:
         tally: Tally,
     ) -> None:
         self._core, self._identity, self._policy = core, identity, policy
+        self._queued_work = QueuedWork()
         self.recalls = Recalls(engine, self._post, tally.count_recall)
         self.mailbox = Mailbox(cache, engine, self._received, self.recalls.undelivered)
 
     def _post(self, engine: int, message: Message) -> None:
         self.mailbox.post(engine, message)
+
+    def planned(self, step_s: float, now: int) -> None:
+        """Notes that a step of about this duration is sent to the workers."""
+        self._queued_work.planned(clock.seconds(step_s), self._core.unreturned_steps, now)
 
     @property
     def are_due(self) -> bool:
@@ -44,5 +50,6 @@ class EngineRecalls:
         """Runs on the mailbox's thread, so that an engine which runs no steps still answers."""
         refusal = None if self._policy.may_become_exclusive else Outcome.NOT_HELD
         refusal = refusal or (Outcome.REFUSED if self._is_unsafe else None)
-        if self.recalls.received(message, refusal, clock.monotonic()):
+        now = clock.monotonic()
+        if self.recalls.received(message, refusal, now, self._queued_work.left_ns(now)):
             self._core.wake()

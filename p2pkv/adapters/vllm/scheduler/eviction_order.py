@@ -26,7 +26,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from p2pkv.adapters.exclusive.policy import Hit, Policy
-from p2pkv.adapters.exclusive.recalls import Recalls
+from p2pkv.adapters.exclusive.recalls import Outcome, Recalls
 from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.vllm.metadata import Ageing, Transfer
@@ -65,6 +65,7 @@ class EvictionOrder:
         )
         self._held_blocks, self._block = parts.saving.held_blocks, parts.layers.block_tokens
         self._toucher, self.policy, self._reporter, recalls, self._can_recall = caching
+        self._recalls = recalls
         self.policy.capacity = lambda: self._toucher.capacity
         self._pool = self._held_blocks.pool
         self._write_back_selector = WriteBackSelector(self._pool)
@@ -161,12 +162,14 @@ class EvictionOrder:
         if is_new:
             tracked.foreign_prefix = 0 if entry else found.blocks.end_of_run(foreign)
         outcome = tracked.recalls and tracked.recalls.outcome
+        if outcome in (Outcome.REFUSED, Outcome.TIMED_OUT):
+            return None  # The holder's caching has caused this miss, so its policy counts it.
         return Hit(
             own,
             max(own, min(found.full_prefix, found.disk.memory_prefix)),
             foreign,
             entry.written_ns if entry else 0,
-            recall_failed=bool(outcome and outcome.has_failed),
+            recall_failed=outcome is Outcome.UNREACHABLE,
         )
 
     def load_started(self, tracked: RequestState, found: Found, start: int, end: int) -> None:
@@ -406,6 +409,9 @@ class EvictionOrder:
         ``transfers``.
         """
         self._was_reset = False
+        missed = self._recalls.take_missed() if self._recalls else 0
+        if missed and (self.policy.is_exclusive or self._write_back_selector.has_dirty):
+            self.policy.recalls_failed(missed)
         if self._write_back_selector.has_dirty:
             self._write_back_selector.note_reused(
                 chain.from_iterable(each.blocks for each in transfers)

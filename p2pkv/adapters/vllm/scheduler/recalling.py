@@ -36,20 +36,31 @@ class RecallRequester:
         self._recalls, self._layers, self._cost_model = recalls, layers, pace
 
     def is_waiting(self, tracked: RequestState, now: int) -> bool:
-        """Returns True while the request's recall is in flight. After an answer, it has the request
-        looked up again."""
+        """Returns True while the request's recall is in flight, and no lookup is due. One is due
+        after an answer, and now and then while the holder writes."""
         if not (wait := tracked.recalls) or not wait.number:
             return False
-        if not self._recalls.has_ended(wait, now):
+        record = tracked.lookups
+        if self._recalls.has_ended(wait, now):
+            # Some blocks may have arrived even after a failure.
+            if wait.end or (wait.outcome and not wait.outcome.has_failed):
+                record.in_flight = record.last = None
+            return False
+        if not wait.end or now < wait.look_at:
             return True
-        if wait.outcome and not wait.outcome.has_failed:
-            tracked.lookups.in_flight = tracked.lookups.last = None
+        if record.last and record.last.asked_at < wait.look_at:
+            record.last = None
         return False
 
     def asks(self, tracked: RequestState, found: Found, own: int, now: int) -> bool:
         """Recalls the blocks after a hit. Returns True if the request must wait for them."""
         if tracked.before_recall:  # The later lookup may have needed no directory entry.
             found.blocks.add_entries_of(tracked.before_recall)
+        if (wait := tracked.recalls) and wait.number:
+            has_arrived = found.tokens >= min(wait.end, found.question.tokens_max)
+            self._recalls.looked(wait, now, has_arrived=has_arrived)
+            if not (has_arrived and self._recalls.has_ended(wait, now)):
+                return True
         if not (found.holder and found.complete):
             return False
         layers, query = self._layers, found.question
@@ -57,12 +68,19 @@ class RecallRequester:
         blocks = (query.tokens_max - start) // layers.block_tokens
         if blocks <= 0 or not self._cost_model.pays(blocks, now):
             return False
-        compute_s = math.inf if self._cost_model.always_loads else self._cost_model.budget_s(blocks)
-        wait = tracked.recalls = tracked.recalls or Recalls.begin(compute_s)
+        wait = tracked.recalls = tracked.recalls or Recalls.begin(self._wait_s(blocks, now))
+        tokens = range(start, query.tokens_max)
         names = names_from(layers, query.hashes, start, query.tokens_max)
-        is_sent = self._recalls.ask(wait, found.holder, query.keys.digest, start, names, now)
+        is_sent = self._recalls.ask(wait, found.holder, query.keys.digest, tokens, names, now)
         tracked.before_recall = found.blocks
         return is_sent and (wait.left_ns > 0 or self.is_waiting(tracked, now))
+
+    def _wait_s(self, blocks: int, now: int) -> float | None:
+        """Returns how long a recall may take, so that the load after it still beats computing."""
+        if self._cost_model.always_loads:
+            return math.inf
+        budget_s = self._cost_model.budget_s(blocks)
+        return budget_s and budget_s - self._cost_model.remote_s(blocks, now)
 
     def end(self, tracked: RequestState) -> None:
         """Notes that a request has left the queue."""
@@ -74,7 +92,10 @@ class RecallRequester:
 @dataclass
 class _Recalled:
     blocks: list[int]
+    end: int
+    """The token position after them."""
     written: set[int] = field(default_factory=set)
+    is_announced: bool = False
 
 
 class RecallHolder:
@@ -107,17 +128,24 @@ class RecallHolder:
     def _advance(self, accepted: AcceptedRecall, offer_running: Callable[[Recall], None]) -> None:
         if accepted not in self._begun:
             offer_running(accepted.recall)
-            self._begun[accepted] = _Recalled(self._blocks_of(accepted.recall))
+            self._begun[accepted] = self._recalled(accepted.recall)
         recalled = self._begun[accepted]
-        if self._write_backs.write_now(recalled.blocks, recalled.written) is WriteState.DONE:
+        state = self._write_backs.write_now(recalled.blocks, recalled.written)
+        if state is WriteState.DONE:
             self._end(accepted, Outcome.WRITTEN if recalled.blocks else Outcome.NOT_HELD)
+        elif state is WriteState.WRITING and not recalled.is_announced:
+            recalled.is_announced = True
+            self._recalls.announce(accepted, recalled.end)
 
-    def _blocks_of(self, recall: Recall) -> list[int]:
+    def _recalled(self, recall: Recall) -> _Recalled:
         blocks: list[int] = []
+        tokens = 0
         for group in self._layers.full:
             each = group.block_tokens // _name_tokens(self._layers)
-            blocks += self._selector.named(group.number, recall.names[each - 1 :: each])
-        return [*self._selector.windows_at(blocks[-1]), *blocks] if blocks else []
+            own = self._selector.named(group.number, recall.names[each - 1 :: each])
+            blocks, tokens = blocks + own, max(tokens, len(own) * group.block_tokens)
+        windows = self._selector.windows_at(blocks[-1]) if blocks else ()
+        return _Recalled([*windows, *blocks], recall.start + tokens)
 
     def _end(self, accepted: AcceptedRecall, outcome: Outcome) -> None:
         self._begun.pop(accepted, None)
