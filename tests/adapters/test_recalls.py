@@ -5,7 +5,7 @@ from msgspec import msgpack
 
 from p2pkv.adapters.exclusive import recalls
 from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
-from p2pkv.adapters.placement.directory import SPANS_MAX, DirectoryEntry, leads
+from p2pkv.adapters.placement.directory import ENGINE_MAX, SPANS_MAX, DirectoryEntry, leads
 from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
 from p2pkv.clock import SECOND_NS as S
 
@@ -173,7 +173,7 @@ def test_an_answer_to_an_aborted_request_is_dropped(engines):
 
 @pytest.mark.parametrize("homes", [[7], list(range(1, 2 * SPANS_MAX))])
 @pytest.mark.parametrize("announces", [False, True])
-@pytest.mark.parametrize("engine", [1, 500])
+@pytest.mark.parametrize("engine", [1, 500, 1 << 16, (1 << 47) + 1, ENGINE_MAX])
 def test_the_flag_for_recalls_changes_nothing_else_in_an_entry(homes, announces, engine):
     plain, flagged = (
         DirectoryEntry.decode(
@@ -182,6 +182,6 @@ def test_the_flag_for_recalls_changes_nothing_else_in_an_entry(homes, announces,
         for flag in (False, True)
     )
     assert (plain.recalls, flagged.recalls) == (False, True)
-    assert (flagged.engine, flagged.announces(5)) == (engine, announces)
+    assert (plain.engine, flagged.engine, flagged.announces(5)) == (engine, engine, announces)
     last = range(max(0, len(homes) - 40), len(homes))
     assert [*leads({last[-1]: flagged}, last, 64)] == [*leads({last[-1]: plain}, last, 64)]

@@ -17,7 +17,9 @@ from p2pkv.adapters.exclusive.mailbox import Mailbox
 from p2pkv.adapters.exclusive.recalls import Answer, Outcome
 from p2pkv.calls.operations import mailboxes
 from p2pkv.client_access import ClientAccess
-from p2pkv.protocol.wire import MAIL_MAX
+from p2pkv.adapters.placement.directory import ENGINE_MAX
+from p2pkv.adapters.placement.toucher import Toucher
+from p2pkv.protocol.wire import MAIL_MAX, Touching, TouchSpan
 from p2pkv.server.requests import mailboxes as of_node
 from p2pkv.testing.waiting import wait_for
 
@@ -87,6 +89,32 @@ def test_an_idle_engine_sends_no_further_request_until_its_wait_ends(etcd, monke
         assert next_event() == answer(1)
         wait_for(lambda: len(waits) == 3, "the engine waits again")
         assert waits == [0, 60_000, 60_000]
+
+
+def test_the_engines_of_a_large_fleet_have_different_ids_which_nodes_accept(etcd):
+    with Cluster(1, etcd=etcd) as cluster, cluster.client() as kv, Cache(kv, PATIENT) as cache:
+        assert len({Toucher(cache).engine for _ in range(5000)}) == 5000
+        kv.put("{t}1", b"block")
+        spans = [TouchSpan([b"{t}"], b"1", 1, Touching.USED)]
+        assert Toucher(cache).send([spans], ENGINE_MAX) == [True]
+
+
+def test_a_displaced_engine_pauses_before_it_takes_its_mailbox_back(etcd, monkeypatch):
+    monkeypatch.setattr(mailbox_module, "LISTEN_S", FOREVER_S)
+    with (
+        Cluster(1, etcd=etcd) as cluster,
+        engine(cluster, 1) as (mailbox, _),
+        cluster.client() as kv,
+    ):
+        pauses = []
+        monkeypatch.setattr(mailbox._closed, "wait", pauses.append)
+
+        def has_paused():
+            receive(kv, mailbox_module.key_of(1))
+            return mailbox_module.RETRY_S in pauses
+
+        wait_for(has_paused, "the engine has paused")
+        assert mailbox.is_open
 
 
 def test_tenants_have_separate_mailboxes_under_the_same_name(etcd, tmp_path):

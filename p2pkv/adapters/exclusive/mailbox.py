@@ -8,6 +8,7 @@ background.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -27,7 +28,7 @@ log = logs.logger(__name__)
 LISTEN_S = 5.0
 """An idle engine sends a request to its mailbox's node at this interval."""
 RETRY_S = 1.0
-"""It tries again after this long if the mailbox's node has failed, or has no mailboxes."""
+"""It tries again after this long if the mailbox's node has failed, or has ended a wait early."""
 
 _decoder = msgpack.Decoder(Message)
 
@@ -74,11 +75,15 @@ class Mailbox:
     def _listen(self) -> None:
         while not self._closed.is_set():
             # The first request returns at once, to tell whether the mailbox works.
-            messages = self._receive(LISTEN_S * self.is_open)
+            wait_s, began = LISTEN_S * self.is_open, time.monotonic()
+            messages = self._receive(wait_s)
             self.is_open = messages is not None
             for data in messages or ():
                 self._deliver(data)
-            self._closed.wait(0 if self.is_open else RETRY_S)
+            # A node ends the wait when another client takes the mailbox, as an engine that was
+            # restored from this one's snapshot would. Without a pause, the two would take turns.
+            was_displaced = messages == [] and time.monotonic() - began < wait_s / 2
+            self._closed.wait(RETRY_S if was_displaced or not self.is_open else 0)
 
     def _receive(self, wait_s: float) -> list[bytes] | None:
         receive = partial(mailboxes.receive, key=key_of(self._engine), wait_ms=int(wait_s * 1000))

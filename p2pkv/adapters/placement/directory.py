@@ -53,11 +53,16 @@ HOMES_MAX = 4
 FORMAT = 1
 RECALLS = 0, 1
 """This span says that an entry's engine takes part in recalls."""
+ENGINE_MAX = (1 << 62) - 1
+"""The largest engine id. A ``Touch`` can carry no larger one."""
 ANNOUNCED_NS = 120 * 10**9
 """An announced save is expected for this long. Afterwards, a missing block counts as evicted."""
 
 _HEAD = struct.Struct("<BQ")
 _SPAN = struct.Struct("<IH")
+_LOW_BITS, _PART_BITS = 16, 31
+_PART = 1 << _PART_BITS
+"""This bit marks a span's count as a part of an engine's id. No prompt has that many blocks."""
 
 
 class DirectoryEntry(NamedTuple):
@@ -70,8 +75,10 @@ class DirectoryEntry(NamedTuple):
     Home 0 means placement by hash, and 65,535 means unknown. Homes from 10,000 up mark overflow
     blocks, and homes from 40,000 up mark blocks saved while the writer's local node was
     unavailable. If the first span's count is 0, the entry announces generated blocks that will be
-    saved later. If the last span's count is 0, its home field holds the writing engine's random id.
-    The span before that may be ``RECALLS``.
+    saved later. If the last span's count is 0, its home field holds the low 16 bits of the writing
+    engine's random id. The span before that may be ``RECALLS``. Before those, spans of unknown home
+    whose count has its top bit set hold the id's other bits, 31 each and the highest first. Release
+    0.12 takes them for blocks that are not stored.
     """
 
     written_ns: int
@@ -93,14 +100,19 @@ class DirectoryEntry(NamedTuple):
         spans = [(len(list(alike)), home) for home, alike in groupby(reversed(homes))]
         if announces:
             spans.insert(0, (0, homes[-1]))
-        writer = [*[RECALLS] * recalls, (0, engine)] if engine else []
+        high, low = divmod(engine, 1 << _LOW_BITS)
+        parts = [(_PART | part, NOWHERE) for part in divmod(high, _PART)] if high else []
+        writer = [*parts, *[RECALLS] * recalls, (0, low)] if engine else []
         return cls(min(now_ns, (1 << 64) - 1), spans[: SPANS_MAX - len(writer)] + writer)
 
     @property
     def engine(self) -> int:
         """Returns the id of the engine that wrote the entry, or 0 if the entry has none."""
-        length, number = self.spans[-1]
-        return 0 if length else number
+        (length, low), high = self.spans[-1], 0
+        for count, home in self.spans[-4:-1]:
+            if count & _PART and home == NOWHERE:
+                high = high << _PART_BITS | count ^ _PART
+        return 0 if length else high << _LOW_BITS | low
 
     @property
     def recalls(self) -> bool:

@@ -22,6 +22,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job, JoinedJobs
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import BlockKeys, heads_of
+from p2pkv.adapters.placement.directory import ENGINE_MAX
 from p2pkv.calls.operations.touch_requests import Prompts
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 from p2pkv.protocol.wire import Touched, Touching, TouchSpan
@@ -29,8 +30,6 @@ from p2pkv.types import Member
 
 log = logs.logger(__name__)
 
-ENGINE_MAX = 0xFFFF
-"""The largest engine id. It must fit into a 2-byte field of a directory entry."""
 USABLE = 0.9
 """The fraction of a node's memory available for blocks. The rest is for directory entries and free
 space for puts.
@@ -61,8 +60,8 @@ class Toucher:
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self.engine = SystemRandom().randint(1, ENGINE_MAX)
-        """Identifies the engine to nodes and in directory entries. A collision only causes
-        misses."""
+        """Identifies the engine to nodes and in directory entries, and names its mailbox. Among
+        100,000 engines, two are equal with a probability of one in a billion."""
         self.cache_bytes = 0
         """The size of the engine's own cache, or 0 if it is not known."""
         self.store = StoreState.UNAVAILABLE
