@@ -15,10 +15,10 @@ from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.exclusive import mailbox as mailbox_module
 from p2pkv.adapters.exclusive.mailbox import Mailbox
 from p2pkv.adapters.exclusive.recalls import Answer, Outcome
-from p2pkv.calls.operations import mailboxes
-from p2pkv.client_access import ClientAccess
 from p2pkv.adapters.placement.directory import ENGINE_MAX
 from p2pkv.adapters.placement.toucher import Toucher
+from p2pkv.calls.operations import mailboxes
+from p2pkv.client_access import ClientAccess
 from p2pkv.protocol.wire import MAIL_MAX, Touching, TouchSpan
 from p2pkv.server.requests import mailboxes as of_node
 from p2pkv.testing.waiting import wait_for

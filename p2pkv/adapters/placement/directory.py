@@ -53,7 +53,7 @@ HOMES_MAX = 4
 FORMAT = 1
 RECALLS = 0, 1
 """This span says that an entry's engine takes part in recalls."""
-ENGINE_MAX = (1 << 62) - 1
+ENGINE_MAX = 2**62 - 1
 """The largest engine id. A ``Touch`` can carry no larger one."""
 ANNOUNCED_NS = 120 * 10**9
 """An announced save is expected for this long. Afterwards, a missing block counts as evicted."""
