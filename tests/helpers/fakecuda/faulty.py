@@ -21,7 +21,7 @@ class Lazy(FakeFramework):
 
 
 class Refusing(FakeFramework):
-    driver_class = partial(FakeCuda, registers=False)
+    driver_class = staticmethod(partial(FakeCuda, registers=False))
 
 
 def _on_gpu_1(fault, rank):
