@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import NamedTuple
 
-from vllm_engines import Engine
+from gpu_engines import Engine
 
 from p2pkv.commands.gpu.checks.tokens import VOCABULARY, Generated
 
@@ -87,17 +87,16 @@ class Traffic:
         return [turn for turn in turns if turn.answer.tokens != turn.expected.tokens]
 
     def explain(self, wrong):
-        """Asks again without any hit, which tells a wrong block from an engine's own rounding."""
         lines = [f"{len(wrong)} of {CONVERSATIONS} answers differ from those with an ample cache"]
         for turn in wrong[:4]:
-            salt, length = uuid.uuid4().hex, len(turn.expected.tokens)
-            agree = all(
-                engine.generate(turn.prompt, length, salt).tokens == turn.expected.tokens
-                for engine in (self._reference, turn.engine)
-            )
-            verdict = "agree" if agree else "DIFFER TOO, so vLLM is not batch-invariant here"
-            lines += [
-                turn.describe(),
-                f"    alone and without hits, the answers {verdict}",
-            ]
+            lines += [turn.describe(), f"    alone and without hits, {self._cause(turn)}"]
         return "\n".join(lines)
+
+    def _cause(self, turn):
+        """Asks again with a new salt, which tells a wrong block from an engine's own rounding."""
+        salt, expected = uuid.uuid4().hex, turn.expected.tokens
+        if self._reference.generate(turn.prompt, len(expected), salt).tokens != expected:
+            return "the reference differs from itself: vLLM is not batch-invariant here"
+        if turn.engine.generate(turn.prompt, len(expected), salt).tokens != expected:
+            return "it is wrong too: its own blocks are overwritten, or it has other kernels"
+        return "it is right: a hit or a preemption has spoiled it"

@@ -4,7 +4,6 @@ An engine takes a minute to start, so all those of the selected tests start toge
 ``scripts/test-engines vllm-on-cpu`` runs the same tests on a CPU.
 """
 
-import re
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -17,8 +16,8 @@ from typing import NamedTuple
 import pytest
 from clusters import Cluster
 from conversations import Traffic
+from gpu_engines import START_S, Engine
 from gpus import IS_REAL
-from vllm_engines import START_S, Engine
 
 from p2pkv.commands.gpu.checks.tokens import VOCABULARY, try_hit
 
@@ -180,7 +179,7 @@ def test_the_same_traffic_exposes_saves_that_do_not_wait_for_their_step(engines)
     with pytest.raises(AssertionError, match="answers differ from those") as failure:
         check_traffic(reference, pair, seed=1)
     print(failure.value)
-    assert re.search("without hits, the answers agree", str(failure.value))
+    assert "without hits, it is right" in str(failure.value)
 
 
 @pytest.mark.parametrize("setup", SINGLES)

@@ -1,4 +1,4 @@
-"""A vLLM engine with its core in a second process, as in a server. ``vllm_engines`` starts it.
+"""A vLLM engine with its core in a second process, as in a server. ``gpu_engines`` starts it.
 
 Each connection to its socket brings one call of ``Orders``, as a line of JSON.
 """

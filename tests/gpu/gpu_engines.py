@@ -78,7 +78,7 @@ class Engine:
             }
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, HERE / "vllm_main.py", self._socket],
+                [sys.executable, HERE / "gpu_engine_main.py", self._socket],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
