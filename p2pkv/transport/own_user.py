@@ -4,6 +4,8 @@ Both ends of a loopback connection accept only their own user and root, unless `
 The connecting end checks too, since anybody may listen on a dead node's port, or register a node in
 an etcd without credentials. For the same reason, the members and clients of a cluster that is
 confined to this host connect to no other host.
+
+In a user namespace, ``nobody`` may be any user of the host, and so is not even its own user.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from p2pkv.config import ClientConfig
 from p2pkv.host import local_state
 from p2pkv.host.network import is_loopback
 from p2pkv.host.socket_owners import TcpEnd, owner_of
+from p2pkv.host.user_namespace import is_ambiguous
 
 RULE = (
     "without a key, each side accepts only its own user and root: give both a key_file (see "
@@ -30,7 +33,7 @@ _CREDENTIALS = Struct("@iII")
 
 
 def is_own(uid: int | None) -> bool:
-    return uid in (os.geteuid(), 0)
+    return uid is not None and uid in (os.geteuid(), 0) and not is_ambiguous(uid)
 
 
 def user_of(sock: socket.socket) -> int | None:
@@ -54,6 +57,8 @@ class ForeignPeer(PermissionError):
 
 
 def _name_of(uid: int) -> str:
+    if is_ambiguous(uid):
+        return f"the user {uid}, which in this user namespace may be anybody"
     with suppress(KeyError):
         return f"the user {pwd.getpwuid(uid).pw_name}"
     return f"the user {uid}"

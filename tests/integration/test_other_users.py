@@ -239,3 +239,33 @@ def test_a_node_copies_no_value_to_an_intruder(address):
         (response,) = ask_nodes(config, [cluster.endpoint("intruder")]).values()
         assert response.stats.figures["objects"] == 0
         cluster["intruder"].kill()
+
+
+IS_OWN = """
+import os, socket, sys
+from p2pkv.transport import own_user
+
+with socket.socket(fileno=int(sys.argv[1])) as listener:
+    uid = own_user.user_of(listener.accept()[0])
+print(uid == os.geteuid(), own_user.is_own(uid))
+"""
+
+
+@pytest.mark.parametrize(
+    ("inside", "peer", "seen"),
+    [
+        (["unshare", f"--map-user={NOBODY}"], 1001, "True False"),
+        (["unshare", "--map-user=1000"], 0, "True True"),
+        (AS_NOBODY, NOBODY, "True True"),
+    ],
+    ids=["unmapped_user", "mapped_user", "no_namespace"],
+)
+def test_nobody_in_a_user_namespace_takes_no_other_user_for_itself(inside, peer, seen):
+    if subprocess.run([*inside, "true"], check=False).returncode:
+        pytest.skip("user namespaces are not allowed")
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as sock:
+        os.fchown(sock.fileno(), peer, peer)
+        sock.connect(listener.getsockname())
+        command = [*inside, sys.executable, "-c", IS_OWN, str(listener.fileno())]
+        got = subprocess.check_output(command, pass_fds=[listener.fileno()], text=True)
+    assert got.strip() == seen
