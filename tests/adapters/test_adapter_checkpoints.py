@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensorside import write_safetensors
 
-from p2pkv.adapters.fingerprint import checkpoints, sampling
+from p2pkv.adapters.fingerprint import checkpoints, companions, sampling
 from p2pkv.adapters.fingerprint.checkpoints import UnknownWeights
 
 TENSORS = {
@@ -179,8 +179,9 @@ def test_companion_files_include_configs_and_optionally_code(tmp_path):
     for name in ("preprocessor_config.json", "hf_quant_config.json", "model.py", "README.md"):
         (tmp_path / name).write_text(name)
     data = {"preprocessor_config.json", "hf_quant_config.json"}
-    assert checkpoints.companions(tmp_path, code=False).keys() == data
-    assert checkpoints.companions(tmp_path, code=True).keys() == {*data, "model.py"}
+    assert companions.of_model(lambda: tmp_path, code=False, since_ns=None).keys() == data
+    with_code = companions.of_model(lambda: tmp_path, code=True, since_ns=None)
+    assert with_code.keys() == {*data, "model.py"}
 
 
 @given(st.integers(0, 1 << 40), st.integers(sampling.PIECE_BYTES_MIN, 1 << 30))

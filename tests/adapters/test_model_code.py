@@ -7,12 +7,17 @@ import base64
 import hashlib
 import importlib
 import os
+import py_compile
 import runpy
+import shutil
 import sys
+from unittest import mock
 
 import pytest
 
-from p2pkv.adapters.fingerprint import model_code
+from p2pkv.adapters.fingerprint import companions, model_code
+from p2pkv.adapters.fingerprint.checkpoints import UnknownWeights
+from p2pkv.testing.waiting import wait_for
 
 LAYER = "class Layer:\n    def forward(self):\n        return {}\n"
 
@@ -30,7 +35,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     yield tmp_path
     for name in [name for name in sys.modules if name.startswith(("engine", "plugin", "transf"))]:
-        if str(tmp_path) in str(vars(sys.modules[name]).get("__file__")):
+        if str(tmp_path) in str(vars(sys.modules[name]).get("__spec__")):
             del sys.modules[name]
 
 
@@ -86,11 +91,113 @@ def test_remote_code_is_identified_whatever_the_models_path(site):
     assert a == b != {}
 
 
-@pytest.mark.parametrize("spoil", [os.utime, os.unlink])
-def test_a_file_that_changed_after_the_launch_matches_no_engine(site, spoil):
-    (site / "plugin.py").write_text(LAYER.format(1))
-    os.utime(site / "plugin.py", ns=(0, 1))
-    made = layer("plugin")
-    assert settings(made, since_ns=2) == settings(made, since_ns=2)
-    spoil(site / "plugin.py")
-    assert settings(made, since_ns=2) != settings(made, since_ns=2)
+def plugin_in(folder):
+    """Writes a package whose layer calls a function in another file."""
+    (folder / "models").mkdir(parents=True)
+    (folder / "__init__.py").touch()
+    (folder / "models/own.py").write_text(LAYER.format(1))
+    (folder / "helpers.py").write_text("def scale(): return 1")
+    return folder
+
+
+@pytest.mark.parametrize("file", ["helpers.py", "models/new.py", "_kernels.so", "rope.cu"])
+def test_all_code_in_a_plugins_package_counts(site, file):
+    package, made = plugin_in(site / "plugin"), layer("plugin.models.own")
+    before = settings(made)
+    assert list(before) == ["code.plugin"]
+    (package / "run.log").write_text("started")
+    (package / "loop").symlink_to(package)
+    assert settings(made) == before
+    (package / file).write_text("corrected")
+    assert settings(made) != before
+
+
+def test_other_projects_in_a_namespace_package_do_not_count(site):
+    package, made = plugin_in(site / "plugins/ours"), layer("plugins.ours.models.own")
+    before = settings(made)
+    plugin_in(site / "plugins/theirs")
+    assert settings(made) == before
+    (package / "helpers.py").write_text("corrected")
+    assert settings(made) != before
+
+
+def launch(site):
+    """Returns a time after all earlier changes of files, and before all later ones."""
+
+    def file_time():
+        (site / "clock").write_text("tick")
+        return (site / "clock").stat().st_ctime_ns
+
+    now = file_time()
+    wait_for(lambda: file_time() > now, "the clock of the file system stands still")
+    return now
+
+
+def copy_with_times(source):
+    return lambda site: shutil.copy2(site / "next" / source, site / source)
+
+
+def swap_folders(site):
+    (site / "plugin").rename(site / "former")
+    (site / "next/plugin").rename(site / "plugin")
+
+
+def link_to_next(site):
+    (site / "plugin").rename(site / "former")
+    (site / "plugin").symlink_to(site / "next/plugin")
+
+
+@pytest.mark.parametrize(
+    ("module", "roll_out"),
+    [
+        ("plugin_file", copy_with_times("plugin_file.py")),
+        ("plugin_file", lambda site: os.unlink(site / "plugin_file.py")),
+        ("plugin.models.own", copy_with_times("plugin/helpers.py")),
+        ("plugin.models.own", swap_folders),
+        ("plugin.models.own", link_to_next),
+        ("engine.model", copy_with_times("engine/model.py")),
+    ],
+    ids=["copied", "deleted", "copied_helper", "renamed", "linked", "reverted"],
+)
+def test_code_that_changed_after_the_launch_matches_no_engine(site, module, roll_out, caplog):
+    shutil.copytree(site / "engine", site / "next/engine")
+    for folder in (site, site / "next"):
+        plugin_in(folder / "plugin")
+        (folder / "plugin_file.py").write_text(LAYER.format(1))
+    since_ns, made = launch(site), layer(module)
+    assert settings(made, since_ns=since_ns) == settings(made, since_ns=since_ns)
+    roll_out(site)
+    assert settings(made, since_ns=since_ns) != settings(made, since_ns=since_ns)
+    assert "cannot identify the model's code" in caplog.text
+
+
+def test_bytecode_and_links_that_appear_during_a_start_change_nothing(site):
+    package = plugin_in(site / "plugin")
+    layers = layer("plugin.models.own"), layer("engine.model")
+    before, since_ns = settings(*layers), launch(site)
+    py_compile.compile(package / "models/own.py", package / "models/__pycache__/new.pyc")
+    os.utime(package, ns=(1, 1))  # This is what overlayfs does to the folders above a new file.
+    os.link(site / "engine/model.py", site / "another_environment")
+    assert settings(*layers, since_ns=since_ns) == before
+
+
+def missing_folder():
+    raise UnknownWeights("it is not in the cache")
+
+
+@pytest.mark.parametrize("spoil", ["unreadable", "replaced", "not_found"])
+def test_a_models_other_files_match_no_engine_unless_they_are_identified(tmp_path, spoil, caplog):
+    (file := tmp_path / "preprocessor_config.json").write_text("{}")
+    since_ns = launch(tmp_path)
+
+    def digests(find_folder=lambda: tmp_path):
+        return companions.of_model(find_folder, code=False, since_ns=since_ns)
+
+    assert digests() == digests() == {file.name: mock.ANY}
+    if spoil == "unreadable":
+        (tmp_path / "quantize_config.json").symlink_to("gone")
+    elif spoil == "replaced":
+        os.utime(file, ns=(1, 1))
+    where = [missing_folder] if spoil == "not_found" else []
+    assert digests(*where) != digests(*where)
+    assert "cannot identify the model's files" in caplog.text

@@ -20,6 +20,7 @@ For the settings:
 
 1. ``settings`` flattens the engine's configuration, and computes its digest.
 2. ``model_code`` adds the source files of the model's classes, unless they are the engine's own.
+   ``companions`` adds the other files in the model's folder.
 3. ``harmless`` removes the settings that the option ``harmless_settings`` names. The vLLM and
    SGLang adapters also have built-in lists of settings to ignore.
 

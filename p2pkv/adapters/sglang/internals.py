@@ -13,6 +13,7 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -20,7 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple, Protocol
 
 from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
-from p2pkv.adapters.fingerprint import checkpoints
+from p2pkv.adapters.fingerprint import checkpoints, companions
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import draining, hit_length, offloads, own_pages, positions
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes
@@ -215,6 +216,25 @@ class Model(NamedTuple):
         revision = getattr(config.hf_config, "_commit_hash", None) or config.revision
         downloads = self.runner.load_config.download_dir
         return checkpoints.hub_snapshot(config.model_path, revision, downloads)
+
+    def companions(self, *, code: bool) -> dict[str, str]:
+        """Returns the digests of the model's other files. See ``companions.of_model``."""
+        config = self.runner.model_config
+
+        def find_folder() -> Path:
+            with suppress(checkpoints.UnknownWeights):
+                return self.folder()
+            # Only the weights go to ``download_dir``.
+            revision = getattr(config.hf_config, "_commit_hash", None) or config.revision
+            return checkpoints.hub_snapshot(config.model_path, revision)
+
+        return companions.of_model(find_folder, code=code, since_ns=self._unchanged_since_ns())
+
+    def _unchanged_since_ns(self) -> int | None:
+        """Returns the launch time, or None if the files may be downloaded after that."""
+        config = self.runner.model_config
+        is_remote = getattr(config, "model_weights", None) or not Path(config.model_path).exists()
+        return None if is_remote else started_ns()
 
     def file_formats(self) -> tuple[str, ...]:
         """Returns the patterns of the files that its loader reads. Raises UnknownWeights."""
