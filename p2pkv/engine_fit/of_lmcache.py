@@ -36,6 +36,8 @@ _SECOND_LEVEL: list[FitRule] = [
     Uses(f"{_SERVER}.internal_api", "L2StoreResult(success, bytes_transferred)"),
     Uses(f"{_SERVER}.internal_api:L1MemoryDesc", "ptr size"),
     Uses("lmcache.v1.memory_management:MemoryObj", "get_size() data_ptr byte_array"),
+    Uses(f"{_SERVER}.storage_manager:StorageManager", "reserve_write(keys, layout_desc)"),
+    Uses("lmcache.v1.multiprocess.modules.management:ManagementModule", "get_experimental()"),
     Uses("lmcache.v1.platform", "create_event_notifier()"),
     Uses("lmcache.lmcache_native:Bitmap", "set(index)"),
 ]

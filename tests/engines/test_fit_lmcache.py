@@ -24,6 +24,7 @@ from p2pkv import Client
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.lmcache.names import ObjectNames
 from p2pkv.adapters.placement.toucher import Toucher
+from p2pkv.adapters.third_party import SALT_MARK, UNSHARED
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -71,7 +72,7 @@ def pins(kv: Client) -> int:
 class Server:
     """The storage manager of LMCache's server, made from its command line."""
 
-    def __init__(self, options: dict[str, Any]) -> None:
+    def __init__(self, options: dict[str, Any], *, plain_keys: bool = True) -> None:
         import torch
         from lmcache.v1.distributed import api, config, storage_manager
 
@@ -79,7 +80,7 @@ class Server:
             "type": "plugin",
             "module_path": "p2pkv.adapters.lmcache",
             "class_name": "P2PKVL2Adapter",
-            "adapter_params": options,
+            "adapter_params": options | ({"plain_keys": True} if plain_keys else {}),
         }
         line = ["--l1-size-gb=0.01", "--no-l1-use-lazy", "--eviction-policy=LRU"]
         arguments = config.get_arg_parser().parse_args([*line, "--l2-adapter", json.dumps(adapter)])
@@ -97,9 +98,11 @@ class Server:
         """Fills the chunks with 1, 2, 3 and 4."""
         keys = self.keys(salt)
         objects = self.manager.reserve_write(keys, self._layout)
-        for number, key in enumerate(keys, 1):
-            objects[key].tensor.fill_(number)
-        self.manager.finish_write(keys, *([self._owners_of(objects)] if self._owners_of else []))
+        for key, each in objects.items():
+            each.tensor.fill_(keys.index(key) + 1)
+        self.manager.finish_write(
+            list(objects), *([self._owners_of(objects)] if self._owners_of else [])
+        )
 
     def prefetch(self, salt: str = "") -> list[Any]:
         """Returns the keys of the hits, which LMCache then holds locked in its first level."""
@@ -144,6 +147,23 @@ def test_a_server_loads_what_another_saved(server: Callable[[], Server], kv: Cli
     saved_by(first, kv)
     assert second.load() == [1, 2, 3, 4]
     wait_for(lambda: pins(kv) == 0, "the chunks stay pinned")
+
+
+def test_chunks_without_a_fingerprint_are_neither_found_nor_stored_by_default(
+    server: Callable[[], Server], options: dict[str, Any], kv: Client
+) -> None:
+    plain = saved_by(server(), kv)
+    strict = Server(options, plain_keys=False)
+    with closing(strict.manager):
+        assert strict.load() == []
+        for salt in ("team-a", f"{SALT_MARK}team-a", UNSHARED):
+            strict.save(salt)
+            assert strict.load(salt) == [], "LMCache's own memory has them"
+        strict.save(SALT_MARK + "0" * 32)
+        wait_for(lambda: len(stored(kv)) >= len(plain) + CHUNKS, "the chunks are not saved")
+        assert len(stored(kv)) == len(plain) + CHUNKS
+        ((_, adapter),) = strict.manager.l2_adapters()
+        assert adapter.report_status()["plain_chunks_refused_total"] == 2 * CHUNKS
 
 
 def test_a_failed_load_ends_a_servers_hit(server: Callable[[], Server], kv: Client) -> None:

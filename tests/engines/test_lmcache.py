@@ -16,6 +16,7 @@ import pytest
 from clusters import Cluster
 
 from p2pkv import Client
+from p2pkv.adapters.third_party import SALT_MARK
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 
@@ -138,6 +139,7 @@ def bits(bitmap: Any, count: int) -> list[bool]:
 def key(index: int, model: str = "m", **more: Any) -> Any:
     from lmcache.v1.distributed.api import ObjectKey
 
+    more.setdefault("cache_salt", SALT_MARK + "0" * 32)
     return ObjectKey(index.to_bytes(32, "big"), model, 0x01010000, **more)
 
 
@@ -216,7 +218,7 @@ def test_a_chunk_of_another_size_is_a_miss(level2: Level2, size: int) -> None:
 def test_salts_groups_and_models_are_kept_apart(level2: Level2) -> None:
     stored = key(0)
     level2.stored(level2.adapter.submit_store_task([stored], [level2.object(0)]))
-    others = [key(0, cache_salt="bob"), key(0, object_group_id=1), key(0, "n")]
+    others = [key(0, cache_salt=SALT_MARK + "1" * 32), key(0, object_group_id=1), key(0, "n")]
     hits = level2.found(level2.adapter.submit_lookup_and_lock_task([stored, *others], {}))
     assert bits(hits, 4) == [True, False, False, False]
 

@@ -72,7 +72,7 @@ class Store:
         if kind == "server":
             self._port = stack.enter_context(lmcache_server(cluster, PAGE, folder / "server.log"))
 
-    def engine(self, model: Path, stack: ExitStack, **arguments: Any) -> Engine:
+    def engine(self, model: Path, stack: ExitStack, port: int = 0, **arguments: Any) -> Engine:
         name = str(len(os.listdir(self._folder)))
         variables = LMCACHE | {
             "SGLANG_HICACHE_MOONCAKE_REUSE_TE": "0",  # 0.5.23 would import Mooncake's own engine.
@@ -87,7 +87,7 @@ class Store:
                 arguments |= LINKER if arguments.pop("linker", False) else BACKEND
             else:  # Each host has its own file, which must not keep engines apart.
                 file = self._folder / f"{name}.yaml"
-                file.write_text(f"mp_host: 127.0.0.1\nmp_port: {self._port}\n# {name}\n")
+                file.write_text(f"mp_host: 127.0.0.1\nmp_port: {port or self._port}\n# {name}\n")
                 arguments |= {"enable_lmcache": True, "lmcache_config_file": str(file)}
             engine = Engine(model, self._folder / f"{name}.log", variables=variables, **arguments)
         stack.callback(engine.close)
@@ -188,6 +188,20 @@ def test_ranks_share_their_pages_also_after_a_partial_update(
     assert cached(store.engine(folders.old, stack), prompt(7)) == 0
     by_tensors(ranks, folders.new, only=CHANGED)
     assert [cached(ranks, prompt(7)) for _ in range(2)] == [0, WHOLE]
+
+
+@pytest.mark.parametrize("store", ["server"], indirect=True)
+def test_an_engine_keeps_its_salts_if_its_server_does_not_use_p2pkv(
+    store: Store, stack: ExitStack, folders: Folders, tmp_path: Path
+) -> None:
+    port = stack.enter_context(lmcache_server(None, PAGE, tmp_path / "server.log"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SGLANG_PLUGINS", "another")
+        without_plugin = store.engine(folders.old, stack, port)
+    wait_for(lambda: cached(without_plugin, prompt(9)) == WHOLE, "nothing is saved", 120.0)
+    engine = store.engine(folders.old, stack, port)
+    assert cached(engine, prompt(9)) == WHOLE
+    assert "p2pkv: " not in engine.log
 
 
 @pytest.fixture

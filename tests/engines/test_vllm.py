@@ -426,18 +426,17 @@ LMCACHE = {"LMCACHE_TRACK_USAGE": "false", "LMCACHE_DISABLE_BANNER": "1", "PYTHO
 
 
 @contextmanager
-def lmcache_server(cluster: Cluster, chunk: int, log: Path) -> Iterator[int]:
-    """A server with p2pkv as its second level: its port."""
-    where = {
-        "etcd_endpoints": ",".join(cluster.etcd.endpoints),
-        "cluster": cluster.name,
-        "cache": {"lookup_timeout_s": 5.0, "transfer_timeout_s": 5.0},
-    }
-    level2 = {
+def lmcache_server(cluster: Cluster | None, chunk: int, log: Path) -> Iterator[int]:
+    """A server with the cluster, if any, as its second level: its port."""
+    level2 = cluster and {
         "type": "plugin",
         "module_path": "p2pkv.adapters.lmcache",
         "class_name": "P2PKVL2Adapter",
-        "adapter_params": where,
+        "adapter_params": {
+            "etcd_endpoints": ",".join(cluster.etcd.endpoints),
+            "cluster": cluster.name,
+            "cache": {"lookup_timeout_s": 5.0, "transfer_timeout_s": 5.0},
+        },
     }
     port, web, figures = free_ports(3)
     command = [
@@ -450,8 +449,7 @@ def lmcache_server(cluster: Cluster, chunk: int, log: Path) -> Iterator[int]:
         "--l1-size-gb=0.25",
         "--eviction-policy=LRU",
         "--supported-transfer-mode=auto",
-        "--l2-adapter",
-        json.dumps(level2),
+        *(["--l2-adapter", json.dumps(level2)] if level2 else []),
     ]
     with log.open("w+") as out:
         server = subprocess.Popen(command, env=os.environ | LMCACHE, stdout=out, stderr=out)

@@ -8,6 +8,7 @@ import os
 import shutil
 from contextlib import ExitStack
 from tempfile import TemporaryDirectory
+from unittest import mock
 
 import pytest
 import vllm_models
@@ -89,6 +90,9 @@ class Store:
             self._name = "LMCacheMPConnector"
             port = stack.enter_context(lmcache_server(cluster, BLOCK, folder / "server.log"))
             self._extra = {"lmcache.mp.host": "tcp://127.0.0.1", "lmcache.mp.port": port}
+
+    def server_log(self):
+        return (self._folder / "server.log").read_text()
 
     def written(self, settings):
         file = self._folder / f"{len(os.listdir(self._folder))}.yaml"
@@ -316,12 +320,14 @@ def test_ranks_of_a_multi_connector_agree_and_other_sizes_share_nothing(store, o
         assert store.save(engine, asked) == once(old, None, asked)
 
 
-@only("mooncake", "inside")
 def test_an_engine_without_the_plugin_shares_nothing(store, old):
     before = store.stored()
     with store.engine(old, variables={"VLLM_PLUGINS": ""}) as engine:
         assert [engine.ask(prompt(9)).cached for _ in range(2)] == [0, 0]
-        wait_for(lambda: "lack the engine's fingerprint" in engine.log(), "no warning", 120.0)
+        if store.kind == "server":
+            wait_for(lambda: "have no fingerprint" in store.server_log(), "no warning", 120.0)
+        else:
+            wait_for(lambda: "lack the engine's fingerprint" in engine.log(), "no warning", 120.0)
     assert store.stored() == before
 
 
@@ -332,6 +338,30 @@ def test_lmcache_without_p2pkv_is_left_alone(store, old):
         assert [engine.ask(prompt(10)).cached for _ in range(2)] == [0, WHOLE]
         assert "p2pkv: " not in engine.log()
         assert not any(name.startswith("LMCache") for name in engine.do(vllm_patches.made))
+
+
+@only("server")
+def test_an_engine_keeps_its_salts_if_its_server_does_not_use_p2pkv(store, old, tmp_path):
+    asked = prompt(12) | {"cache_salt": "team-a"}
+    with lmcache_server(None, BLOCK, tmp_path / "server.log") as port:
+        transfer = store.transfer(**{"lmcache.mp.port": port})
+        with store.engine(old, transfer, variables={"VLLM_PLUGINS": ""}) as engine:
+            wait_for(lambda: engine.ask(asked).cached == WHOLE, "nothing is saved", 120.0)
+        with store.engine(old, transfer) as engine:
+            assert engine.ask(asked).cached == WHOLE
+            assert "p2pkv: " not in engine.log()
+
+
+@only("server")
+def test_the_keys_have_the_fingerprint_if_another_plugin_replaces_the_factory(store, old, new):
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    create, asked = KVConnectorFactory.create_connector, prompt(13)
+    replaced = staticmethod(lambda *arguments, **keywords: create(*arguments, **keywords))
+    with mock.patch.object(KVConnectorFactory, "create_connector", replaced):
+        for model in (old, new):
+            with store.engine(model) as engine:
+                assert store.save(engine, asked).cached == 0
 
 
 def test_mooncakes_store_for_encoder_outputs_shares_nothing(etcd, tmp_path):
