@@ -3,11 +3,15 @@
 from types import SimpleNamespace
 
 from p2pkv.adapters.sglang import loading
-from p2pkv.adapters.third_party import UNSHARED
+from p2pkv.adapters.third_party import CAPABILITY, UNSHARED
 
 
 def test_a_connector_that_cannot_be_wrapped_only_misses():
     class WithoutSubmitStore:
+        _req_client = SimpleNamespace(
+            get_experimental=lambda: SimpleNamespace(result=lambda timeout: [CAPABILITY])
+        )
+
         def submit_lookup(self, tokens, *, cache_salt):
             return cache_salt
 
