@@ -316,7 +316,7 @@ _INSPECTED: list[FitRule] = [
         set_identity(identity)""",
     ),
     Uses(f"{_SRT}.disaggregation.utils", "_is_fake_transfer(req)"),
-    Uses(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", "_session offload_tags"),
+    Uses(f"{_SCHEDULER}:SchedulerWeightUpdaterManager", "_session offload_tags flush_cache"),
     Uses(f"{_SRT}.managers.tp_worker:TpModelWorker", "model_runner weight_update_runners()"),
     Uses(f"{_SRT}.speculative.base_spec_worker:BaseSpecWorker", "weight_update_runners()"),
     Uses(
@@ -331,12 +331,8 @@ _INSPECTED: list[FitRule] = [
     Uses(f"{_SRT}.configs.load_config:LoadConfig", "load_format download_dir"),
     Uses(
         f"{_SRT}.disaggregation.decode_kvcache_offload_manager:DecodeKVCacheOffloadManager",
-        "ongoing_backup kv_cache offload_kv_cache(req)",
+        "offload_kv_cache(req)",
     ),
-    Uses(f"{_SCHEDULER}:Scheduler", "spec_algorithm"),
-    Uses(f"{_SRT}.speculative.spec_info:SpeculativeAlgorithm", "is_eagle()"),
-    Contains(f"{_SRT}.speculative.dflash_worker_v2", ("self.draft_kv_ring",), since=(1, 0)),
-    Uses(f"{_SRT}.mem_cache.memory_pool", "DSATokenToKVPool"),
     Uses(f"{_SRT}.model_loader.loader", "maybe_add_mtp_safetensors"),
     Uses(f"{_SRT}.model_loader.loader:DefaultModelLoader", "load_model _prepare_weights"),
     Uses(f"{_SRT}.model_loader.loader:RunaiModelStreamerLoader", "load_model _prepare_weights"),

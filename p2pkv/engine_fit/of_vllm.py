@@ -447,7 +447,7 @@ _THIRD_PARTY: list[FitRule] = [
         """role _vllm_config _kv_cache_config on_new_request(request) build_connector_meta(step)
         get_num_new_matched_tokens(request, num_computed_tokens) update_state_after_alloc""",
     ),
-    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors"),
+    Uses(f"{_CONNECTORS}.multi_connector:MultiConnector", "sub_connectors _requests_to_connector"),
     Uses(f"{_CONNECTORS}.mooncake.store.data:ReqMeta", _MOONCAKE_PLAN, before=(0, 33)),
     Uses(f"{_CONNECTORS}.mooncake_store.data:ReqMeta", _MOONCAKE_PLAN, since=(0, 36)),
     Uses(f"{_CORE}.kv_cache_utils", "resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)"),

@@ -208,25 +208,31 @@ def test_engines_with_and_without_dp_load_each_others_pages(dp, pair):
         assert reader.serve(prompt) == (right, HIT)
 
 
-def test_a_decode_engine_offloads_only_what_the_next_turn_loads(dp, pair, kv, draft):
+def test_a_decode_engine_offloads_nothing_since_it_cannot_check_the_prefill(dp, pair, kv):
     output, _ = pair.serve(prompt := text(), new_tokens=PAGE + 24)
-    hit = HIT if draft else HIT + 2 * PAGE
-    wait_for(lambda: len(stored(kv)) >= hit // PAGE, "the output is not offloaded")
-    assert len(stored(kv)) == hit // PAGE
+    assert len(stored(kv)) == HIT // PAGE
     next_turn = prompt + output + text(9)
-    assert pair.serve(next_turn) == (dp.compute(next_turn), hit)
+    assert pair.serve(next_turn) == (dp.compute(next_turn), HIT)
 
     log = pair.decode.log
-    assert log.count("this decode engine offloads no pages") == bool(draft)
+    assert log.count("this decode engine offloads no pages") == 1
     assert "--hicache-host-memory-mode buffer_only" not in log
 
 
 @without_a_draft
-def test_a_decode_engine_with_a_radix_cache_loads_its_prompt(start, pair, bootstrap_port, draft):
+def test_a_decode_engine_with_a_radix_cache_loads_but_saves_nothing(
+    start, pair, kv, bootstrap_port, draft
+):
     with closing(start(**DECODE, disaggregation_decode_enable_radix_cache=True)) as decode:
         right, _ = pair.serve(prompt := text())
-        assert Pair(pair.prefill, decode, bootstrap_port).serve(prompt) == (right, HIT)
+        with_cache = Pair(pair.prefill, decode, bootstrap_port)
+        assert with_cache.serve(prompt) == (right, HIT)
         wait_for(lambda: "were loaded instead of computed" in decode.log, "it has loaded nothing")
+        before = stored(kv)
+        with_cache.serve(text(), new_tokens=2 * PAGE)
+        assert len(stored(kv)) - len(before) == HIT // PAGE, (
+            "the decode engine has saved its output"
+        )
 
 
 def test_dp_ranks_share_the_pages_of_weights_updated_while_one_was_idle(dp, model, tmp_path):

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from threading import Event
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,7 +20,7 @@ from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
-from p2pkv.adapters.sglang import configuration, defaults, hit_length, internals, offloads
+from p2pkv.adapters.sglang import configuration, defaults, hit_length, internals
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
 from p2pkv.engine_fit.versions import folder_of, version_of
@@ -320,20 +319,6 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
     }
     assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
     assert internals.version()
-
-
-def test_offloads_are_declined_if_they_lack_what_a_hit_needs() -> None:
-    def why(pool: str, algorithm: str, *runners: str, **more: Any) -> str:
-        gpu_pool = object.__new__(of_sglang(f"mem_cache.memory_pool:{pool}TokenToKVPool"))
-        worker = SimpleNamespace(weight_update_runners=lambda: runners, **more)
-        kind = of_sglang("speculative.spec_info:SpeculativeAlgorithm")[algorithm]
-        return offloads.why_unusable(gpu_pool, kind, None if algorithm == "NONE" else worker)
-
-    assert why("MLA", "NONE") == why("MHA", "NGRAM") == ""
-    assert "indexer" in why("DSA", "NONE")
-    assert "MTP" in why("MLA", "EAGLE"), "also on a pipeline stage without the draft"
-    assert "draft model" in why("MHA", "STANDALONE", "draft")
-    assert why("MHA", "DFLASH", "draft", draft_kv_ring=object()) == ""
 
 
 def test_the_adapter_supports_every_sglang_hit_policy() -> None:

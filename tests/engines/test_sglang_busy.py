@@ -303,6 +303,27 @@ def test_a_paused_engine_flushes_and_updates_its_weights(start, cluster, new_wei
     assert engine.serve(QUEUE[0]).loaded == TOKENS
 
 
+@pytest.mark.parametrize("with_update", [True, False], ids=["of_the_update", "after_the_update"])
+def test_a_rejected_flush_leaves_new_requests_no_pages_of_the_old_weights(
+    start, cluster, new_weights, with_update
+):
+    engine, asked = start(tp_size=2, max_running_requests=2, max_total_tokens=8192), LATER[:1]
+    until_it_saves(engine, cluster)
+    ((of_old_weights, _),) = engine.ask_all(asked)
+    pause_amid_a_queue(engine, "in_place")
+    assert engine.call("update_from_disk", path=new_weights, flush=with_update) != with_update
+    if not with_update:
+        assert not engine.call("flush")
+    engine.call("resume")
+    ((output, found),) = engine.ask_all(asked)
+    assert found == 0
+    assert engine.ask_all(asked) == [(output, TOKENS)]
+    engine.flush()
+    assert [output] == engine.compute_all(asked) != [of_old_weights]
+    assert [engine.serve(asked[0]).loaded for _ in range(2)] == [0, TOKENS]
+    assert "has not flushed its cache" in engine.log
+
+
 @pytest.mark.parametrize("state", ["paused", "just_finished"])
 def test_two_ranks_update_their_weights_while_the_node_is_paused(
     start, cluster, new_weights, state

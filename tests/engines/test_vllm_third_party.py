@@ -17,6 +17,7 @@ from clusters import Cluster
 from mooncake_encoder_stores import assert_it_shares_nothing
 from test_vllm import LMCACHE, lmcache_server
 from test_vllm_identity import LORA, PICTURES, lora_request, question
+from test_vllm_saving import as_prompt, neighbour, tokens, with_parameters
 from vllm_forks import (
     BLOCK,
     WHOLE,
@@ -318,6 +319,23 @@ def test_ranks_of_a_multi_connector_agree_and_other_sizes_share_nothing(store, o
         assert engine.ask(asked) == (first.tokens, WHOLE)
     with store.engine(old) as engine:
         assert store.save(engine, asked) == once(old, None, asked)
+
+
+def test_a_decode_engine_saves_nothing_that_builds_on_a_prefill_of_other_weights(
+    store, old, new, right, tmp_path
+):
+    handover, asked = neighbour("Handover", folder=str(tmp_path)), prompt(14)
+    with Engine(old, handover) as prefill:
+        _, parameters = with_parameters(prefill, asked, {"do_remote_decode": True}, 1)
+    with store.engine(new, members(handover, store.transfer())) as decode:
+
+        def two_turns():
+            output, _ = with_parameters(decode, asked, parameters, 2 * BLOCK)
+            next_turn = as_prompt(asked["prompt_token_ids"] + output + tokens(15, BLOCK))
+            assert decode.ask(next_turn, forget=False).cached > WHOLE
+
+        store.saves_nothing(decode, two_turns)
+        assert store.save(decode, asked) == (right(asked), 0)
 
 
 def test_an_engine_without_the_plugin_shares_nothing(store, old):

@@ -24,7 +24,8 @@ from p2pkv.adapters import logs
 log = logs.logger("p2pkv.adapters.sglang")
 
 SLEEP_REQUEST = "ReleaseMemoryOccupationReqInput"
-FLUSHING_REQUESTS = "FlushCacheReqInput", SLEEP_REQUEST
+FLUSH_REQUEST = "FlushCacheReqInput"
+FLUSHING_REQUESTS = FLUSH_REQUEST, SLEEP_REQUEST
 DRAIN_GRACE_S = 10.0
 """After this time, the backend skips the transfers that have not started."""
 DRAIN_TIMEOUT_S = 60.0

@@ -307,6 +307,7 @@ class SchedulerObserver(Protocol):
     def update_ends(self) -> None: ...
     def suspend(self, is_suspended: bool) -> None: ...
     def flushed(self) -> None: ...
+    def flush_rejected(self) -> None: ...
     def receives(self, media: NewMedia) -> None: ...
     def admits(self, request: SGLangRequest) -> None: ...
     def has_matched(self, request: SGLangRequest) -> None: ...
@@ -322,6 +323,8 @@ class Scheduler:
         self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
+        self._lacks_flush = False
+        """True if the present control request has asked for a flush that has not happened."""
 
     @property
     def is_serving(self) -> bool:
@@ -346,13 +349,12 @@ class Scheduler:
         return getattr(pool, "mamba_pool", None) is not None
 
     @property
-    def has_offloads_queued(self) -> bool:
-        """Returns True if a decode engine has offloads in flight, which outlive a flush."""
-        manager = self._scheduler.decode_offload_manager
-        return manager is not None and bool(manager.ongoing_backup)
+    def is_decoding(self) -> bool:
+        """Returns True if the engine gets its prompts' pages from prefill engines."""
+        return bool(self._scheduler.disaggregation_mode.name == "DECODE")
 
-    def restrict_offloads(self, *, warns: bool) -> None:
-        offloads.restrict(self._scheduler, warns=warns)
+    def decline_offloads(self, *, warns: bool) -> None:
+        offloads.decline(self._scheduler, warns=warns)
 
     @property
     def passes_prefixes(self) -> bool:
@@ -369,7 +371,7 @@ class Scheduler:
     def host_pool(self) -> HostPoolSizes | None:
         """Returns the host pool's sizes, or None for a decode engine, whose pool has other uses."""
         scheduler = self._scheduler
-        if scheduler.disaggregation_mode.name == "DECODE":
+        if self.is_decoding:
             return None
         controller = scheduler.tree_cache.cache_controller
         return HostPoolSizes(
@@ -444,10 +446,20 @@ class Scheduler:
                 observer.update_begins(bool(WRITES_WEIGHTS(kind)))
             if queue.is_wanted and draining.flushes(message):
                 draining.drain(scheduler, queue.forget_lookup, observer.suspend)
+            self._lacks_flush = kind == draining.FLUSH_REQUEST
             output = dispatch(message, *arguments, **keywords)
             if is_update:
                 observer.update_ends()
+            if self._lacks_flush:
+                observer.flush_rejected()
             return output
+
+        def ask_for_flush(_: Sequence[Any]) -> None:
+            self._lacks_flush = True
+
+        def flushed(_: Sequence[Any]) -> None:
+            self._lacks_flush = False
+            observer.flushed()
 
         @guarded
         def admit(request: Any) -> None:
@@ -475,7 +487,8 @@ class Scheduler:
             observer.receives(NewMedia(message, inputs, scheduler))
 
         scheduler._request_dispatcher = dispatch_and_notify
-        follow(scheduler.tree_cache, "reset", lambda _: observer.flushed())
+        precede(scheduler.weight_updater, "flush_cache", ask_for_flush)
+        follow(scheduler.tree_cache, "reset", flushed)
         follow(scheduler.tree_cache, "reset", guarded(lambda _: self._forget_stored_pages()))
         complete_prefixes(scheduler.tree_cache)
         precede(scheduler, "_try_apply_padded_mm_input_ids", receive)

@@ -32,7 +32,8 @@ from p2pkv.engine_fit.versions import importing
 log = logs.logger("p2pkv.adapters.sglang")
 
 WHY_NOT_SAVED = (
-    "the engine's weights are being read or updated, or its cache may have pages of earlier ones"
+    "the engine's weights are being read or updated, or its cache may have pages of earlier ones "
+    "or of a prefill engine"
 )
 HARMLESS = ("memory.lmcache_config_file", "memory.*linker*")
 """These arguments say where pages are stored, and have each host's addresses."""
