@@ -40,8 +40,43 @@ def nonfinite_bits(dtype: Any) -> Bits | None:
     return Bits(dtype.itemsize, ones, ones) if ones else None
 
 
+class PackedFloats(NamedTuple):
+    """A pseudo-dtype for a packed format, in which each token's record has a field of floats.
+
+    Only that field is checked. Quantizing may erase a NaN, so unquantized fields are preferred.
+    """
+
+    dtype: Any
+    field: range
+    """The bytes of the field within a record."""
+    record_bytes: int
+    records: int
+    """A page begins with this many records."""
+    page_bytes: int
+    is_followed: bool = False
+    """True if other formats follow the first page of a row. Otherwise all pages are checked."""
+
+    def floats_in(self, pages: Any) -> Any:
+        """Returns a view of the fields in a byte tensor, whose last dimension is a page."""
+        records = pages[..., : self.records * self.record_bytes]
+        records = records.unflatten(-1, (self.records, self.record_bytes))
+        return records[..., self.field.start : self.field.stop].view(self.dtype)
+
+
+def deepseek_v4(tokens: int, page_bytes: int) -> PackedFloats:
+    """Returns DeepSeek V4's FP8 format, of 584 bytes per token.
+
+    A record has 448 float8 and a rotary part in bfloat16. All scales follow the last record.
+    """
+    import torch
+
+    return PackedFloats(torch.bfloat16, range(448, 576), 576, tokens, page_bytes)
+
+
 def can_see(dtype: Any) -> bool:
-    """Returns False for integers and packed formats, which have no NaN or infinity to detect."""
+    """Returns False for integers, which have no NaN or infinity to detect."""
+    if isinstance(dtype, PackedFloats):
+        return True
     return bool(is_wide_float(dtype) or str(dtype) in NONFINITE_FROM or str(dtype) in WITH_ONE_NAN)
 
 
@@ -58,14 +93,17 @@ class MixedFloats(NamedTuple):
 
 
 def common_format(dtypes: Iterable[Any]) -> Any:
-    """Returns the format in which bytes of all these formats can be checked together, or None."""
-    different = set(dtypes)
+    """Returns the format in which consecutive pages of these formats can be checked, or None."""
+    formats = list(dtypes)
+    different = set(formats)
     names = set(map(str, different))
     if not different or not all(map(can_see, different)):
         return None
     if len(different) == 1:
         return different.pop()
-    if names.intersection(WITH_ONE_NAN):
+    if isinstance(formats[0], PackedFloats):
+        return formats[0]._replace(is_followed=True)
+    if names.intersection(WITH_ONE_NAN) or any(isinstance(each, PackedFloats) for each in formats):
         return None
     # The smallest float32 values whose most significant byte is 0x7F and 0x7C, respectively.
     return MixedFloats(2.0**127 if "torch.float8_e4m3fn" in names else 2.0**121)
@@ -80,6 +118,9 @@ def finite_rows(rows: Any, dtype: Any = None) -> Any:
     import torch
 
     dtype = dtype or rows.dtype
+    if isinstance(dtype, PackedFloats):
+        pages = rows[:, : dtype.page_bytes] if dtype.is_followed else rows
+        return finite_rows(dtype.floats_in(pages.unflatten(1, (-1, dtype.page_bytes))))
     limit = math.inf
     if isinstance(dtype, MixedFloats):
         dtype, limit = torch.float32, dtype.limit

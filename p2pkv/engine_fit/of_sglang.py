@@ -133,6 +133,10 @@ _INTERFACE: list[FitRule] = [
         """kv_buffer k_buffer v_buffer layer_num target_layer_num kv_lora_rank
         dsa_kv_cache_store_fp8 _layer_shard_enabled""",
     ),
+    Uses(
+        f"{_SRT}.mem_cache.memory_pool_host:DeepSeekV4PagedHostPool",
+        "pool_name item_bytes kv_buffer",
+    ),
     Uses(f"{_POOLS}.dsa:DSAIndexerPoolHost", "_layer_sharded", since=(1, 0)),
     Uses(f"{_POOLS}.mamba:MambaPoolHost", "temporal_buffer conv_buffer mtp_draft_buffer_infos"),
     Uses(

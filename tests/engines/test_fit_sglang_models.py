@@ -21,6 +21,7 @@ from sglang_families import HIDDEN, PAGES, Family, srt
 from sglang_pages import backend, hashes
 
 from p2pkv.adapters.sglang import internals
+from p2pkv.adapters.sglang.page_checks import PageCheck
 
 pytestmark = [
     pytest.mark.usefixtures("importable", "process_group", "one_thread"),
@@ -113,14 +114,14 @@ def one_thread():
 
 
 @contextmanager
-def engine_of(family, ranks):
+def engine_of(family, ranks, layout="page_first"):
     arguments = srt("runtime_context:get_context")().override_server_args(
         device="cpu",
         tp_size=ranks,
         page_size=family.page,
         enable_hierarchical_cache=True,
         hicache_ratio=1.0,
-        hicache_mem_layout="page_first",
+        hicache_mem_layout=layout,
     )
     # On an unknown device, the rotary embedding would import a kernel from vLLM.
     on_cpu = mock.patch("sglang.srt.layers.rotary_embedding.base._is_cpu", True)
@@ -356,3 +357,27 @@ def test_an_unknown_or_sharded_indexer_in_any_model_keeps_one_copy_per_rank():
         assert not parallelism_of(dense).indexers_are_replicated
         for draft in (four_heads, presharded, subclass, split, other):
             assert not parallelism_of(known, draft).indexers_are_replicated
+
+
+@pytest.mark.parametrize("layout", ["page_first", "page_first_direct", "layer_first"])
+@pytest.mark.usefixtures("process_group")
+def test_a_nan_in_the_packed_keys_of_deepseek_v4_is_found(layout):
+    import torch
+
+    family = replace(
+        FAMILIES["DeepSeek V4 Flash"], layers=4, more={"compression_ratios": [4, 128] * 2}
+    )
+    with engine_of(family, 1, layout) as server_args:
+        entries = radix_cache(family, server_args).cache_controller.mem_pool_host.entries
+    pools = [entry.host_pool for entry in entries if PageCheck(entry.host_pool, None).can_see]
+    assert [pool.pool_name for pool in pools] == ["swa", "deepseek_v4_c4", "deepseek_v4_c128"]
+    for pool, tokens in zip(pools, (256, 64, 2), strict=True):
+        # Quantized numbers, scales and padding may have any bits.
+        pages = torch.full((2, pool.layer_num, pool.item_bytes), 0xFF, dtype=torch.uint8)
+        rotary = pages[..., : tokens * 576].unflatten(-1, (tokens, 576))[..., 448:]
+        rotary.view(torch.bfloat16).fill_(1)[1, -1, -1, -1] = torch.nan
+        for number, page in enumerate(pages):
+            pool.set_from_flat_data_page(number * pool.page_size, page.flatten())
+        check, indices = PageCheck(pool, None), torch.arange(2 * pool.page_size)
+        copies = [pool.get_data_page(at, flat=True) for at in (0, pool.page_size)]
+        assert check.of_pool(indices, [0, 1]) == check.of_copies(copies, [0, 1]) == [True, False]

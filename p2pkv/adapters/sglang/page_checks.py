@@ -21,6 +21,8 @@ LAYER_AXES = {
     "page_unified": 2,
 }
 """The layer axis of each host pool layout, in a view whose first axis is the page."""
+V4_KEYS = ("swa", "deepseek_v4_c4", "deepseek_v4_c128")
+"""The names of DeepSeek V4's pools of attention keys."""
 NUMBERS_PROBED = 64
 """A layer that begins with this many zeros is assumed to be unused by the model."""
 
@@ -38,6 +40,8 @@ class _Buffer(NamedTuple):
     width: int | None
     """If set, only this many leading elements of each vector have that ``dtype`` and are
     checked."""
+    packed: finite.PackedFloats | None = None
+    """If set, the memory has the bytes of this format, and only its floats are checked."""
 
     @property
     def addresses(self) -> range:
@@ -54,7 +58,9 @@ class _BufferCheck:
 
     def __init__(self, buffer: _Buffer, bits: Bits) -> None:
         layers = buffer.pages.movedim(buffer.layer_axis, 1)[0, ..., : buffer.width]
-        start = layers.storage_offset()
+        start = layers.storage_offset() * layers.element_size()
+        if buffer.packed:
+            layers = buffer.packed.floats_in(layers)
         last, row_bytes = _rows_of(layers[-1 - buffer.draft_layers :], start)
         self._last = RowSearch(last, row_bytes, bits)
         self._all = RowSearch(*_rows_of(layers, start), bits)
@@ -71,17 +77,18 @@ class _BufferCheck:
 
 
 def _rows_of(part: Any, start: int) -> tuple[list[int], int]:
-    """Returns the offsets of a tensor's contiguous rows from element ``start``, and their size.
+    """Returns the offsets of a tensor's contiguous rows from byte ``start``, and their size.
 
     Both are in bytes.
     """
-    offsets, row = [part.storage_offset() - start], 1
+    size = part.element_size()
+    offsets, row = [part.storage_offset()], 1
     for stride, length in sorted(zip(part.stride(), part.shape, strict=True)):
         if stride == row:
             row *= length
         else:
             offsets = [offset + at * stride for at in range(length) for offset in offsets]
-    return [offset * part.element_size() for offset in offsets], row * part.element_size()
+    return [offset * size - start for offset in offsets], row * size
 
 
 class PageCheck:
@@ -140,6 +147,8 @@ def _buffers_of(pool: Any, float8: Any) -> list[_Buffer]:
         return []
     kinds = {kind.__name__ for kind in type(pool).__mro__}
     axis, width = LAYER_AXES[pool.layout], None
+    if "DeepSeekV4PagedHostPool" in kinds:
+        return _buffers_of_deepseek_v4(pool)
     if "MambaPoolHost" in kinds:
         memory, float8 = [pool.temporal_buffer, *pool.conv_buffer], None
         drafts = len(pool.mtp_draft_buffer_infos)
@@ -164,6 +173,25 @@ def _buffers_of(pool: Any, float8: Any) -> list[_Buffer]:
             dtype = float8 if float8 and tensor.dtype == torch.uint8 else tensor.dtype
             buffers.append(_Buffer(_by_pages(tensor, pool), dtype, axis, drafts, width))
     return buffers
+
+
+def _buffers_of_deepseek_v4(pool: Any) -> list[_Buffer]:
+    """Returns the buffers of a pool of keys in V4's FP8 format, which its page size identifies.
+
+    All layers are checked, since the pool does not tell which are a draft model's.
+    """
+    tokens = pool.item_bytes // 584
+    is_v4 = (
+        tokens > 1 and tokens.bit_count() == 1 and pool.item_bytes == -(-tokens * 584 // 576) * 576
+    )
+    if not is_v4 or pool.pool_name not in V4_KEYS:
+        return []
+    packed = finite.deepseek_v4(tokens, pool.item_bytes)
+    if pool.layout == "layer_first":
+        memory = [layer.unsqueeze(1) for layer in pool.kv_buffer]
+    else:
+        memory = [pool.kv_buffer]
+    return [_Buffer(each, packed.dtype, 1, each.shape[1] - 1, None, packed) for each in memory]
 
 
 def _by_pages(memory: Any, pool: Any) -> Any:

@@ -171,6 +171,9 @@ def cached_numbers(layer: Any, cache: Any) -> list[tuple[Any, Any]]:
     import torch
     from vllm.platforms import current_platform
 
+    # Every engine imports this module, but only those with p2pkv may need the native library.
+    from p2pkv.adapters.vllm import packed_formats
+
     if is_recurrent(layer):
         return [(state, state.dtype) for state in layer.kv_cache]
     name = getattr(layer, "kv_cache_dtype", "") if cache.dtype == torch.uint8 else ""
@@ -179,16 +182,20 @@ def cached_numbers(layer: Any, cache: Any) -> list[tuple[Any, Any]]:
     if name == "fp8_e5m2":
         is_amds = current_platform.fp8_dtype() == torch.float8_e4m3fnuz
         return [(cache, torch.float8_e5m2fnuz if is_amds else torch.float8_e5m2)]
-    return [(cache, cache.dtype)]
+    packed = packed_formats.of(layer, cache) if cache.dtype == torch.uint8 else None
+    return [(cache, packed or cache.dtype)]
 
 
 def cache_formats(worker: Any) -> list[str]:
     """Runs in a worker, and returns the names of the torch dtypes in its KV cache."""
+    import torch
+
     formats: set[Any] = set()
     for layer in model_layers(worker.vllm_config).values():
         cache = getattr(layer, "kv_cache", None)
         if cache is not None and len(cache):
-            formats.update(dtype for _, dtype in cached_numbers(layer, cache))
+            for tensor, dtype in cached_numbers(layer, cache):
+                formats.add(dtype if isinstance(dtype, torch.dtype) else tensor.dtype)
     return [str(dtype).removeprefix("torch.") for dtype in formats]
 
 
