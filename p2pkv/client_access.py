@@ -10,15 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, TypeVar, cast
 
-from msgspec.structs import replace
-
 from p2pkv import clock, ring
-from p2pkv.calls.operations.arguments import Key, encode_prefix, put_options
+from p2pkv.calls.operations.arguments import Key, encode_prefix
 from p2pkv.calls.operations.cache_reads import CacheReads
 from p2pkv.calls.operations.registered_memory import RegisteredMemory
 from p2pkv.calls.operations.routing import CallContext
+from p2pkv.calls.tensors.local_values import LocalValues
 from p2pkv.client import Client
-from p2pkv.protocol.requests import Operation, Source
+from p2pkv.protocol.requests import Operation
 from p2pkv.types import Member
 
 T = TypeVar("T")
@@ -92,29 +91,13 @@ class ClientAccess:
 
     def has_mapped(self, key: Key) -> bool:
         """Returns True if the client has mapped the memory of this key's node."""
-        return any(self.memories([key]))
+        ops = self._client._ops
+        return any(ops.memories([ops.stored_key(key)]))
 
-    def memories(self, keys: Sequence[Key]) -> list[Any]:
-        """Returns the mapped memory of each key's node, or None."""
-        return self._client._ops.memories(self._client._ops.stored_keys(keys))
-
-    def put_slice(
-        self,
-        keys: Sequence[Key],
-        size: int,
-        source: Source,
-        ttl: float | None,
-        cost: float | None,
-        timeout: float,
-    ) -> list[Any]:
-        """Runs ``Operations.put_slice`` in the calling thread."""
-        client, ops = self._client, self._client._ops
-        options = put_options(ops.config, False, False, False, False, ttl, 0, False, cost)
-        options = replace(
-            options, write_once=True, offered=client.offers_prompts, recomputed=self.saves_blocks
-        )
-        put = ops.put_slice(ops.stored_keys(keys), size, source, options, timeout)
-        return client._driver.run(put)
+    def local_values(self, keys: Sequence[Key], size: int) -> LocalValues:
+        """Locates values of this size in the local nodes' memory, for copies to a GPU."""
+        ops = self._client._ops
+        return LocalValues(ops, ops.stored_keys(keys), size)
 
     @property
     def copies_from_index(self) -> bool:

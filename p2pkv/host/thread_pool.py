@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections import deque
+from collections.abc import Callable, Generator, Iterable
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
 from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+R = TypeVar("R")
 
 
 class ThreadPool(ThreadPoolExecutor):
@@ -36,3 +38,23 @@ class ThreadPool(ThreadPoolExecutor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._is_closed = True
         super().shutdown(wait, cancel_futures=cancel_futures)
+
+
+def map_ahead(
+    function: Callable[[T], R], items: Iterable[T], threads: Executor, at_once: int
+) -> Generator[R]:
+    """Works like ``map``, with up to ``at_once`` calls in flight. If that is 1, the caller makes
+    them. No call is running or starts once the generator has ended, or was closed."""
+    if at_once == 1:
+        yield from map(function, items)
+        return
+    running = deque[Future[R]]()
+    try:
+        for item in items:
+            running.append(threads.submit(function, item))
+            if len(running) == at_once:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()
+    finally:
+        wait(running)

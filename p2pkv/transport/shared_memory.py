@@ -46,7 +46,7 @@ from p2pkv.protocol import payloads, wire
 from p2pkv.protocol.arena_layout import HEADER, HEADER_BYTES, MAGIC, ObjectState
 from p2pkv.protocol.buffers import OFF_GIL_MIN, copy
 from p2pkv.protocol.checksums import checksums_of
-from p2pkv.protocol.requests import Reply, Request, Source
+from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.scatter_gather import Parts, fill, flat, sizes_of
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.transport.persistent_mapping import PersistentMapping, read_behind
@@ -413,8 +413,6 @@ class SharedPut:
         self._checksums = [put.checksums[i] for i in self.made] if put.checksums else []
         self._statuses = bytearray(body.statuses or len(body.ids))
         self._in_place = request.in_place
-        self.unused: list[int] = []
-        """The ids of the allocations that the source has not filled. They must be aborted."""
         self._there = {i: min(n, 255) or 1 for i, n in enumerate(body.offsets) if not body.ids[i]}
         """Maps each item whose value already existed, and so needs no commit, to its replica
         count."""
@@ -432,19 +430,12 @@ class SharedPut:
     def run(self) -> None:
         assert isinstance(self._arena, SharedArena)
         if self._source is not None:
-            self._write_from(self._source)
+            self._source.write(self._arena, self.made, self.offsets)
             if self._sum:
                 self._checksums = self._arena.sums(self.offsets, self.sizes)
         else:
             sums = self._arena.write(self.offsets, self.sizes, self.pieces, self._sum)
             self._checksums = sums or self._checksums
-
-    def _write_from(self, source: Source) -> None:
-        count = source.write(self._arena, self.made, self.offsets)
-        self.unused = self.ids[count:]
-        for i in self.made[count:]:
-            self._statuses[i] = Status.CONFLICT
-        del self.made[count:], self.offsets[count:], self.ids[count:], self.sizes[count:]
 
     def commit(self) -> wire.Commit:
         """Returns the COMMIT that makes the values visible."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import os
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -37,12 +38,19 @@ from p2pkv.adapters.vllm.worker import (
     saves,
     warm_up,
     whole_loads,
-    whole_saves,
     worker,
 )
 from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
 from p2pkv.calls.operations.routing import ValuePlace
-from p2pkv.calls.tensors import arrays, cuda, device_buffers, direct_copies, gpu_arena, staging
+from p2pkv.calls.tensors import (
+    arrays,
+    cuda,
+    device_buffers,
+    direct_copies,
+    gpu_arena,
+    staging,
+    uniform_values,
+)
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.rdma.remote_memory import RemoteArena
@@ -50,7 +58,7 @@ from p2pkv.transport.rdma.routes import Route
 
 WAIT = re.compile(
     r"\b(_?wait|wait_for|wait_event|_waits\.pop|_sleep_until|order_loads|earlier\.on)\b"
-    r"|ynchronize|mark_and_wait"
+    r"|ynchronize"
 )
 STREAM, SIZE = 7, 4096
 
@@ -67,10 +75,6 @@ def cache(etcd: EtcdCluster) -> Iterator[Cache]:
 
 
 # -- checks of vLLM's worker
-
-
-def without_slices() -> Any:
-    return mock.patch.object(whole_saves, "SLICE_BATCHES_MAX", 1)
 
 
 def blocks_arrive_behind_the_engines_steps(way: str, cache: Cache) -> None:
@@ -92,7 +96,7 @@ def a_load_follows_the_zeros_of_a_woken_engine(cache: Cache) -> None:
 
 def blocks_arrive_in_batches(cache: Cache) -> None:
     """The values of other hosts reach a mirror through the client's own copies."""
-    with mock.patch.object(RegisteredPages, "has_mirrors", return_value=False), without_slices():
+    with mock.patch.object(RegisteredPages, "has_mirrors", return_value=False):
         blocks_arrive_behind_the_engines_steps("mirrored", cache)
 
 
@@ -124,8 +128,7 @@ def only_finite_blocks_are_saved(cache: Cache) -> None:
 
 def a_failed_save_leaves_no_copy_under_way(cache: Cache) -> None:
     with a_rank(cache) as rank, mock.patch.object(cache, "store", side_effect=MemoryError):
-        with without_slices():
-            rank.save()
+        rank.save()
         assert not rank.gpu.library.copying
 
 
@@ -176,6 +179,18 @@ def a_failed_call_leaves_no_copy_under_way(copy: str, cache: Cache) -> None:
             cache.client.batch_put_tensor(own)
             cache.client.batch_get_tensor(list(own), outs=list(own.values()))
         assert not gpu.library.copying
+
+
+def direct_calls_have_ended(count: int, cache: Cache) -> None:
+    """A lone array takes the path for uniform values, and several arrays take the general one."""
+    with FakeTorchGpu(gpu := FakeCuda()).installed():
+        data = {f"large{n}": np.frombuffer(os.urandom(256 << 10), np.uint8) for n in range(count)}
+        own = {key: gpu.protected(array.copy(), stream=STREAM) for key, array in data.items()}
+        cache.client.batch_put_tensor(own)
+        assert all(map(np.array_equal, cache.client.batch_get_tensor(list(own)), data.values()))
+        outs = [gpu.protected(np.zeros(256 << 10, np.uint8), stream=STREAM) for _ in own]
+        cache.client.batch_get_tensor(list(own), outs=outs)
+        assert all(map(np.array_equal, [out.host for out in outs], data.values()))
 
 
 def an_adapter_begins_behind_the_stream(cache: Cache) -> None:
@@ -229,13 +244,17 @@ OF_STAGING: list[Check] = [
 ]
 OF_DIRECT_COPIES: list[Check] = [
     an_adapter_begins_behind_the_stream,
+    partial(direct_calls_have_ended, 3),
+]
+OF_UNIFORM_VALUES: list[Check] = [
+    partial(direct_calls_have_ended, 1),
     a_value_that_is_freed_during_its_dma_is_a_miss,
     blocks_arrive_in_batches,
 ]
 CHECKS = {
     **dict.fromkeys((worker, loads, saves, batches, pages, whole_loads, finite_check), OF_WORKER),
     **dict.fromkeys((cuda, staging), OF_STAGING),
-    whole_saves: OF_WORKER,
+    uniform_values: OF_UNIFORM_VALUES,
     warm_up: [the_warm_up_keeps_what_the_engine_has_written],
     direct_copies: OF_DIRECT_COPIES,
 }
@@ -259,7 +278,7 @@ def all_waits() -> Iterator[Any]:
 
 
 def test_all_checks_pass_with_all_waits(cache: Cache) -> None:
-    for check in (*OF_WORKER, *OF_STAGING, *OF_DIRECT_COPIES, *CHECKS[warm_up]):
+    for check in (*OF_WORKER, *OF_STAGING, *OF_DIRECT_COPIES, *OF_UNIFORM_VALUES, *CHECKS[warm_up]):
         check(cache)
 
 

@@ -110,12 +110,17 @@ static int was_left(const p2pkv_client_connection *connection, int64_t now) {
  * large or needs a new reservation. */
 static int begin_put(struct call *call, struct subrequest *sub) {
     p2pkv_client_connection *connection = sub->connection;
+    if (call->fill)
+        sub->extents = 0; /* Only the CPU fills a reservation. */
     sub->put_method = p2pkv_client_put_method(connection, sub->bytes, sub->extents, sub->count);
+    if (call->fill && (sub->put_method != P2PKV_PUT_METHOD_ALLOC || !connection->arena ||
+                       may_move(call, connection) || call->routes->sums_puts))
+        return 0;
     int filled = sub->put_method == P2PKV_PUT_METHOD_FILL;
     sub->by_rdma = sub->put_method == P2PKV_PUT_METHOD_ALLOC && may_move(call, connection);
     /* ALLOC and COMMIT take two round trips. A call on an event loop (`sleep_ns` is 0) must not
      * block for them, so it leaves such a put to Python. */
-    int may_copy = connection->is_writable && call->routes->sleep_ns;
+    int may_copy = (connection->is_writable || call->fill) && call->routes->sleep_ns;
     sub->allocates = sub->by_rdma || (sub->put_method == P2PKV_PUT_METHOD_ALLOC && may_copy);
     int copies = filled || (sub->allocates && !sub->by_rdma);
     uint64_t *total = copies ? &call->copied : &call->sent;
@@ -245,7 +250,7 @@ static void sum_values(const struct subrequest *sub) {
 
 static void send_request(struct call *call, struct subrequest *sub) {
     if (sub->put_method == P2PKV_PUT_METHOD_FILL ||
-        (sub->kind == P2PKV_KIND_COMMIT && !sub->by_rdma))
+        (sub->kind == P2PKV_KIND_COMMIT && !sub->by_rdma && !call->fill))
         copy_to_arena(call, sub);
     else if ((sub->kind == P2PKV_KIND_PUT || sub->kind == P2PKV_KIND_COMMIT) &&
              call->routes->sums_puts)
@@ -331,6 +336,10 @@ static void commit_locally(struct call *call, struct subrequest *sub) {
         finish(sub);
         return;
     }
+    if (call->fill && !call->fill(call, sub)) {
+        call->fill_failed = 1;
+        return;
+    }
     call_write_commit(call, sub);
     send_request(call, sub);
 }
@@ -340,8 +349,10 @@ void call_ask(struct call *call) {
     if (call->kind != P2PKV_KIND_PUT)
         return;
     FOR_EACH_SUBREQUEST(sub, call)
-        if (sub->stage == MOVING && !sub->by_rdma)
+        if (sub->stage == MOVING && !sub->by_rdma && !call->fill_failed)
             commit_locally(call, sub);
+    if (call->fill_failed)
+        return;
     if (call->uses_rdma)
         call_write_values(call);
     FOR_EACH_SUBREQUEST(sub, call)

@@ -87,6 +87,11 @@ struct call {
     /* These MessagePack bytes are a put's options, or a read's request with an empty list of
      * keys. */
     struct iovec options;
+    /* This is set for a put whose values are on a GPU, so that its items have only their sizes. It
+     * writes the values to a node's allocations, and returns false if that failed. */
+    int (*fill)(struct call *, const struct subrequest *);
+    void *fill_context;
+    int fill_failed;
     int64_t began, until, deadline;
     uint64_t copied, sent;
     size_t count, subrequest_count, pieces;

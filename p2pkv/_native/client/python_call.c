@@ -14,6 +14,14 @@ enum { ROUTES, KIND, KEYS, BUFFERS, RANGES, POOLS, OPTIONS, REQUEST, WAIT_NS, AR
 /* calls/drivers/fast_path.py adds this bit to a put's message kind if each value may be a list of
  * buffers. */
 enum { IN_PARTS = 1 << 8 };
+/* With this bit, a put's values are on a GPU. Its buffers are a pair: the size of each value, and a
+ * function that writes them (`fill_from_gpu`). */
+enum { FROM_GPU = 1 << 9 };
+
+struct gpu_values {
+    PyObject *write;
+    PyThreadState *state;
+};
 
 /* This is the object that a get creates for one value if the caller gave no buffer, together
  * with its memory. */
@@ -61,13 +69,24 @@ static int take_buffers(struct call *call, struct p2pkv_memory *memory, PyObject
     return 1;
 }
 
+static int take_gpu_values(struct call *call, PyObject *pair) {
+    struct gpu_values *values = call->fill_context;
+    if ((values->write = PyTuple_GetItem(pair, 1)) == NULL)
+        return 0;
+    uint64_t size = PyLong_AsUnsignedLongLong(PyTuple_GetItem(pair, 0));
+    for (size_t i = 0; i < call->count; i++)
+        call->items[i].value.bytes = size;
+    return size <= call->routes->value_bytes_max;
+}
+
 /* Converts the call's buffers, ranges and keys. Keys come last because they are borrowed pointers:
  * converting the other arguments can run Python code, which could free a key before it is copied
  * into a request. */
 static int take_items(struct call *call, struct made *made, struct p2pkv_memory *memory,
                       PyObject *const *args) {
     int allocates = p2pkv_is_allocator(args[BUFFERS]);
-    if (!allocates && !take_buffers(call, memory, args[BUFFERS]))
+    if (call->fill ? !take_gpu_values(call, args[BUFFERS])
+                   : !allocates && !take_buffers(call, memory, args[BUFFERS]))
         return 0;
     for (size_t i = 0; allocates && i < call->count; i++)
         call->items[i].value =
@@ -85,6 +104,29 @@ static int take_items(struct call *call, struct made *made, struct p2pkv_memory 
 
 static enum stage stage_of(const struct item *item) {
     return item->settled ? ANSWERED : item->subrequest ? item->subrequest->stage : UNSENT;
+}
+
+/* Takes the GIL, and calls `write(member, allocations)`. The bytes `allocations` have two int64 for
+ * each value: its position in the call, and its offset in the node's arena. */
+static int fill_from_gpu(struct call *call, const struct subrequest *sub) {
+    struct gpu_values *values = call->fill_context;
+    PyEval_RestoreThread(values->state);
+    PyObject *member = PyLong_FromSsize_t(sub->member), *result = NULL;
+    PyObject *allocations = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)sub->count * 16);
+    if (member != NULL && allocations != NULL) {
+        char *at = PyBytes_AsString(allocations);
+        for (size_t i = 0; i < sub->count; i++) {
+            int64_t pair[] = {sub->items[i] - call->items, (int64_t)sub->items[i]->offset};
+            at = mempcpy(at, pair, sizeof pair);
+        }
+        result = PyObject_CallFunctionObjArgs(values->write, member, allocations, NULL);
+    }
+    int is_written = result != NULL;
+    Py_XDECREF(result);
+    Py_XDECREF(allocations);
+    Py_XDECREF(member);
+    PyEval_SaveThread();
+    return is_written;
 }
 
 static int make_values(struct call *call, struct made *made, struct p2pkv_memory *memory,
@@ -126,13 +168,19 @@ static void receive_and_take_gil(struct call *call, PyThreadState *state) {
 
 /* Runs the call with the GIL released. If the caller gave no buffers, the GIL is reacquired once
  * the values' sizes are known, to allocate the result objects. Returns false with an exception set
- * if that allocation fails. */
+ * if that allocation fails, or if values could not be copied from a GPU. */
 static int run(struct call *call, struct made *made, struct p2pkv_memory *memory,
                PyObject *buffers) {
     int has_buffers = !p2pkv_is_allocator(buffers);
     PyThreadState *state = PyEval_SaveThread();
     int pulls = call->uses_rdma && call->kind == P2PKV_KIND_GET;
+    if (call->fill)
+        ((struct gpu_values *)call->fill_context)->state = state;
     call_ask(call);
+    if (call->fill_failed) {
+        PyEval_RestoreThread(state);
+        return 0;
+    }
     if (has_buffers && (call_place(call) || pulls)) {
         receive_and_take_gil(call, state);
         return 1;
@@ -250,9 +298,12 @@ P2PKV_EXPORT PyObject *p2pkv_client_call(PyObject *self, PyObject *const *args, 
     if (count != ARGUMENTS)
         return PyErr_Format(PyExc_TypeError, "%zd arguments, not %d", count, ARGUMENTS);
     int kind = (int)PyLong_AsLong(args[KIND]);
+    struct gpu_values gpu_values;
     struct call call = {
         .routes = PyLong_AsVoidPtr(args[ROUTES]),
-        .kind = kind & ~IN_PARTS,
+        .kind = kind & ~(IN_PARTS | FROM_GPU),
+        .fill = kind & FROM_GPU ? fill_from_gpu : NULL,
+        .fill_context = &gpu_values,
         .has_ranges = args[RANGES] != Py_None,
         .count = (size_t)PyList_Size(args[KEYS]),
         .request = PyLong_AsUnsignedLongLong(args[REQUEST]),

@@ -51,7 +51,6 @@ from p2pkv.client_access import ClientAccess
 from p2pkv.config import CacheConfig
 from p2pkv.errors import DeadlineExceeded, InvalidArgument, OutOfRange, P2PKVError, Unreachable
 from p2pkv.host.finalizers import defer_if_on_own_thread, run_in_background, watch
-from p2pkv.protocol.requests import Source
 from p2pkv.protocol.wire import COST_US_MAX
 
 log = logs.logger(__name__)
@@ -811,32 +810,6 @@ def _arrived(outcomes: Sequence[Any]) -> tuple[list[int], int]:
 def _check_pairs(name: str, values: Sequence[Any], keys: Sequence[Key]) -> None:
     if len(values) != len(keys):
         raise InvalidArgument(f"{name}: {len(values)} for {len(keys)} keys")
-
-
-def store_slice(
-    cache: Cache,
-    keys: Sequence[Key],
-    size: int,
-    source: Source,
-    ttl: float | None,
-    cost: float | None,
-    timeout: float,
-    count_final: Callable[[list[Any]], int],
-) -> list[Any]:
-    """Puts write-once values of ``size`` bytes each, which ``source`` writes to a local node.
-
-    Each outcome is the number of copies, an error, or None. None means that the value could not be
-    written directly into node memory, and must be saved with ``Cache.store`` instead. Only the
-    first ``count_final(outcomes)`` outcomes are counted in the metrics and returned, since the
-    caller saves the other values again. This is not a method, to keep it out of the public API.
-    """
-    cost, put = cache._cost_of(keys, size * len(keys), cost), cache._access.put_slice
-    outcomes = cache.ask(
-        keys, lambda i: put(_of(keys, i), size, source.part(i), ttl, cost, timeout)
-    )
-    del outcomes[count_final(outcomes) :]
-    cache._note_stored(keys[: len(outcomes)], outcomes, ttl)
-    return outcomes
 
 
 def _of(values: Sequence[Any], items: Sequence[int]) -> list[Any]:

@@ -137,11 +137,9 @@ class BlockingChannel(Channel):
                 poll(look_ns)
             if countdown.left:
                 self._catch_up(exchange.deadline_ns)
-                untimed_ns = sum(each.source.untimed_ns for each in requests if each.source)
                 if exchange.connects_first:
                     spent_ns = self._connecting_ns(calls, began, submitted)
-                    untimed_ns += min(spent_ns, CONNECTING_MAX_NS)
-                timeouts.postpone(exchange.deadline_ns + untimed_ns)
+                    timeouts.postpone(exchange.deadline_ns + min(spent_ns, CONNECTING_MAX_NS))
                 self.look(calls, timeouts)
         self.compare(calls, exchange.hedge)
         return outcomes(calls)

@@ -19,7 +19,7 @@ from typing import Any
 import zmq
 
 from p2pkv.calls.drivers.data_connection import DataConnection
-from p2pkv.calls.drivers.fast_path import GET, Buffers, NativeRoutes, Outcome, native_call
+from p2pkv.calls.drivers.fast_path import GET, PUT_FROM_GPU, NativeRoutes, Outcome, native_call
 from p2pkv.calls.drivers.idle_connections import PeerUse
 from p2pkv.calls.drivers.in_flight import LATE, Call, Timeouts
 from p2pkv.calls.drivers.peer import NodePeer
@@ -159,7 +159,7 @@ class Channel:
         self,
         kind: int,
         keys: list[Any],
-        buffers: Buffers,
+        buffers: Any,
         ranges: list[Any] | None,
         options: bytes,
         wait_ns: int,
@@ -179,6 +179,8 @@ class Channel:
             routes.compare_notes(self.router)
         number = self.session.used = self.session.used + routes.numbers
         pools = self.router.memory.pools
+        if kind == PUT_FROM_GPU:
+            buffers = routes.for_native(buffers)
         outcome = native_call(
             routes.address, kind, keys, buffers, ranges, pools, options, number, wait_ns
         )

@@ -35,13 +35,16 @@ from p2pkv.config import ClientConfig, Limits
 from p2pkv.protocol.checksums import READING
 from p2pkv.protocol.requests import PartialResult, Peer
 from p2pkv.protocol.wire import Checksums, Exists, Get, Kind, PutOptions
+from p2pkv.transport.shared_memory import SharedArena
 
 GET, PUT, EXISTS, MATCH = int(Kind.GET), int(Kind.PUT), int(Kind.EXISTS), int(Kind.MATCH)
 DELETE: Final = int(Kind.DELETE)
 TTL: Final = int(Kind.TTL)
 PUT_PARTS: Final = PUT | 1 << 8
 """A put whose values may be sequences of parts. ``client/python_call.c`` knows this bit."""
-WRITES: Final = frozenset({PUT, PUT_PARTS, *map(int, CHANGES.values())})
+PUT_FROM_GPU: Final = PUT | 1 << 9
+"""A put whose buffers are ``GpuValues``. That file knows this bit too."""
+WRITES: Final = frozenset({PUT, PUT_PARTS, PUT_FROM_GPU, *map(int, CHANGES.values())})
 
 TIME_PARTS: Final = 4
 """The native call may use the call's timeout divided by this number."""
@@ -60,7 +63,10 @@ completed partly, or None if it did nothing."""
 Buffers = list[Any] | Make | None
 """The buffers for a call's values. A get may instead pass an allocator function, or None to receive
 new ``bytes`` objects."""
-Ask = Callable[[int, list[Any], Buffers, list[Any] | None, bytes, int], Outcome]
+GpuValues = tuple[int, Callable[[SharedArena, bytes], None]]
+"""The size of each value, and a function that copies some of them to their allocations in a local
+node's memory (see ``UniformValues.write``)."""
+Ask = Callable[[int, list[Any], Any, list[Any] | None, bytes, int], Outcome]
 """Runs ``Channel.call_directly`` on a channel that is free."""
 Queue = Callable[[int, Any, Buffers, PutOptions | None, int], PartialResult | None]
 """The type of ``Coalescer.queue``, through which the asyncio client batches simple single-key
@@ -130,6 +136,16 @@ class FastPath:
         if self._abandoned or self._router.silent:
             return None
         return self._request(kind, keys, values, None, _pack(options), wait_ns)
+
+    def put_from_gpu(
+        self, keys: list[bytes], values: GpuValues, options: PutOptions, timeout: Seconds | None
+    ) -> Outcome:
+        """Begins a put like ``put``, for distinct keys that have their tenant's prefix. It leaves
+        the keys of other hosts, and all keys on an event loop."""
+        if self._abandoned or self._router.silent:
+            return None
+        wait_ns = self._wait_ns if timeout is None else _wait_ns(timeout)
+        return self._request(PUT_FROM_GPU, keys, values, None, _pack(options), wait_ns)
 
     def change(self, body: Change, keys: list[Any], timeout: Seconds | None) -> Outcome:
         """Begins a DELETE, EXPIRE, PIN or UNPIN, under the conditions of ``put``. A result is True
@@ -310,6 +326,16 @@ class NativeRoutes:
         }
         self._native = ffi.new("p2pkv_client_routes *", self._fields)
         self.address = int(ffi.cast("uintptr_t", self._native))
+
+    def for_native(self, values: GpuValues) -> tuple[int, Callable[[int, bytes], None]]:
+        """Adapts the function to native calls, which name a node by its position in the ring."""
+        size, write = values
+
+        def write_to_member(member: int, allocations: bytes) -> None:
+            connection: Any = self._connections[member]
+            write(connection.transfers.arena, allocations)
+
+        return size, write_to_member
 
     def compare_notes(self, router: Router) -> None:
         """Synchronizes the hedging state with native code.

@@ -248,7 +248,8 @@ class NodePeer:
             call.answer(Lost(f"{self._to}: {why}"))
             return True
         # The WELCOME says whether the node has UCX or shared memory.
-        if (self._wanted == "ucx" or call.request.in_place) and self.link.welcome is None:
+        wants_memory = call.request.in_place or call.request.source is not None
+        if (self._wanted == "ucx" or wants_memory) and self.link.welcome is None:
             return False
         if call.request.in_place:
             call.answer(DECLINED)

@@ -122,6 +122,10 @@ class LocalIndexes:
             return [None] * len(keys)
         return reader.get(keys, self.bytes_max, targets, None, pools, threads)[0]
 
+    def memories(self) -> list[SharedArena]:
+        with self._lock:
+            return list(self._arenas.values())
+
     def memory_of(self, peer: Peer) -> SharedArena | None:
         """Returns the memory of a node whose index is being read, and otherwise None."""
         arena = self._arenas.get(peer)

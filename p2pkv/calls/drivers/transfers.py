@@ -3,10 +3,10 @@
 A put works in one of two ways. Either its bytes follow the message, or the client reserves, fills
 and commits node memory. That memory is either a *reservation*, which the node has set aside for the
 connection's next put (the messages RESERVE and FILLED), or is allocated for this put alone (ALLOC
-and COMMIT). ``_native/client/put_method.c`` makes the choice. Puts of values larger than a message,
-and those of ``Operations.put_slice``, are marked ``in_place``. They must write directly into node
-memory, so no message size limit applies. If the node's memory cannot be written directly, such a
-put is declined, and its caller sends the bytes in messages instead.
+and COMMIT). ``_native/client/put_method.c`` makes the choice. Puts of values larger than a message
+are marked ``in_place``. They must write directly into node memory, so no message size limit
+applies. If the node's memory cannot be written directly, such a put is declined, and its caller
+sends the bytes in messages instead.
 
 The message that makes the values visible carries the put's own request number. The node uses that
 number to deduplicate retried writes, but remembers only recent numbers, so the client assigns it as
@@ -142,8 +142,6 @@ class Transfers:
         filled = yield from self._fill(carrier, call, reply.body)
         if filled is None:
             return call.outcome if call.ended else (yield from _send(request))
-        if filled.unused:
-            carrier.notify(Kind.ABORT, wire.Abort(filled.unused))
         if not filled.made:
             return filled.reply()
         if call.ended:

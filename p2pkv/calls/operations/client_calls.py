@@ -232,7 +232,7 @@ class Operations:
         table = self.router.table
         if table is None or self.router.silent:
             return [None] * len(keys)
-        owners = [table.owners[bucket] for bucket in ring.buckets_of(keys, table.bucket_count)]
+        owners = list(map(table.owners.__getitem__, ring.buckets_of(keys, table.bucket_count)))
         found = {i: find(table.members[i]) for i in set(owners) if i >= 0}
         return list(map(found.get, owners))
 
@@ -520,30 +520,18 @@ class Operations:
         source: Source,
         options: PutOptions,
         timeout: Seconds | None = None,
+        begun: PartialResult | None = None,
     ) -> Operation[list[int | None]]:
         """Puts values from outside host memory. A result of None means that the caller must copy
         that value to host memory and put it again."""
-        ctx = self.context(timeout)
+        ctx = self.context(timeout, begun)
         buckets = yield from self._buckets(ctx, keys)
         op = PutFromSource(keys, buckets, sizes, source, options, self._writing)
-        for i in (yield from _put_small(ctx, op, range(len(keys)))):
+        left = range(len(keys)) if begun is None else begun.left
+        for i in (yield from _put_small(ctx, op, left, begun)):
             yield from self._large_puts.run(ctx, buckets[i], _put_in_place(ctx, op, [i]), sizes[i])
         yield from name_obstacles(ctx, op, op.sizes)
         return all_of(op.results)
-
-    def put_slice(
-        self, keys: list[bytes], size: int, source: Source, options: PutOptions, timeout: Seconds
-    ) -> Operation[list[Any]]:
-        """Puts write-once values of one size with one allocation and one commit on each node.
-
-        Each result is a replica count, an error, or None if the value could not be written directly
-        into node memory and needs an ordinary put.
-        """
-        ctx = self.context(timeout)
-        buckets = yield from self._buckets(ctx, keys)
-        op = PutFromSource(keys, buckets, [size] * len(keys), source, options, self._writing)
-        yield from _put_in_place(ctx, op, range(len(keys)))
-        return op.results
 
     def _put(
         self,

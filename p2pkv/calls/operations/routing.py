@@ -276,6 +276,9 @@ class Reads(Protocol):
         """Copies local values into targets. Returns each size, or None for a value that was not
         copied."""
 
+    def memories(self) -> list[Any]:
+        """Returns the memory of each node whose index is mapped."""
+
     def memory_of(self, peer: Peer) -> Any:
         """Returns the mapped memory of a node on this host, or None for any other node."""
 

@@ -39,6 +39,10 @@ _USES_HOST_ADDRESSES = 91
 ``cuMemcpyBatchAsync`` leaves the CUDA context unusable.
 """
 _RELAXED_CAPTURE = 2
+_QUICK = frozenset(
+    ("cuCtxPushCurrent_v2", "cuCtxPopCurrent_v2", "cuThreadExchangeStreamCaptureMode")
+)
+"""These calls only change the state of their thread."""
 _BATCH_MIN = 4
 """The minimum number of copies for which ``cuMemcpyBatchAsync`` is used."""
 _BATCH_MAX = 8192
@@ -126,6 +130,8 @@ class CudaDriver:
             self._cuda = ctypes.CDLL(library) if isinstance(library, str) else library
         except OSError as e:
             raise ConfigError(f"a tensor on a GPU needs NVIDIA's driver: {e}") from None
+        self._quick = ctypes.PyDLL(library) if isinstance(library, str) else library
+        """Calls through this keep the GIL, which another thread could otherwise hold for long."""
         self._contexts: dict[int, int] = {}
         self._beside_legacy: dict[int, int] = {}
         """Per GPU, the stream that replaces the legacy default stream for batched copies."""
@@ -315,7 +321,7 @@ class CudaDriver:
         return self._contexts[device]
 
     def _call(self, name: str, *arguments: Any) -> None:
-        if error := getattr(self._cuda, name)(*arguments):
+        if error := getattr(self._quick if name in _QUICK else self._cuda, name)(*arguments):
             self._check(name, error)
 
     def _check(self, name: str, error: int) -> None:
@@ -333,6 +339,13 @@ def for_any_thread(stream: int) -> int:
     replaces it, which synchronizes with all per-thread streams.
     """
     return LEGACY_STREAM if stream == PER_THREAD_STREAM else stream
+
+
+def runs_of(hosts: Any, addresses: Any, size: int) -> Runs:
+    """Returns copies of ``size`` bytes each, between these two numpy arrays of addresses."""
+    runs = hosts.repeat(3).reshape(-1, 3)
+    runs[:, 1], runs[:, 2] = addresses, size
+    return runs
 
 
 def _columns(runs: Runs) -> tuple[array[int], array[int], array[int]]:

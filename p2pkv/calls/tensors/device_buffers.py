@@ -103,6 +103,15 @@ class DeviceBuffers:
                 )
         return found
 
+    def uniform_places(self) -> tuple[Any, Stream] | None:
+        """Returns each value's address and their stream, if all are single pieces of one size on
+        one GPU stream."""
+        if len(self._lengths) != len(self.sizes) or len(set(self.sizes)) > 1 or not self.sizes[0]:
+            return None
+        stream = self.streams[self._owners[0]]
+        is_alike = stream != ON_HOST and (self._owners == self._owners[0]).all()
+        return (self._addresses, stream) if is_alike else None
+
     def within(self, pools: Sequence[DevicePool]) -> list[bool]:
         """Returns for each value whether all its pieces on GPUs are in these pools."""
         np = arrays.numpy()
@@ -236,7 +245,9 @@ def of_parts(
     """
     np, pools = arrays.numpy(), memory.device_pools
     parts: list[Any] = []
-    if blocks := _places_of_blocks(values, np):
+    if set(map(type, values)) == {tuple} and (numbers := _pairs(values)):
+        counts, places = [1] * len(values), np.frombuffer(numbers, np.int64).reshape(-1, 2)
+    elif blocks := _places_of_blocks(values, np):
         counts, places = blocks
     else:
         lists: list[Sequence[Any]] = []
@@ -277,7 +288,7 @@ def of_parts(
         places[i] = address_of(view) if len(view) else 0, len(view)
     buffers = DeviceBuffers(counts, places, found, streams, (pools, views))
     first = 0
-    for item, count in enumerate(counts):
+    for item, count in enumerate(counts if views or 0 in counts else ()):
         own = range(first, first + count)
         first += count
         # A value may have a part for each layer, so these loops stay in C.
@@ -308,11 +319,18 @@ def _places_of_blocks(values: Sequence[Any], np: Any) -> tuple[list[int], Any] |
 
 def _numbers(parts: list[Any], kinds: set[type]) -> array[int]:
     """Returns a flat array of the parts' (address, length) pairs, with zeros for buffers."""
-    if len(kinds) == 1 and set(map(len, parts)) == {2}:
-        with suppress(TypeError, OverflowError):
-            return array("q", list(chain.from_iterable(parts)))
+    if len(kinds) == 1 and (numbers := _pairs(parts)):
+        return numbers
     pairs = [p if is_place(p) and max(map(abs, p)) < _NUMBER_MAX else (0, 0) for p in parts]
     return array("q", chain.from_iterable(pairs))
+
+
+def _pairs(parts: Sequence[Any]) -> array[int] | None:
+    """Returns the same for tuples that all are pairs of numbers, and otherwise None."""
+    if set(map(len, parts)) == {2}:
+        with suppress(TypeError, OverflowError):
+            return array("q", list(chain.from_iterable(parts)))
+    return None
 
 
 def _pools_of(addresses: Any, lengths: Any, pools: Sequence[DevicePool], np: Any) -> Any:

@@ -8,19 +8,22 @@ result back unchanged, and the asyncio client awaits it first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Container, Generator, Sequence
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from p2pkv.calls.drivers.fast_path import FastPath
 from p2pkv.calls.operations.arguments import check_value_size, encode_ranges, nanoseconds
 from p2pkv.calls.operations.batches import NOT_LOCATED
 from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.routing import ValuePlace
-from p2pkv.calls.tensors import gpu_arena
+from p2pkv.calls.tensors import gpu_arena, uniform_values
 from p2pkv.calls.tensors.device_buffers import DeviceBuffers
 from p2pkv.calls.tensors.direct_copies import DeviceValues, Wanted, direct_puts, fetch, is_usable
 from p2pkv.calls.tensors.staging import BufferDownloads, Uploads
+from p2pkv.calls.tensors.uniform_values import UniformValues
 from p2pkv.clock import MILLISECOND_NS, SECOND_NS, Seconds
 from p2pkv.errors import BatchError, ClosedClient, InvalidArgument
 from p2pkv.protocol.wire import Get, PutOptions
@@ -42,6 +45,7 @@ class StepClient(Protocol):
 
     _ops: Operations
     _driver: Any
+    _direct: FastPath
 
     def _put_parts(
         self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None
@@ -110,7 +114,7 @@ def reaches_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
     by_rdma = len(memory.rdma_device_pools()) == len(memory.device_pools)
     memories = _memories(ops, keys, [by_rdma] * len(keys))
     usable = set(filter(is_usable, set(memories) - {None}))
-    return [each in usable for each in memories]
+    return list(map(usable.__contains__, memories))
 
 
 def reads_directly(ops: Operations, keys: list[bytes]) -> list[bool]:
@@ -149,36 +153,98 @@ def _memories(ops: Operations, keys: list[bytes], by_rdma: list[bool]) -> list[A
 def put(
     client: StepClient,
     keys: list[bytes],
-    buffers: DeviceBuffers,
+    values: DeviceBuffers | UniformValues,
     options: PutOptions,
     timeout: Callable[[], Seconds | None],
 ) -> Steps[list[Any]]:
     """Puts values directly, or else staged. Returns each key's stored copy count or error."""
+    results: list[Any] = [None] * len(keys)
+    try:
+        if isinstance(values, UniformValues):
+            yield from _put_natively(client, keys, values, options, timeout, results)
+            if None not in results:
+                return results
+            values = values.buffers()
+        yield from _put_directly(client, keys, values, options, timeout, results)
+        if None in results:
+            yield from _put_staged(client, keys, values, options, timeout, results)
+    except ClosedClient as e:
+        if results.count(None) < len(keys):  # Earlier values were written.
+            e.may_have_taken_effect = True
+        raise
+    return results
+
+
+# Each of the following functions puts some of the values whose ``results`` are still None.
+
+
+def _put_natively(
+    client: StepClient,
+    keys: list[bytes],
+    values: UniformValues,
+    options: PutOptions,
+    timeout: Callable[[], Seconds | None],
+    results: list[Any],
+) -> Steps[None]:
+    """Lets native calls exchange the messages with local nodes, a full message at a time."""
+    ops, size = client._ops, values.value_bytes
+    memories = ops.router.published.memories() if ops.router.published else ()
+    if not (memories and all(map(is_usable, memories))) or len(set(keys)) < len(keys):
+        return
+    count = max(1, min(ops.limits.batch_keys_max, ops.limits.message_bytes_max // size))
+    for first in range(0, len(keys), count):
+        some, timeout_s = keys[first : first + count], timeout()
+        write = partial(values.write, first)
+        done = client._direct.put_from_gpu(some, (size, write), options, timeout_s)
+        if done is None:
+            return
+        if not isinstance(done, list):
+            items, done.left = range(first, first + len(some)), ()
+            source = DeviceValues(values.buffers(), items, [False] * len(keys))
+            rest = ops.batch_put_source(some, source.sizes, source, options, timeout_s, done)
+            done = yield from outcomes(client._driver.finish, done, rest)
+        results[first : first + count] = done
+
+
+def _put_directly(
+    client: StepClient,
+    keys: list[bytes],
+    buffers: DeviceBuffers,
+    options: PutOptions,
+    timeout: Callable[[], Seconds | None],
+    results: list[Any],
+) -> Steps[None]:
     ops = client._ops
-    results: dict[int, Any] = {}
     by_rdma = _reachable_by_rdma(ops, buffers)
     direct = direct_puts(buffers, keys, _memories(ops, keys, by_rdma))
-    if direct:
+    if direct := [i for i in direct if results[i] is None]:
         source, names = DeviceValues(buffers, direct, by_rdma), [keys[i] for i in direct]
         operation = ops.batch_put_source(names, source.sizes, source, options, timeout())
         copies = yield from outcomes(client._driver.run, operation)
-        results = {i: n for i, n in zip(direct, copies, strict=True) if n is not None}
-    if len(results) < len(keys):
-        uploads = Uploads(
-            buffers, [i for i in range(len(keys)) if i not in results], ops.memory.rdma_register
-        )
-        try:
-            while (group := (yield client._block(uploads.next))) is not None:
-                items, values = group
-                names = ops.given_keys([keys[i] for i in items])
-                copies = yield from outcomes(client._put_parts, names, values, options, timeout())
-                results.update(zip(items, copies, strict=True))
-        except BaseException as e:
-            uploads.abandon()
-            if results and isinstance(e, ClosedClient):  # Earlier groups were written.
-                e.may_have_taken_effect = True
-            raise
-    return [results[i] for i in range(len(keys))]
+        for i, result in zip(direct, copies, strict=True):
+            results[i] = result
+
+
+def _put_staged(
+    client: StepClient,
+    keys: list[bytes],
+    buffers: DeviceBuffers,
+    options: PutOptions,
+    timeout: Callable[[], Seconds | None],
+    results: list[Any],
+) -> Steps[None]:
+    ops, left = client._ops, [i for i, result in enumerate(results) if result is None]
+    uploads = Uploads(buffers, left, ops.memory.rdma_register)
+    try:
+        while (group := (yield client._block(uploads.next))) is not None:
+            items, values = group
+            names = ops.given_keys([keys[i] for i in items])
+            copies = yield from outcomes(client._put_parts, names, values, options, timeout())
+            for i, result in zip(items, copies, strict=True):
+                results[i] = result
+    except BaseException:
+        uploads.abandon()
+        raise
 
 
 def put_parts(
@@ -194,7 +260,8 @@ def put_parts(
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"values: {len(buffers.sizes)} for {len(keys)} keys")
     check_value_size(max(buffers.sizes), ops.limits)
-    return put(client, encoded, buffers, options, TimeLeft(ops, timeout).timeout)
+    values = uniform_values.of_buffers(buffers) or buffers
+    return put(client, encoded, values, options, TimeLeft(ops, timeout).timeout)
 
 
 # --- getting
@@ -211,12 +278,14 @@ def get_directly(
     time: TimeLeft,
     spans: Sequence[Span] | None = None,
     exact: bool = False,
+    skipped: Container[int] = (),
 ) -> Steps[list[Any]]:
     """Copies local values, found at ``places``, by DMA, and remote values by GPUDirect RDMA.
 
     Returns for each key the bytes copied, None for a miss, an error, or STAGED if the caller must
     fetch it through pinned memory. That includes a value that is too large for its target, too
-    short for its span or, with ``exact``, not exactly its target's size.
+    short for its span or, with ``exact``, not exactly its target's size. No node is asked for the
+    keys at the indices ``skipped``.
     """
     ops = client._ops
     results: list[Any] = [STAGED] * len(keys)
@@ -225,7 +294,7 @@ def get_directly(
         rows = zip(ops.routes(keys), by_rdma, buffers.sizes, strict=True)
         remote = []
         for i, (route, reachable, size) in enumerate(rows):
-            if i in found or i in buffers.on_host:
+            if i in found or i in buffers.on_host or i in skipped:
                 continue
             if route and reachable and size >= LOCATE_MIN:
                 remote.append(i)
@@ -250,6 +319,21 @@ def get_directly(
     return results
 
 
+def _get_uniform(
+    client: StepClient, keys: list[bytes], values: UniformValues, time: TimeLeft
+) -> Steps[list[Any]]:
+    """Works like ``get_directly``, to which it leaves what is not local or has another size."""
+    ops = client._ops
+    if not (left := (yield client._block(values.read, ops, keys))):
+        return [values.size] * len(keys)
+    places: list[ValuePlace | None] = [None] * len(keys)
+    for i, place in zip(left, ops.places([keys[i] for i in left]), strict=True):
+        places[i] = place
+    done = set(range(len(keys))).difference(left)
+    rest = yield from get_directly(client, keys, places, values.buffers(), time, skipped=done)
+    return [values.size if i in done else result for i, result in enumerate(rest)]
+
+
 def get_parts(
     client: StepClient,
     keys: list[Any],
@@ -264,7 +348,10 @@ def get_parts(
     if len(buffers.sizes) != len(keys):
         raise InvalidArgument(f"buffers: {len(buffers.sizes)} for {len(keys)} keys")
     spans = None if ranges is None else list(zip(*encode_ranges(ranges, len(keys)), strict=True))
-    results = yield from get_directly(client, keys, ops.places(keys), buffers, time, spans)
+    if spans is None and (values := uniform_values.of_buffers(buffers)):
+        results = yield from _get_uniform(client, keys, values, time)
+    else:
+        results = yield from get_directly(client, keys, ops.places(keys), buffers, time, spans)
     if not (left := [i for i, result in enumerate(results) if result is STAGED]):
         return results
     downloads = BufferDownloads(buffers, left, ops.limits.value_bytes_max, ops.memory.rdma_register)

@@ -8,7 +8,8 @@ that cannot be copied directly go through pinned host memory (``staging.py``).
 
 A DMA is queued on the caller's stream. A NIC is unaware of streams, so the thread waits for the
 stream before it posts an RDMA transfer. If a put fails, the DMA copies that it started finish
-before the allocation is released. An RDMA write may still be in flight then, so the node delays the
+before the allocation is released. Until then the node does not reuse it, even after its deadline.
+An RDMA write may still be in flight then, so the node delays the
 reuse of that memory (``server/requests/quarantine.py``).
 """
 
@@ -56,8 +57,6 @@ class DeviceValues:
     ``by_rdma`` has a flag per value of ``buffers``: whether its GPU memory is registered for RDMA.
     """
 
-    untimed_ns = 0
-
     def __init__(
         self,
         buffers: DeviceBuffers,
@@ -85,7 +84,7 @@ class DeviceValues:
 
     def write(
         self, memory: SharedArena | RemoteArena, made: Sequence[int], offsets: Sequence[int]
-    ) -> int:
+    ) -> None:
         items, sizes = [self._items[i] for i in made], [self.sizes[i] for i in made]
         if isinstance(memory, RemoteArena):
             if all(self._by_rdma[item] for item in items):
@@ -93,16 +92,15 @@ class DeviceValues:
             else:  # The key's bucket has moved to another host since the put began.
                 values = self.staged()
                 memory.write(offsets, sizes, [values[i] for i in made])
-            return len(made)
+            return
         reached = gpu_arena.of(memory)
         if not reached.reach(zip(offsets, sizes, strict=True), self._buffers.device):
             values = self.staged()
             memory.write(offsets, sizes, [values[i] for i in made], False)
-            return len(made)
+            return
         runs = self._buffers.runs(items, [reached.address + at for at in offsets], sizes)
         with self._copying() as copies:
             start_copies(runs, False, copies, reached.cut)
-        return len(made)
 
     def _write_remotely(self, memory: RemoteArena, runs: dict[Stream, Runs]) -> None:
         with self._copying() as earlier:

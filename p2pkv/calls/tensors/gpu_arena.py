@@ -29,12 +29,15 @@ import os
 import threading
 import time
 import weakref
+from array import array
+from bisect import insort
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from random import SystemRandom
 from tempfile import TemporaryFile
 from typing import Any, Protocol
 
+from p2pkv._native.library import builtin
 from p2pkv.calls.tensors import arrays, cuda
 from p2pkv.calls.tensors.cuda import GpuDriver, Runs
 from p2pkv.errors import DeviceError
@@ -53,6 +56,7 @@ RETRY_FIRST_S, RETRY_LAST_S = 5.0, 600.0
 TRIAL_BYTES = 2 << 20
 _MADV_POPULATE_WRITE = 23
 _madvise = ctypes.CDLL(None).madvise
+_cut_copies = builtin("p2pkv_cut_copies")
 
 
 class Mapped(Protocol):
@@ -119,8 +123,9 @@ class GpuArena:
         """By chunk, the offset up to which it is registered."""
         self._parts: dict[int, Callable[[], None]] = {}
         """By start offset, the function that undoes each registration."""
-        self.starts = arrays.numpy().array([0, 1 << 62])
-        """The sorted start addresses of the registrations, with a sentinel at each end."""
+        self._windows: dict[int, Any] = {}
+        self._starts = b""
+        """The sorted start addresses of the registrations, as 64-bit numbers."""
 
     @property
     def _must_wait(self) -> bool:
@@ -170,6 +175,27 @@ class GpuArena:
                 for chunk, end in sorted(wanted.items())
             )
 
+    def reach_all(self, offsets: Any, size: int, device: int) -> bool:
+        """Works like ``reach``, for ``size`` bytes at each offset in a numpy array."""
+        if self.covered == self.size:
+            return True
+        if len(offsets) > 2:  # Of the ranges that begin in a chunk, only the last one matters.
+            offsets = arrays.numpy().sort(offsets)
+            chunks = offsets // CHUNK_BYTES
+            offsets = offsets[[*(chunks[1:] != chunks[:-1]).nonzero()[0], -1]]
+        return self.reach([(offset, size) for offset in offsets.tolist()], device)
+
+    def windows(self, size: int) -> Any:
+        """Returns a numpy array whose item ``i`` is the ``size`` bytes at offset ``i``.
+
+        It uses the registered mapping, whose pages are prefaulted, and does not keep that alive.
+        """
+        if (windows := self._windows.get(size)) is None:
+            memory = (ctypes.c_char * self.size).from_address(self.address)
+            windows = arrays.numpy().ndarray(self.size - size + 1, f"V{size}", memory, 0, (1,))
+            self._windows[size] = windows
+        return windows
+
     def _register(self, chunk: int, needed: int, device: int, limit: int) -> bool:
         """Registers a chunk up to offset ``needed``, plus any allocated pages up to ``limit``."""
         limit = min((chunk + 1) * CHUNK_BYTES, limit)
@@ -184,8 +210,8 @@ class GpuArena:
             self._note_refusal(str(e))
             return False
         self._ends[chunk], self.refused, address = end, "", self.address + start
-        np = arrays.numpy()
-        self.starts = np.insert(self.starts, self.starts.searchsorted(address), address)
+        insort(starts := array("q", self._starts), address)
+        self._starts = starts.tobytes()
         return True
 
     def _note_refusal(self, reason: str) -> None:
@@ -201,7 +227,9 @@ class GpuArena:
 
     def cut(self, runs: Runs) -> Runs:
         """Returns the copies, cut so that none crosses the end of a registration."""
-        return cut_at(self.starts, runs)[0]
+        np = arrays.numpy()
+        pieces = _cut_copies(self._starts, np.asarray(runs, np.int64).tobytes())
+        return np.frombuffer(pieces, np.int64).reshape(-1, 3)
 
     def shrink(self) -> None:
         """Removes the most recent registration, unless a new mapping has reused this arena."""
@@ -231,28 +259,6 @@ class GpuArena:
         self.pages_id = b""
         while self._view:
             self._end_last()
-
-
-def cut_at(starts: Any, runs: Runs) -> tuple[Runs, Any]:
-    """Splits copies at the registration boundaries ``starts``, which no CUDA copy may cross.
-
-    Returns the pieces and an index array: copy ``i`` consists of the pieces from ``index[i]`` up to
-    ``index[i + 1]``.
-    """
-    np = arrays.numpy()
-    runs = np.asarray(runs, np.int64)
-    begins, ends = runs[:, 0], runs[:, 0] + runs[:, 2]
-    following = starts.searchsorted(begins, "right")
-    counts = np.maximum(1, starts.searchsorted(ends) - following + 1)
-    places = np.concatenate(([0], counts.cumsum()))
-    if places[-1] == len(runs):
-        return runs, places
-    pieces = runs.repeat(counts, axis=0)
-    bounds = (following - places[:-1]).repeat(counts) + np.arange(len(pieces))
-    skipped = np.maximum(0, starts[bounds - 1] - pieces[:, 0])
-    pieces[:, 2] = np.minimum(pieces[:, 2], starts[bounds] - pieces[:, 0]) - skipped
-    pieces[:, :2] += skipped[:, None]
-    return pieces, places
 
 
 def populate(address: int, size: int) -> None:

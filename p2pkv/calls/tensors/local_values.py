@@ -8,37 +8,18 @@ that the node keeps before the value is unchanged afterwards.
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from p2pkv._native.index import acquire_fence
+from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.tensors import arrays, cuda, gpu_arena
-from p2pkv.calls.tensors.cuda import Runs, Stream
-from p2pkv.calls.tensors.device_calls import StepClient
+from p2pkv.calls.tensors.cuda import Runs
 from p2pkv.protocol.arena_layout import HEADER_BYTES, MAGIC, ObjectState
 
 NODE, OFFSET, KEY_HASH, SIZE, VERSION = range(5)
 """The columns of ``Reader.place_rows``. The last three match words 1 to 3 of a value's header."""
 STATE_WORD = 5
-
-
-class ValueCopies(NamedTuple):
-    """Planned copies that pack values consecutively, with GPU addresses relative to 0."""
-
-    runs: Runs
-    firsts: Any
-    """The index in ``runs`` of each value's first copy, followed by the number of copies."""
-    size: int
-
-    def start(self, first: int, end: int, target: int, stream: Stream) -> None:
-        """Starts copying the values ``first`` to ``end - 1`` to the GPU address ``target``.
-
-        If it raises DeviceError, some copies may already be in flight.
-        """
-        runs = self.runs[self.firsts[first] : self.firsts[end]].copy()
-        runs[:, 1] += target - first * self.size
-        cuda.driver().scatter(stream[0], runs, stream[1])
+_COMMITTED = int(ObjectState.COMMITTED)
 
 
 class LocalValues:
@@ -47,13 +28,14 @@ class LocalValues:
     The nodes' memory stays mapped for the lifetime of this object.
     """
 
-    def __init__(self, client: StepClient, keys: Sequence[bytes], size: int) -> None:
-        np, ops = arrays.numpy(), client._ops
+    def __init__(self, ops: Operations, keys: list[bytes], size: int) -> None:
+        """The keys must have their tenant's prefix."""
+        np = arrays.numpy()
         self._memories: list[Any] = []
         if (published := ops.router.published) is None or ops.verifies_all:
             rows = np.full((len(keys), 5), -1, np.int64)
         else:
-            self._memories, packed = published.place_rows(ops.stored_keys(keys))
+            self._memories, packed = published.place_rows(keys)
             rows = np.frombuffer(packed, np.int64).reshape(-1, 5)
         self._arenas, self._rows = list(map(gpu_arena.of, self._memories)), rows
         self._size = size
@@ -64,35 +46,48 @@ class LocalValues:
         """Says for each value whether it has the expected size, and is in registered memory."""
         self._addresses = starts[rows[:, NODE]] + rows[:, OFFSET]
 
-    def copies(self, values: Any) -> ValueCopies:
-        """Plans the copies of the values at these indices, all of which must be ``reached``."""
+    # The following methods take the indices of values, all of which must be ``reached``.
+
+    def register(self, values: Any, device: int) -> bool:
+        """Returns True if CUDA has registered their memory, which may happen on demand."""
+        return all(
+            self._arenas[node].reach_all(self._rows[values[own], OFFSET], self._size, device)
+            for node, own in self._by_node(values)
+        )
+
+    def runs(self, values: Any, targets: Any, start: int = 0) -> Runs:
+        """Plans their copies from byte ``start`` on, to an array of GPU addresses."""
+        runs = cuda.runs_of(self._addresses[values] + start, targets, self._size - start)
+        for arena in self._arenas:
+            runs = arena.cut(runs)
+        return runs
+
+    def begin_with(self, values: Any, start: bytes) -> Any:
+        """Returns for each whether these are its first bytes. ``unchanged`` must confirm that."""
         np = arrays.numpy()
-        runs = np.empty((len(values), 3), np.int64)
-        runs[:, 0], runs[:, 2] = self._addresses[values], self._size
-        runs[:, 1] = np.arange(len(values)) * self._size
-        starts = [arena.starts for arena in self._arenas]
-        every = starts[0] if len(starts) == 1 else np.sort(np.concatenate(starts))
-        return ValueCopies(*gpu_arena.cut_at(every, runs), self._size)
+        if not start:
+            return True
+        found = self._read(values, 0, len(start)).view(np.int64).reshape(len(values), -1)
+        return (found == np.frombuffer(start, np.int64)).all(axis=1)
 
     def unchanged(self, values: Any) -> Any:
-        """Returns for each of these values whether the copy that has just finished is valid."""
-        np = arrays.numpy()
+        """Returns for each whether the copy that has just finished is valid."""
         acquire_fence()
-        right = np.empty(len(values), bool)
+        headers = self._read(values, -HEADER_BYTES, HEADER_BYTES)
+        words = headers.view(arrays.numpy().int64).reshape(len(values), -1)
+        return (
+            (words[:, 0] == MAGIC)
+            & (words[:, 1:4] == self._rows[values, KEY_HASH:]).all(axis=1)
+            & (words[:, STATE_WORD] & 0xFFFFFFFF == _COMMITTED)
+        )
+
+    def _read(self, values: Any, start: int, size: int) -> Any:
+        """Returns ``size`` bytes of each, from its byte ``start``."""
+        offsets = self._rows[values, OFFSET] + start
+        found = arrays.numpy().empty(len(values), f"V{size}")
         for node, own in self._by_node(values):
-            # Read the headers through the registered mapping, which is prefaulted.
-            memory, rows = self._arenas[node], self._rows[values[own]]
-            mapped = (ctypes.c_char * memory.size).from_address(memory.address)
-            headers = np.frombuffer(mapped, np.int64, memory.size // HEADER_BYTES * 8).reshape(
-                -1, 8
-            )
-            words = headers[rows[:, OFFSET] // HEADER_BYTES - 1]
-            right[own] = (
-                (words[:, 0] == MAGIC)
-                & (words[:, 1:4] == rows[:, KEY_HASH:]).all(axis=1)
-                & (words[:, STATE_WORD] & 0xFFFFFFFF == ObjectState.COMMITTED)
-            )
-        return right
+            found[own] = self._arenas[node].windows(size)[offsets[own]]
+        return found
 
     def _by_node(self, values: Any) -> list[tuple[int, Any]]:
         """Groups ``values`` by node. Returns (node, mask or slice into ``values``) pairs."""

@@ -15,8 +15,10 @@ from typing import Any, TypeVar
 
 from p2pkv.calls.drivers.async_driver import AsyncDriver
 from p2pkv.calls.drivers.blocking_driver import SocketDriver
+from p2pkv.calls.drivers.fast_path import FastPath
 from p2pkv.calls.operations.arguments import (
     Key,
+    check_value_size,
     encode_parts,
     get_options,
     key_list,
@@ -28,7 +30,7 @@ from p2pkv.calls.operations.batches import Make
 from p2pkv.calls.operations.client_calls import Operations
 from p2pkv.calls.operations.outcomes import all_of, name_of, only
 from p2pkv.calls.operations.routing import ValuePlace
-from p2pkv.calls.tensors import arrays, device_buffers, device_calls
+from p2pkv.calls.tensors import arrays, device_buffers, device_calls, uniform_values
 from p2pkv.calls.tensors.arrays import HOST, TensorMemory, fresh_bytes
 from p2pkv.calls.tensors.device_calls import STAGED, StepClient, Steps, TimeLeft, outcomes
 from p2pkv.calls.tensors.header import HEADER_BYTES_MAX, decode
@@ -42,6 +44,7 @@ from p2pkv.calls.tensors.host_values import (
     value_of,
 )
 from p2pkv.calls.tensors.staging import TensorDownloads, scattered
+from p2pkv.calls.tensors.uniform_values import UniformValues
 from p2pkv.clock import Seconds
 from p2pkv.errors import BatchError, InvalidArgument, P2PKVError, TooLarge
 from p2pkv.host.thread_jobs import to_the_end
@@ -290,6 +293,7 @@ class TensorCalls:
 
     _ops: Operations
     _driver: SocketDriver
+    _direct: FastPath
 
     def _put_parts(
         self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None
@@ -365,6 +369,8 @@ class TensorCalls:
         options = put_options(
             self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
+        if uniform := uniform_values.of_tensors([tensor]):
+            return int(only(self._put_uniform([key], uniform, options, timeout)))
         value = value_of(tensor, self._ops.limits)
         try:
             if type(value) is list:
@@ -396,8 +402,17 @@ class TensorCalls:
             self._ops.config, if_absent, write_once, soft_pin, hard_pin, ttl, 0, batch, cost
         )
         keys, tensors = pairs_of(items)
+        if uniform := uniform_values.of_tensors(tensors):
+            return all_of(self._put_uniform(keys, uniform, options, timeout))
         values = [value_of(tensor, self._ops.limits) for tensor in tensors]
         return all_of(self._run_steps(_put_tensors(self, keys, values, options, timeout)))
+
+    def _put_uniform(
+        self, keys: list[Any], values: UniformValues, options: PutOptions, timeout: Seconds | None
+    ) -> list[Any]:
+        check_value_size(values.size, self._ops.limits)
+        stored = self._ops.stored_keys(keys)
+        return self._run_steps(device_calls.put(self, stored, values, options, lambda: timeout))
 
     def get_tensor(
         self,
@@ -465,7 +480,7 @@ class TensorCalls:
     def _get_tensors(
         self,
         keys: Iterable[Key],
-        outs: Iterable[Any] | None,
+        outs: Any,
         device: Any,
         like: Any,
         framework: str | None,
@@ -473,8 +488,31 @@ class TensorCalls:
         options: Get | None,
     ) -> list[Any]:
         encoded = self._ops.stored_keys(keys)
+        if outs is not None and device is None and like is None and framework is None:
+            # Rows of a host tensor have their own fast path, which needs that tensor.
+            if not hasattr(outs, "ndim") or (arrays.is_on_gpu(outs) and outs.ndim):
+                outs = listed("outs", outs)
+            is_listed = isinstance(outs, list) and len(outs) == len(encoded)
+            if is_listed and (uniform := uniform_values.of_tensors(outs, writing=True)):
+                return self._get_uniform(encoded, outs, uniform, timeout, options)
         wanted = WantedTensors(len(encoded), outs, device, like, framework)
         return self._run_steps(_get_tensors(self, encoded, wanted, timeout, options))
+
+    def _get_uniform(
+        self,
+        keys: list[bytes],
+        outs: list[Any],
+        values: UniformValues,
+        timeout: Seconds | None,
+        options: Get | None,
+    ) -> list[Any]:
+        time, results = TimeLeft(self._ops, timeout, options), outs.copy()
+        if left := values.read(self._ops, keys):
+            wanted = WantedTensors(len(left), [outs[i] for i in left], None, None, None)
+            rest = _get_tensors(self, [keys[i] for i in left], wanted, timeout, time.options())
+            for i, result in zip(left, self._run_steps(rest), strict=True):
+                results[i] = result
+        return results
 
 
 class AsyncTensorCalls:
@@ -482,6 +520,7 @@ class AsyncTensorCalls:
 
     _ops: Operations
     _driver: AsyncDriver
+    _direct: FastPath
 
     async def _put_parts(
         self, keys: list[Any], values: list[Any], options: PutOptions, timeout: Seconds | None

@@ -89,7 +89,7 @@ class RemotePut(SharedPut):
         if self._source is not None and self._sum:  # Only the CPU computes checksums.
             self._payload = self._source.staged()
         if self._source is not None and not self._payload:
-            self._write_from(self._source)
+            self._source.write(self._arena, self.made, self.offsets)
             return
         pieces = self.pieces
         if self._sum:

@@ -217,7 +217,7 @@ def test_a_value_overwritten_during_the_gpu_copy_is_read_again(
     gpu.library.before_copies = overwrite
     assert kv.get_tensor("torn", out=out) is out
     assert np.array_equal(out.host, new)
-    assert "pinned" in kinds(gpu)
+    assert kinds(gpu).count("to_device") == 2
 
 
 @pytest.mark.processes

@@ -217,6 +217,7 @@ class Buffers:
 
     def __init__(self, cache: Cache, pages: Pages, count: int, rows: int) -> None:
         self._client, self._pages, self._rows = cache.client, pages, rows
+        self.count, self.size = count, rows * pages.block_bytes
         self.on_gpu = [self._allocate() for _ in range(count) if pages.on_gpu]
         self._lock = threading.Lock()
         self._free: deque[StagingBuffer | None] = deque(self.on_gpu)
@@ -248,14 +249,7 @@ class Buffers:
                 self._slow_left -= is_slow
                 turn.put(self._free.popleft())
 
-    def take_if_free(self) -> StagingBuffer | None:
-        with self._lock:
-            if not self._free:
-                return None
-            buffer = self._free.popleft()
-        return self._ready(buffer)
-
-    def _ready(self, buffer: StagingBuffer | None, is_slow: bool = False) -> StagingBuffer:
+    def _ready(self, buffer: StagingBuffer | None, is_slow: bool) -> StagingBuffer:
         try:
             buffer = buffer or self._allocate()
             buffer.wait()

@@ -39,7 +39,6 @@ from p2pkv.adapters.vllm.worker.local_copies import copy_local
 from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
 from p2pkv.adapters.vllm.worker.shards import same_ranks
 from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
-from p2pkv.calls.tensors.local_values import LocalValues
 from p2pkv.client_access import ClientAccess
 
 log = logs.logger(LOG)
@@ -350,9 +349,8 @@ class Loader:
     def _load_to_gpu(self, part: LoadPart, load: QueuedLoad) -> int:
         """Queues copies of the blocks in registered memory, and fetches the rest in batches."""
         pages: Any = self._groups[part.group].pages
-        values = LocalValues(self._cache.client, part.keys, pages.block_bytes // pages.shards)
-        whole = WholeLoad(pages, part.blocks, values)
-        end = whole.run(self._buffers, load.deadline)
+        whole = WholeLoad(ClientAccess(self._cache.client), pages, part, self._buffers)
+        end = whole.run(load.deadline)
         self._count_whole(part, whole.loaded)
         # Blocks that failed validation are retried too: the node may only have moved the value, or
         # a relayed copy may have expired.

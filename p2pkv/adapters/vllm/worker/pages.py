@@ -20,8 +20,9 @@ contiguous, so torch would copy it synchronously through pageable memory
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import lru_cache, partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
 
@@ -35,6 +36,8 @@ STAGED_BYTES = 16 << 20
 default-size message and one node reservation, so the client's native fast path handles it."""
 INDEX_BYTES = 1 << 20
 """The size of a staging buffer's index tensor, which has an 8-byte page number per page."""
+VIEWS_CACHED = 512
+"""``BatchViews`` are kept for this many pairs of a buffer and a number of blocks."""
 SORTED_BYTES = 16 << 20
 """In torch's deterministic mode, each indexed write allocates about this much temporary GPU memory,
 or enough for one block."""
@@ -148,12 +151,17 @@ class TorchStaging:
         rows."""
         return self._numbers[-rows * layers :].reshape(rows, layers)
 
-    def upload(self, rows: int, layers: int, size: int) -> Any:
-        """Starts to copy the index and ``size`` bytes of rows to the device. Returns the index."""
-        if self._mirror is not self._host:
-            part = slice(INDEX_BYTES - 8 * rows * layers, INDEX_BYTES + size)
-            self._mirror[part].copy_(self._host[part], non_blocking=True)
+    def index(self, rows: int, layers: int) -> Any:
+        """Returns the counterpart of ``numbers`` on the device."""
         return self._index[-rows * layers :].view(rows, layers)
+
+    def upload_of(self, rows: int, layers: int, size: int) -> Callable[[], object]:
+        """Returns a function that starts to copy the index and ``size`` bytes of rows to the
+        device."""
+        if self._mirror is self._host:
+            return lambda: None
+        part = slice(INDEX_BYTES - 8 * rows * layers, INDEX_BYTES + size)
+        return partial(self._mirror[part].copy_, self._host[part], non_blocking=True)
 
     def download(self, size: int) -> None:
         """Starts to copy ``size`` bytes of rows from the device."""
@@ -162,10 +170,6 @@ class TorchStaging:
 
     def wait(self) -> None:
         _sleep_until(self.copied, self._device)
-
-    def mark_and_wait(self) -> None:
-        """Waits for all that is on the buffer's stream."""
-        _sleep_until(_marker(self.stream), self._device)
 
 
 class LayerStack:
@@ -197,17 +201,14 @@ class LayerStack:
         """The axes of a page in the order of its memory."""
         self._target = self.pages.permute(0, *[1 + axis for axis in self._axes])
 
-    def write(self, index: Any, rows: Any = None) -> None:
-        """Starts copying ``rows``, or zeros, into the pages in ``index``, of shape (blocks,
-        layers).
+    def write(self, index: Any, values: Any = None) -> None:
+        """Starts copying the result of ``values``, or zeros, into the pages in ``index``, of shape
+        (blocks, layers).
 
         All indexed writes into the engine's memory must go through here.
         """
         import torch
 
-        values = None
-        if rows is not None:
-            values = self.columns(rows).permute(0, 1, *[2 + axis for axis in self._axes])
         if torch.are_deterministic_algorithms_enabled() and self._target.is_cuda:
             self._write_contiguous(index, values)
         else:
@@ -247,6 +248,20 @@ class LayerStack:
             rows.storage_offset() + self._first_column,
         )
 
+    def values(self, columns: Any) -> Any:
+        """Views the result of ``columns`` with the axes in the order of the pages' memory."""
+        return columns.permute(0, 1, *[2 + axis for axis in self._axes])
+
+
+class BatchViews(NamedTuple):
+    """The tensors through which a batch of blocks passes a buffer."""
+
+    numbers: Any
+    """The page numbers in host memory, which ``upload`` copies to the device."""
+    upload: Callable[[], object]
+    of_stacks: list[tuple[LayerStack, Any, Any, Any]]
+    """Each stack with its index, its ``columns`` and its ``values``."""
+
 
 class TorchPages:
     """Implements ``Pages`` for torch tensors in host memory or on a CUDA device."""
@@ -274,6 +289,8 @@ class TorchPages:
         ends = list(accumulate((len(stack.layer_starts) for stack in stacks), initial=0))
         self._of_stacks = [slice(*pair) for pair in pairwise(ends)]
         """The columns that each stack has in an index."""
+        # torch releases the GIL even to make a view, and the engine may then keep it for long.
+        self._views = lru_cache(VIEWS_CACHED)(self._make_views)
 
     def now(self) -> Any:
         import torch
@@ -322,31 +339,33 @@ class TorchPages:
         import torch
 
         with self.copying(into):
-            index, rows = self.upload(blocks, into, 0), self._rows(into, len(blocks))
-            for stack, own in zip(self._stacks, self._of_stacks, strict=True):
-                columns = stack.columns(rows)
-                torch.ops.aten.index.Tensor_out(stack.pages, [index[:, own]], out=columns)
+            for stack, index, columns, _ in self._upload(blocks, into, 0).of_stacks:
+                torch.ops.aten.index.Tensor_out(stack.pages, [index], out=columns)
             into.download(len(blocks) * self.block_bytes)
 
     def scatter(self, source: TorchStaging, blocks: Sequence[int]) -> None:
-        size = 0 if source.is_mirrored else len(blocks) * self.block_bytes
         with self.copying(source):
-            self.scatter_rows(source, self.upload(blocks, source, size), len(blocks))
+            self.launch_scatter(source, blocks)
 
-    def upload(self, blocks: Sequence[int], buffer: TorchStaging, size: int) -> Any:
-        """Starts copying the blocks' index, and ``size`` bytes of rows, to the device.
+    def launch_scatter(self, source: TorchStaging, blocks: Sequence[int]) -> None:
+        """Does ``scatter`` for a caller that is within ``copying``."""
+        size = 0 if source.is_mirrored else len(blocks) * self.block_bytes
+        for stack, index, _, values in self._upload(blocks, source, size).of_stacks:
+            stack.write(index, values)
 
-        Returns the index tensor on the device. Call it on the buffer's stream, after its ``wait``.
-        """
-        self._page_numbers(blocks, buffer.numbers(len(blocks), len(self._layers)))
-        return buffer.upload(len(blocks), len(self._layers), size)
+    def _upload(self, blocks: Sequence[int], buffer: TorchStaging, size: int) -> BatchViews:
+        """Starts copying the blocks' index, and ``size`` bytes of rows, to the device."""
+        views = self._views(buffer, len(blocks), size)
+        self._page_numbers(blocks, views.numbers)
+        views.upload()
+        return views
 
-    def scatter_rows(self, source: TorchStaging, index: Any, blocks: int) -> None:
-        """Launches the kernels that copy the buffer's first ``blocks`` rows from its device memory
-        into the KV cache. Call it on the buffer's stream."""
-        rows = self._rows(source, blocks)
+    def _make_views(self, buffer: TorchStaging, blocks: int, size: int) -> BatchViews:
+        shape, rows, of_stacks = (blocks, len(self._layers)), self._rows(buffer, blocks), []
         for stack, own in zip(self._stacks, self._of_stacks, strict=True):
-            stack.write(index[:, own], rows)
+            columns = stack.columns(rows)
+            of_stacks.append((stack, buffer.index(*shape)[:, own], columns, stack.values(columns)))
+        return BatchViews(buffer.numbers(*shape), buffer.upload_of(*shape, size), of_stacks)
 
     def _page_numbers(self, blocks: Sequence[int], into: Any = None) -> Any:
         np = arrays.numpy()

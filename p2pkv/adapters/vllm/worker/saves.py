@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections import Counter, deque
-from collections.abc import Generator, Iterable, Sequence
-from contextlib import closing
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, pairwise, zip_longest
+from itertools import chain, pairwise
 from typing import Any
 
 from p2pkv.adapters import logs
@@ -27,10 +27,9 @@ from p2pkv.adapters.vllm.worker.batches import (
     Buffers,
     WorkerKeys,
 )
-from p2pkv.adapters.vllm.worker.pages import Pages, StagingBuffer
 from p2pkv.adapters.vllm.worker.touching import SaveToucher
-from p2pkv.adapters.vllm.worker.whole_saves import SliceSaver
 from p2pkv.errors import P2PKVError
+from p2pkv.host.thread_pool import ThreadPool, map_ahead
 
 log = logs.logger(LOG)
 
@@ -42,6 +41,8 @@ ENGINE_WAIT_MIN_S = 0.01
 ones."""
 JOINED_BLOCKS_MAX = 64
 """Small saves of one step are coalesced into one copy and one put, up to this many blocks."""
+TIMEOUT_MIN_S = 0.001
+"""The client rejects a timeout of 0."""
 CANCELLED = "saves cannot keep up with the engine, or an earlier save of the request failed"
 
 
@@ -83,7 +84,7 @@ class Saver:
         # The scheduler requests disk admission for whole prompts.
         cache.client.offers_prompts = True
         self._toucher = SaveToucher(cache, batcher)
-        self._slices = SliceSaver(cache, buffers, options.ttl_s)
+        self._threads = ThreadPool(buffers.count, "p2pkv-puts")
         self._failure_log = FailureLog(log)
         self._lock = threading.Lock()
         self._saved = SavesDone({})
@@ -122,6 +123,9 @@ class Saver:
                 self._wait_for_engine(save)
                 self._save_late(save, stored)
         return not _has_failed(save, _reasons(save, set(save.transfer.blocks) - stored))
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False)
 
     def cancel(self, jobs: Sequence[int]) -> None:
         """Cancels these saves immediately if they are queued, and otherwise after their current
@@ -253,7 +257,7 @@ class Saver:
         keys, transfers, untouched = saves[0].keys, [s.transfer for s in saves], set[int]()
         parts_left = self._several_parts(runs)
         with closing(self._puts(saves, batches)) as puts:
-            for pages, blocks, outcomes in puts:
+            for (pages, blocks, *_), outcomes in puts:
                 failures = self._failures(blocks, pages.shards, outcomes)
                 saves[0].failures.update(failures)
                 taken = set(blocks).difference(failures)
@@ -285,48 +289,53 @@ class Saver:
 
     def _puts(
         self, saves: Sequence[QueuedSave], batches: list[BlockBatch]
-    ) -> Generator[tuple[Pages, list[int], list[Any]]]:
-        """Stores batches until cancellation or timeout. Yields each put's pages, blocks and
-        outcomes."""
+    ) -> Generator[tuple[BlockBatch, list[Any]]]:
+        """Stores batches until cancellation or timeout. Yields each with its outcomes, in order.
+
+        From a GPU, several batches are in flight, so that one crosses the bus while the others are
+        gathered, allocated and committed. None is in flight once the generator is closed.
+        """
+        put = partial(self._put, saves)
+        at_once = self._buffers.count if self._batcher.largest.on_gpu and len(batches) > 1 else 1
+        with closing(map_ahead(put, batches, self._threads, at_once)) as puts:
+            for batch, outcomes in zip(batches, puts, strict=False):
+                if outcomes is not None:
+                    yield batch, outcomes
+
+    def _put(self, saves: Sequence[QueuedSave], batch: BlockBatch) -> list[Any] | None:
+        """Stores one batch. Returns None instead if the save was cancelled or has timed out."""
         first, cost_s = saves[0], saves[0].transfer.cost_s
+        if first.left_s <= 0 or all(save.is_cancelled for save in saves):
+            self._failure_log.report_dropped("save", CANCELLED)
+            return None
+        with self._batcher.beside_engine(), self._values_of(batch) as (values, stream):
+            return self._cache.store(
+                batch.keys,
+                values,
+                ttl=self._options.ttl_s,
+                size=len(batch.blocks) * batch.pages.block_bytes,
+                write_once=True,
+                cost=cost_s and cost_s / batch.pages.shards,
+                stream=stream,
+                timeout=max(TIMEOUT_MIN_S, first.left_s),
+            )
 
-        def is_cancelled() -> bool:
-            return all(save.is_cancelled for save in saves)
-
-        for is_slice, some in self._split(first.transfer, batches):
-            done, pages = 0, some[0].pages
-            if is_slice and (left_s := first.left_s) > 0 and not is_cancelled():
-                cost = cost_s and cost_s / pages.shards
-                done, outcomes = self._slices.store(some, cost, left_s, is_cancelled)
-                yield pages, list(chain.from_iterable(b.blocks for b in some[:done])), outcomes
-            with closing(self._with_values(some[done:])) as ready:
-                for (pages, blocks, names, *_), values, stream in ready:
-                    if (left_s := first.left_s) <= 0 or is_cancelled():
-                        self._failure_log.report_dropped("save", CANCELLED)
-                        return
-                    outcomes = self._cache.store(
-                        names,
-                        values,
-                        ttl=self._options.ttl_s,
-                        size=len(blocks) * pages.block_bytes,
-                        write_once=True,
-                        cost=cost_s and cost_s / pages.shards,
-                        stream=stream,
-                        timeout=left_s,
-                    )
-                    yield pages, blocks, outcomes
-
-    def _split(
-        self, save: Transfer, batches: list[BlockBatch]
-    ) -> Iterable[tuple[bool, list[BlockBatch]]]:
-        """Works like ``SliceSaver.split``, with the limits of this save."""
-        if sum(batch.is_mirrored for batch in batches) < 2:
-            return [(False, batches)] if batches else []
-        blocks = self._toucher.long_blocks(save)  # A long prompt is touched between its slices.
-        if (table := self._cache.client.router.table) and table.backups:
-            # The commit waits for the link to a backup.
-            return self._slices.split(batches, min(blocks, self._quick_blocks), self._behind_s / 2)
-        return self._slices.split(batches, blocks, None)
+    @contextmanager
+    def _values_of(self, batch: BlockBatch) -> Iterator[tuple[list[Any], Any]]:
+        """Yields the memory of a batch's values, and the CUDA stream for copies from there."""
+        if batch.places is not None:
+            yield batch.places, None
+            return
+        buffer = self._buffers.take()
+        try:
+            self._batcher.choose_way(batch, buffer)
+            try:
+                batch.pages.gather(batch.blocks, buffer)
+            finally:  # The put's timeout is for the node, and not for a kernel on a busy GPU.
+                buffer.wait()
+            yield batch.rows(buffer), buffer.stream
+        finally:
+            self._buffers.give_back(buffer)
 
     def _several_parts(self, runs: Sequence[Run]) -> Counter[int]:
         """Returns the number of parts for each block of which this worker saves more than one."""
@@ -351,39 +360,6 @@ class Saver:
             raise
         self._buffers.give_back(buffer)
         return good
-
-    def _with_values(
-        self, batches: Sequence[BlockBatch]
-    ) -> Generator[tuple[BlockBatch, list[Any], Any]]:
-        """Yields (batch, values, CUDA stream). The values are valid only until the next iteration.
-
-        If a second buffer is free, the GPU gathers the next batch while the caller stores this one.
-        """
-        for batch in batches:
-            if batch.places is not None:
-                yield batch, batch.places, None
-        buffers, staged = self._buffers, [batch for batch in batches if batch.places is None]
-        held: deque[StagingBuffer] = deque()
-        try:
-            for batch, following in zip_longest(staged, staged[1:]):
-                if not held:
-                    held.append(buffers.take())
-                    self._gather(batch, held[0])
-                if following and following.pages.on_gpu and (second := buffers.take_if_free()):
-                    held.append(second)
-                    self._gather(following, second)
-                held[0].wait()
-                yield batch, batch.rows(held[0]), held[0].stream
-                buffers.give_back(held.popleft())
-        finally:
-            for buffer in held:
-                buffers.give_back(buffer)
-            for buffer in held:
-                buffer.wait()
-
-    def _gather(self, batch: BlockBatch, buffer: StagingBuffer) -> None:
-        self._batcher.choose_way(batch, buffer)
-        batch.pages.gather(batch.blocks, buffer)
 
     def _save_ended(self, save: QueuedSave, failed: Sequence[NotSaved]) -> None:
         """Records a save as finished. ``failed`` has the reason for each block that was not

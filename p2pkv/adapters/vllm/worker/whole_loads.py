@@ -1,118 +1,124 @@
-"""Loads blocks from the local nodes' CUDA-registered memory onto a GPU, with few waits.
+"""Loads blocks from the local nodes' CUDA-registered memory onto a GPU, and keeps the bus busy.
 
 The ordinary load path copies one batch into a GPU staging buffer (a *mirror*), waits for the
-copies, and validates them before a kernel scatters them into the KV cache. The Python overhead per
-batch is expected to exceed the copy time, and so would leave the bus idle.
-
-This module instead enqueues several buffers' worth of blocks (a *slice*) without synchronizing.
-Each mirror gets interleaved copies and kernels, which its own CUDA stream keeps in order. After the
-slice, the values' headers are checked once, to detect values that the node evicted during the copy.
-Between slices the mirrors are released, so that a shorter load can take one.
+copies, and validates them before a kernel scatters them into the KV cache. This module instead
+queues the kernel behind the copies, and passes on to the next mirror. A *slice* has one batch for
+each mirror. While the GPU works on one slice, the thread validates the slice before it, and locates
+the one after it. It holds a mirror only to queue a batch, so a shorter load soon gets its turn.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections import deque
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from typing import Any
 
-from p2pkv.adapters.vllm.worker.batches import Buffers
-from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging
-from p2pkv.calls.tensors import arrays
+from p2pkv.adapters.vllm.worker.batches import Buffers, LoadPart
+from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.calls.tensors import arrays, cuda
 from p2pkv.calls.tensors.local_values import LocalValues
+from p2pkv.client_access import ClientAccess
 
-ROUNDS = 4
-"""A slice fills each GPU staging buffer this many times, which is 1.25 GiB in total by default."""
+
+@dataclass
+class _Slice:
+    first: int
+    """The index of its first block in the load."""
+    values: LocalValues
+    copied: Any
+    """The indices of the blocks that it copies, counted from ``first``."""
+    markers: list[Any] = field(default_factory=list)
 
 
 class WholeLoad:
-    """Loads one group's local blocks onto the GPU. ``values`` is ordered by block and then by
-    shard."""
+    """Loads one group's local blocks onto the GPU."""
 
-    def __init__(self, pages: TorchPages, blocks: Sequence[int], values: LocalValues) -> None:
-        np = arrays.numpy()
-        self._pages, self._values, self._blocks = pages, values, np.array(blocks, np.int64)
-        is_reached = values.reached.reshape(-1, pages.shards).all(axis=1)
-        self._own = is_reached.nonzero()[0]
-        self.others: list[int] = (~is_reached).nonzero()[0].tolist()
+    def __init__(
+        self, access: ClientAccess, pages: TorchPages, part: LoadPart, buffers: Buffers
+    ) -> None:
+        self._access, self._pages, self._part, self._buffers = access, pages, part, buffers
+        self._rows = min(buffers.size // pages.block_bytes, pages.rows_max)
+        self._value_bytes = pages.block_bytes // pages.shards
+        self._in_flight = deque[_Slice]()
+        self._end = len(part.blocks)
+        self.others: list[int] = []
         """The indices of the blocks outside registered memory, which the caller must fetch."""
         self.loaded = 0
         """The number of blocks that were copied and passed validation."""
 
-    def run(self, buffers: Buffers, deadline: float | None) -> int:
+    def run(self, deadline: float | None) -> int:
         """Copies the blocks that are in registered memory.
 
         Returns the index of the first of them that was not loaded, or the total block count if all
         were. No copy is in flight when it returns. ``deadline`` is a ``perf_counter`` value.
         """
-        left = self._own
-        while len(left):
-            if deadline is not None and self.loaded and time.perf_counter() > deadline:
-                return int(left[0])
-            with ExitStack() as held:
-                mirrors = self._take_mirrors(buffers, len(left), held)
-                rows = min(self._rows(mirrors[0]) * ROUNDS, self._pages.rows_max)
-                some, left = left[: rows * len(mirrors)], left[rows * len(mirrors) :]
-                changed = self._load_slice(some, mirrors)
-            self.loaded += len(some) - len(changed)
-            if len(changed):
-                return int(changed[0])
-        return len(self._blocks)
-
-    def _rows(self, mirror: TorchStaging) -> int:
-        return mirror.size // self._pages.block_bytes
-
-    def _take_mirrors(self, buffers: Buffers, blocks: int, held: ExitStack) -> list[Any]:
-        """Waits for one GPU staging buffer, then takes free ones until the ``blocks`` fit."""
-        mirrors: list[Any] = []
-        mirror: Any = buffers.take()
-        while mirror is not None:
-            held.callback(buffers.give_back, mirror)
-            mirrors.append(mirror)
-            is_enough = len(mirrors) * self._rows(mirror) >= blocks
-            mirror = None if is_enough else buffers.take_if_free()
-        return mirrors
-
-    def _load_slice(self, places: Any, mirrors: Sequence[TorchStaging]) -> Any:
-        """Copies the blocks at these indices, and returns those that the node changed during the
-        copy.
-
-        Those blocks are zeroed. They may hold arbitrary bytes, and some attention kernels propagate
-        a NaN even from beyond a sequence's last token.
-        """
-        changed = places
+        length = self._rows * self._buffers.count
         try:
-            self._copy(places, mirrors)
-            are_right = self._values.unchanged(self._values_of(places))
-            changed = places[~are_right.reshape(len(places), -1).all(axis=1)]
+            for first in range(0, self._end, length):
+                if first and deadline is not None and time.perf_counter() > deadline:
+                    self._end = min(self._end, first)
+                if first >= self._end:
+                    break
+                self._start(first, first + length)
+                if len(self._in_flight) > 1:
+                    self._finish(self._in_flight.popleft())
         finally:
-            if len(changed):
-                self._pages.clear(self._blocks[changed], mirrors[0].stream)
-        return changed
+            with ExitStack() as rest:  # An error in one slice must not skip the wait for another.
+                for each in self._in_flight:
+                    rest.callback(self._finish, each)
+        return self._end
 
-    def _copy(self, places: Any, mirrors: Sequence[TorchStaging]) -> None:
-        pages, rows, shards = self._pages, self._rows(mirrors[0]), self._pages.shards
-        copies = self._values.copies(self._values_of(places))
-        each = -(-len(places) // len(mirrors))
-        parts = list(zip(mirrors, range(0, len(places), each), strict=False))
-        with ExitStack() as waits:
-            indexes = []
-            for mirror, first in parts:
-                waits.callback(mirror.mark_and_wait)
-                with pages.on_stream(mirror.stream):
-                    blocks = self._blocks[places[first : first + each]]
-                    indexes.append(pages.upload(blocks, mirror, 0))
-            for done in range(0, each, rows):
-                for (mirror, first), index in zip(parts, indexes, strict=True):
-                    start, end = first + done, min(first + min(done + rows, each), len(places))
-                    if start < end:
-                        stream = pages.device.index, mirror.stream.cuda_stream
-                        copies.start(start * shards, end * shards, mirror.address, stream)
-                        with pages.on_stream(mirror.stream):
-                            pages.scatter_rows(mirror, index[done : done + rows], end - start)
+    def _start(self, first: int, end: int) -> None:
+        shards = self._pages.shards
+        keys = self._part.keys[first * shards : end * shards]
+        values = self._access.local_values(keys, self._value_bytes)
+        is_reached = values.reached.reshape(-1, shards).all(axis=1)
+        self.others += ((~is_reached).nonzero()[0] + first).tolist()
+        own = _Slice(first, values, is_reached.nonzero()[0])
+        self._in_flight.append(own)
+        for start in range(0, len(own.copied), self._rows):
+            self._start_batch(own, own.copied[start : start + self._rows])
+
+    def _start_batch(self, own: _Slice, places: Any) -> None:
+        pages, values = self._pages, self._values_of(places)
+        mirror: Any = self._buffers.take()
+        try:
+            mirror.is_mirrored = True
+            targets = mirror.address + arrays.numpy().arange(len(values)) * self._value_bytes
+            runs = own.values.runs(values, targets)
+            with pages.copying(mirror):
+                cuda.driver().scatter(pages.device.index, runs, mirror.stream.cuda_stream)
+                pages.launch_scatter(mirror, self._blocks_at(own.first + places))
+        finally:
+            own.markers.append(mirror.copied)
+            self._buffers.give_back(mirror)
+
+    def _finish(self, own: _Slice) -> None:
+        """Waits for a slice, and zeroes the blocks that the node has changed during their copy.
+
+        They may hold arbitrary bytes, and some attention kernels propagate a NaN even from beyond a
+        sequence's last token.
+        """
+        if not len(changed := own.copied):
+            return
+        try:
+            for marker in own.markers:
+                self._pages.wait_for(marker)
+            are_right = own.values.unchanged(self._values_of(own.copied))
+            changed = own.copied[~are_right.reshape(len(own.copied), -1).all(axis=1)]
+        finally:
+            self.loaded += len(own.copied) - len(changed)
+            if len(changed):
+                self._end = min(self._end, own.first + int(changed[0]))
+                stream = self._buffers.on_gpu[0].stream
+                self._pages.clear(self._blocks_at(own.first + changed), stream)
+
+    def _blocks_at(self, places: Any) -> list[int]:
+        return list(map(self._part.blocks.__getitem__, places.tolist()))
 
     def _values_of(self, places: Any) -> Any:
-        if (shards := self._pages.shards) == 1:
-            return places
+        """Returns the indices of these blocks' values, which are ordered by block and by shard."""
+        shards = self._pages.shards
         return (places[:, None] * shards + arrays.numpy().arange(shards)).ravel()

@@ -1,8 +1,7 @@
 """The connector's worker, which copies blocks between the engine's memory and the store.
 
-Loads and saves run on background threads. Blocks on this host's nodes have fast paths:
-``whole_loads.py`` for loads to a GPU, ``local_copies.py`` for loads to a CPU, and
-``whole_saves.py`` for long saves from a GPU.
+Loads and saves run on background threads. Loads from this host's nodes have fast paths:
+``whole_loads.py`` for a GPU, and ``local_copies.py`` for a CPU.
 
 Other blocks move in batches. For a CPU engine, the client may read and write the KV cache in place
 (a *direct* batch). All other batches go through staging buffers, and a GPU copies one buffer while
@@ -213,5 +212,6 @@ class ConnectorWorker:
         return settled
 
     def close(self) -> None:
-        """Stops the worker's own thread. The load and save threads stop with the cache."""
+        """Stops the worker's own threads. The load and save threads stop with the cache."""
+        self._saver.close()
         self._registered.stop_registrar()
