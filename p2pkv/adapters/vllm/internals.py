@@ -67,6 +67,11 @@ class EngineCoreAccess:
         return not self._core.scheduler.get_num_unfinished_requests()
 
     @property
+    def unreturned_steps(self) -> int:
+        """Returns how many steps the workers have been sent, but whose outputs are unread."""
+        return len(self._core.batch_queue or ())
+
+    @property
     def can_wake(self) -> bool:
         """Returns False for an in-process engine, which runs steps only for its own requests."""
         return hasattr(self._core, "input_queue")
@@ -104,6 +109,11 @@ class EngineCoreAccess:
     def connector(self) -> Any:
         """Returns the scheduler's outermost connector, once the scheduler has been created."""
         return self._core.scheduler.connector
+
+    @property
+    def cache_manager(self) -> Any:
+        """Returns the scheduler's KVCacheManager, once the scheduler has been created."""
+        return self._core.scheduler.kv_cache_manager
 
     @property
     def defers_frees(self) -> bool:
