@@ -642,10 +642,7 @@ class Client(BaseClient, TensorCalls):
         self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
     ) -> float | None:
         """Return the seconds until the key expires, ``math.inf`` if it never does, or None if it
-        does not exist. This does not count as a use of the key.
-
-        Raises ProtocolError if the key's node runs release 0.11.
-        """
+        does not exist. This does not count as a use of the key."""
         limit_ms = within_ms(within)
         done = self._direct.ttls([key], timeout, limit_ms)
         if isinstance(done, list):

@@ -54,7 +54,7 @@ def status(config: ClientConfig, *, as_json: Json = False) -> None:
     "transports" has "message", "nodes", "bytes" and "bytes_per_s" of gets and puts, and
     "replicated_bytes". The last four are keyed by "shm", "rdma", "ucx" (which emulates RDMA), "tcp"
     or "zmq". A node has "transport": the best one that it offers other hosts, "tcp_fallback": true
-    if TCP stands in for it, and "bytes_by_transport", which is null before version 0.11.
+    if TCP stands in for it, and "bytes_by_transport", which is null if it does not respond.
 
     A node has "member", "endpoint", "http", "state", "reachable", "reason", "serving", "draining",
     "host", "zone", "version", "keys", "encrypt", "rates", "buckets_owned", "buckets_backed_up",

@@ -2,8 +2,8 @@
 
 A peer sends its number in HELLO's head, in WELCOME's abilities and in its node record. Receivers
 skip the fields of messages and records that they do not know, so a release adds fields freely. It
-raises ``CURRENT`` if its peers may need to know of a change, and sets ``OLDEST`` to the number of
-the release before it. The newer side refuses, since only it knows what has changed.
+raises ``CURRENT``, and sets ``OLDEST`` to the number of the release before it. The newer side
+refuses, since only it knows what has changed. Releases before 0.12 send no number.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Final
 
 from p2pkv.protocol import wire
 
-CURRENT: Final = 2
-OLDEST: Final = 1
-OLDEST_RELEASE: Final = "0.11"
+CURRENT: Final = 3
+OLDEST: Final = 2
+OLDEST_RELEASE: Final = "0.12"
 _SHIFT = 8
 """The number is the upper byte of HELLO's flags."""
 

@@ -148,7 +148,6 @@ class _Peer(Connection):
     ) -> None:
         self.name = b""
         self.ready = False
-        self.sends_heartbeats = False
         self.began_ns = monotonic()
         self._server = server
         self._last = last
@@ -294,9 +293,6 @@ class _Peer(Connection):
         name, body = data[1:end], data[end:]
         if not self.ready:
             self._shake_hands(name, body)
-        elif name == b"PING":
-            self.sends_heartbeats = True
-            self._server.on_heartbeat(self.name)
 
     def _shake_hands(self, name: bytes, body: bytes) -> None:
         if name != b"READY":
@@ -564,8 +560,6 @@ class ServerSocket:
         self.on_close: Callable[[bytes], object] = lambda _: None
         """Is called with the name of a peer whose connection has closed, unless its key was
         retired."""
-        self.on_heartbeat: Callable[[bytes], object] = lambda _: None
-        """Is called with the name of a peer that has sent ZMTP's PING, which gets no PONG."""
         self._on_message: Callable[[bytes, list[wire.Buffer]], object] | None = None
 
     def __len__(self) -> int:
@@ -643,10 +637,6 @@ class ServerSocket:
     def key_of(self, name: bytes) -> Key | None:
         """Returns the key that a connected peer has authenticated with, or None if it has none."""
         return self._named[name].key
-
-    def sends_heartbeats(self, name: bytes) -> bool:
-        """Returns whether a connected peer has sent ZMTP's PING."""
-        return name in self._named and self._named[name].sends_heartbeats
 
     def drop_retired(self) -> None:
         """Closes the connections whose key is no longer accepted."""

@@ -16,7 +16,7 @@ from clusters import Cluster
 from seeds import amount
 
 from p2pkv import AsyncClient, Client, ClientConfig, Node
-from p2pkv.protocol import wire
+from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 from p2pkv.transport.zeromq import receive_frames
@@ -294,6 +294,11 @@ class Traffic:
 # -- peers that speak the protocol by hand
 
 
+def flags_of(kind: Kind) -> int:
+    """A node refuses a HELLO without a protocol number."""
+    return versions.HELLO_FLAGS if kind == Kind.HELLO else 0
+
+
 class RawPeer:
     """A session with one node, frame by frame."""
 
@@ -304,15 +309,12 @@ class RawPeer:
         session: bytes = b"",
         hello: bool = True,
         queue_max: int = 1000,
-        heartbeat_ms: int = 0,
     ) -> None:
         self._context: zmq.Context[Any] = zmq.Context()
         self.socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         self.socket.setsockopt(zmq.LINGER, 0)
         self.socket.setsockopt(zmq.IPV6, 1)
         self.socket.setsockopt(zmq.RCVHWM, queue_max)
-        self.socket.setsockopt(zmq.HEARTBEAT_IVL, heartbeat_ms)
-        self.socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, 60_000)
         if session:
             self.socket.setsockopt(zmq.ROUTING_ID, session)
         self.socket.connect(endpoint)
@@ -324,7 +326,7 @@ class RawPeer:
 
     def ask(self, kind: Kind, body: wire.Body, *payload: bytes, request: int = 1) -> wire.Head:
         """Send a request, and the head of what comes back."""
-        self.send(wire.encode(kind, request, 0, body), *payload)
+        self.send(wire.encode(kind, request, 0, body, flags_of(kind)), *payload)
         return self.receive()[0]
 
     def receive(self, timeout_s: float = TIMEOUT_S) -> tuple[wire.Head, list[Any]]:

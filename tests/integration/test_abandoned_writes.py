@@ -14,7 +14,7 @@ from support import RawPeer, client_of
 
 from p2pkv import P2PKVError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol import wire
+from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import Kind, PutOptions
 
 WRITES: dict[str, Callable[[Any, str], Any]] = {
@@ -84,11 +84,11 @@ def test_a_put_queued_on_a_sessions_earlier_connection_does_not_undo_a_later_put
     session = b"C" + bytes(range(1, 16))
     with RawPeer(cluster.endpoint("n0"), cluster.name, session) as first:
         node.pause()
-        first.send(wire.encode(Kind.HELLO, 0, 0, hello))
+        first.send(wire.encode(Kind.HELLO, 0, 0, hello, versions.HELLO_FLAGS))
         first.send(wire.encode(Kind.PUT, 1, 0, put), b"old")
         threading.Event().wait(0.2)
     with RawPeer(cluster.endpoint("n0"), cluster.name, session, hello=False) as second:
-        second.send(wire.encode(Kind.HELLO, 0, 0, hello))
+        second.send(wire.encode(Kind.HELLO, 0, 0, hello, versions.HELLO_FLAGS))
         second.send(wire.encode(Kind.PUT, 1, 0, put), b"old")
         threading.Event().wait(0.2)
         node.resume()

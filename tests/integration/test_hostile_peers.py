@@ -23,7 +23,7 @@ from untimed import FOREVER_S
 from p2pkv import Client
 from p2pkv.clock import monotonic
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol import wire
+from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind, Status
 from p2pkv.server.requests.sessions import OWNER_BYTES
 from p2pkv.testing.waiting import wait_for
@@ -73,29 +73,15 @@ def peer(endpoint: str, cluster: Cluster) -> Iterator[RawPeer]:
         )
 
 
-def test_a_client_of_version_0_1_is_refused_with_upgrade_instructions(
+def test_a_client_without_a_protocol_number_gets_no_session(
     endpoint: str, cluster: Cluster
 ) -> None:
-    """Only that version makes ZeroMQ send heartbeats."""
-    with RawPeer(endpoint, cluster.name, hello=False, heartbeat_ms=50) as old:
+    """One before 0.3 would map the node's memory without a lock."""
+    with RawPeer(endpoint, cluster.name, hello=False) as old:
+        old.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name), flags=0))
         refusal = old.receive()[0].body
-        assert refusal.fault == Fault.VERSION
-        assert "to 0.11 first" in refusal.message
-        old.send(wire.encode(Kind.HELLO, 1, 0, wire.Hello(cluster.name)))
-        while (answer := old.receive()[0]).request != 1:
-            pass
-        assert answer.body == refusal
-
-
-def test_a_client_of_version_0_2_gets_no_session(endpoint: str, cluster: Cluster) -> None:
-    """It would map the node's memory without a lock."""
-    with RawPeer(endpoint, cluster.name, b"c" * 16, hello=False) as old:
-        old.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name)))
-        refusal = old.receive()[0].body
-        assert refusal.fault == Fault.VERSION
-        assert "to 0.11 first" in refusal.message
-        old.send(wire.encode(Kind.GET, 1, 0, wire.Get([b"k"])))
-        assert old.receive()[0].body == refusal
+        assert (refusal.fault, "to 0.12 first" in refusal.message) == (Fault.VERSION, True)
+        assert old.ask(Kind.GET, wire.Get([b"k"])).body.fault == Fault.NO_SESSION
 
 
 def head(kind: int, body: bytes, request: int = 7, version: int = VERSION) -> bytes:
@@ -385,7 +371,7 @@ def test_bit_flips_in_valid_messages_do_not_affect_other_clients(
         wire.encode(Kind.ALLOC, 2, 0, wire.Alloc([b"flip"], [100], wire.PutOptions())),
         wire.encode(Kind.SCAN, 3, 0, wire.Scan([0, 1], b"", b"x", 10)),
         wire.encode(Kind.SNAPSHOT, 4, 0, wire.Snapshot(0, 1, 2, 0, [wire.Entry(b"k", 0)])),
-        wire.encode(Kind.HELLO, 5, 0, wire.Hello(cluster.name)),
+        wire.encode(Kind.HELLO, 5, 0, wire.Hello(cluster.name), versions.HELLO_FLAGS),
     ]
     with RawPeer(endpoint, cluster.name) as peer:
         for _ in range(3000):

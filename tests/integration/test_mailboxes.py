@@ -100,14 +100,14 @@ def test_the_engines_of_a_large_fleet_have_different_ids_which_nodes_accept(etcd
 
 
 def test_a_displaced_engine_pauses_before_it_takes_its_mailbox_back(etcd, monkeypatch):
-    monkeypatch.setattr(mailbox_module, "LISTEN_S", FOREVER_S)
+    monkeypatch.setattr(mailbox_module, "LISTEN_S", 60)
     with (
         Cluster(1, etcd=etcd) as cluster,
         engine(cluster, 1) as (mailbox, _),
         cluster.client() as kv,
     ):
-        pauses = []
-        monkeypatch.setattr(mailbox._closed, "wait", pauses.append)
+        pauses, wait = [], mailbox._closed.wait
+        monkeypatch.setattr(mailbox._closed, "wait", lambda s: pauses.append(s) or wait(s))
 
         def has_paused():
             receive(kv, mailbox_module.key_of(1))

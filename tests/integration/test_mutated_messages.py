@@ -24,7 +24,7 @@ from support import Traffic, figure
 from p2pkv.cluster.metadata.records import View
 from p2pkv.errors import ProtocolError
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol import wire
+from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
@@ -84,7 +84,9 @@ class Attacker:
         control.setsockopt(zmq.SNDTIMEO, 5000)
         control.connect(self._record.control[0])
         member = self.mutations.stranger() if self._random.random() < 0.5 else None
-        control.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(self._cluster, member)))
+        control.send(
+            wire.encode(Kind.HELLO, 0, 0, wire.Hello(self._cluster, member), versions.HELLO_FLAGS)
+        )
         assert control.poll(10_000), "a session is still begun"
         self._welcome = wire.decode(control.recv_multipart()[0], 1 << 25).body
 

@@ -17,7 +17,7 @@ from support import embedded_node
 
 from p2pkv import BatchError, Client, P2PKVError, Unreachable, clock
 from p2pkv.etcd_server import EtcdCluster
-from p2pkv.protocol import wire
+from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport import stream
@@ -249,7 +249,7 @@ def data_connection(cluster: Cluster, kv: Client, node: str) -> socket.socket:
     with zmq.Context() as context, context.socket(zmq.DEALER) as control:
         control.routing_id, control.rcvtimeo, control.linger = session, 10_000, 0
         control.connect(stats.labels["endpoint"])
-        control.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name)))
+        control.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(cluster.name), versions.HELLO_FLAGS))
         welcome = wire.decode(control.recv(), 1 << 20).body
     sock = socket.create_connection(stream.parse_endpoint(welcome.data[0]))
     sock.sendall(stream.preface(session, welcome.token))

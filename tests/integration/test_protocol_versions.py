@@ -12,7 +12,7 @@ from support import RawPeer
 from p2pkv import ConfigError, Node
 from p2pkv.cluster.etcd.client import EtcdClient
 from p2pkv.cluster.metadata import records
-from p2pkv.cluster.metadata.records import NodeRecord, NodeSizing, Restart, View
+from p2pkv.cluster.metadata.records import NodeRecord, NodeSizing, View
 from p2pkv.cluster.planning.weights import specs
 from p2pkv.protocol import versions, wire
 from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind
@@ -20,47 +20,26 @@ from p2pkv.protocol.wire import PREFIX, VERSION, Fault, Kind
 RECORD = NodeRecord(
     boot=1, control=("c",), gossip=("g",), kernel="7", sizing=NodeSizing(is_automatic=True)
 )
-FIELDS_OF_0_11 = [
-    "boot",
-    "control",
-    "gossip",
-    "data",
-    "replication",
-    "public_key",
-    "weight",
-    "host",
-    "zone",
-    "capacity_bytes",
-    "draining",
-]
 
 
 def stored(*sizing, control="c"):
-    """Returns a node's record as the releases up to 0.11 write it."""
+    """Returns a node's record as the releases up to 0.12 write it."""
     gossip = ["g", *map(json.dumps, sizing)]
     return json.dumps({"boot": 1, "control": [control], "gossip": gossip, "public_key": "7"})
 
 
-def test_a_record_has_only_what_0_11_accepts():
-    fields = json.loads(RECORD.encode())
-    assert set(fields) <= set(FIELDS_OF_0_11)
-    assert (fields["public_key"], json.loads(fields["gossip"][1])["rule"]) == ("7", 2)
-    restart = Restart(boot=1, weight=1.0, sizing=RECORD.sizing)
-    assert json.loads(restart.encode())["sizing"]["rule"] == 2
-
-
-def test_a_record_is_read_in_both_forms():
+def test_a_record_is_read_in_todays_form_and_in_that_of_0_12():
     assert NodeRecord.decode(RECORD.encode()) == RECORD
-    assert NodeRecord.decode(msgspec.json.encode(RECORD)) == RECORD
-
-
-def test_a_record_of_0_11_is_accepted():
-    record = NodeRecord.decode(stored({"is_automatic": True, "rule": 2}))
-    assert record == msgspec.structs.replace(RECORD, protocol=1)
+    record = NodeRecord.decode(stored({"is_automatic": True, "rule": 2, "protocol": 2}))
+    assert record == msgspec.structs.replace(RECORD, protocol=2)
     assert not record.is_too_old
 
 
-@pytest.mark.parametrize("sizing", [(), ({"is_automatic": True},)], ids=["0.9", "0.10"])
+@pytest.mark.parametrize(
+    "sizing",
+    [(), ({"is_automatic": True},), ({"is_automatic": True, "rule": 2},)],
+    ids=["0.9", "0.10", "0.11"],
+)
 def test_an_older_node_gets_no_buckets(sizing):
     old = NodeRecord.decode(stored(*sizing))
     meta = records.Meta(bucket_count=8, hash_scheme="h", cluster_id="f", replication_factor=1)
@@ -89,7 +68,6 @@ def test_a_node_serves_a_later_release_that_sends_further_fields(etcd):
 
 def test_a_node_refuses_a_peer_whose_number_is_too_low(etcd, monkeypatch):
     monkeypatch.setattr(versions, "OLDEST", versions.CURRENT)
-    monkeypatch.setattr("p2pkv.protocol.release_0_11.PROTOCOL", versions.CURRENT)
 
     async def hello():
         config = Cluster(0, etcd=etcd).node_config("n")
@@ -99,7 +77,9 @@ def test_a_node_refuses_a_peer_whose_number_is_too_low(etcd, monkeypatch):
 
     def refusal(endpoint, name):
         with RawPeer(endpoint, name, hello=False) as peer:
-            peer.send(wire.encode(Kind.HELLO, 0, 0, wire.Hello(name), flags=1 << 8))
+            peer.send(
+                wire.encode(Kind.HELLO, 0, 0, wire.Hello(name), flags=(versions.CURRENT - 1) << 8)
+            )
             return peer.receive()[0].body
 
     answer = asyncio.run(hello())
@@ -114,7 +94,7 @@ async def test_a_node_joins_only_once_an_older_node_has_stopped(etcd):
         record = stored(control=f"tcp://127.0.0.1:{old.getsockname()[1]}")
         async with EtcdClient(config.etcd) as client:
             await client.put(f"/p2pkv/{config.cluster}/nodes/old".encode(), record.encode())
-        with pytest.raises(ConfigError, match=r"the node old runs .* to 0\.11 first"):
+        with pytest.raises(ConfigError, match=r"the node old runs .* to 0\.12 first"):
             await Node(config).start()
     async with Node(config):
         pass

@@ -24,17 +24,17 @@ def post(
     """Returns False if the message will not arrive. Skips nodes that are unavailable (``away``)."""
     body = wire.Post(ctx.router.tenant + key, message)
     node = yield from _node_of(ctx, body.key)
-    if node is None or node in away or not (yield from _has_mailboxes(ctx, node)):
+    if node is None or node in away:
         return False
     response = yield from _ask(ctx, request := Request(node, Kind.POST, body))
     return response.body == _ACCEPTED if isinstance(response, Reply) else request.sent
 
 
 def receive(ctx: CallContext, key: bytes, wait_ms: int) -> Operation[list[bytes] | None]:
-    """Waits for messages. Returns None if the mailbox's node fails, or has no mailboxes."""
+    """Waits for messages. Returns None if the mailbox's node fails."""
     body, table = wire.Receive(ctx.router.tenant + key, wait_ms), ctx.router.table
     node, response = (yield from _node_of(ctx, body.key)), None
-    if node is not None and (yield from _has_mailboxes(ctx, node)):
+    if node is not None:
         response = yield from _ask(ctx, Request(node, Kind.RECEIVE, body))
     reply = response if isinstance(response, Reply) else None
     messages = reply.body.messages if reply and reply.kind == Kind.MAIL else None
@@ -47,13 +47,6 @@ def receive(ctx: CallContext, key: bytes, wait_ms: int) -> Operation[list[bytes]
 def _node_of(ctx: CallContext, key: bytes) -> Operation[Member | None]:
     table = yield from ctx.table()
     return table.owner(ring.bucket_of(key, table.bucket_count))
-
-
-def _has_mailboxes(ctx: CallContext, node: Member) -> Operation[bool]:
-    if node not in ctx.router.welcomes.of:
-        yield from _ask(ctx, Request(node, Kind.PING, wire.Empty()))
-    welcome = ctx.router.welcomes.of.get(node)
-    return bool(welcome and welcome.abilities.recalls)
 
 
 def _ask(ctx: CallContext, request: Request) -> Operation[RequestResult]:

@@ -42,13 +42,9 @@ def name_obstacles(
             if number < 0:
                 continue
             owner = table.members[number]
-            welcome = ctx.router.welcomes.of.get(owner)
-            if error is OutOfMemory or (welcome and welcome.abilities.totals):
-                size, smallest = min((sizes[i] if sizes else 0, i) for i in items)
-                requests.append(
-                    Request(owner, _QUERIES[error], wire.NoRoom(op.keys[smallest], size))
-                )
-                asked.append((owner, items))
+            size, smallest = min((sizes[i] if sizes else 0, i) for i in items)
+            requests.append(Request(owner, _QUERIES[error], wire.NoRoom(op.keys[smallest], size)))
+            asked.append((owner, items))
     if not requests:
         return
     responses: list[RequestResult] = yield Exchange(requests, ctx.deadline, None, SILENCE_NS)

@@ -11,7 +11,6 @@ from typing import Any
 from p2pkv import errors
 from p2pkv.config.config_sources import variable_of
 from p2pkv.errors import P2PKVError, ProtocolError
-from p2pkv.protocol import release_0_11
 from p2pkv.protocol.tenants import slot_of, without_prefix
 from p2pkv.protocol.wire import Error, Fault, Status
 
@@ -85,10 +84,6 @@ def error_of(status: int, key: bytes) -> P2PKVError:
 
 def refusal(error: Error, what: str) -> P2PKVError:
     """Returns the error for a rejected request that is not retryable."""
-    if release_0_11.lacks_request(error.message):
-        return ProtocolError(
-            f"{what}: its node runs release 0.11, which lacks this call: upgrade it"
-        )
     return _REFUSALS.get(error.fault, ProtocolError)(f"{what}: refused: {error.message}")
 
 

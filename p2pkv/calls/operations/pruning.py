@@ -16,7 +16,8 @@ from p2pkv.protocol.wire import PRUNING_NS, Kind, buckets_in
 from p2pkv.types import Member
 
 FEW_BUCKETS = 32
-"""Visiting this many buckets costs less than a round trip to learn whether a node can prune."""
+"""Visiting this many buckets costs less than a round trip to connect to the nodes first. That must
+come first, since the responses of the backups count only within ``PRUNING_NS`` of the request."""
 
 
 class BucketsToVisit(NamedTuple):
@@ -29,7 +30,7 @@ class BucketsToVisit(NamedTuple):
 def candidates(
     ctx: CallContext, table: RoutingTable, body: wire.PruneScan | wire.PruneDelete
 ) -> Operation[BucketsToVisit]:
-    """Never fails: the buckets of a node that is unavailable, or cannot prune, stay candidates."""
+    """Never fails: the buckets of a node that is unavailable, or not connected, stay candidates."""
     began, welcomes = ctx.clock(), ctx.router.welcomes
     until = began + min(PRUNING_NS, (ctx.deadline - began) // 2)
     everyone = table.reachable()
@@ -37,7 +38,7 @@ def candidates(
     strangers = [m for m in everyone if m not in welcomes.of and m not in silent]
     greeted = strangers if table.bucket_count > FEW_BUCKETS else []
     pongs = yield from _ask(greeted, Kind.PING, wire.Empty(), until)
-    able = [m for m in everyone if (w := welcomes.of.get(m)) and w.abilities.prunes]
+    able = [m for m in everyone if m in welcomes.of]
     kind = Kind.PRUNE_DELETE if isinstance(body, wire.PruneDelete) else Kind.PRUNE_SCAN
     asked = ctx.clock()
     until = asked + min(PRUNING_NS, (ctx.deadline - asked) // 2)

@@ -71,14 +71,7 @@ def begin(ctx: CallContext, tally: PrefixTally, node: str | None) -> Operation[N
 
 def advance(ctx: CallContext, tally: PrefixTally) -> Operation[None]:
     """Sends one request to each unfinished node. A node that cannot go on becomes ``missing``."""
-    welcomes, requests = ctx.router.welcomes.of, []
-    for member, cursor in list(tally.cursors.items()):
-        if member not in welcomes:
-            requests.append(Request(member, Kind.PING, wire.Empty()))
-        elif welcomes[member].abilities.totals:
-            requests.append(Request(member, Kind.SUM, wire.Sum(tally.prefix, cursor)))
-        else:
-            _leave_out(tally, member, "its release lacks this command: upgrade it")
+    requests = [Request(m, Kind.SUM, wire.Sum(tally.prefix, at)) for m, at in tally.cursors.items()]
     responses = (yield from ctx.exchange(requests)) if requests else []
     for request, response in zip(requests, responses, strict=True):
         assert isinstance(request.to, Member)

@@ -72,9 +72,7 @@ def touch(
         parts |= _by_node(prompts, router.table, router.tenant, keys_max)
     able = [node for node in parts if node in router.welcomes.of]
     if any(prompt[0].how is Touching.UNWANTED for prompt in prompts if prompt):
-        able = [node for node in able if router.welcomes.of[node].abilities.cancels_prefetches]
-    for node in (node for node in able if not router.welcomes.of[node].abilities.recalls):
-        parts[node] = list(map(_not_taken, parts[node]))
+        able = [node for node in able if router.welcomes.of[node].abilities.disk]
     messages = {node: list(_messages(parts[node], keys_max)) for node in able if node not in away}
     lacking: list[int] = []
     for prompt in prompts:
@@ -95,12 +93,6 @@ def touch(
                 del messages[node]
                 responses.pop(node, None)
     return TouchResult([not keys for keys in lacking], responses)
-
-
-def _not_taken(part: _Part) -> _Part:
-    """A node of release 0.11 keeps the blocks that several engines have touched."""
-    is_taken = part.span.how is Touching.TAKEN
-    return part._replace(span=replace(part.span, how=Touching.REDUNDANT)) if is_taken else part
 
 
 def _by_node(

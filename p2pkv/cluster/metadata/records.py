@@ -31,7 +31,7 @@ import msgspec
 from msgspec import Meta as Limit
 from msgspec.structs import replace
 
-from p2pkv.protocol import release_0_11, versions
+from p2pkv.protocol import release_0_12, versions
 from p2pkv.protocol.tenants import Tenants
 from p2pkv.types import BootId, BucketCount, BucketId, Epoch, Member, NodeId, Revision
 
@@ -118,12 +118,12 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.protocol < versions.OLDEST
 
     def encode(self) -> bytes:
-        return msgspec.json.encode(release_0_11.disguised(msgspec.to_builtins(self)))
+        return msgspec.json.encode(self)
 
     @classmethod
     def decode(cls, value: bytes) -> NodeRecord:
         """Raises msgspec.DecodeError."""
-        return msgspec.convert(release_0_11.plain(msgspec.json.decode(value, type=dict)), cls)
+        return msgspec.convert(release_0_12.plain(msgspec.json.decode(value, type=dict)), cls)
 
 
 class LinkReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -159,9 +159,7 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     """As in the node's record, so that its share stays the same while it restarts."""
 
     def encode(self) -> bytes:
-        fields = msgspec.to_builtins(self)
-        sizing = self.sizing and release_0_11.with_rule(fields["sizing"])
-        return msgspec.json.encode(fields | {"sizing": sizing})
+        return msgspec.json.encode(self)
 
 
 class BucketRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -50,8 +50,7 @@ class Body(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base of all message bodies. A body is encoded as an array of its fields, in their order.
 
     New fields are added at the end, with a default. A receiver skips those that it does not know
-    (``protocol.versions``), but release 0.11 does so only in ``Get``, ``Exists`` and
-    ``PutOptions``.
+    (``protocol.versions``).
     """
 
 

@@ -192,7 +192,7 @@ def _rdma(seen: Observation) -> Findings:
     fabric = "check NICs, firewalls and `rdma_devices`, and run `p2pkv doctor` on those hosts"
     for node, response in _each(seen):
         if transports.has_fallen_back(response):
-            failed = response.report.rdma_fallbacks or {}
+            failed = response.report.rdma_fallbacks
             count = max(1, int(response.metric("rdma_routes_down")))
             peers = counted(count, "other node", "other nodes")
             if 0 < len(failed) <= LISTED_MAX:

@@ -50,11 +50,11 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     """The number of buckets that this primary cannot serve while it has no contact with etcd."""
     rates: dict[str, float] = {}
     """The node's activity per second, over the last few seconds."""
-    bytes_by_transport: dict[str, int] | None = None
-    """The bytes of all gets and puts, by the label of their transport. None before 0.11."""
-    rdma_fallbacks: dict[str, str] | None = None
+    bytes_by_transport: dict[str, int] = {}
+    """The bytes of all gets and puts, by the label of their transport."""
+    rdma_fallbacks: dict[str, str] = {}
     """Some of the members that this node reaches by TCP because RDMA has failed, each with the
-    reason. None before 0.11."""
+    reason."""
     round_trips_s: dict[str, float] = {}
     """The median round trip of the node's latest probes, for some of the members."""
     shm_free_bytes: int | None = None

@@ -50,7 +50,7 @@ def of_node(response: NodeResponse) -> dict[str, Any]:
     return {
         "transport": offered(response) if has_responded else None,
         "tcp_fallback": falls_back or bool(response.metric("rdma_unavailable")),
-        "bytes_by_transport": None if totals is None else _renamed(totals, response),
+        "bytes_by_transport": _renamed(totals, response) if has_responded else None,
     }
 
 
@@ -68,7 +68,7 @@ def summary(responses: Collection[NodeResponse]) -> dict[str, Any]:
         pulled = int(response.metric("replicated_by_rdma_bytes_total"))
         sent = int(response.metric("replicated_by_tcp_bytes_total"))
         rates.update(_renamed(recent, response))
-        totals.update(_renamed(response.report.bytes_by_transport or {}, response))
+        totals.update(_renamed(response.report.bytes_by_transport, response))
         copies.update(_renamed({"ucx": pulled, "tcp": sent}, response))
     nodes = Counter(map(offered, responses))
     parts = [_offers(nodes)]

@@ -15,7 +15,7 @@ from p2pkv import clock
 from p2pkv.cluster.metadata.cluster_view import ClusterView
 from p2pkv.config import NodeConfig
 from p2pkv.errors import ProtocolError
-from p2pkv.protocol import release_0_11, versions, wire
+from p2pkv.protocol import release_0_12, versions, wire
 from p2pkv.protocol.permissions import Denial
 from p2pkv.protocol.responses import Deferred, Response
 from p2pkv.protocol.wire import Fault, Kind
@@ -45,15 +45,11 @@ def abilities_of(config: NodeConfig, *, has_rdma: bool, has_dormant: bool) -> wi
         host=msgspec.UNSET if host is None else host,
         clock_offset_ns=msgspec.UNSET if offset_ns is None else offset_ns,
         disk=int(bool(config.disk_path)),
-        cancels_prefetches=int(bool(config.disk_path)),
-        recalls=1,
-        prunes=1,
-        totals=1,
         hot=int(config.hot_copies),
         encrypt=int(tls.encryption_of(config)),
         protocol=versions.CURRENT,
     )
-    return release_0_11.announced(abilities)
+    return release_0_12.announced(abilities)
 
 
 class Frontend:
@@ -78,7 +74,6 @@ class Frontend:
         self._sessions = sessions
         self._cluster_view = cluster_view
         self._server = server
-        server.on_heartbeat = self._on_heartbeat
         self._welcome = welcome
 
     @property
@@ -137,9 +132,7 @@ class Frontend:
             return
         response: Response | Deferred
         session = self._sessions.get(session_id)
-        if session is None and self._is_old(session_id):
-            response = _TOO_OLD  # For every request: old clients may ignore HELLO's response.
-        elif head.kind == Kind.HELLO:
+        if head.kind == Kind.HELLO:
             response = self._greet(session_id, head, wire.flags_of(frames[0]), now)
         elif head.kind == Kind.BYE:
             if session is not None:
@@ -173,16 +166,6 @@ class Frontend:
         body = wire.Error(fault, str(error)[:1024])
         self._server.send(session_id, wire.encode(Kind.ERROR, request, 0, body))
 
-    def _is_old(self, session_id: bytes) -> bool:
-        sends_heartbeats = self._server.sends_heartbeats(session_id)
-        return release_0_11.protocol_of_caller(session_id, sends_heartbeats) < versions.OLDEST
-
-    def _on_heartbeat(self, session_id: bytes) -> None:
-        """Rejects a peer of version 0.1, whose first heartbeat may come after its HELLO."""
-        if (session := self._sessions.get(session_id)) is not None:
-            self._sessions.end(session)
-        self._respond(session_id, 0, _TOO_OLD)
-
     def _is_local(self, session_id: bytes, hello: wire.Head) -> bool:
         """Returns True if the HELLO comes from a client on this host.
 
@@ -201,8 +184,7 @@ class Frontend:
             return self._handlers.refuse(
                 Fault.CLUSTER, f"this is cluster {self._config.cluster!r}, not {body.cluster!r}"
             )
-        record = body.member and self._cluster_view.address_of(body.member)
-        if 0 < versions.in_hello(flags) < versions.OLDEST or (record and record.is_too_old):
+        if versions.in_hello(flags) < versions.OLDEST:
             return _TOO_OLD
         knows_tls = bool(flags & wire.KNOWS_TLS) and self._server.key_of(session_id) is not None
         if self._config.encrypt is True and not knows_tls:

@@ -38,7 +38,7 @@ async def kv(a, b, monkeypatch, request):
     monkeypatch.setattr(coalescing, "DIRECT_TASKS", 0)
     monkeypatch.setattr(async_driver, "TIME_SLICE_NS", 10**12)
     monkeypatch.setattr(routing, "WAIT_FIRST_NS", 10**12)
-    a.abilities = b.abilities = wire.Abilities(protocol=2, bounded_gets=1)
+    a.abilities = b.abilities = wire.Abilities(protocol=2)
     a.table = b.table = table = table_of(a.endpoint, b.endpoint)
     async with AsyncClient(seeds=a.endpoint, timeout=FOREVER_S) as kv:
         await kv.batch_exists([A[0], B[0]])

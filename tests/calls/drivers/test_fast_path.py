@@ -426,7 +426,7 @@ def test_a_node_that_is_too_old_is_rejected_with_upgrade_advice(
 ) -> None:
     a.table, a.abilities = table_of(a.endpoint), wire.Abilities(hot=1)
     hold_deadlines()
-    with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"0\.11 first"):
+    with Client(seeds=a.endpoint) as kv, pytest.raises(errors.P2PKVError, match=r"0\.12 first"):
         kv.get("k", timeout=1)
 
 

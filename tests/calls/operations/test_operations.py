@@ -510,6 +510,7 @@ def test_batch_exists_retries_only_the_keys_with_a_retryable_status(desk: Desk) 
 
 def test_a_miss_beside_an_error_is_a_miss(desk: Desk) -> None:
     script = desk.start(desk.ops.pin([K0, K1], 1)).answer(statuses(Status.MISS, Status.QUOTA))
+    script.answer(BROKEN)  # The node is asked for the cause.
     assert isinstance(script.error, BatchError)
     assert script.error.results[0] is False
 
@@ -623,7 +624,7 @@ def test_large_and_small_puts_of_one_batch_have_separate_outcomes(small: Desk) -
 
 def test_a_large_put_that_fails_is_one_keys_failure(small: Desk) -> None:
     script = small.start(small.ops.batch_put({K1: b"s", K0: BIG}, PLAIN)).answer(statuses())
-    script.answer(allocated(0, Status.QUOTA))
+    script.answer(allocated(0, Status.QUOTA)).answer(BROKEN)  # The node is asked for the cause.
     assert isinstance(script.error, BatchError)
     assert script.error.results[0] == 1
 
@@ -927,7 +928,10 @@ def test_a_scan_lists_several_pages_only_if_the_node_has_no_disk(
     if disk is not None:
         desk.router.welcomed(wire.Welcome(A, 1000, wire.Abilities(disk=disk)))
     cursor = desk.ops.scan_cursor(b"", size, PAGES_LISTED)
-    assert start_scan(desk, cursor).request.body.limit == listed
+    script = start_scan(desk, cursor)
+    if disk is not None:  # A connected node is first asked which buckets can be skipped.
+        script.answer(reply(wire.Error(wire.Fault.BAD_REQUEST, "")))
+    assert script.request.body.limit == listed
 
 
 @pytest.mark.parametrize("most", [3, 3.0])

@@ -526,7 +526,7 @@ def test_a_read_that_failed_inside_of_the_node_is_an_error() -> None:
 )
 def test_each_status_has_its_error_which_names_the_key(status: int, kind: type[P2PKVError]) -> None:
     script = put(Desk(table(AB)), K0, K1).answer(statuses(status), statuses())
-    if kind is OutOfMemory:
+    if kind in (OutOfMemory, QuotaExceeded):
         script.answer(BROKEN)  # The node is asked for the cause.
     failed, stored = outcomes(script)
     assert type(failed) is kind

@@ -7,7 +7,7 @@ from p2pkv.protocol import wire
 from p2pkv.server.requests.frontend import abilities_of
 
 
-def test_the_welcome_has_the_abilities_that_0_11_reads() -> None:
+def test_the_welcome_has_the_abilities_that_0_12_reads() -> None:
     config = NodeConfig(hot_copies=True)
     sent = msgspec.msgpack.encode(abilities_of(config, has_rdma=True, has_dormant=False))
     found = msgspec.msgpack.decode(sent, type=dict[str, int])
@@ -15,9 +15,7 @@ def test_the_welcome_has_the_abilities_that_0_11_reads() -> None:
     assert found.pop("host")
     for name in "key_bytes", "value_bytes", "batch_keys", "message_bytes", "inflight":
         assert found.pop(f"{name}_max") == getattr(config.limits, f"{name}_max")
-    always = {"hosts": 1, "tombstones": 1, "touches": 1, "recalls": 1, "protocol": 2}
-    assert found.pop("prunes") == found.pop("totals") == 1
-    assert (found.pop("bounded_gets"), found.pop("cancels_prefetches")) == (1, 0)
+    always = {"recalls": 1, "prunes": 1, "totals": 1, "cancels_prefetches": 0, "protocol": 3}
     assert found == always | {"pulls": 1, "dormant": 0, "disk": 0, "hot": 1, "encrypt": 0}
 
 
