@@ -1,8 +1,8 @@
 """Benchmarks real engines with p2pkv, with other stores, and without a store.
 
-The round gpu needs a GPU with 130 GiB, 100 GiB of host memory, and a Python with p2pkv and vLLM.
+The round gpu needs a GPU with 120 GiB, 100 GiB of host memory, and a Python with p2pkv and vLLM.
 It serves the shape of Qwen3-8B with dummy weights. Its arms are p2pkv, vLLM's offloading and
-lazy_offload, and none. Each arm's engine takes 27 GiB, so name fewer --arms for a smaller GPU.
+lazy_offload, and none. An engine takes up to 30 GiB, so name fewer --arms for a smaller GPU.
 
     python benchmarks/engines.py --rounds gpu
 

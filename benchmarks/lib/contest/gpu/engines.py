@@ -66,8 +66,17 @@ def start_node(stack: ExitStack, memory_bytes: int) -> Cluster:
     return cluster
 
 
+def write_model(folder: Path) -> None:
+    """Writes the model once for all engines, which then share their compiled kernels."""
+    (folder / MODEL).mkdir(parents=True)
+    (folder / MODEL / "config.json").write_text(json.dumps(model.CONFIG))
+
+
 class GpuEngine:
-    """One server and its store, which the stack ends. ``options`` are further words for vLLM."""
+    """One server and its store, which the stack ends. ``options`` are further words for vLLM.
+
+    ``folder`` gets its log, and must be a new one in the folder of ``write_model``.
+    """
 
     def __init__(
         self, stack: ExitStack, arm: str, sizes: Sizes, folder: Path, options: Sequence[str]
@@ -80,10 +89,7 @@ class GpuEngine:
             self.node_pids = [node.pid for node in cluster]
             variables["P2PKV_CLUSTER"] = cluster.name
             variables["P2PKV_ETCD__ENDPOINTS"] = ",".join(cluster.etcd.endpoints)
-        # Engines with the same model folder share their compiled kernels.
-        (model_folder := folder.parent / "model").mkdir(parents=True, exist_ok=True)
-        if not (config := model_folder / "config.json").exists():
-            config.write_text(json.dumps(model.CONFIG))
+        model_folder = folder.parent / MODEL
         command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", str(model_folder)]
         folder.mkdir()
         with self._log.open("w") as log:

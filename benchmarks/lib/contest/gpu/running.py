@@ -15,7 +15,7 @@ from ..busy.workloads import LAZY_OFFLOAD, OFFLOADING
 from ..report import BASELINE, Row
 from ..running import Say
 from . import NAME, model, workloads
-from .engines import OURS, GpuEngine, Sizes, start_node
+from .engines import OURS, GpuEngine, Sizes, start_node, write_model
 from .workloads import Figures
 
 PAIRS = 3
@@ -36,10 +36,10 @@ START, HITS, COPIES = "start", "hits", "copies"
 STAGES = (
     {
         START: Workload([OURS], LARGE_NODE),
-        "nothing_to_reuse": Workload([OURS, BASELINE], TIGHT, workloads.nothing_to_reuse),
         "turns_saturated": Workload(STORES, TIGHT, partial(workloads.conversations, model.TIGHT)),
     },
     {
+        "nothing_to_reuse": Workload([OURS, BASELINE], AMPLE, workloads.nothing_to_reuse),
         HITS: Workload(STORES, AMPLE),
         "turns_queued": Workload(STORES, AMPLE, partial(workloads.conversations, model.QUEUED)),
     },
@@ -66,6 +66,7 @@ def rows_of(plan: Plan, folder: Path, say: Say) -> Iterator[Row]:
 
 
 def _measured(plan: Plan, folder: Path, say: Say) -> Measured:
+    write_model(folder)
     for stage in STAGES:
         chosen = {name: each for name, each in stage.items() if name in plan.workloads}
         yield from _run_stage(chosen, plan, folder, say)

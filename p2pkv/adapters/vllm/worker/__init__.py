@@ -29,7 +29,7 @@ At startup:
 6. ``loads`` reports the blocks that failed to load, and vLLM applies its
    ``kv_load_failure_policy``.
 
-A save starts in ``saves``, is checked for NaNs in ``finite_check``, and takes the same paths in
-reverse. The client's code for copying to and from a GPU is independent of vLLM, and is in
+A save starts in ``saves``, is checked for NaNs in ``finite_check``, and takes the paths of batches
+in reverse. The client's code for copying to and from a GPU is independent of vLLM, and is in
 ``p2pkv.calls.tensors``.
 """

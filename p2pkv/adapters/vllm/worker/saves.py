@@ -28,6 +28,7 @@ from p2pkv.adapters.vllm.worker.batches import (
     WorkerKeys,
 )
 from p2pkv.adapters.vllm.worker.touching import SaveToucher
+from p2pkv.calls.tensors.device_calls import TIMEOUT_MIN_S
 from p2pkv.errors import P2PKVError
 from p2pkv.host.thread_pool import ThreadPool, map_ahead
 
@@ -41,8 +42,6 @@ ENGINE_WAIT_MIN_S = 0.01
 ones."""
 JOINED_BLOCKS_MAX = 64
 """Small saves of one step are coalesced into one copy and one put, up to this many blocks."""
-TIMEOUT_MIN_S = 0.001
-"""The client rejects a timeout of 0."""
 CANCELLED = "saves cannot keep up with the engine, or an earlier save of the request failed"
 
 
