@@ -3,7 +3,7 @@
 import gc
 import re
 from pathlib import Path
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 
 ROOT = Path(__file__).parents[2]
 
@@ -24,6 +24,9 @@ def made(package, model=None):
         if owner is None:
             continue
         attributes = dict(getattr(holder, "__dict__", {}))
+        for name, slot in vars(type(holder)).items():
+            if isinstance(slot, MemberDescriptorType) and not name.startswith("__"):
+                attributes[name] = getattr(holder, name, None)
         if owner.endswith("ConnectorFactory"):
             attributes.update(holder._registry)
         for name, value in attributes.items():

@@ -323,7 +323,7 @@ def test_lmcache_s_own_bench_stores_loads_and_verifies(cluster: Cluster) -> None
         "type": "plugin",
         "module_path": "p2pkv.adapters.lmcache",
         "class_name": "P2PKVL2Adapter",
-        "adapter_params": params(cluster, namespace="bench"),
+        "adapter_params": params(cluster, plain_keys=True, namespace="bench"),
     }
     done = subprocess.run(
         [
