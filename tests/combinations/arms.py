@@ -69,13 +69,14 @@ class Comparison:
         with ExitStack() as stack:
             # Until exclusive caching turns on, the two arms are the same.
             if self._deployment.counts()["exclusive_caching_requests:exclusive"]:
-                other = Arm(self._inclusive(stack), self._traffic)
+                other = Arm(fleet := self._inclusive(stack), self._traffic)
                 while ours > (inclusive := other.computed(scripts)) + LOSS_MAX:
                     if len(scripts) > SAMPLES_MAX:
                         self.failures.append(f"inclusive caching computes only {inclusive:.1%}")
                         break
                     scripts.append(self._sample())
                     ours = defaults.computed(scripts)
+                self.failures += fleet.violations()
         with ExitStack() as stack:
             ideal = Arm(self._ideal(stack), self._traffic)
             return Computed(ours, inclusive, ideal.computed(scripts)), ideal.hits

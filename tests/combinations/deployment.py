@@ -5,7 +5,7 @@ from keyside import NEW, key_file
 from lib.playback.scale import BLOCK_BYTES
 from lib.slow_drives import slow_drives
 
-from combinations.fleet import ENGINE_MODULE, PATIENCE_S, Fleet
+from combinations.fleet import PATIENCE_S, Fleet
 from combinations.records import Elsewhere
 from combinations.settings import TENANT_SHARE
 from p2pkv.store.objects import extent_bytes
@@ -24,7 +24,7 @@ PREFILL_OVER_SLOW_READS = 4
 class Deployment(Fleet):
     def __init__(self, stack, settings, folder, models, *, slow_reads=None, late_saves=True):
         super().__init__(stack, settings, folder, models)
-        self._options = []
+        self._options, self._violations = [], []
         self._slow_reads, self._late_saves = slow_reads, late_saves
         self._chance, self._is_virtual, self._records = settings.random("cluster"), False, []
         self._cache_bytes = settings.layout.blocks * BLOCK_BYTES * settings.shards
@@ -43,7 +43,7 @@ class Deployment(Fleet):
         self.clients = []
         """Each engine has a client here with the same key."""
         for number, tenant in enumerate(self.tenants):
-            self.add_engine(ENGINE_MODULE, tenant, self._transfer(number, keys[tenant]))
+            self.add_engine(self.engine_module, tenant, self._transfer(number, keys[tenant]))
             client = self.cluster.client(path="tcp", **keys[tenant])
             self.clients.append(stack.enter_context(client))
         self.admin = stack.enter_context(self.cluster.client(path="tcp"))
@@ -152,8 +152,13 @@ class Deployment(Fleet):
                     process.call("deliver_mail")
         return responses
 
+    def violations(self):
+        """Returns what the oracles have objected to, also in the engines that were killed."""
+        return sum(self.call_all("violations"), self._violations)
+
     def kill(self, engine):
         self.records()
+        self._violations += self.engines[engine].call("violations")
         # No event goes on during the start, so a cluster that is down would stay down.
         self._options[engine]["connect_timeout_s"] = PATIENCE_S if self._is_virtual else 1.0
         super().kill(engine)

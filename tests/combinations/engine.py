@@ -3,6 +3,7 @@
 import sys
 import time
 import weakref
+from collections import Counter
 from gc import collect as collect_garbage  # ``vllm_stand_ins`` disables ``gc.collect``.
 from types import SimpleNamespace
 
@@ -14,7 +15,9 @@ from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 from combinations import plain_engine
 from combinations.fleet import PATIENCE_S
+from combinations.oracle import Offloading, Oracle, Texts
 from combinations.recorder import Recorder, record_entries
+from combinations.shadow import Violations
 from combinations.worker import plan_of
 from p2pkv import clock
 from p2pkv.adapters.exclusive import policy
@@ -99,8 +102,24 @@ class Engine(plain_engine.Engine):
         self._alive, self._sent_saves = weakref.WeakSet(), set()
         self._active_at = 0, time.monotonic()
         self._timers = []
+        self._texts = Texts(self._layout)
+        self._violations = self._worker.violations = Violations()
+        self._add_oracle(self._transfers)
+        if settings.connector == "multi":
+            Offloading(self._worker.oracles[0].shadow)
         self._check_layout()
         assert self._ours._keys.shards(self._ours._layers.groups[0]) == settings.shards
+
+    def _add_oracle(self, transfers):
+        oracle = Oracle(self._scheduler, transfers.worker._worker, self._texts, self._violations)
+        self._worker.oracles = *self._worker.oracles, oracle
+
+    def violations(self):
+        return self._violations.lines()
+
+    def checked(self):
+        """Returns how many transfers of each kind the first rank's oracle has checked."""
+        return self._worker.oracles[0].counts + Counter(preemptions=self._counts["preemptions"])
 
     def _check_layout(self):
         end = 100 * self._layout.block_tokens
@@ -132,7 +151,8 @@ class Engine(plain_engine.Engine):
 
     def _add(self, turn):
         super()._add(turn)
-        self._alive.add(self._open[turn.name])
+        self._alive.add(request := self._open[turn.name])
+        request.numbers = self._texts.add(turn.prompt + turn.answer)
         self._transfers.settle()
 
     def _response(self, output):

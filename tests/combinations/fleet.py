@@ -12,7 +12,6 @@ PATIENCE_S = 120.0
 """Nothing in a correct run takes this long, however busy the machine is."""
 STEPS = 4
 """The engines take turns, of this many steps each."""
-ENGINE_MODULE = "combinations.engine"
 
 _forking = threading.Lock()
 
@@ -33,10 +32,16 @@ class Progress(NamedTuple):
     """True if it has sent a message to another engine in virtual time."""
     missed: list = ()
     """The time and text of each admission whose hit could have been longer."""
+    has_failed_load: bool = False
+    """True if a worker has just reported one. Only ``race_engine.py`` sets this and the next."""
+    is_wrong: bool = False
+    """True once the oracle has objected."""
 
 
 class Fleet:
     """``folder`` is the arm's own, and ``models`` keeps the models for all seeds."""
+
+    engine_module, steps = "combinations.engine", STEPS
 
     def __init__(self, stack, settings, folder, models):
         self.settings, self._stack, self._folder, self._models = settings, stack, folder, models
@@ -58,7 +63,7 @@ class Fleet:
         model = self._models / f"{kind}-{layers}-{settings.shards}"
         with _forking:
             if not model.exists():
-                write_model(model, kind, settings.shards, layers, module=ENGINE_MODULE)
+                write_model(model, kind, settings.shards, layers, module=self.engine_module)
             engine = EngineProcess(log, model, settings, *arguments, module=module)
         self.engines.append(self._stack.enter_context(closing(engine)))
         self.progress.append(Progress())
@@ -85,7 +90,8 @@ class Fleet:
             self._resent[engine] += arrivals
             return []
         arrivals, self._resent[engine] = [*self._resent[engine], *arrivals], []
-        progress = self.progress[engine] = self.engines[engine].call("run", arrivals, aborts, STEPS)
+        progress = self.engines[engine].call("run", arrivals, aborts, self.steps)
+        self.progress[engine] = progress
         sent = self._sent[engine] | {turn.name: turn for turn in arrivals}
         self._sent[engine] = {name: sent[name] for name in progress.open}
         return progress.responses

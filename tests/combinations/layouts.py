@@ -32,6 +32,8 @@ class Layout(NamedTuple):
     """The size of each engine's cache."""
     steps: tuple[int, ...]
     """A seed draws one of these as the tokens of a step."""
+    unit: int = 0
+    """If set, vLLM hashes this many tokens at a time, and so finds hits inside a block."""
 
     @property
     def block_tokens(self):
@@ -40,7 +42,7 @@ class Layout(NamedTuple):
 
     @property
     def hash_tokens(self):
-        return min(group.block_tokens for group in self.groups)
+        return self.unit or min(group.block_tokens for group in self.groups)
 
     @property
     def cache_tokens(self):

@@ -28,6 +28,8 @@ for _name in "NemotronHForCausalLM", "TransformersForCausalLM":  # Each fork wou
 class Engine:
     """A tenant's blocks have other bytes than another's for the same tokens."""
 
+    worker_class = "combinations.worker.Worker"
+
     def __init__(self, model, settings, blocks, tenant="", transfer=None):
         sizes, self._layout, self._salt = settings.engine, settings.layout, tenant.encode()
         if settings.model == "tiny":
@@ -40,7 +42,7 @@ class Engine:
             model,
             blocks,
             settings.shards,
-            worker_cls="combinations.worker.Worker",
+            worker_cls=self.worker_class,
             kv_transfer_config=transfer,
             async_scheduling=is_async,
             scheduling_policy=settings.policy,
@@ -48,6 +50,7 @@ class Engine:
             max_model_len=settings.tokens_max,
             max_num_seqs=sizes.requests_max,
             max_num_batched_tokens=sizes.step_tokens,
+            **settings.arguments,
         )
         self._core = core = self._llm.llm_engine.engine_core.engine_core
         self._scheduler, self._worker = core.scheduler, core.model_executor.driver_worker.worker

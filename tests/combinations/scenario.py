@@ -17,11 +17,36 @@ from combinations.traffic import Traffic
 from p2pkv.testing.waiting import wait_for
 
 
-class Scenario:
-    def __init__(self, settings, folder, over_ideal):
-        self._over_ideal = over_ideal
+class Played:
+    """Starts a seed's deployment, lets a subclass ``_play`` with it, and collects the failures."""
+
+    deployment_class = Deployment
+
+    def __init__(self, settings, folder):
         self.settings, self.folder = settings, folder
         self.failures, self.counts, self.seconds = [], Counter(), 0.0
+
+    def play(self):
+        began = time.monotonic()
+        try:
+            with ExitStack() as stack:
+                places = self.folder, self.folder.parent
+                self._play(stack, self.deployment_class(stack, self.settings, *places))
+        except EngineFailed as error:
+            self.failures.append(str(error).strip().splitlines()[-1])
+        except Exception:
+            self.failures.append(traceback.format_exc(limit=-2))
+        for log in self.folder.rglob("*.log"):
+            if not self.failures and "Traceback" in log.read_text(errors="replace"):
+                self.failures.append(f"{log.name} has a traceback")
+        self.seconds = time.monotonic() - began
+        return self
+
+
+class Scenario(Played):
+    def __init__(self, settings, folder, over_ideal):
+        super().__init__(settings, folder)
+        self._over_ideal = over_ideal
         self.computed, self.causes = Computed(), {}
         self.pairs = set()
         """The pairs of choices that have really occurred together."""
@@ -37,21 +62,6 @@ class Scenario:
             f"{counts['failed_loads']} failed loads, {counts['checked_hits']} hits checked, "
             f"{counts['misses_without_entries']} of which lacked directory entries"
         ) + "".join(f"\n    {count} misses: {cause}" for cause, count in self.causes.items())
-
-    def play(self):
-        began = time.monotonic()
-        try:
-            with ExitStack() as stack:
-                self._play(stack, Deployment(stack, self.settings, self.folder, self.folder.parent))
-        except EngineFailed as error:
-            self.failures.append(str(error).strip().splitlines()[-1])
-        except Exception:
-            self.failures.append(traceback.format_exc(limit=-2))
-        for log in self.folder.rglob("*.log"):
-            if not self.failures and "Traceback" in log.read_text(errors="replace"):
-                self.failures.append(f"{log.name} has a traceback")
-        self.seconds = time.monotonic() - began
-        return self
 
     def _play(self, stack, deployment):
         traffic = Traffic(self.settings)
@@ -79,6 +89,7 @@ class Scenario:
         wait_for(lambda: not any(deployment.call_all("has_open_breakers")), "the breakers close")
         prompts = [conversation.turn.prompt for conversation in traffic.idle]
         self.failures += needless_misses(deployment, prompts, self.counts)
+        self.failures += deployment.violations()
         counts = deployment.counts()
         if counts["wrong"]:
             self.failures.append(f"{counts['wrong']} blocks were wrong")

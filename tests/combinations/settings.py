@@ -98,6 +98,11 @@ class Settings(SimpleNamespace):
         return TINY[self.layers] if self.model == "tiny" else REAL[self.model]
 
     @property
+    def arguments(self):
+        """Returns further arguments for vLLM."""
+        return {}
+
+    @property
     def engine(self):
         chance = self.random("engine")
         return EngineSizes(*map(chance.choice, ([256, 256, 256, 6], self.layout.steps, LINKS)))

@@ -13,6 +13,7 @@ from vllm_layouts import reshape_layer
 from vllm_neighbours import WorkerThatOffloads
 
 from combinations.fleet import PATIENCE_S
+from combinations.runner import Work
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.vllm.connector import PlanMetadata, _our_connectors
 
@@ -105,8 +106,11 @@ class DelayedTransfers:
 
 class Worker(PlaybackWorker, WorkerThatOffloads):
     """``Engine`` gives each request the attributes ``contents``, ``end``, ``hit_tokens`` and
-    ``known_tokens``, which are those of its prompt and those that it has computed before."""
+    ``known_tokens``, which are those of its prompt and those that it has computed before. With
+    ``oracles``, it also has its text's ``numbers``."""
 
+    oracles, violations = (), None
+    """An engine with the connector has an ``Oracle`` for each rank."""
     real_groups = ()
     """If set, the model's layers get these shapes, one each."""
 
@@ -137,6 +141,50 @@ class Worker(PlaybackWorker, WorkerThatOffloads):
         if self.connector:
             self.transfers.are_idle(STEP_S)
         return None if step.total_num_scheduled_tokens else self._output
+
+    def synchronize_device(self):
+        for oracle in self.oracles:
+            oracle.synchronize()
+
+    def _work_of(self, step):
+        """Keeps each request's position as vLLM's model runner for GPUs does, which learns it from
+        the scheduler only in the request's first step."""
+        first = {new.req_id for new in step.scheduled_new_reqs}
+        first.update(getattr(step.scheduled_cached_reqs, "resumed_req_ids", ()))
+        work = []
+        for name, count in step.num_scheduled_tokens.items():
+            request = self._scheduler.requests[name]
+            start = request.num_computed_tokens - count
+            if name in first:
+                request.position, request.true_length = start, request.num_tokens
+            elif request.position > start:
+                self.violations.add("vLLM rewinds a running request", name)
+                request.position = start
+                request.true_length = request.num_tokens + request.num_output_placeholders
+            start, drafts = request.position, len(step.scheduled_spec_decode_tokens.get(name, ()))
+            certain = start + count - drafts
+            request.position = right = certain + self._accepted_drafts(request, certain, drafts)
+            work.append(
+                Work(name, request.numbers, start, right, start + count, drafts, name in first)
+            )
+        return work
+
+    def _accepted_drafts(self, request, certain, drafts):
+        return drafts
+
+    def _compute_and_transfer(self, step, saved, loaded):
+        return self._run_first_rank(step, self._work_of(step), saved, loaded)
+
+    def _run_first_rank(self, step, work, saved, loaded):
+        self.oracles[0].runner.prepare(step, work)
+        output = super()._compute_and_transfer(step, saved, loaded)
+        self.oracles[0].end_step(step)
+        return output
+
+    def _compute(self, step, **options):
+        if self.oracles:
+            self.oracles[0].runner.forward()
+        return super()._compute(step, **options)
 
     def sample_tokens(self, grammar_output):
         return self._output
