@@ -130,16 +130,27 @@ def test_a_request_looks_for_announced_blocks_ever_more_rarely_and_needs_no_answ
     assert (engines.counted, engines.sent) == ([(Outcome.WRITTEN, S)], [])
 
 
-@pytest.mark.parametrize(("unreturned", "left"), [(0, 100), (1, 200)])
-def test_a_write_back_waits_for_the_steps_in_flight_however_wrong_earlier_estimates_were(
-    unreturned, left
-):
+@pytest.mark.parametrize("unreturned", [0, 1], ids=["synchronous", "asynchronous"])
+def test_a_write_back_waits_for_the_steps_in_flight_at_their_latest_pace(unreturned):
+    work, steps = QueuedWork(), unreturned + 1
+    work.planned({"a": 100}, 0, 1, 0)
+    assert work.left_ns(0) == 100
+    for now in range(0, 1500, 300):  # The steps take three times as long as usual.
+        work.planned({"a": 100}, unreturned, 1, now)
+    assert [work.left_ns(at) for at in (1200, 1210, 9000)] == [300 * steps, 300 * steps - 10, 0]
+    now = 1200
+    for step_ns in 300, 300 if unreturned else 50, 50, 50:
+        work.planned({"a": 1}, unreturned, 1, now := now + step_ns)
+    assert work.left_ns(now) == 50 * steps
+    work.planned({"b": 100}, 0, 1, S)  # A decode step's overhead says nothing about prefills.
+    assert work.left_ns(S) == 300
+
+
+def test_a_pause_between_two_requests_is_not_taken_for_a_step():
     work = QueuedWork()
-    for now in range(0, 500, 10):  # Each step takes a tenth of its estimate.
-        work.planned(100, unreturned, now)
-    assert [work.left_ns(at) for at in (490, 500, 900)] == [left, left - 10, 0]
-    work.planned(0, 0, 500)
-    assert work.left_ns(500) == 0
+    work.planned({"a": 100}, 0, 1, 0)
+    work.planned({"b": 100}, 0, 1, S)
+    assert work.left_ns(S) == 100
 
 
 def test_a_short_recall_that_times_out_does_not_stop_a_long_one(engines):

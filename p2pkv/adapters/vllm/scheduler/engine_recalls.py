@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from p2pkv import clock
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.exclusive.mailbox import Mailbox
@@ -31,9 +33,10 @@ class EngineRecalls:
     def _post(self, engine: int, message: Message) -> None:
         self.mailbox.post(engine, message)
 
-    def planned(self, step_s: float, now: int) -> None:
-        """Notes that a step of about this duration is sent to the workers."""
-        self._queued_work.planned(clock.seconds(step_s), self._core.unreturned_steps, now)
+    def planned(self, scheduled: Mapping[str, int], token_s: float, now: int) -> None:
+        """Notes that a step is sent to the workers. Prefills usually take ``token_s`` per token."""
+        unreturned = self._core.unreturned_steps
+        self._queued_work.planned(scheduled, unreturned, token_s * clock.SECOND_NS, now)
 
     @property
     def are_due(self) -> bool:
@@ -51,5 +54,6 @@ class EngineRecalls:
         refusal = None if self._policy.may_become_exclusive else Outcome.NOT_HELD
         refusal = refusal or (Outcome.REFUSED if self._is_unsafe else None)
         now = clock.monotonic()
-        if self.recalls.received(message, refusal, now, self._queued_work.left_ns(now)):
+        delay_ns = 0 if self._core.idle else self._queued_work.left_ns(now)
+        if self.recalls.received(message, refusal, now, delay_ns):
             self._core.wake()

@@ -51,10 +51,6 @@ class PrefillTimes:
             return None
         return cost_model.block_s / self._block
 
-    def step_s(self, scheduled: Mapping[str, int]) -> float:
-        """Returns the estimated seconds of a step with these tokens, or 0 if that is unknown."""
-        return sum(scheduled.values()) * (self._cost_model.measured_s or 0) / self._block
-
     def step(
         self, scheduled: Mapping[str, int], alive: Mapping[str, RequestState], now: int
     ) -> None:
