@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from ..serving import DIRECTLY
 from .servers import ANSWER_TIMEOUT_S
-from .turns import Turn, clients_of, headers_of
+from .turns import RANK_HEADER, Turn, clients_of, headers_of
 from .workloads import MODEL, Request, Setup
 
 
@@ -32,6 +32,7 @@ class Exchange(NamedTuple):
     """The parts of the answer arrived at these times."""
     ended: float
     error: str
+    is_moved: bool = False
 
 
 def result_of(exchanges: Sequence[Exchange]) -> dict[str, list[Any]]:
@@ -93,6 +94,8 @@ class Chat:
         history = self._histories.get(turn.session, self._system_prompt)
         request = Request(history + turn.question, turn.answer_tokens)
         headers = headers_of(self._setup, turn.session, self._turns_sent[turn.session])
+        if self._setup.moves_last_turns:
+            headers = {RANK_HEADER: str(int(turn.is_moved))}
         self._turns_sent[turn.session] += 1
         answer, arrivals, error, began = [], [], "", time.perf_counter()
         try:
@@ -104,7 +107,7 @@ class Chat:
         if not error and len(answer) != turn.answer_tokens:
             error = f"the answer has {len(answer)} tokens instead of {turn.answer_tokens}"
         self._histories[turn.session] = request.prompt + answer
-        return Exchange(request, answer, began, arrivals, time.perf_counter(), error)
+        return Exchange(request, answer, began, arrivals, time.perf_counter(), error, turn.is_moved)
 
     def _stream(self, request: Request, headers: dict[str, str]) -> Iterator[list[int]]:
         """Yields the tokens of the answer as they arrive."""

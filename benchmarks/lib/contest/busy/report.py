@@ -159,6 +159,12 @@ COMPARISONS = {
         Comparison("tokens_per_s", "over", "above", 1.0),
         Comparison("tokens_per_s", "over", "above", 1.0, other_arm=OFFLOADING),
     ],
+    "turns_busy_holder": [
+        Comparison("ttft_median_s", "over", "at most", 1.0),
+        Comparison("ttft_mean_s", "over", "at most", 1.0),
+        Comparison("ttft_p99_s", "over"),
+        Comparison("found_share", "itself", "above", 0.5),
+    ],
     "turns_queued": [
         Comparison("tokens_per_s", "over", "at least", 1.2),
         Comparison("engine_cpu_s", "over", "at most", 1.6),

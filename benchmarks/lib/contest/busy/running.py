@@ -127,7 +127,7 @@ def _figures_of(run: Run, forks: ForkServer, seed: int, logs: Path) -> Row:
         pids = [node.pid for node in nodes.processes] if nodes else rival.pids
         disks = nodes and nodes.disks
         before = disks and disks.figures()
-        figures |= _measure(engines, pids, load)
+        figures |= _measure(engines[1:] if setup.moves_last_turns else engines, pids, load)
         figures["disk"] = disks.checked_counts(before) if disks else None
         rival.check()
         return figures | {"file_bytes": rival.file_bytes() - other_file_bytes or None}
@@ -215,6 +215,8 @@ def _begin_conversations(
 
     def play_measured_turns() -> Sent:
         exchanges = chat.play(plan.measured)
+        if setup.moves_last_turns:
+            exchanges = [exchange for exchange in exchanges if exchange.is_moved]
         return [[exchange.request for exchange in exchanges]], [result_of(exchanges)]
 
     return play_measured_turns

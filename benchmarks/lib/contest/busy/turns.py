@@ -18,6 +18,8 @@ from .workloads import MODEL_TOKENS_MAX, VOCABULARY, Setup
 
 OPENING_SHARE_MIN = 1.7
 """The opening has this multiple of the caches, so that it also fills the less busy engine's."""
+MOVED_QUESTION_TOKENS = 64
+"""With so short a question, a turn's TTFT shows whether it has found its history."""
 SESSION_HEADER = "X-Session-ID"
 """A sticky router hashes this header."""
 RANK_HEADER = "X-data-parallel-rank"
@@ -29,6 +31,8 @@ class Turn(NamedTuple):
     question: list[int]
     """The prompt is the session's earlier questions and answers, followed by these tokens."""
     answer_tokens: int
+    is_moved: bool = False
+    """True if it goes to the second rank, under ``Setup.moves_last_turns``."""
 
 
 class Plan(NamedTuple):
@@ -115,6 +119,9 @@ def _conversation(session: str, setup: Setup, chance: random.Random) -> _Convers
         if tokens > MODEL_TOKENS_MAX:
             break
         turns.append(turn)
+    if setup.moves_last_turns:
+        last = turns.pop()
+        turns.append(last._replace(question=last.question[:MOVED_QUESTION_TOKENS], is_moved=True))
     return _Conversation(session, turns)
 
 

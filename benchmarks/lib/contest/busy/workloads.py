@@ -73,6 +73,8 @@ class Setup(NamedTuple):
     is_sticky: bool = False
     moved_share: float = 0.0
     """A sticky router sends this share of the turns to another engine, which then keeps them."""
+    moves_last_turns: bool = False
+    """The first rank serves all turns but each conversation's last. Only those are measured."""
     is_data_parallel: bool = False
     """The engines are the ranks of one server, which has no router in front of it."""
     has_slow_link: bool = False
@@ -150,6 +152,15 @@ _QUEUED = _SATURATED._replace(
     measured_turns=1000,
 )
 """A conversation returns behind the whole queue, so hits need short ones and a larger store."""
+_BUSY_HOLDER = _TURNS._replace(
+    is_data_parallel=True,
+    moves_last_turns=True,
+    open_share=1.1,
+    answer_tokens=(2, 4),
+    conversations=Conversations(question_tokens=(500, 1500), turns=(3, 7)),
+    measured_turns=300,
+)
+"""Long questions and short answers keep the first rank prefilling, while the second is idle."""
 TURNS_VARIANTS = {
     "turns_few": _TURNS._replace(open_share=1.2),
     "turns_many": _TURNS._replace(open_share=3.0),
@@ -176,6 +187,7 @@ WORKLOADS = {
         LAZY_OFFLOAD, _SATURATED._replace(is_hybrid=True), (OFFLOADING, IDEAL)
     ),
     "turns_queued": Workload(LAZY_OFFLOAD, _QUEUED, (FAIR, IDEAL)),
+    "turns_busy_holder": Workload(BASELINE, _BUSY_HOLDER),
     **{name: Workload(OFFLOADING, own, (LAZY_OFFLOAD,)) for name, own in TURNS_VARIANTS.items()},
 }
 QUICK_WORKLOADS = [name for name in WORKLOADS if not name.startswith("turns_")]
