@@ -22,6 +22,7 @@ from vllmside import (
     scheduling_of,
 )
 
+from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
 from p2pkv.adapters.exclusive.recalls import Answer, Missed, Outcome, Recall, Recalls, Writing
 from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
@@ -29,7 +30,10 @@ from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
+from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.lookups import Lookups
+from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
+from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
 from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
@@ -593,6 +597,40 @@ def test_a_failed_recall_counts_against_the_holder_only_if_it_has_withheld_block
     engine.recalls.received(Missed(2, 64), None, 0)
     engine.step()
     assert tokens == counted
+
+
+def test_a_request_goes_on_as_soon_as_a_lookup_finds_all_announced_blocks():
+    sent, counted, tracked = [], [], RequestState(request(8 * BLOCK + 1))
+    recalls = Recalls(
+        1, lambda _, message: sent.append(message), lambda how, _: counted.append(how)
+    )
+    requester = RecallRequester(recalls, PLAIN, CostModel())
+
+    def waits(now_ms, blocks):
+        """Follows ``Matcher.matched``. A lookup would find this many ``blocks``."""
+        now, record = now_ms * SECOND_NS // 1000, tracked.lookups
+        if requester.is_waiting(tracked, now):
+            return "without a lookup"
+        query = mock.Mock(hashes=chain(8), tokens_max=8 * BLOCK)
+        record.last = record.last or Found(
+            query,
+            mock.Mock(),
+            now,
+            tokens=blocks * BLOCK,
+            full_prefix=blocks * BLOCK,
+            complete=True,
+            holder=2 * (blocks < 6),
+        )
+        return requester.asks(tracked, record.last, 0, now)
+
+    assert (waits(0, 0), waits(100, 0)) == (True, "without a lookup")
+    recalls.received(Writing(2, sent[0].number, 6 * BLOCK), None, 0)
+    assert (waits(200, 0), waits(210, 3), waits(211, 6)) == (
+        "without a lookup",
+        True,
+        "without a lookup",
+    )
+    assert (waits(220, 6), counted, len(sent)) == (False, [Outcome.WRITTEN], 1)
 
 
 def test_a_recall_of_a_hybrid_model_also_writes_the_windows_back():
