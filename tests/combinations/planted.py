@@ -47,14 +47,16 @@ class Bug(NamedTuple):
 
 BUGS = {
     "early_recalls": Bug(
-        _trust_planners, {"crowd=chats"}, "for a recall may read blocks that are not right"
+        _trust_planners,
+        {"layers=full", "connector=alone"},
+        "for a recall may read blocks that are not right",
     ),
     "unwritten_hashes": Bug(
         _keep_hashes, {"policy=priority", "scheduling=sync", "crowd=batch"}, "that no step writes"
     ),
     "stale_failures": Bug(
         _keep_failures,
-        {"layers=full", "scheduling=async", "resets=after_failures", "connector=alone"},
+        {"layers=full", "scheduling=async", "resets=after_failures", "crowd=answers"},
         "vLLM rewinds a running request",
     ),
     "unpinned_states": Bug(_pin_no_states, {"layers=recurrent"}, "state"),
