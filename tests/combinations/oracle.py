@@ -178,7 +178,8 @@ class Offloading:
 
     def _store(self, _, copies, job, device, host):
         places = self._places(copies, device, host)
-        rows = {block: self._shadow.rows[block].copy() for block in places}
+        filled = self._shadow.filled  # With a finer hash, it also copies partly filled blocks.
+        rows = {block: self._shadow.rows[block, : filled[block]].copy() for block in places}
         self._shadow.read_begins(("offloading", job), "a copy of vLLM's offloading", rows)
         self._host |= {places[block]: row for block, row in rows.items()}
 

@@ -123,6 +123,7 @@ class Runner:
             return False
         block, size = int(blocks[-1]), self._groups[group].block_size
         shadow.rows[block, work.start % size] = _number(work, group, work.stop)
+        shadow.filled[block] = work.start % size + 1
         shadow.changed(block, FORWARD)
         own[group] = _Context(places, blocks, shadow.writes)
         return True
@@ -134,6 +135,8 @@ class Runner:
         first, tokens = work.start // size, np.arange(work.start, work.stop)
         blocks = self._blocks(work, group, first, (work.stop - 1) // size + 1)
         self._shadow.rows[blocks[tokens // size - first], tokens % size] = new
+        starts = (first + np.arange(len(blocks))) * size
+        self._shadow.filled[blocks] = np.clip(work.right - starts, 0, size)
         self._shadow.written(blocks, FORWARD)
 
     def _read(self, work, group):

@@ -38,6 +38,8 @@ class Violations:
 class Shadow:
     def __init__(self, blocks, block_tokens, violations):
         self.rows, self._violations = np.zeros((blocks, block_tokens), np.uint64), violations
+        self.filled = np.zeros(blocks, np.int64)
+        """How many tokens of each block are final. A later step may append to them."""
         self.now = self.done = 0
         """Places in the stream: its end, and how much of it is known to be complete."""
         self.writes, self.last_write = 0, np.zeros(blocks, np.int64)
@@ -78,12 +80,13 @@ class Shadow:
                 self._violations.add(f"{by} changes a block during {self._reads[job][0]}", block)
 
     def fill(self, block, value, by):
-        self.rows[block] = value
+        self.rows[block], self.filled[block] = value, self.rows.shape[1]
         self.written([block], by)
 
     def copy(self, source, target, by):
         self.touch([source], by)
         self.fill(target, self.rows[source], by)
+        self.filled[target] = self.filled[source]
 
     def has(self, block, numbers):
         return (self.rows[block, : len(numbers)] == numbers).all()
@@ -124,4 +127,4 @@ class Shadow:
         """``rows`` has the numbers of those ``blocks`` that have arrived."""
         self._is_loading[blocks] = False
         for block, numbers in rows.items():
-            self.rows[block, : len(numbers)] = numbers
+            self.rows[block, : len(numbers)], self.filled[block] = numbers, len(numbers)
