@@ -96,6 +96,12 @@ def test_a_slow_holder_costs_one_wait_until_it_is_in_time_again(engines):
     assert not engines.requester.has_ended(engines.ask(7 * S), 8 * S)
 
 
+def test_one_short_timeout_is_soon_forgotten(engines):
+    assert engines.requester.has_ended(engines.ask(compute_s=0.25), S // 4)
+    engines.answer_all(Outcome.TIMED_OUT)
+    assert not engines.requester.has_ended(engines.ask(3 * S, compute_s=0.25), 3 * S)
+
+
 @pytest.mark.parametrize(("delay_s", "outcome"), [(1.4, None), (1.6, Outcome.REFUSED)])
 def test_a_busy_holder_refuses_at_once_what_cannot_arrive_in_time(engines, delay_s, outcome):
     wait = engines.ask()

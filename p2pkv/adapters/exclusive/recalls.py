@@ -39,8 +39,9 @@ request may wait. The rest is for the write-back."""
 LOOK_MIN_S, LOOK_PART = 0.01, 0.25
 """While a holder writes, the request is looked up again after this fraction of the time since that
 began, and at least after ``LOOK_MIN_S``."""
-SLOW_FOR_S = 30.0
-"""For this long after a timeout, only a request that may wait longer waits for that holder."""
+SLOW_FOR_WAITS = 10
+"""After a timeout, only requests with more time wait for that holder, for this multiple of the lost
+wait. That bounds the share of lost time, while a single mishap costs few hits."""
 
 
 class Outcome(enum.StrEnum):
@@ -207,7 +208,7 @@ class Recalls:
             wait.outcome = Outcome.TIMED_OUT
             _remember(self._silent, wait.holder, self._silent.get(wait.holder, wait.began))
         if wait.outcome is Outcome.TIMED_OUT and wait.left_ns > 0:
-            _remember(self._slow, wait.holder, (wait.left_ns, now + seconds(SLOW_FOR_S)))
+            _remember(self._slow, wait.holder, (wait.left_ns, now + SLOW_FOR_WAITS * wait.left_ns))
         if wait.outcome in (Outcome.TIMED_OUT, Outcome.REFUSED):
             self._post(wait.holder, Missed(self.engine, wait.tokens))
         wait.left_ns -= now - wait.began
