@@ -149,6 +149,21 @@ class NewEpochAck(msgspec.Struct, frozen=True, array_like=True):
     session: SyncSession
 
 
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """Asks a follower to prepare its disk for becoming primary (``store/succession.py``)."""
+
+    bucket: _Bucket
+    session: SyncSession
+    last: _Count | None = None
+    """The last operation, once the primary has paused writes and committed all."""
+
+
+class HandoverAck(msgspec.Struct, frozen=True, array_like=True):
+    """The sender has done what ``request`` asks."""
+
+    request: Handover
+
+
 class SteppedDown(msgspec.Struct, frozen=True, array_like=True):
     """The primary of ``epoch`` has handed the bucket over and serves nothing any more."""
 
@@ -195,6 +210,8 @@ class ControlMessage(msgspec.Struct, frozen=True, array_like=True):
     new_epochs: Annotated[list[NewEpoch], _Items] = []
     new_epoch_acks: Annotated[list[NewEpochAck], _Items] = []
     stepped_down: Annotated[list[SteppedDown], _Items] = []
+    handovers: Annotated[list[Handover], _Items] = []
+    handover_acks: Annotated[list[HandoverAck], _Items] = []
 
 
 class LeaseMessage(msgspec.Struct, frozen=True, array_like=True):

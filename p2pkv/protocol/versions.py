@@ -15,6 +15,8 @@ from p2pkv.protocol import wire
 CURRENT: Final = 3
 OLDEST: Final = 2
 OLDEST_RELEASE: Final = "0.12"
+PREPARES_HANDOVERS: Final = 3
+"""From this number on, a node responds to ``replica_messages.Handover``."""
 _SHIFT = 8
 """The number is the upper byte of HELLO's flags."""
 

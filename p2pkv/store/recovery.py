@@ -23,7 +23,8 @@ therefore adds to the note the bucket record that would promote it (a ``Successi
 for the buckets that it may still get back as their heir. It also does so for the buckets of which
 it is a backup, after committing all entries in their logs. If its next process finds exactly that
 record in etcd, the stopped process was the epoch's only primary, so no node has written in that
-epoch.
+epoch. A node that is about to be handed a bucket adds that record too, since it may crash
+(``succession``).
 
 *The primary confirms the values.* While the node receives the bucket's snapshot as a new replica (a
 *learner*), all its dormant values are unverified. A value becomes valid when the primary sends its
@@ -231,12 +232,15 @@ class Recovery:
         self._place.set_note(bucket, note_of(self._lineage(), epoch))
 
     def expect_succession(self, bucket: int, succession: Succession) -> None:
-        """Records at shutdown that this node may yet be promoted as ``succession`` describes.
+        """Records that this node may be promoted as ``succession`` describes.
 
         If the next process finds that record in etcd, the values are current through its epoch.
         """
         note = self._place.note(bucket)[: _NOTE.size]
         self._place.set_note(bucket, note + _SUCCESSION.pack(*succession))
+
+    def forget_succession(self, bucket: int) -> None:
+        self._place.set_note(bucket, self._place.note(bucket)[: _NOTE.size])
 
     def expect_inheritance(self, bucket: int, boot: int) -> None:
         """Records at shutdown that the planner may still reset this closed bucket on ``boot``."""

@@ -28,6 +28,7 @@ from p2pkv.protocol.wire import Status, buckets_in
 from p2pkv.store.objects import Object, Summary, Tombstones
 from p2pkv.store.recovery import Succession
 from p2pkv.store.store import Bindings, Store
+from p2pkv.store.succession import Successor
 from p2pkv.types import Member
 
 LAPSED_KEPT_NS: Final = 2 * SECOND_NS
@@ -336,6 +337,7 @@ class Log:
         self._logs = logs
         self._call = logs.call
         self._bucket = bucket
+        self.successor = Successor(logs.store.tier, bucket)
 
     def __len__(self) -> int:
         applied, last = self._call("span", self._bucket)

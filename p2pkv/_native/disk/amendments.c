@@ -5,7 +5,8 @@
  * it has either. So a record that is damaged, or that release 0.11 does not read, costs its block,
  * and cannot bring the block's former expiry back.
  *
- * A record is erased wherever a live bit would be cleared, and needs the same syncs. */
+ * A record is erased wherever a live bit would be cleared, and needs the same syncs. Only
+ * a later expiry is acknowledged before its sync. */
 
 #include "private.h"
 
@@ -127,11 +128,16 @@ bool disk_amend(Disk *disk, uint64_t position, uint64_t ends, uint16_t flags) {
     if (earlier && !store(disk, earlier, ends, flags))
         disk_drop_superseded(disk, position);
     struct bucket *bucket = &disk->buckets[entry->bucket];
+    /* If a power failure undoes a later expiry, the block only ends sooner. */
+    bool is_extension = entry->flags == flags && entry->ends && (!ends || ends > entry->ends);
     bucket->pinned += has_pin(flags) - has_pin(entry->flags);
     entry->ends = ends, entry->flags = flags;
     disk->has_ends |= ends != 0;
-    disk_record_key_sync(disk, entry->hash, bucket->syncs.bits = disk_request_sync(disk));
-    disk_require_key_sync(disk, entry->hash);
+    uint64_t sync = disk_request_sync(disk);
+    if (!is_extension) {
+        disk_record_key_sync(disk, entry->hash, bucket->syncs.bits = sync);
+        disk_require_key_sync(disk, entry->hash);
+    }
     return true;
 }
 

@@ -210,6 +210,12 @@ P2PKV_EXPORT void p2pkv_disk_fill(struct p2pkv_disk *disk, const struct p2pkv_bl
                                   const void *value);
 /* Waits until all begun blocks would survive a process exit, or the drive is found full. */
 P2PKV_EXPORT void p2pkv_disk_flush(struct p2pkv_disk *disk);
+/* Returns a position that is after all begun blocks. */
+P2PKV_EXPORT uint64_t p2pkv_disk_end(struct p2pkv_disk *disk);
+/* Has the blocks before this position written and synced, without waiting. Call it until it returns
+ * true, which it also does if the drive is full or has failed. The blocks survive a power failure
+ * after the next sync of the marks. */
+P2PKV_EXPORT bool p2pkv_disk_persist(struct p2pkv_disk *disk, uint64_t end);
 
 /* -- reading */
 
@@ -299,6 +305,9 @@ enum { P2PKV_REMOVALS = 65536 };
 P2PKV_EXPORT uint64_t p2pkv_disk_take_gone(struct p2pkv_disk *disk, struct p2pkv_removal *ring,
                                            uint64_t at);
 
+/* Returns the digest of a marks file with these bytes, which must be aligned to 8. */
+P2PKV_EXPORT uint64_t p2pkv_disk_digest(const void *marks, uint64_t n);
+
 /* Returns true if no power failure can undo an earlier invalidation or `p2pkv_disk_set_note`. It
  * takes no lock. */
 P2PKV_EXPORT bool p2pkv_disk_is_settled(const struct p2pkv_disk *disk);
@@ -310,6 +319,9 @@ P2PKV_EXPORT uint64_t p2pkv_disk_pending_sync(const struct p2pkv_disk *disk);
  * none. Call it after the write's invalidation. `hash` is the key's `p2pkv_hash`. */
 P2PKV_EXPORT uint64_t p2pkv_disk_needed_sync(struct p2pkv_disk *disk, uint32_t bucket,
                                              uint64_t hash);
+/* Begins the sync that settles the bucket's changes so far, and returns its number. */
+P2PKV_EXPORT uint64_t p2pkv_disk_begin_bucket_sync(struct p2pkv_disk *disk, uint32_t bucket);
+P2PKV_EXPORT bool p2pkv_disk_is_synced(const struct p2pkv_disk *disk, uint64_t sync);
 /* Waits for the sync with this number, which includes all lower numbers. */
 P2PKV_EXPORT void p2pkv_disk_await_sync(struct p2pkv_disk *disk, uint64_t sync);
 /* Sets whether the caller will record a disk failure externally (a node does so in etcd). If so,

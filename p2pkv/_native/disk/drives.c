@@ -136,18 +136,20 @@ static bool write_step(Disk *disk, uint32_t device) {
     return stepped;
 }
 
-static void sync_if_asked(Disk *disk, uint32_t device) {
-    struct drive *drive = &disk->drives[device];
-    bool due = drive->must_sync && drive->unsynced && is_on(disk);
-    drive->must_sync = false;
-    if (due)
-        disk_sync_segment(disk, current_segment(disk, device));
-}
-
 /* Returns the position before which all blocks would survive a process exit. */
 static uint64_t flushed_to(Disk *disk) {
     return first_position(disk->writing) +
            (disk->writing < disk->next ? buffer_of(disk, disk->writing)->published : 0);
+}
+
+static void sync_if_asked(Disk *disk, uint32_t device) {
+    struct drive *drive = &disk->drives[device];
+    if (!drive->must_sync || !is_on(disk))
+        return;
+    drive->must_sync = false;
+    uint64_t flushed = flushed_to(disk);
+    if (!drive->unsynced || disk_sync_segment(disk, current_segment(disk, device)))
+        drive->synced_to = flushed;
 }
 
 static bool may_gather(Disk *disk, uint64_t serial) {
@@ -169,7 +171,7 @@ void *disk_writer(void *argument) {
             continue;
         if (is_starved(disk, device))
             disk_sleep(disk, &drive->to_write, SECOND);
-        else
+        else if (!drive->must_sync || !is_on(disk))
             pthread_cond_wait(&drive->to_write, &disk->lock);
     }
     unlock(disk);
@@ -201,6 +203,31 @@ void disk_sync_blocks(Disk *disk) {
     }
     disk_wake_writers(disk);
     disk_sync(disk, disk->options.marks);
+}
+
+uint64_t p2pkv_disk_end(Disk *disk) {
+    lock(disk);
+    uint64_t end = next_position(disk);
+    unlock(disk);
+    return end;
+}
+
+bool p2pkv_disk_persist(Disk *disk, uint64_t end) {
+    lock(disk);
+    bool is_synced = true;
+    for (uint32_t device = 0; device < disk->shape.devices; device++) {
+        struct drive *drive = &disk->drives[device];
+        drive->must_sync |= drive->synced_to < end && end <= flushed_to(disk);
+        if (!disk->options.threads)
+            sync_if_asked(disk, device);
+        is_synced &= drive->synced_to >= end;
+    }
+    disk->flush_to = max(disk->flush_to, end);
+    if (!is_synced)
+        disk_wake_writers(disk);
+    bool is_over = is_synced || disk->starved || !is_on(disk);
+    unlock(disk);
+    return is_over;
 }
 
 void p2pkv_disk_flush(Disk *disk) {

@@ -50,7 +50,7 @@ void p2pkv_disk_invalidate_for_write_once(Disk *disk, uint32_t bucket, const uin
 /* Saves the bucket's record, and has it synced soon even if nobody waits for that. */
 static void save_change(Disk *disk, uint32_t number) {
     disk_save_bucket(disk, number);
-    disk_begin_sync(disk, disk_request_sync(disk));
+    disk_begin_sync(disk, disk->buckets[number].syncs.page = disk_request_sync(disk));
 }
 
 static void empty(Disk *disk, struct bucket *bucket) {

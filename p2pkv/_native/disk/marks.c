@@ -36,6 +36,10 @@ static uint64_t digest_of(const uint64_t *words, uint64_t n, uint64_t at) {
     return digest;
 }
 
+uint64_t p2pkv_disk_digest(const void *marks, uint64_t n) {
+    return digest_of(marks, n & -8, 0);
+}
+
 static void keep_digests(Disk *disk, uint64_t next) {
     volatile uint64_t *digests = disk->options.digests;
     digests[0] = disk->digest;

@@ -226,6 +226,7 @@ struct drive {
     bool must_sync; /* The drive's writer is asked to sync those blocks. */
     /* A sync found the drive full, so it may lack bytes of the segment that it is writing. */
     bool must_rewrite;
+    uint64_t synced_to; /* This drive's blocks before this position are synced. */
     Read *this_pass, *next_pass;
     uint64_t runs_in_flight, runs_done;
 };
@@ -236,6 +237,7 @@ struct bucket_syncs {
     uint64_t floor; /* This covers the last time that the bucket was emptied. */
     uint64_t dirty; /* This covers the flag DIRTY_MUTABLE. */
     uint64_t note;  /* After this, the flag DIRTY_ALL may be cleared. */
+    uint64_t page;  /* This covers the last change of its note or its range tombstones. */
 };
 
 /* The syncs that make the invalidation of a key's blocks durable. Keys that collide in the table

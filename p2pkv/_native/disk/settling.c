@@ -70,6 +70,21 @@ void disk_begin_sync(Disk *disk, uint64_t sync) {
     pthread_cond_signal(&disk->to_sync);
 }
 
+uint64_t p2pkv_disk_begin_bucket_sync(Disk *disk, uint32_t bucket) {
+    lock(disk);
+    const struct bucket_syncs *syncs = &disk->buckets[bucket].syncs;
+    uint64_t sync = max(max(syncs->bits, syncs->floor), max(syncs->dirty, syncs->page));
+    /* A failed disk invalidates nothing, so the record of its failure is needed instead. */
+    sync = is_on(disk) ? sync : disk->syncs_asked;
+    disk_begin_sync(disk, sync);
+    unlock(disk);
+    return sync;
+}
+
+bool p2pkv_disk_is_synced(const Disk *disk, uint64_t sync) {
+    return disk->syncs_done >= sync;
+}
+
 /* Sleeps for a fraction of the disk's timeout. Returns true if it slept the whole time, and false
  * if it was woken. */
 static bool nap(Disk *disk, pthread_cond_t *signal) {

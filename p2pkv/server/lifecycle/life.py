@@ -401,7 +401,10 @@ class Lifecycle:
         if self._stopping.is_set() or self._must_rejoin:
             return  # Not registered yet, so the cluster keeps waiting for the node's next process.
 
-        # 5. It binds its ports, and registers in etcd as a new member.
+        # 5. It binds its ports, and registers in etcd as a new member. The planner then resets the
+        # buckets of its previous boot, including those that were handed over since step 1.
+        if config.disk_path:
+            starting.confirm_successions(store, config.node_id, (await authority.load()).buckets)
         listeners = at_stop.enter_context(closing(assembler.listen(key_file, found)))
         shutdown.member = member = await starting.register(config, authority, listeners)
         if not config.disk_path and config.on_stop != "keep":  # Its values die with its process.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import NamedTuple
 
 from p2pkv import clock, ring
@@ -12,7 +12,8 @@ from p2pkv.cluster.discovery import first_node
 from p2pkv.cluster.membership.hot_leases import HOT_LEASE_NS
 from p2pkv.cluster.membership.read_leases import grace_ns
 from p2pkv.cluster.metadata.authority import Authority, EtcdAuthority
-from p2pkv.cluster.metadata.records import Meta, Versioned, View
+from p2pkv.cluster.metadata.cluster_view import News
+from p2pkv.cluster.metadata.records import Meta, View
 from p2pkv.config import NodeConfig, config_sources
 from p2pkv.errors import ConfigError
 from p2pkv.host.listening import is_any_listening
@@ -27,7 +28,7 @@ from p2pkv.store.store import Store
 from p2pkv.transport import tls
 from p2pkv.transport.cluster_key import KeyFile
 from p2pkv.transport.zeromq import open_key_file
-from p2pkv.types import BucketId, Member, NodeId
+from p2pkv.types import Member, NodeId
 
 CONTACTS_PER_LIMIT = 4
 """etcd contacts per ``peer_contact_s``, so that peers always hear of a recent contact."""
@@ -125,11 +126,15 @@ def open_store(
     return store
 
 
-def confirm_successions(store: Store, node: str, buckets: Mapping[BucketId, Versioned]) -> None:
-    """Notifies the store of the buckets whose primary is an earlier boot of this node."""
+def confirm_successions(store: Store, node: str, buckets: News) -> None:
+    """Notifies the store of the closed buckets whose primary is a boot of this node.
+
+    A handover to an earlier boot may reach etcd at any time, so this applies to each new record.
+    """
     for bucket, found in buckets.items():
-        record = found.record
-        if record.primary.node == node and bucket < store.bucket_count:
+        if found is None or bucket >= store.bucket_count or bucket in store.buckets:
+            continue
+        if (record := found.record).primary.node == node:
             actual = Succession(record.primary.boot, record.epoch, record.generation)
             for recovery in store.recoveries:
                 recovery.confirm_succession(bucket, actual)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from array import array
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Protocol
@@ -27,6 +28,8 @@ from p2pkv.protocol.replica_messages import (
     CommitNotice,
     ControlMessage,
     Grant,
+    Handover,
+    HandoverAck,
     NewEpoch,
     NewEpochAck,
     PrepareAck,
@@ -108,7 +111,7 @@ class Replicas:
         self.dead: set[Member] = set()
         """The members that are thought to be gone. A suspicion expires after ``slow_ns``."""
         self._suspected: dict[Member, int] = {}
-        self._verdicts = ALL_WELL
+        self._verdicts, self._etcd_responds = ALL_WELL, True
         self.by_bucket: dict[int, Replica] = {}
         """The replica of each bucket whose record has ever named this node."""
         self.unanswered: set[Member] = set()
@@ -416,6 +419,13 @@ class Replicas:
         for notice in control_message.stepped_down:
             if (replica := by_bucket.get(notice.bucket)) is not None:
                 replica.take_stepped_down(sender, notice, now)
+        for request in control_message.handovers:
+            if (replica := by_bucket.get(request.bucket)) is not None:
+                replica.take_handover(sender, request, now)
+        for done in control_message.handover_acks:
+            replica = by_bucket.get(done.request.bucket)
+            if replica is not None and replica.take_handover_ack(sender, done.request):
+                self._tick(replica, now)  # Clients may be waiting, so do not wait for the timer.
         if control_message.beacon is not None:
             self._take_beacon(sender, control_message.beacon, now)
         if control_message.grant is not None:
@@ -477,7 +487,7 @@ class Replicas:
 
         While the node is ``idle``, beacons that only renew leases wait for ``renew_leases``.
         """
-        self._verdicts = verdicts
+        self._verdicts, self._etcd_responds = verdicts, etcd_responds
         if self.dead:
             self._forget_suspicions(now)
         self._note_silent_followers(now)
@@ -488,9 +498,7 @@ class Replicas:
         if len(self._queued) > QUEUED_TICKS_MAX:
             ticking = ticking.difference(islice(self._queued, QUEUED_TICKS_MAX // 4, None))
         for bucket in ticking.union(self._copying, written, self._with_silent_follower):
-            replica = self.by_bucket[bucket]
-            replica.tick(now, self.dead, etcd_responds, verdicts)
-            self._follow_up(replica)
+            self._tick(self.by_bucket[bucket], now)
         if self._renewing or now - self._beacon_ns >= self._options.beacon_ns:
             self._beacon_ns = now
             self._send_beacons(now, to_all=self._renewing or not idle)
@@ -498,6 +506,10 @@ class Replicas:
             self._promote(now)
             self._start_copies(now)
         self.settle(now)
+
+    def _tick(self, replica: Replica, now: int) -> None:
+        replica.tick(now, self.dead, self._etcd_responds, self._verdicts)
+        self._follow_up(replica)
 
     def renew_leases(self) -> None:
         """Makes the next tick send a beacon to every follower."""
@@ -795,23 +807,9 @@ class Replicas:
 
 def _control_message(me: Member, to: Member, items: Sequence[Any]) -> ControlMessage:
     """Packs items into one control message. Later beacons and grants replace earlier ones."""
-    beacon: Beacon | None = None
-    grant: Grant | None = None
-    commits: list[CommitNotice] = []
-    offers: list[NewEpoch] = []
-    acks: list[NewEpochAck] = []
-    stepped_down: list[SteppedDown] = []
+    of: dict[type, list[Any]] = defaultdict(list)
     for item in items:
-        if isinstance(item, Beacon):
-            beacon = item
-        elif isinstance(item, Grant):
-            grant = item
-        elif isinstance(item, CommitNotice):
-            commits.append(item)
-        elif isinstance(item, NewEpoch):
-            offers.append(item)
-        elif isinstance(item, NewEpochAck):
-            acks.append(item)
-        else:
-            stepped_down.append(item)
-    return ControlMessage(me, to, beacon, grant, commits, offers, acks, stepped_down)
+        of[type(item)].append(item)
+    beacon, grant = (of[kind][-1] if of[kind] else None for kind in (Beacon, Grant))
+    lists = CommitNotice, NewEpoch, NewEpochAck, SteppedDown, Handover, HandoverAck
+    return ControlMessage(me, to, beacon, grant, *(of[kind] for kind in lists))

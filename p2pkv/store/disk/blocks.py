@@ -220,6 +220,15 @@ class Disk:
         """Waits until all blocks written so far would survive a process crash."""
         lib.p2pkv_disk_flush(self._disk)
 
+    @property
+    def end(self) -> int:
+        """A position that is after all blocks written so far."""
+        return int(lib.p2pkv_disk_end(self._disk))
+
+    def persist(self, end: int) -> bool:
+        """Has the blocks before this position synced, and returns True once that has ended."""
+        return bool(lib.p2pkv_disk_persist(self._disk, end))
+
     def read(self, blocks: Sequence[Block], targets: Sequence[Buffer]) -> list[int | None]:
         """Reads the blocks into the targets, and waits for that.
 
@@ -272,6 +281,13 @@ class Disk:
         """Returns the number of the sync that a committed put or delete must wait for, or 0."""
         bucket = self._checked(bucket)
         return int(lib.p2pkv_disk_needed_sync(self._disk, bucket, xxh3_64_intdigest(key)))
+
+    def begin_sync(self, bucket: int) -> int:
+        """Begins the sync that settles the bucket's changes so far, and returns its number."""
+        return int(lib.p2pkv_disk_begin_bucket_sync(self._disk, self._checked(bucket)))
+
+    def is_synced(self, sync: int) -> bool:
+        return bool(lib.p2pkv_disk_is_synced(self._disk, sync))
 
     def await_sync(self, sync: int) -> None:
         lib.p2pkv_disk_await_sync(self._disk, sync)

@@ -220,7 +220,7 @@ def open_disk(
             index_bytes = index_limit_bytes or whole[0].index_bytes(limit_bytes)
             _move_guaranteed(*whole, guarantees or {}, limit_bytes, index_bytes, per_day)
             folders = whole[1] + [folder for folder in folders if folder not in whole[1]]
-            identity, opening = _reshape(whole[0], folders, limit_bytes), ""
+            identity, opening = _reshape(whole[0], folders, limit_bytes, held), ""
         for folder in folders:
             mounts.remember(folder, cluster, node_id, identity.disk_id)
         disk = _open(
@@ -482,7 +482,9 @@ def _move_guaranteed(
         disk.work(clock.monotonic())
 
 
-def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskIdentity:
+def _reshape(
+    old: DiskIdentity, folders: list[Path], limit_bytes: int, held: ExitStack
+) -> DiskIdentity:
     """Fits the disk to its limit and directories, and returns its new identity.
 
     A crash during the resize can lose blocks, but cannot resurrect invalidated ones. The marks
@@ -499,13 +501,17 @@ def _reshape(old: DiskIdentity, folders: list[Path], limit_bytes: int) -> DiskId
     version = FORMAT if made.layout.successors else RESHAPED_FORMAT
     new = replace(old, format=version, shape=shape, **made.layout._asdict())
     _check_file_sizes(new, folders)
-    with ExitStack() as held:
-        files = [_open_file(folder / SEGMENTS, held) for folder in folders]
+    with ExitStack() as briefly:
+        files = [_open_file(folder / SEGMENTS, briefly) for folder in folders]
         for number, device in (divmod(place, DEVICES_MAX) for place in made.freed):
             lib.p2pkv_disk_punch(files[device], number * size, size)
     fresh.touch(0o600)
     fresh.write_bytes(made.marks)
     _sync(fresh)
+    digests = _open_digests(old, held)
+    before, after = (lib.p2pkv_disk_digest(each, len(each)) for each in (content, made.marks))
+    if before in digests:  # The old file has lost no write, so the new one can be trusted too.
+        digests[0], digests[1] = before, after
     _write_identities(new, folders)
     fresh.replace(marks)
     log.info(

@@ -116,6 +116,7 @@ FOUND_BY = {
         "lateload": 0,
         "quietvoid": 323,
     },
+    "handovers": {"unprepared": 0, "nofinal": 0, "nowithdrawal": 20},
     "kept": {
         "anysince": 63,
         "allwake": 11,
@@ -217,6 +218,12 @@ def test_quorum_leases_violate_no_invariant_during_etcd_outages(pool: Pool, seed
 @with_seeds(3, 40)
 def test_no_stale_value_is_served_from_disk(pool: Pool, seeds: range) -> None:
     assert any(v.recovered for v in passed(pool, "disks", seeds))
+
+
+@pytest.mark.slow
+@with_seeds(8, 60)
+def test_a_crash_during_a_handover_loses_no_value_on_disk(pool: Pool, seeds: range) -> None:
+    assert any(v.recovered for v in passed(pool, "handovers", seeds))
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from simulators.replication.simulation import ScheduleVerdict
 WITH = {
     "links": "failing links",
     "disks": "disks",
+    "handovers": "a crash during a handover between disks",
     "races": "faults aimed at rare races",
     "outages": "faults while etcd is unavailable",
     "lossless": "no eviction of the clients' values",

@@ -18,10 +18,12 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from p2pkv.clock import MILLISECOND_NS
+from p2pkv.cluster.metadata.cluster_view import News
 from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.protocol.requests import Exchange, Pause, Reply, Request
 from p2pkv.protocol.wire import Abilities, Kind
 from p2pkv.replication import Copy, Replica
+from p2pkv.server.lifecycle.starting import confirm_successions
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.server.replicas.snapshots import Failed, OutgoingSnapshot, Steps, Wait
 from p2pkv.store.recovery import Lineage, is_heir
@@ -92,6 +94,14 @@ class DiskLife(Life):
             backlog.call_soon = lambda call: world.after(
                 world.rng.random() * measures.BEACON_NS, node.do, self, call
             )
+
+    def must_prepare(self, member: Member) -> bool:
+        return True
+
+    def _adopt(self, news: News) -> None:
+        audited = {b: found for b, found in news.items() if b not in self.node.unaudited}
+        confirm_successions(self.objects.store, self.me.node, audited)
+        super()._adopt(news)
 
     @property
     def killed(self) -> bool:
@@ -258,6 +268,11 @@ class DiskNode(SimNode):
         super().__init__(around, number)
         self.device = MemoryDevice(around.world.rng)
         self.recovered = 0
+        self.unaudited: set[int] = set()
+        """The buckets whose commits at the last graceful stop were hidden from the auditor.
+
+        The next process does not pass them to ``confirm_successions``.
+        """
         self.frail_until = 0
         """Until this time the node may die right after it has acknowledged a write."""
 

@@ -20,7 +20,6 @@ from p2pkv.cluster.metadata.records import Versioned
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import WRITE_ONCE, OpKind
 from p2pkv.server.lifecycle.late_rejoin import reclaimed
-from p2pkv.server.lifecycle.starting import confirm_successions
 from p2pkv.store.arena import Arena
 from p2pkv.store.dormant_values import Earlier
 from p2pkv.store.recovery import Lineage
@@ -125,9 +124,6 @@ class KeepingLife(DiskLife):
     """True if this process is stopping gracefully, and therefore keeps its memory."""
 
     def start(self) -> None:
-        records = self.etcd.view.buckets.items()
-        audited = {bucket: found for bucket, found in records if bucket not in self.node.unaudited}
-        confirm_successions(self.objects.store, self.me.node, audited)
         super().start()
         if self.over:
             return
@@ -210,11 +206,6 @@ class KeepingNode(DiskNode):
         super().__init__(around, number)
         self.disk_chance = around.world.rng.choice([0, 0.9])
         self.kept: tuple[Arena, Earlier] | None = None
-        self.unaudited: set[int] = set()
-        """The buckets whose commits at the last shutdown were hidden from the auditor.
-
-        The next process does not pass them to ``confirm_successions``.
-        """
 
     def new_life(self, member: Member) -> Life:
         return KeepingLife(self, member)

@@ -38,6 +38,7 @@ from p2pkv.server.replicas.quorum_leases import QuorumLeases
 from p2pkv.store import recovery
 from p2pkv.store.disk.blocks import Disk
 from p2pkv.store.dormant_values import DormantValues
+from p2pkv.store.succession import Successor
 from p2pkv.testing.linearizability import Kind
 from simulators.replication import etcd_model, node
 from simulators.replication.clients import NOT_HERE, Served
@@ -643,6 +644,25 @@ def keepdoubted() -> list[Patch]:
 @mutant("writes are acknowledged before the dirty bit is synced")
 def unsettled() -> list[Patch]:
     return [(Disk, "settle", lambda self: None)]
+
+
+# -- handovers
+
+
+@mutant("a bucket is handed to a node that has not prepared its disk")
+def unprepared() -> list[Patch]:
+    return [(Replica, "_is_prepared", lambda self, target, last, now: True)]
+
+
+@mutant("a successor need not commit the last writes")
+def nofinal() -> list[Patch]:
+    is_prepared = Replica._is_prepared
+    return [(Replica, "_is_prepared", lambda self, to, last, now: is_prepared(self, to, None, now))]
+
+
+@mutant("a backup promotes itself although it has prepared for a handover")
+def nowithdrawal() -> list[Patch]:
+    return [(Successor, "withdraw", lambda self, epoch: True)]
 
 
 # -- kept memory and late heirs

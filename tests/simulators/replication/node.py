@@ -260,6 +260,7 @@ class Life:
             min_in_sync=around.plan.min_in_sync,
             timing=timing,
             provisional=self.provisional,
+            must_prepare=self.must_prepare,
         )
         options = ReplicaPace(beacon_ns=measures.BEACON_NS, log=LOG, copies_max=2)
         self.replicas = Replicas(
@@ -353,6 +354,9 @@ class Life:
     @property
     def view(self) -> View:
         return self.cluster_view.view
+
+    def must_prepare(self, member: Member) -> bool:
+        return False
 
     def _member_of(self, node: NodeId) -> Member | None:
         record = self.view.nodes.get(node)
@@ -665,7 +669,7 @@ class Life:
             limit = len(events)
             if not self.plan.short and self.world.rng.random() < 0.5:
                 limit = min(limit, self._seen + 1)
-                if events[limit - 1][1] == "boots" and self.view.restarts:
+                if events[limit - 1][1] == "boots" and (self.view.restarts or self.plan.disks):
                     limit = min(len(events), limit + 1)  # One transaction writes boot and node.
             if limit > self._seen:
                 news, self._seen = events[self._seen : limit], limit

@@ -17,6 +17,7 @@ from p2pkv.types import Member
 from simulators.replication.bad_links import BadLinks
 from simulators.replication.departures import UsualFaults
 from simulators.replication.disks import Disks
+from simulators.replication.handovers import Handovers
 from simulators.replication.kept_memory import KeptMemory
 from simulators.replication.large_clusters import LargeClusters
 from simulators.replication.mutants import SWITCHES, planted
@@ -33,6 +34,7 @@ KINDS = {
     "links": BadLinks,
     "disks": Disks,
     "races": Races,
+    "handovers": Handovers,
     "outages": Outages,
     "kept": KeptMemory,
     "rolling": RollingRestarts,

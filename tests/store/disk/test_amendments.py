@@ -1,6 +1,7 @@
 """A block's expiry changes without the block, and no failure brings an earlier expiry back."""
 
 import errno
+import math
 import zipfile
 from contextlib import closing
 from pathlib import Path
@@ -68,6 +69,19 @@ def test_an_acknowledged_expiry_survives_a_power_cut_and_costs_no_block(drive, e
     assert (after.written_bytes, after.reads) == (before.written_bytes, before.reads)
     for _ in range(2):
         assert expiries(drive) == {b"k": ends[-1], b"other": 0}
+
+
+@pytest.mark.parametrize(("end", "waits"), [(HOUR, False), (0, False), (MINUTE, True)])
+def test_only_an_earlier_expiry_waits_for_a_sync(drive, end, waits):
+    with drive.opened() as disk:
+        write_durably(disk, b"k")
+        disk.set_expiry(0, b"k", 2 * MINUTE, 0)
+        acknowledge(disk, b"k")
+        assert disk.set_expiry(0, b"k", end, 0)
+        assert bool(disk.needed_sync(0, b"k")) == waits
+        disk.work(0)  # A node does this once a second.
+        drive.power_cut(kept=0)
+    assert expiries(drive) == {b"k": end}
 
 
 def test_a_missing_or_expired_block_gets_no_new_expiry(drive):
@@ -190,7 +204,11 @@ def crash_while_expiries_change(rng, drive, allowed):
                 disk.work(0)
                 continue
             acknowledge(disk, key)
-            allowed[key] = [*allowed.get(key, ()), state] if drive.killed else [state]
+            # A power cut may undo a later expiry, which is acknowledged without a sync.
+            is_later = dice >= 0.4 and 0 < old.expires_at < (end or math.inf)
+            is_same = dice >= 0.4 and old.expires_at == end
+            may_be_undone = drive.killed or is_later or is_same
+            allowed[key] = [*allowed.get(key, ()), state] if may_be_undone else [state]
         if rng.random() < 0.7:
             drive.power_cut(kept=rng.choice([0, 0.5, 0.9]))
     return len(found)

@@ -132,10 +132,22 @@ def killed(paths, writable_bytes, before="", after=""):
 
 
 @pytest.mark.processes
-def test_writes_and_invalidations_survive_a_killed_process(paths):
+@pytest.mark.parametrize("change", ["none", "larger", "smaller", "another drive"])
+def test_writes_and_invalidations_survive_a_killed_process(paths, tmp_path, change):
     killed(paths, 1 << 30)
-    with opened(paths) as disk:
+    limit = {"larger": 8 << 20, "smaller": 3 << 20}.get(change, 4 << 20)
+    with opened([*paths, tmp_path / "c"] if change == "another drive" else paths, limit) as disk:
         assert content(disk).keys() == VALUES.keys() ^ {b"7", b"new"}
+
+
+@pytest.mark.processes
+def test_a_new_limit_does_not_hide_that_a_killed_process_lost_writes(paths):
+    killed(paths, 1 << 30)
+    with (paths[0] / folders.MARKS).open("r+b") as marks:
+        marks.seek(1024)  # These bytes are unused, but the digest covers them.
+        marks.write(b"changed")
+    with opened(paths, 8 << 20) as disk:
+        assert content(disk).keys() == {b"new"}, "only the bucket without a delete is trusted"
 
 
 @pytest.mark.processes
