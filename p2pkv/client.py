@@ -627,7 +627,7 @@ class Client(BaseClient, TensorCalls):
             return self._finish(done, self._ops.delete(key, left_s, done))
 
     def expire(self, key: Key, ttl: Seconds | None, *, timeout: Seconds | None = None) -> None:
-        """Make the key expire after ``ttl`` seconds, or never if ``ttl`` is None.
+        """Make the key expire after ``ttl`` seconds, or never if it is None or ``math.inf``.
 
         Raises Miss if the key does not exist.
         """

@@ -104,7 +104,7 @@ class Stream:
 
     @property
     def arrived_total(self) -> int:
-        """Returns how many bytes the peer's kernel has received. Raises OSError.
+        """Returns how many bytes the peer's kernel has received.
 
         A message has arrived once this count reaches the value that ``queued_total`` had just after
         the message was queued.

@@ -212,8 +212,12 @@ def wait_for_ever(sock: socket.socket) -> None:
 
 
 def unacknowledged(sock: socket.socket) -> int:
-    """Returns the sent bytes that the peer's kernel has not acknowledged. Raises OSError."""
-    response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+    """Returns the sent bytes that the peer's kernel has not acknowledged, or 0 if unknown."""
+    try:
+        response = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+    except OSError as e:  # gVisor lacks this call.
+        raise_if_interrupt(e)
+        return 0
     return int.from_bytes(response, sys.byteorder)
 
 

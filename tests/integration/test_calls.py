@@ -214,6 +214,14 @@ def test_batch_expire_sets_and_clears_the_ttls_of_the_keys_that_exist(kv: Any, n
         kv.batch_expire(keys, 0)
     assert kv.batch_expire(iter(keys[1:]), None) == [True] * 19
     assert kv.batch_ttl(keys) == [None] + [math.inf] * 19
+
+
+def test_the_ttl_of_a_key_that_never_expires_can_be_passed_on(kv, name):
+    kv.batch_put({name: b"lasting", name + "brief": b"brief"})
+    kv.expire(name + "brief", 100)
+    kv.expire(name + "brief", kv.ttl(name))
+    kv.put(name + "copy", b"lasting", ttl=kv.ttl(name))
+    assert kv.batch_ttl([name + "brief", name + "copy"]) == [math.inf] * 2
     assert kv.batch_expire([], 1) == kv.batch_ttl([]) == []
 
 

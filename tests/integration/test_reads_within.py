@@ -11,7 +11,10 @@ from support import KINDS, client_of
 from untimed import FOREVER_S
 
 from p2pkv import Client, InvalidArgument, P2PKVError
+from p2pkv.calls.drivers import data_connection, peer
+from p2pkv.calls.drivers.data_connection import DataConnection
 from p2pkv.testing.waiting import wait_for
+from p2pkv.transport.zeromq import ZmqLink
 
 TENSOR = np.arange(4, dtype=np.uint8)
 BRIEF = timedelta(milliseconds=20)
@@ -116,3 +119,29 @@ def test_a_bad_limit_is_refused(kv, stored):
     for read in SINGLE.values():
         with pytest.raises(InvalidArgument, match="within"):
             read(kv, stored[1], within=-1)
+
+
+@pytest.mark.parametrize("path", ["tcp", "zmq"])
+def test_late_reads_do_not_restart_a_handshake(etcd, path, monkeypatch):
+    monkeypatch.setattr(data_connection, "CONNECT_TIMEOUT_S", FOREVER_S)
+    monkeypatch.setattr(peer, "SILENCE_NS", FOREVER_S * 10**9)
+    with Cluster(1, etcd=etcd) as cluster, cluster.client(path=path, timeout_s=FOREVER_S) as kv:
+        kv.put("key", b"value")
+        opened = []
+        for kind, method in (DataConnection, "__init__"), (ZmqLink, "open"):
+            monkeypatch.setattr(kind, method, counted(getattr(kind, method), opened))
+        cluster["n0"].pause()
+        try:
+            assert [kv.get("key", within=BRIEF) for _ in range(8)] == [None] * 8
+        finally:
+            cluster["n0"].resume()
+        assert 0 < len(opened) <= 2, "at most a data connection and a control link"
+        assert kv.get("key") == b"value"
+
+
+def counted(function, calls):
+    def counting(*arguments):
+        calls.append(function)
+        function(*arguments)
+
+    return counting

@@ -5,7 +5,7 @@ request is then withdrawn. Otherwise the response is still received, but not int
 memory. The rest of a partly sent payload is copied, so that the caller can reuse its buffers. If
 that rest exceeds RESCUE_BYTES_MAX, the connection is closed instead. Either way, the node releases
 what it holds for the call. A blocking client does not read between calls, so after a timeout it
-closes the connection too (``peer.py``).
+closes the connection too, unless that is still being set up (``peer.py``).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from p2pkv.calls.drivers.transfers import Transfers
 from p2pkv.calls.operations.hedging import ResponseProgress
 from p2pkv.calls.operations.registered_memory import are_mapped
 from p2pkv.calls.operations.routing import Router
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic
+from p2pkv.clock import MILLISECOND_NS, SECOND_NS, monotonic, seconds
 from p2pkv.config import Limits
 from p2pkv.errors import DeviceError, InvalidArgument, P2PKVError, ProtocolError
 from p2pkv.host.interrupts import raise_if_interrupt
@@ -147,7 +147,10 @@ class DataConnection(Stream):
         memory."""
         self._flush: Handle | None = None
         super().__init__(sock, loop)
-        self._timer = loop.call_later(CONNECT_TIMEOUT_S, self._too_late)
+        self._connect_left_ns = seconds(CONNECT_TIMEOUT_S)
+        self._connect_until_ns = 0
+        """When connecting times out, or 0 while that timeout is paused."""
+        self.resume_timeout()
         self._introduce(preface)
 
     def _introduce(self, preface: bytes) -> None:
@@ -157,6 +160,17 @@ class DataConnection(Stream):
             self.notify(Kind.PING, wire.Empty())  # A wrong token gets no error, only a hang-up.
         else:
             self._send()
+
+    def pause_timeout(self) -> None:
+        """Stops the timeout of connecting. A blocking client takes no step between its calls."""
+        if self._connect_until_ns and not self.proven:
+            self._timer.cancel()
+            self._connect_left_ns, self._connect_until_ns = self._connect_until_ns - monotonic(), 0
+
+    def resume_timeout(self) -> None:
+        if not (self._connect_until_ns or self.proven):
+            self._connect_until_ns = monotonic() + self._connect_left_ns
+            self._timer = self._loop.call_later(self._connect_left_ns / SECOND_NS, self._too_late)
 
     def _too_late(self) -> None:
         self.unreachable = True

@@ -17,7 +17,7 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import Protocol
 
-from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.data_connection import SILENCE_NS, DataConnection
 from p2pkv.calls.drivers.delete_queue import REMOVALS, RemovalQueue, removals_max
 from p2pkv.calls.drivers.idle_connections import PeerUse
 from p2pkv.calls.drivers.in_flight import CLOSED, LATE, Call
@@ -207,6 +207,8 @@ class NodePeer:
                     return False
                 self.connection.submit(call)
                 return True
+            if self.connection is not None:
+                self.connection.resume_timeout()
             self._renewing &= not self.link.closed
             coming = self._attaching or self._renewing or self.connection is not None
             if coming and (self._waits_for_data or call.request.in_place):
@@ -534,17 +536,31 @@ class NodePeer:
             self._removals.discard(call)
             call.answer(silence)
         self.backlog = deque(call for call in self.backlog if not call.ended)
-        # A blocking client does not read between calls, so a timeout closes its connections. After
-        # a hedge they stay open, and the next call reads the late response.
+        # A blocking client does not read between calls, so a timeout closes the connections that
+        # owe it a response. After a hedge they stay open, and the next call reads that response.
         blocking = self._home.blocking and why is LATE
-        if any(call.request.payload for call in sent) or (blocking and by_link):
+        closes_link = blocking and by_link and not self._is_connecting(sent)
+        if any(call.request.payload for call in sent) or closes_link:
             self._lose_link(Lost("a request with a payload ended early"))
-        if blocking and self.connection is not None and self.connection.in_flight:
-            self.connection.lose(LATE.reason)
+        if blocking and self.connection is not None:
+            if not self.connection.proven:
+                self.connection.pause_timeout()
+            elif self.connection.in_flight:
+                self.connection.lose(LATE.reason)
         for call in calls:
             if self.connection is not None:
                 self.connection.give_up(call)
         self._send_backlog()
+
+    def _is_connecting(self, sent: list[Call]) -> bool:
+        """Returns True if the control link is still being set up, and has sent no write.
+
+        A handshake takes several round trips, so calls with a short limit could never finish one.
+        """
+        if self.link.closed or any(call.request.kind in wire.MUTATING for call in sent):
+            return False
+        is_young = monotonic() - max(self.link.opened_ns, self.link.last_seen_ns) < SILENCE_NS
+        return is_young and (self.link.welcome is None or self._attaching)
 
     def close_link(self) -> None:
         """Closes the control link of an idle peer. The session goes on over the data connection."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any, NamedTuple
@@ -317,7 +318,7 @@ def put_options(
     batch = batch or config.batch
     if ttl is cost is None and not (if_absent or soft_pin or hard_pin or min_replicas or batch):
         return ONCE if write_once else PLAIN
-    ttl_ms = 0 if ttl is None else milliseconds("ttl", ttl)
+    ttl_ms = _ttl_ms(ttl)
     min_replicas = whole_number(
         "min_replicas", min_replicas or 0, 0, REPLICAS_MAX, ", 0 for the cluster's default"
     )
@@ -343,9 +344,14 @@ def within_ms(within: Seconds | None) -> int:
     return 0 if within is None else milliseconds("within", within)
 
 
+def _ttl_ms(ttl: Seconds | None) -> int:
+    """Returns 0 for a value that never expires, which ``Client.ttl`` reports as infinity."""
+    return 0 if ttl is None or ttl == math.inf else milliseconds("ttl", ttl)
+
+
 def expire_options(ttl: Seconds | None) -> Expire:
     """Returns an EXPIRE's body without its keys. Raises InvalidArgument."""
-    return Expire([], 0 if ttl is None else milliseconds("ttl", ttl))
+    return Expire([], _ttl_ms(ttl))
 
 
 def pin_options(ttl: Seconds) -> Pin:
