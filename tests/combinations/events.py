@@ -115,7 +115,7 @@ class Events:
     def drain(self):
         """The drained node then leaves, or takes buckets again."""
         node = self._victim()
-        errors = yield from self._command("drain", node.name)
+        errors = yield from self._command("drain", node.name, "--force")
         assert not self._cluster.owned(node.name), f"the drain has failed: {errors}"
         if len(self._nodes) > 2 and self._chance.random() < 0.7:
             node.send(signal.SIGTERM)

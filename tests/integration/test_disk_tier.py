@@ -110,7 +110,7 @@ def command(*arguments):
 
 def drain(cluster, etcd, name, *options):
     where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
-    code, said = command("drain", name, *where, *options)
+    code, said = command("drain", name, "--force", *where, *options)
     return code, said["left_behind"]
 
 

@@ -74,7 +74,7 @@ def test_a_full_node_without_a_disk_keeps_its_values_and_is_sent_few_blocks(etcd
         cluster.add_node("n1", wait=False)
         wait_for(lambda: cluster["n1"].serves, "it has joined")
         where = f"--cluster={cluster.name}", f"--etcd-endpoints={etcd.endpoints[0]}"
-        done = CliRunner().invoke(app, ["drain", "n0", *where, "--json"])
+        done = CliRunner().invoke(app, ["drain", "n0", *where, "--force", "--json"])
         sender, receiver = figures(kv, "n0"), figures(kv, "n1")
         assert receiver["objects"] == 31
         assert not receiver["evicted_bytes_total"]

@@ -52,10 +52,38 @@ def test_a_drain_says_beforehand_that_pins_will_not_fit(etcd):
     with Cluster(2, etcd=etcd, memory_limit_bytes=8 * MiB, hard_pin_quota=0.45) as cluster:
         keys = [key for node in cluster for key in blocks_on(cluster, node.name, 0.43 * 8 * MiB)]
         put_blocks(cluster, keys, hard_pin=True)
-        assert "hard-pinned values will lose their pins" in drain(cluster, "n0").stderr
+        assert "Nothing was moved" in drain(cluster, "n0").stderr
+        assert "hard-pinned values will lose their pins" in drain(cluster, "n0", "--force").stderr
         assert cluster["n0"].said("hard-pinned values will lose their pins")
         with cluster.client() as kv:
             assert all(kv.batch_exists(keys))
+
+
+def fill(cluster, part):
+    keys = [b"key %d" % n for n in range(int(part * 16 * MiB / len(BLOCK)))]
+    put_blocks(cluster, keys)
+    return keys
+
+
+def test_a_drain_that_would_displace_values_is_refused_and_fails_if_forced(etcd):
+    with Cluster(2, etcd=etcd, memory_limit_bytes=8 * MiB) as cluster, cluster.client() as kv:
+        keys = fill(cluster, 0.68)
+        refused = drain(cluster, "n0")
+        assert (refused.returncode, "pass --force" in refused.stderr) == (1, True)
+        assert not cluster.view().nodes["n0"].draining
+        assert all(kv.batch_exists(keys))
+        forced = drain(cluster, "n0", "--force", "--json")
+        counts, lost = json.loads(forced.stdout), len(keys) - sum(kv.batch_exists(keys))
+        assert forced.returncode == 1
+        assert counts["evicted"] + counts["left_behind"] == lost > 0
+
+
+def test_a_full_cache_is_drained_without_force(etcd):
+    with Cluster(2, etcd=etcd, memory_limit_bytes=8 * MiB) as cluster:
+        fill(cluster, 2)
+        drained = drain(cluster, "n0", "--json")
+        assert drained.returncode == 0
+        assert json.loads(drained.stdout)["evicted"] > 0
 
 
 def test_a_small_node_with_a_high_weight_takes_only_what_fits(etcd):

@@ -33,7 +33,7 @@ def _drain(deployment, event):
     """Checks each node, and then drains them all at the same time."""
     names = [node.name for node in event.leaving]
     results = []
-    for words in (["--check"], []):
+    for words in (["--check"], ["--force"]):
         commands = [deployment.command("drain", name, *words) for name in names]
         results.append(list(map(deployment.finish, commands)))
     held = {m.node for v in deployment.watch().buckets.values() for m in v.record.in_sync}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,11 +19,27 @@ from p2pkv.types import NodeId
 Reports = Mapping[NodeId, UsageReport]
 
 
-async def shortfall_of_drain(view: View, node: NodeId, reports: Reports) -> Shortfall:
-    """Returns the bytes of a registered node for which the other nodes have no room."""
+class DrainForecast(NamedTuple):
+    """The bytes of a node for which the other nodes have no room."""
+
+    certain: Shortfall
+    possible: Shortfall
+    """Also counts what fits so tightly that fragmentation may evict it."""
+    is_full: bool
+    """True if the other nodes are full without these bytes, and so evict anyway."""
+
+
+async def forecast_of_drain(view: View, node: NodeId, reports: Reports) -> DrainForecast:
     nodes = view.nodes | {node: replace(view.nodes[node], draining=True)}
     planner = await _planned(replace(view, nodes=nodes), reports)
-    return planner.room.shortfall(set(reports[node].buckets.get(MEMORY, ())))
+    room, buckets = planner.room, set(reports[node].buckets.get(MEMORY, ()))
+    takers = [name for name, record in nodes.items() if record.weight and not record.draining]
+    is_full = all(map(room.is_full, takers))
+    return DrainForecast(room.certain_shortfall(buckets), room.shortfall(buckets), is_full)
+
+
+async def shortfall_of_drain(view: View, node: NodeId, reports: Reports) -> Shortfall:
+    return (await forecast_of_drain(view, node, reports)).possible
 
 
 async def gets_a_bucket(view: View, node: NodeId, reports: Reports) -> bool:

@@ -276,8 +276,15 @@ class ReportedRoom(Room):
         If they fit only beyond a limit of memory, the excess counts, since fragmentation may
         evict it.
         """
-        certain = self._total_shortfall(buckets, 1 / USABLE)
+        certain = self.certain_shortfall(buckets)
         return certain if certain.value_bytes else self._total_shortfall(buckets, 1)
+
+    def certain_shortfall(self, buckets: Set[int]) -> Shortfall:
+        return self._total_shortfall(buckets, 1 / USABLE)
+
+    def is_full(self, node: NodeId) -> bool:
+        """Returns True if the node was full before any planned move, or a tenant's share was."""
+        return any(level > FULL_LEVEL for _, level in _fill_by_tenant(self._usage(node)).values())
 
     def _total_shortfall(self, buckets: Set[int], level_max: float) -> Shortfall:
         reserved = {node: found.keys() & buckets for node, found in self._reserved.items()}

@@ -17,8 +17,8 @@ from p2pkv.commands.drain import (
     loss_in_words,
     progress_of,
     request_drain,
-    warn_of_shortfall,
 )
+from p2pkv.commands.drain_losses import DrainLosses
 from p2pkv.commands.hosts import addresses, settings
 from p2pkv.commands.hosts.installation import RECORD, HostFolders, Installation
 from p2pkv.commands.hosts.own_etcd import (
@@ -118,7 +118,8 @@ def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
         return
     has_limit = limit_s < math.inf
     deadline = time.monotonic() + (limit_s if has_limit else config.drain_timeout_s)
-    warn_of_shortfall(operator, view, node)
+    how_to_force = None if has_limit else "pass --limit to move only what fits"
+    DrainLosses(operator, view, node).announce(how_to_force)
     host.update(is_leaving=True)
     # Send the request even if the node is draining: an earlier run may have had another limit.
     request_drain(operator, node, draining=True, limit_s=limit_s)
