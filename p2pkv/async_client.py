@@ -266,7 +266,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done[0]  # type: ignore[no-any-return]
-        return await self._finish(done, self._ops.get_range(key, offset, length, timeout, done, options))
+        return await self._finish(
+            done, self._ops.get_range(key, offset, length, timeout, done, options)
+        )
 
     async def exists(
         self, key: Key, *, within: Seconds | None = None, timeout: Seconds | None = None
@@ -294,7 +296,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
                 return done[0]  # type: ignore[no-any-return]
             return await self._finish(done, self._ops.delete(key, left_s, done))
 
-    async def expire(self, key: Key, ttl: Seconds | None, *, timeout: Seconds | None = None) -> None:
+    async def expire(
+        self, key: Key, ttl: Seconds | None, *, timeout: Seconds | None = None
+    ) -> None:
         """See ``Client.expire``."""
         with self._driver.removing(timeout) as left_s:
             if self._driver.time_slice_is_over():
@@ -447,7 +451,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         keys, targets, options = key_list(keys), listed("targets", targets), get_options(within)
         ranges = None if ranges is None else listed("ranges", ranges)
         if self._memory.device_pools and (gpu := of_parts(targets, self._memory, True, stream)):
-            return all_of(await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout)))
+            return all_of(
+                await self._run_steps(get_parts(self, keys, gpu, ranges, options, timeout))
+            )
         return await self._transfer(ValueBatch(GET, keys, targets, options, ranges), timeout)
 
     async def _read_into(
@@ -485,7 +491,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             done = await done.coalesced
         if isinstance(done, list):
             return done
-        return await self._finish(done, self._ops.batch_get_range(keys, ranges, timeout, done, options))
+        return await self._finish(
+            done, self._ops.batch_get_range(keys, ranges, timeout, done, options)
+        )
 
     async def batch_exists(
         self,
@@ -507,7 +515,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
             return done
         return await self._finish(done, self._ops.batch_exists(keys, timeout, done, options))
 
-    async def batch_delete(self, keys: Iterable[Key], *, timeout: Seconds | None = None) -> list[bool]:
+    async def batch_delete(
+        self, keys: Iterable[Key], *, timeout: Seconds | None = None
+    ) -> list[bool]:
         """See ``Client.batch_delete``."""
         keys = key_list(keys)
         with self._driver.removing(timeout) as left_s:
@@ -587,7 +597,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.scan``."""
         async for listing in self._listings(prefix, page, PAGES_LISTED, timeout):
             for keys in fetch_batches(listing, page):
-                for key, value in zip(keys, await self.batch_get(keys, timeout=timeout), strict=True):
+                for key, value in zip(
+                    keys, await self.batch_get(keys, timeout=timeout), strict=True
+                ):
                     if value is not None:
                         yield key, value
 
@@ -596,7 +608,8 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
     ) -> AsyncIterator[tuple[bytes, int]]:
         """See ``Client.scan_keys``."""
         async for keys, sizes in self._listings(prefix, page, 1, timeout):
-            for item in zip(keys, sizes, strict=True): yield item
+            for item in zip(keys, sizes, strict=True):
+                yield item
 
     async def _listings(
         self, prefix: Key, page: int, pages: int, timeout: Seconds | None
@@ -642,7 +655,9 @@ class AsyncClient(BaseClient, AsyncTensorCalls):
         """See ``Client.stats``."""
         return await self._driver.run(self._ops.stats(timeout, nodes))
 
-    async def drain(self, node: str, *, draining: bool = True, timeout: Seconds | None = None) -> None:
+    async def drain(
+        self, node: str, *, draining: bool = True, timeout: Seconds | None = None
+    ) -> None:
         """See ``Client.drain``."""
         await self._driver.run(self._ops.drain(node, draining, timeout))
 
