@@ -38,7 +38,7 @@ JOBS = "put", "get", "asyncio put", "asyncio get", SMALL
 ARMS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     PLAIN: ({"encrypt": False}, {}),
     "TLS": ({}, {}),
-    "TLS, one lane": ({}, {"connections_max": 1}),
+    "TLS, one lane": ({}, {"lanes": 1}),
     "TLS, as with more cores": ({"read_threads": 4}, {"lanes": 4}),
 }
 """The settings of each arm's node and client. The last has the threads of five cores."""

@@ -10,10 +10,6 @@ typedef struct ssl_method_st SSL_METHOD;
 typedef struct bio_st BIO;
 typedef struct bio_method_st BIO_METHOD;
 typedef struct x509_store_ctx_st X509_STORE_CTX;
-typedef struct engine_st ENGINE;
-typedef struct evp_cipher_st EVP_CIPHER;
-typedef struct evp_cipher_ctx_st EVP_CIPHER_CTX;
-typedef struct evp_md_st EVP_MD;
 
 /* Lists the functions that are loaded from libssl, each with its result, name and parameters. */
 #define LIBSSL_FUNCTIONS(F)                                                                        \
@@ -23,7 +19,7 @@ typedef struct evp_md_st EVP_MD;
     F(uint64_t, SSL_CTX_clear_options, SSL_CTX *, uint64_t)                                        \
     F(int, SSL_CTX_set_ciphersuites, SSL_CTX *, const char *)                                      \
     F(int, SSL_CTX_set_num_tickets, SSL_CTX *, size_t)                                             \
-    F(void, SSL_CTX_set_keylog_callback, SSL_CTX *, void (*)(const SSL *, const char *))           \
+    F(void, SSL_CTX_set_default_read_buffer_len, SSL_CTX *, size_t)                                \
     F(void, SSL_set_verify, SSL *, int, int (*)(int, X509_STORE_CTX *))                            \
     F(void, SSL_CTX_set_psk_client_callback, SSL_CTX *,                                            \
       unsigned (*)(SSL *, const char *, char *, unsigned, unsigned char *, unsigned))              \
@@ -37,6 +33,10 @@ typedef struct evp_md_st EVP_MD;
     F(void, SSL_set_connect_state, SSL *)                                                          \
     F(int, SSL_do_handshake, SSL *)                                                                \
     F(int, SSL_session_reused, const SSL *)                                                        \
+    F(int, SSL_key_update, SSL *, int)                                                             \
+    F(int, SSL_has_pending, const SSL *)                                                           \
+    F(int, SSL_read_ex, SSL *, void *, size_t, size_t *)                                           \
+    F(int, SSL_write_ex, SSL *, const void *, size_t, size_t *)                                    \
     F(BIO_METHOD *, BIO_meth_new, int, const char *)                                               \
     F(int, BIO_meth_set_read, BIO_METHOD *, int (*)(BIO *, char *, int))                           \
     F(int, BIO_meth_set_write, BIO_METHOD *, int (*)(BIO *, const char *, int))                    \
@@ -50,30 +50,15 @@ typedef struct evp_md_st EVP_MD;
 
 #define LIBSSL_CONSTANTS(C)                                                                        \
     C(TLS1_3_VERSION, 0x304)                                                                       \
+    C(SSL3_RT_MAX_PLAIN_LENGTH, 16384)                                                             \
+    C(SSL_CTRL_SET_READ_AHEAD, 41)                                                                 \
     C(SSL_CTRL_SET_SESS_CACHE_MODE, 44)                                                            \
     C(SSL_CTRL_SET_MIN_PROTO_VERSION, 123)                                                         \
     C(SSL_SESS_CACHE_OFF, 0)                                                                       \
     C(SSL_OP_ALLOW_NO_DHE_KEX, 0x400)                                                              \
     C(SSL_VERIFY_PEER, 1)                                                                          \
+    C(SSL_KEY_UPDATE_NOT_REQUESTED, 0)                                                             \
     C(BIO_TYPE_SOURCE_SINK, 0x400)                                                                 \
     C(BIO_CTRL_FLUSH, 11)                                                                          \
     C(BIO_FLAGS_READ, 1)                                                                           \
     C(BIO_FLAGS_SHOULD_RETRY, 8)
-
-/* Lists the functions of libcrypto that protect the records after the handshake. */
-#define LIBCRYPTO_FUNCTIONS(F)                                                                     \
-    F(const EVP_CIPHER *, EVP_aes_128_gcm, void)                                                   \
-    F(const EVP_MD *, EVP_sha256, void)                                                            \
-    F(EVP_CIPHER_CTX *, EVP_CIPHER_CTX_new, void)                                                  \
-    F(void, EVP_CIPHER_CTX_free, EVP_CIPHER_CTX *)                                                 \
-    F(int, EVP_CIPHER_CTX_ctrl, EVP_CIPHER_CTX *, int, int, void *)                                \
-    F(int, EVP_CipherInit_ex, EVP_CIPHER_CTX *, const EVP_CIPHER *, ENGINE *,                      \
-      const unsigned char *, const unsigned char *, int)                                           \
-    F(int, EVP_CipherUpdate, EVP_CIPHER_CTX *, unsigned char *, int *, const unsigned char *, int) \
-    F(int, EVP_CipherFinal_ex, EVP_CIPHER_CTX *, unsigned char *, int *)                           \
-    F(unsigned char *, HMAC, const EVP_MD *, const void *, int, const unsigned char *, size_t,     \
-      unsigned char *, unsigned *)
-
-#define LIBCRYPTO_CONSTANTS(C)                                                                     \
-    C(EVP_CTRL_AEAD_GET_TAG, 0x10)                                                                 \
-    C(EVP_CTRL_AEAD_SET_TAG, 0x11)

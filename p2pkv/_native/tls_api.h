@@ -27,5 +27,5 @@ P2PKV_EXPORT size_t p2pkv_tls_take_output(p2pkv_tls *tls, char *to, size_t most)
  * while TLS records are still buffered (see tls.c). The next send must then begin with that
  * byte. */
 P2PKV_EXPORT int p2pkv_tls_is_ahead(const p2pkv_tls *tls);
-/* Returns whether the connection has received an invalid handshake or record. */
+/* Returns whether libssl has rejected what it received. */
 P2PKV_EXPORT int p2pkv_tls_has_refused(const p2pkv_tls *tls);

@@ -39,8 +39,8 @@ MAGIC: Final = b"P2KV+TLS"
 LIBRARIES: Final = ("libssl.so.4", "libssl.so.3", "libssl.so.1.1")
 """The first of these that can be loaded is used, since newer versions encrypt faster."""
 RECORDS_PER_KEY = 1 << 23
-"""The TLS key is updated after this many records. RFC 8446 allows 2**24.5 AES-GCM records per
-key."""
+"""The TLS key is updated after this many records. RFC 8446 allows 2**24.5 AES-GCM records per key,
+and libssl does not update keys automatically."""
 _FLIGHT_BYTES: Final = 4096
 _loading = threading.Lock()
 

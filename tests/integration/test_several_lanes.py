@@ -267,3 +267,23 @@ async def test_a_cancelled_put_stops_its_lanes_and_cannot_overwrite_a_later_put(
             os.kill(keyed["n0"].pid, signal.SIGCONT)
         await kv.batch_put(small)
         assert await kv.batch_get(KEYS) == list(small.values())
+
+
+def test_one_lane_spreads_no_batch(keyed: Cluster, threads: list[int]) -> None:
+    with keyed.client(path="tcp", lanes=1) as kv:
+        for _ in range(3):
+            kv.batch_put(zip(KEYS, VALUES, strict=True))
+    assert not threads
+
+
+async def test_no_lane_overtakes_a_cancelled_put(
+    keyed: Cluster, threads: list[int], monkeypatch: Any
+) -> None:
+    async with keyed.async_client(path="tcp", timeout=FOREVER_S) as kv:
+        await kv.put(KEYS[-1], b"first")
+        await kv.batch_put(zip(KEYS, VALUES, strict=True))
+        kv._driver.orphans[None] = set()  # As while a batch with a cancelled put is in flight.
+        monkeypatch.undo()
+        monkeypatch.setattr(lanes.Lanes, "start", lambda *_: pytest.fail("a lane was started"))
+        assert len(set(threads)) > 1, "such a batch is normally spread"
+        await kv.batch_put(zip(KEYS, VALUES, strict=True))

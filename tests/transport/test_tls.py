@@ -112,7 +112,7 @@ def test_polling_alone_moves_every_byte_across_changes_of_the_key(ends, monkeypa
 
 @pytest.mark.processes
 @pytest.mark.parametrize("padding", [[], ["-record_padding", "4096"]], ids=["plain", "padded"])
-def test_records_and_key_updates_are_those_of_libssl(padding, monkeypatch):
+def test_a_peer_may_pad_its_records_and_update_its_key(padding, monkeypatch):
     """The peer is ``openssl s_client``. It prints what it receives, and ``k`` updates its key."""
     monkeypatch.setattr(tls, "RECORDS_PER_KEY", 3)
     assert not tls.lack()
@@ -233,10 +233,10 @@ def test_the_declarations_fit_the_headers_of_openssl(tmp_path):
     source.write_text(
         '#include "libssl.h"\n'
         "#define F(result, name, ...) result name(__VA_ARGS__);\n"
-        "#include <openssl/err.h>\n#include <openssl/hmac.h>\n#include <openssl/ssl.h>\n"
-        "LIBSSL_FUNCTIONS(F)\nLIBCRYPTO_FUNCTIONS(F)\n"
+        "#include <openssl/err.h>\n#include <openssl/ssl.h>\n"
+        "LIBSSL_FUNCTIONS(F)\n"
         '#define C(name, value) _Static_assert(name == value, "a constant differs");\n'
-        "LIBSSL_CONSTANTS(C)\nLIBCRYPTO_CONSTANTS(C)\n"
+        "LIBSSL_CONSTANTS(C)\n"
     )
     if not Path("/usr/include/openssl/ssl.h").exists():
         pytest.skip("OpenSSL's headers are not installed")

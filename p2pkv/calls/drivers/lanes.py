@@ -175,7 +175,9 @@ class Lanes:
     def __init__(self, ops: Operations, blocking: Callable[[], SocketDriver]) -> None:
         self._config, self._router, self._blocking = ops.config, ops.router, blocking
         self._pid = os.getpid()
-        self._threads = ThreadPoolExecutor(max(ops.config.lanes, AUTOMATIC_MAX) - 1, "p2pkv-lane")
+        self._fixed = 0 if ops.config.lanes == "auto" else ops.config.lanes
+        """The number of lanes that the user has set, or 0."""
+        self._threads = ThreadPoolExecutor(max(self._fixed, AUTOMATIC_MAX) - 1, "p2pkv-lane")
         self._busy: set[int] = set()
         """The ids of the threads that are transferring a part."""
         self._value_bytes = 0
@@ -191,11 +193,11 @@ class Lanes:
         # Greenlets would share one core, and uWSGI's master forks without regard to threads.
         has_threads = not (grpc_use.thread_patcher() or uwsgi.is_master())
         automatic = min(AUTOMATIC_MAX, usable_cores()) if has_threads else 1
-        lanes = self._config.lanes
-        return min(lanes if lanes > 1 else automatic, self._config.connections_max)
+        return min(self._fixed or automatic, self._config.connections_max)
 
     def may_split(self, batch: ValueBatch) -> bool:
-        return bool(self._config.lanes > 1 or self._router.encrypted) and len(batch.keys) > 1
+        spreads = self._fixed > 1 if self._fixed else bool(self._router.encrypted)
+        return spreads and len(batch.keys) > 1
 
     def split(self, ops: Operations, batch: ValueBatch, timeout: Seconds | None) -> Split | None:
         """Returns the batch in parts, or None if it is better transferred whole.
@@ -234,14 +236,14 @@ class Lanes:
     def _parts(self, keys: list[bytes], sizes: list[int], lanes: int) -> list[list[int]]:
         """Keeps each node's keys together, so that a part needs few connections.
 
-        Without the setting, only the bytes for encrypted connections count, and the first part
+        By default, only the bytes for encrypted connections count, and the first part
         also gets all other keys.
         """
         table, encrypted = self._router.table, self._router.encrypted
         if table is None:
             return [list(part) for part in cut(sizes, lanes)]
         owners = [table.owners[bucket] for bucket in ring.buckets_of(keys, table.bucket_count)]
-        if self._config.lanes == 1:
+        if not self._fixed:
             counted = {i for i in set(owners) if i >= 0 and table.members[i] in encrypted}
             owners = [owner if owner in counted else -1 for owner in owners]
         order = sorted(range(len(keys)), key=owners.__getitem__)

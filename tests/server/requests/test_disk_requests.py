@@ -26,7 +26,7 @@ from p2pkv.protocol.wire import Kind, PutOptions, Status
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.store import prefetches, recovery
 from p2pkv.store.arena import Arena
-from p2pkv.store.disk.blocks import Block
+from p2pkv.store.disk.blocks import Block, WriteOutcome
 from p2pkv.store.objects import RemovalReason
 from p2pkv.store.recovery import Lineage
 from p2pkv.store.tier import TierOptions
@@ -624,3 +624,27 @@ async def test_a_hit_is_prefetched_whole_or_only_sampled(
     assert host.done(Kind.EXISTS, lookup)[1].statuses == (b"" if is_loaded else bytes([MISS] * 10))
     assert host.disk.metrics().read_blocks == (10 if is_loaded else 3)
     assert host.store.tier.loads.prefetches.queued_bytes == queued
+
+
+async def test_a_new_expiry_of_a_value_on_disk_is_reported_to_a_running_snapshot(host):
+    host.stow({b"k": b"value"})
+    bucket = ring.bucket_of(b"k", host.BUCKETS)
+    assert not host.store.find(bucket, b"k", host.now)
+    host.store.take_changes(bucket, watch=True)
+    host.done(Kind.EXPIRE, wire.Expire([b"k"], 60_000))
+    assert host.store.take_changes(bucket, watch=False) == [b"k"]
+
+
+def test_a_scan_skips_no_bucket_if_its_prefix_has_very_many_blocks():
+    """The search for a prefix's buckets gives up after 16,384 blocks, newest first."""
+    with Arena.create(MEMORY, prefault=True) as arena:
+        host = Tiered(arena, "all", segments=300)
+        for number in range(17_000):
+            block = Block(b"job/%d" % number, 1 if number else 0, 1, 1)
+            while host.disk.write(block, b"v", host.now) is WriteOutcome.BUSY:
+                host.work()
+        assert host.disk.count(0) == 1
+        pruned = host.done(Kind.PRUNE_SCAN, wire.BODIES[Kind.PRUNE_SCAN](b"job/"))[1]
+        assert int.from_bytes(pruned.empty, "little") == (1 << host.BUCKETS) - 1 & ~0b11
+        host.store.close()
+        host.disk.close()
