@@ -98,7 +98,7 @@ class Audit:
     def _take_period(self, event):
         by_memory = sorted(event.before + event.after, key=lambda node: -node.memory)
         nodes, routes = {node.name: node for node in by_memory}, self._deployment.take_routes()
-        crashed = tuple(node.name for node in event.restarting if event.kind == "crash")
+        crashed = tuple(node.name for node in event.crashing)
         puts, uses = self._model.take_calls()
         totals = {name: self._deployment.written_to_disk(name) for name in nodes}
         written = {name: total - self._written.get(name, 0) for name, total in totals.items()}
@@ -138,7 +138,7 @@ class Audit:
             # A value that a full node has evicted to its disk has no soft pin afterwards.
             has_disks = any(node.disk > node.memory for node in event.before + event.after)
             return has_disks or value.key in self.on_disk
-        if value.is_hard and event.kind.startswith(("join", "busy_node")):
+        if value.is_hard and event.kind.startswith(("join", "busy_node")) and not event.crashing:
             return False
         return bool(lack) and what in (LOST, COPY_LOST) and value.serial in allowance.serials
 

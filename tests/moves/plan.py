@@ -45,6 +45,18 @@ class Node(NamedTuple):
         return f"{self.name} ({', '.join(facts)})"
 
 
+class Fault(NamedTuple):
+    """Hits ``node`` once the first bucket has moved. A killed node starts again at once."""
+
+    kind: str
+    node: Node
+    stalls_etcd: bool
+    """If True, etcd is paused around the fault, so that more handovers are in flight."""
+
+    def __str__(self):
+        return f"{self.kind} {self.node.name}{' and a slow etcd' * self.stalls_etcd}"
+
+
 class Event(NamedTuple):
     """First the nodes ``joining`` start, and then those ``leaving`` stop."""
 
@@ -53,10 +65,18 @@ class Event(NamedTuple):
     joining: tuple[Node, ...] = ()
     leaving: tuple[Node, ...] = ()
     restarting: tuple[Node, ...] = ()
-    """These restart one after the other, with the memory that is given here. The restart is warm,
+    """These restart one after the other, with the sizes that are given here. The restart is warm,
     unless the event is a crash."""
     wants_room: bool = True
     wants_shares: bool = True
+    fault: Fault | None = None
+
+    @property
+    def crashing(self):
+        """Returns the nodes that are killed, and start again with their disks."""
+        if self.fault and self.fault.kind == "kill":
+            return (self.fault.node,)
+        return self.restarting if self.kind == "crash" else ()
 
     @property
     def remaining(self):
@@ -90,7 +110,7 @@ class Event(NamedTuple):
     def __str__(self):
         groups = {"+": self.joining, "-": self.leaving, "": self.restarting}
         names = [sign + node.name for sign, nodes in groups.items() for node in nodes]
-        return " ".join([self.kind, *names])
+        return " ".join([self.kind, *names, *[f"with {self.fault}"] * bool(self.fault)])
 
 
 class Plan:
@@ -156,10 +176,22 @@ class Plan:
         for kind in kinds:
             chance = settings.random(f"details/{number}")
             if (fields := self._details(kind, nodes, chance)) is not None:
-                return Event(
+                event = Event(
                     kind, nodes, **fields, wants_room=wants_room, wants_shares=wants_shares
                 )
+                return event._replace(fault=self._fault(event, settings.random(f"fault/{number}")))
         raise AssertionError("no event is possible")
+
+    def _fault(self, event, chance):
+        kind, nodes = self._settings.fault, event.before + event.joining
+        if kind == "none" or not (event.joining or event.is_drain or event.kind == "busy_node"):
+            return None
+        victims = self._with_all_on_disk(nodes) if kind == "kill" else []
+        victim = chance.choice(victims or nodes)
+        return Fault(kind if victims else "pause", victim, chance.random() < 0.7)
+
+    def _with_all_on_disk(self, nodes):
+        return [n for n in nodes if n.disk > n.memory and not self._settings.is_budget_spent]
 
     def _details(self, kind, nodes, chance):
         """Returns the fields of an event, or None if this kind is impossible with these nodes."""
@@ -176,8 +208,12 @@ class Plan:
         if kind == "busy_node":
             return {} if settings.is_full and len(nodes) > 1 else None
         if kind == "crash":
-            victims = [n for n in nodes if n.disk > n.memory and not settings.is_budget_spent]
-            return {"restarting": (chance.choice(victims),)} if victims else None
+            if not (victims := self._with_all_on_disk(nodes)):
+                return None
+            victim = chance.choice(victims)
+            if settings.fault != "none" and not settings.is_full:
+                victim = victim._replace(disk=victim.disk * chance.choice([2, 3, 4]) // 2)
+            return {"restarting": (victim,)}
         if kind == "warm_restarts":
             return {"restarting": tuple(chance.sample(nodes, min(len(nodes), 4)))}
         if kind == "memory":

@@ -149,7 +149,7 @@ class Scenario:
 
     def _writable_by_traffic(self, event):
         """Limits the traffic where a put, or a load from disk, would drop another value."""
-        if event.kind == "crash":
+        if event.crashing:
             return 0  # A disk loses its last second of writes.
         if self.settings.is_full:
             return math.inf
@@ -184,7 +184,7 @@ class Scenario:
         before, on_disk, new = deployment.placement, audit.on_disk, []
         audit.note_wrapped_disks(event.before)
         reason, evictions = self._evicting or lack, self._evictions(event)
-        if event.kind == "crash":
+        if event.crashing:
             reason = self._prepare_crash(event) or reason
         elif self.settings.is_full:
             part = self.settings.random(f"writes/{purpose}").choice(EVENT_WRITES)
@@ -217,13 +217,16 @@ class Scenario:
 
     def _prepare_crash(self, event):
         """Ends the pins that need not survive a crash. Returns why values need not, or ""."""
-        (node,), placement = event.restarting, self._deployment.placement
-        self._traffic.release_pins({b for b, names in enumerate(placement) if node.name in names})
+        (node,), placement = event.crashing, self._deployment.placement
+        at_risk = {b for b, names in enumerate(placement) if event.fault or node.name in names}
+        self._traffic.release_pins(at_risk)
         # With two copies, the other nodes rebuild its copies until it is back.
-        absence = Event("kill", event.before, leaving=(node,))
+        staying = event.remaining if event.fault else event.before
+        absence = Event("kill", staying, leaving=tuple(n for n in staying if n.name == node.name))
         if self.settings.copies > 1 and (lack := self._lack(absence)):
             return lack
-        is_wrapped = self._deployment.written_to_disk(node.name) > DISK_WRITTEN_MAX * node.disk
+        size = min(n.disk for n in (node, *event.before) if n.name == node.name)
+        is_wrapped = self._deployment.written_to_disk(node.name) > DISK_WRITTEN_MAX * size
         return "the disk has overwritten values" if is_wrapped else ""
 
     def _finish(self, nodes):

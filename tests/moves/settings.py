@@ -30,11 +30,13 @@ CHOICES = {
     "keys": ("hashed", "tags", "blocks", "mixed"),
     "pins": ("none", "soft", "hard", "both"),
     "ttls": ("none", "some"),
+    "fault": ("kill", "none", "none", "pause"),
     "event": ("any",),
 }
 """A seed draws one value of each. A repeated value is more likely. ``ratio`` is that of the largest
 node's memory to the smallest's, and ``fill`` is a percentage of the capacity, unless the
-``cache`` is full."""
+``cache`` is full. The ``fault`` hits a node while a join, a drain or load balancing moves
+buckets."""
 FULL_CHOICES = {"nodes": (2, 3, 4), "ratio": (1, 1, 2, 4), "values": ("small",)}
 """A full cache draws from these instead, since all of its memory and disks must be written."""
 

@@ -78,6 +78,7 @@ def test_the_workload_fills_up_to_the_limit_of_the_rule():
         (8271, "drain crash replace", "cache=roomy shares=less_memory"),
         (12106, "sigterm join_large", "cache=full tenants=0"),
         (359706, "drain replace replace", "cache=roomy shares=less_disk"),
+        (13957, "drain replace replace crash", "cache=roomy copies=1 fault=kill"),
     ],
 )
 def test_the_seeds_in_ci_keep_their_draws(seed, events, choices):
