@@ -27,6 +27,7 @@ from p2pkv.adapters.vllm.metadata import Ageing, StepPlan
 from p2pkv.client_access import ClientAccess
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import Touching
+from p2pkv.testing.waiting import wait_for
 
 MEMORY, ROWS = 64 << 20, BLOCKS // BATCHES
 VALUE_BYTES = BLOCK_BYTES // SHARDS
@@ -119,8 +120,11 @@ def test_a_save_reaches_both_of_two_copies(etcd: EtcdCluster) -> None:
         with cache_of(cluster) as cache, a_rank(cache) as rank:
             rank.save()
             rank.check_load()
-            held = [stats.figures["value_bytes"] for stats in cache.client.stats().values()]
-            assert min(held) >= BLOCKS * BLOCK_BYTES
+
+            def least_held() -> float:
+                return min(stats.figures["value_bytes"] for stats in cache.client.stats().values())
+
+            wait_for(lambda: least_held() >= BLOCKS * BLOCK_BYTES, "the backup has applied all")
 
 
 def test_a_save_copies_only_the_blocks_before_the_first_nan(cache: Cache) -> None:
