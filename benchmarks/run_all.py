@@ -42,6 +42,7 @@ SECTIONS = {
         f"{BUSY} two_hosts --arms p2pkv,mooncake --gpu-slowdown 2",
         f"{BUSY} decode --arms p2pkv,none",
         f"{BUSY} turns_moving,turns,turns_ranks,turns_ranks_sticky --arms p2pkv",
+        f"{BUSY} turns_saturated,turns_queued --arms p2pkv,lazy_offload --gpu-slowdown 0.4",
     ],
     "busy_disks": [
         f"{BUSY} turns_saturated "

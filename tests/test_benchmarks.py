@@ -431,7 +431,7 @@ def test_the_readme_and_its_picture_have_the_figures_of_the_results() -> None:
     drawn = readme_picture.PICTURE.read_text()
     assert drawn == readme_picture.draw(page), "run benchmarks/pictures/readme_picture.py"
     quoted = re.findall(r"^\| (?:our worst: )?(.*?) \| (.*?) \| (.*\*\*.*) \|$", readme, re.M)
-    assert len(quoted) == 5
+    assert len(quoted) == 6
     for workload, name, figures in quoted:
         ours, *others = readme_picture.rows_of(page, workload)
         rivals = (row for row in others if row.store != "ideal cache")
