@@ -36,9 +36,7 @@ def carry_out(deployment, event, number):
         deployment.start_again(node, number + 1)
         deployment.wait_for_rest(event.after, quiet_s=0)
     deployment.wait_for_rest(event.after)
-    return (
-        [] if event.fault else drains
-    )  # They have seen only the rest of such a drain.
+    return [] if event.fault else drains  # They have seen only the rest of such a drain.
 
 
 def _interrupt(deployment, event, number):
