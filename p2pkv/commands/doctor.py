@@ -61,8 +61,10 @@ def doctor(
     ] = "p2pkv-gpu-report.json",
     largest: Annotated[
         str,
-        typer.Option(metavar="SIZE", help="The largest transfer.", rich_help_panel=_OF_GPUS),
-    ] = "1GiB",
+        typer.Option(
+            metavar="SIZE", help="The largest transfer. Default: 1GiB.", rich_help_panel=_OF_GPUS
+        ),
+    ] = "",
     as_json: Json = False,
 ) -> None:
     """Check this machine, etcd and the nodes, and show how to fix each problem.
@@ -125,7 +127,7 @@ def _check_gpus(given: dict[str, Any], report: Path, largest: str, as_json: bool
     from p2pkv.commands.gpu import plan
     from p2pkv.commands.gpu.run import check_gpus
 
-    size = parse_size(largest, "largest")
+    size = parse_size(largest or "1GiB", "largest")
     if size < 1:
         raise Failure(f"largest = {largest!r}: must be at least 1", USAGE)
     if given["seeds"]:

@@ -7,11 +7,13 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pkv.cluster.metadata.records import Versioned
+from p2pkv.store.disk.blocks import Disk
 from p2pkv.store.recovery import NO_NOTE
 from p2pkv.types import BucketId
 from simulators.replication import plan as measures
 from simulators.replication.audit import InvariantViolation
-from simulators.replication.disks import HASTE, DiskLife, DiskNode, Disks
+from simulators.replication.disks import HASTE, DiskNode, Disks
+from simulators.replication.node import Life, SimNode
 from simulators.replication.objects import Content
 from simulators.replication.simulation import Simulation
 from simulators.replication.world import CONTROL_MESSAGES
@@ -43,7 +45,7 @@ class Handovers(Disks):
         )
 
     def run(self) -> None:
-        self._disks = list(self.nodes)
+        self._disks = [node for node in self.nodes if isinstance(node, DiskNode)]
         Simulation.run(self)
 
     def go_wrong(self) -> None:
@@ -57,13 +59,14 @@ class Handovers(Disks):
         self._stop_clients()
         self.world.run_until(max(self.world.now, measures.FAULTS_NS))  # Nodes evict until then.
 
-    def _crash_at_rest(self, sender: DiskNode) -> None:
+    def _crash_at_rest(self, sender: SimNode) -> None:
         """No value that was on a disk may be lost, since no client writes any more."""
         self._stop_clients()
         self._wait(measures.SLOW_NS)
         for life in self.lives():  # Its values have been on the disk for a long time.
-            life.tier.disk.work(life.now + HASTE * self.world.now)
-        expected = {bucket: self._on_disk(bucket) for bucket in range(measures.BUCKETS)}
+            _disk_of(life).work(life.now + HASTE * self.world.now)
+        buckets = map(BucketId, range(measures.BUCKETS))
+        expected = {bucket: self._on_disk(bucket) for bucket in buckets}
         self._drain_and_crash(sender)
         self._await_wellness()
         for bucket, values in expected.items():
@@ -76,33 +79,33 @@ class Handovers(Disks):
         It omits those with an expiry, which a restart drops since the disk's clock is ahead.
         """
         replicas = self.etcd.view.buckets[bucket].record.in_sync
-        disks = [self.auditor.lives[member].tier.disk for member in replicas]
+        disks = [_disk_of(life) for life in self.lives() if life.me in replicas]
         return {
             key: (value, expires)
             for key, (value, expires) in self._primary(bucket).objects.content(bucket).items()
             if not expires and all(disk.find(bucket, key, 0) for disk in disks)
         }
 
-    def _crash_under_writes(self, sender: DiskNode) -> None:
+    def _crash_under_writes(self, sender: SimNode) -> None:
         self.network.loss = self.world.rng.choice([0, 0.2])
         self._drain_and_crash(sender)
 
-    def _drain_and_crash(self, sender: DiskNode) -> None:
+    def _drain_and_crash(self, sender: SimNode) -> None:
         """Crashes a node when etcd names the successor, or at any time before or soon after."""
         rng = self.world.rng
         if rng.random() < 0.5:
             self._crash_next_primary()
         else:
             delay_ns = rng.random() * (measures.PLANNER_NS + measures.SLOW_NS)
-            self.world.after(delay_ns, rng.choice(self.nodes).restart)
+            self.world.after(delay_ns, rng.choice(self._disks).restart)
         self.etcd.drain(sender.name, True)
         self._wait(measures.RESET_AFTER_NS)
         self.etcd.drain(sender.name, False)
 
-    def _abandon(self, sender: DiskNode) -> None:
+    def _abandon(self, sender: SimNode) -> None:
         """A prepared successor never gets its final request, takes over itself, and crashes."""
         self.etcd.drain(sender.name, True)
-        prepared = []
+        prepared: list[Life] = []
 
         def complain() -> str:
             prepared[:] = [life for life in self.lives() if _has_prepared(life)]
@@ -122,15 +125,21 @@ class Handovers(Disks):
         armed = [True]
 
         def crash(bucket: int, old: Versioned | None, new: Versioned) -> None:
-            if armed and bucket == AIM and old.record.primary.node != new.record.primary.node:
+            has_moved = old and old.record.primary.node != new.record.primary.node
+            if armed and bucket == AIM and has_moved:
                 armed.clear()
                 delay_ns = self.world.rng.choice([0, 0, self.network.delay_ns()])
-                for node in self.nodes:
+                for node in self._disks:
                     if with_all or node.name == new.record.primary.node:
                         self.world.after(delay_ns, node.restart)
 
         self.etcd.on_record.append(crash)
 
 
-def _has_prepared(life: DiskLife) -> bool:
-    return any(life.tier.disk.note(AIM)[len(NO_NOTE) :])
+def _disk_of(life: Life) -> Disk:
+    assert life.objects.store.tier is not None
+    return life.objects.store.tier.disk
+
+
+def _has_prepared(life: Life) -> bool:
+    return any(_disk_of(life).note(AIM)[len(NO_NOTE) :])
