@@ -115,7 +115,7 @@ class Run(NamedTuple):
 
 def _with_histories(planned: Iterable[turns.Turn], system: bytes) -> Iterator[agents.Turn]:
     histories: dict[str, bytes] = {}
-    for session, question, answer_tokens in planned:
+    for session, question, answer_tokens, _ in planned:
         prompt = histories.get(session, system) + bytes(question)
         histories[session] = prompt + bytes([agents.ANSWER_TOKEN] * answer_tokens)
         yield agents.Turn(session, prompt, answer_tokens)
