@@ -15,7 +15,9 @@ STEPS_MAX = 64
 
 
 class QueuedWork:
-    """Only the scheduler's thread reports steps, and any thread may ask. Times are in nanoseconds.
+    """Estimates the time that the GPU needs for its queued steps, in nanoseconds.
+
+    Only the scheduler's thread may record steps. Any thread may read the estimate.
 
     A step is expected to take as long per token as the last one of a similar size. The cost model's
     median of whole prefills would follow a change of the load only many steps later.
