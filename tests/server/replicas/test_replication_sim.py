@@ -116,7 +116,7 @@ FOUND_BY = {
         "lateload": 0,
         "quietvoid": 323,
     },
-    "handovers": {"unprepared": 0, "nofinal": 0, "nowithdrawal": 20},
+    "handovers": {"unprepared": 0, "nofinal": 96, "nowithdrawal": 20},
     "kept": {
         "anysince": 63,
         "allwake": 11,
