@@ -554,21 +554,24 @@ def test_a_failed_save_cancels_the_later_saves_of_its_request():
     assert engine.generate(2 * RUN_BLOCKS * BLOCK, asking) == []
 
 
-def test_a_worker_reports_its_backlog_and_ends_cancelled_saves_after_one_batch():
+def test_a_worker_reports_its_backlog_and_ends_cancelled_saves_after_the_batches_in_flight():
     store, memory = Store(), Memory({block: bytes(8) for block in range(4)})
     store.config = CacheConfig(threads=1, load_batches=1, transfer_timeout_s=0.001)
     worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=1), Tally())
     saves = [Transfer(job, "r", runs_of(chain(4, job), range(4), 0, 4, 64)) for job in (1, 2)]
     waiting, wait = [], store._wait
     store._wait = lambda: (waiting.append(True), wait())
+    in_flight = worker._save_buffers.count
+    assert in_flight < len(memory.blocks)
     with store.slow:
         worker.start_saves(StepPlan(FINGERPRINT, [], saves))
-        assert wait_for(lambda: waiting and worker.take_saved(), "a report").is_behind
+        wait_for(lambda: len(waiting) == in_flight, "each buffer's put waits")
+        assert wait_for(worker.take_saved, "a report").is_behind
         worker.start_saves(StepPlan(FINGERPRINT, [], [], cancelled=[1, 2]))
         assert worker.take_saved().counts == {2: 1}
     assert worker.flush(60)
     done = worker.take_saved()
-    assert (done.counts, done.failed, len(store.values)) == ({1: 1}, {1}, 1)
+    assert (done.counts, done.failed, len(store.values)) == ({1: 1}, {1}, in_flight)
     assert worker.take_saved() is None
 
 
