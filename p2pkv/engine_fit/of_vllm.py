@@ -27,7 +27,12 @@ _IDENTITY: list[FitRule] = [
     Uses(f"{_CORE}.sched.scheduler:Scheduler", "get_num_unfinished_requests()"),
     Uses(
         "vllm.v1.worker.gpu_worker:Worker",
-        "vllm_config get_model() reload_weights update_weights finish_weight_update",
+        """vllm_config model_runner get_model() reload_weights update_weights
+        finish_weight_update""",
+    ),
+    Uses("vllm.v1.worker.gpu.model_runner:GPUModelRunner", "execute_model execute_model_state"),
+    Uses(
+        "vllm.v1.worker.gpu.model_runner:ExecuteModelState", "hidden_states slot_mappings_by_layer"
     ),
     Uses("vllm.v1.worker.worker_base:WorkerWrapperBase", "init_device() vllm_config worker"),
     Uses("vllm.model_executor.model_loader:DefaultModelLoader", "load_model _prepare_weights"),

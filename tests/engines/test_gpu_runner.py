@@ -13,7 +13,16 @@ from unittest import mock
 import pytest
 import vllm_models
 from clusters import Cluster
-from vllm_forks import BLOCK, Engine, clear_own_caches, connector, core_of, prompt, stored
+from vllm_forks import (
+    BLOCK,
+    Engine,
+    clear_own_caches,
+    connector,
+    core_of,
+    prompt,
+    stored,
+    stored_blocks,
+)
 from vllm_traffic import differences, serve
 
 pytestmark = [
@@ -121,6 +130,26 @@ def test_a_failed_load_is_computed(cluster, target):
         again = engine.do(losing, stored(cluster), ask, FIRST_TURN)
         assert engine.do(counter, "p2pkv_load_failed_blocks") == 6
     assert_equal(again, computed)
+
+
+def test_nans_are_found_in_the_output_if_the_cache_cannot_show_them(cluster, target):
+    def last_tokens_are_nans(_, __, output):
+        output[..., 3 * BLOCK + 1 :, :] = float("nan")
+
+    def spoil(model):
+        model.fault = model.model.layers[0].mlp.register_forward_hook(last_tokens_are_nans)
+
+    packed = {"worker_extension_cls": "vllm_packed_cache.Extension", "num_gpu_blocks_override": 9}
+    with engine_of(target, connector(cluster), max_model_len=8 * BLOCK, **packed) as engine:
+        engine.do(lambda llm: llm.apply_model(spoil))
+        engine.do(ask, FIRST_TURN)
+        engine.do(forget)
+        assert len(stored_blocks(cluster)) == 3
+        assert "hold NaNs or infinities" in engine.log()
+        engine.do(lambda llm: llm.apply_model(lambda model: model.fault.remove()))
+        for blocks in (3, 6):  # The cache is so small that the flagged blocks are used again.
+            assert engine.do(ask, FIRST_TURN).cached == blocks * BLOCK
+            engine.do(forget)
 
 
 def test_a_failed_load_is_computed_for_a_dflash_draft_too(cluster, target, dflash):

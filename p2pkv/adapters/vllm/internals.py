@@ -145,6 +145,10 @@ def models_of_calling_worker() -> list[Any]:
     return [getattr(worker, name, lambda: None)() for name in ("get_model", "get_draft_model")]
 
 
+def runner_of_calling_worker() -> Any:
+    return _caller("WorkerBase").model_runner
+
+
 def attention_projections(model: Any) -> Iterator[tuple[Any, Any]]:
     """Yields the attention layer and the QKV projection of each module that has one of each."""
     from vllm.model_executor.layers.attention.attention import Attention
