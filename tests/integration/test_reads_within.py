@@ -13,6 +13,7 @@ from untimed import FOREVER_S
 from p2pkv import Client, InvalidArgument, P2PKVError
 from p2pkv.calls.drivers import data_connection, peer
 from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.zeromq import ZmqLink
 
@@ -136,6 +137,43 @@ def test_late_reads_do_not_restart_a_handshake(etcd, path, monkeypatch):
         finally:
             cluster["n0"].resume()
         assert 0 < len(opened) <= 2, "at most a data connection and a control link"
+        assert kv.get("key") == b"value"
+
+
+@pytest.mark.parametrize(
+    ("path", "late"),
+    [("tcp", Kind.ROUTES), ("tcp", Kind.GET), ("zmq", Kind.GET)],
+    ids=["handshake", "refresh", "refresh by zmq"],
+)
+def test_a_read_that_first_had_to_wait_keeps_its_connection(etcd, path, late, monkeypatch):
+    """Otherwise every later read with that limit would spend its time in the same way."""
+    send, give_up, paused, closed = peer.NodePeer._send, peer.NodePeer.give_up, [], []
+
+    def pause_and_send(own, call):
+        is_ready = own.path == path and own.link.welcome
+        if is_ready and call.request.kind == late and not paused:
+            paused.append(cluster["n0"].pause())
+        return send(own, call)
+
+    def give_up_and_look(own, *arguments):
+        give_up(own, *arguments)
+        closed.append(own.link.closed or own.path != path)
+
+    with Cluster(1, etcd=etcd) as cluster, cluster.client(path=path, timeout_s=FOREVER_S) as kv:
+        kv.put("key", b"value")
+        cluster["n0"].pause()
+        assert kv.get("key", within=BRIEF) is None  # The next read must connect and refresh.
+        cluster["n0"].resume()
+        monkeypatch.setattr(peer.NodePeer, "_send", pause_and_send)
+        monkeypatch.setattr(peer.NodePeer, "give_up", give_up_and_look)
+        try:
+            found = kv.get("key", within=1)
+        finally:
+            cluster["n0"].resume()
+        assert paused
+        assert found is None
+        assert not any(closed)
+        assert late == Kind.ROUTES or not kv.router.silent
         assert kv.get("key") == b"value"
 
 

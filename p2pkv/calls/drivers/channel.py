@@ -36,7 +36,7 @@ from p2pkv.config.key_syntax import tenant_file_at
 from p2pkv.errors import ConfigError, ForkedClient, TooManyOpenFiles, Unreachable
 from p2pkv.protocol import wire
 from p2pkv.protocol.checksums import WRITING
-from p2pkv.protocol.requests import OVERDUE, Hedge, Lost, Peer
+from p2pkv.protocol.requests import CUT_SHORT, OVERDUE, Hedge, Lost, Peer
 from p2pkv.transport import own_user, tls
 from p2pkv.transport.rdma.routes import RdmaUse
 from p2pkv.transport.zeromq import (
@@ -229,7 +229,8 @@ class Channel:
                 at = self.peers[to].moved_ns(call, now) if to in self.peers else 0
                 moved_ns[to] = max(moved_ns.get(to, 0), at)
         if expired := timeouts.expired(moved_ns, now):
-            self.give_up([call for call in calls if call.request.to in expired])
+            why = CUT_SHORT if timeouts.exchange.is_delayed else LATE
+            self.give_up([call for call in calls if call.request.to in expired], why)
         left = [call for call in calls if not call.ended]
         if left and timeouts.exchange.hedge is not None:
             self._hedge(left, timeouts.exchange.hedge)

@@ -89,6 +89,8 @@ class NodePeer:
         """The last CANCEL that was sent."""
         self.connecting_ns = monotonic()
         """When connecting began, or when the node last completed a step of it."""
+        self._has_just_connected = False
+        """True if a handshake has ended since the last call was submitted."""
         self._watch()
 
     def use(self, now: int) -> PeerUse:
@@ -142,7 +144,7 @@ class NodePeer:
 
     def submit(self, call: Call) -> None:
         """Sends the call now, or queues it behind the others."""
-        request = call.request
+        request, self._has_just_connected = call.request, False
         was_started, request.begun = request.begun, False
         if request.id and self.connection is not None and self.connection.claim(call):
             return
@@ -328,7 +330,7 @@ class NodePeer:
         if id == 0:  # This is the response to a HELLO.
             self._renewing = False
         if reply.kind == Kind.WELCOME:
-            self.connecting_ns = monotonic()
+            self.connecting_ns, self._has_just_connected = monotonic(), True
         elif reply.kind == Kind.ERROR:
             if reply.body.fault == wire.Fault.NO_SESSION and self._renewed(id):
                 return
@@ -454,6 +456,7 @@ class NodePeer:
 
     def connection_ready(self) -> None:
         self._no_data_before, self.connecting_ns = 0, monotonic()
+        self._has_just_connected = True
         self._home.connection_changed(self._to, self.connection)
 
     def connection_freed(self) -> None:
@@ -538,14 +541,18 @@ class NodePeer:
         self.backlog = deque(call for call in self.backlog if not call.ended)
         # A blocking client does not read between calls, so a timeout closes the connections that
         # owe it a response. After a hedge they stay open, and the next call reads that response.
+        # So they do after reads that have spent their time on a handshake, or every later read with
+        # that limit would do the same.
+        only_reads = not any(call.request.kind in wire.MUTATING for call in calls)
+        is_excused = self._has_just_connected and only_reads
         blocking = self._home.blocking and why is LATE
-        closes_link = blocking and by_link and not self._is_connecting(sent)
+        closes_link = blocking and by_link and not (is_excused or self._is_connecting(sent))
         if any(call.request.payload for call in sent) or closes_link:
             self._lose_link(Lost("a request with a payload ended early"))
-        if blocking and self.connection is not None:
+        if self._home.blocking and self.connection is not None:
             if not self.connection.proven:
                 self.connection.pause_timeout()
-            elif self.connection.in_flight:
+            elif blocking and self.connection.in_flight and not is_excused:
                 self.connection.lose(LATE.reason)
         for call in calls:
             if self.connection is not None:

@@ -41,6 +41,7 @@ from p2pkv.errors import ClusterMismatch, P2PKVError, ProtocolError, Unreachable
 from p2pkv.protocol import wire
 from p2pkv.protocol.node_limits import Welcomes
 from p2pkv.protocol.requests import (
+    CUT_SHORT,
     DECLINED,
     OVERDUE,
     Exchange,
@@ -436,6 +437,8 @@ class CallContext:
     """
 
     __slots__ = (
+        "_is_delayed",
+        "_is_limited",
         "_limits",
         "attempt",
         "began",
@@ -470,6 +473,7 @@ class CallContext:
         self.random = random
         self.waits = waits
         self._limits = limits
+        self._is_limited = self._is_delayed = False
         self.attempt = 0
         self.silence_ns = WAIT_FIRST_NS
         self.brief: int | None = None
@@ -564,7 +568,9 @@ class CallContext:
         silence_ns = self.brief or self.silence_ns
         if failover := bool(self.router.failing_nodes) and self._await_failover(to_send, began):
             silence_ns = min(silence_ns, WAIT_IN_FAILOVER_NS)
-        exchange = Exchange(to_send, self.deadline, hedge, silence_ns, self.reads.hits_only)
+        exchange = Exchange(
+            to_send, self.deadline, hedge, silence_ns, self.reads.hits_only, self._is_delayed
+        )
         responses = (
             (yield from self._with_piggybacked(exchange)) if self.riders else (yield exchange)
         )
@@ -626,7 +632,7 @@ class CallContext:
             for peer, response in {
                 r.to: a for r, a in zip(requests, responses, strict=True)
             }.items():
-                if response is not OVERDUE and response is not DECLINED:
+                if not (response is OVERDUE or response is DECLINED or response is CUT_SHORT):
                     self.router.note(peer, response, began, now)
         if lost and not (self.is_brief or cut_short):
             self.silence_ns *= 2
@@ -656,6 +662,8 @@ class CallContext:
         """
         if self.router.silent and self.router.table is not None:
             yield from self.refresh(dict.fromkeys(self.router.silent, False))
+            # If the rest of the limit is too short, every later read would refresh and miss again.
+            self._is_delayed = self._is_limited
         while self.router.table is None:
             yield from self.refresh()
             if self.router.table is None:
@@ -680,7 +688,7 @@ class CallContext:
             if router.nowhere and not (router.warned or self.mismatch):
                 router.warned = True
                 log.warning("reads miss until the p2pkv cluster is found: %s", router.nowhere.why)
-        self.deadline = self.began + limit_ns
+        self.deadline, self._is_limited = self.began + limit_ns, True
         return True
 
     def _may_search_on(self) -> None:
