@@ -5,6 +5,7 @@ import math
 import time
 
 import vllm
+import vllm.renderers.online_renderer  # The plugin would import this in each fork.
 from lib.playback.engine import shrink_limits, start_llm
 from lib.playback.scale import Conditions
 from lib.playback.timing import VirtualTime

@@ -13,7 +13,8 @@ from unittest import mock
 import compressed_tensors  # noqa: F401
 import torch
 import vllm.entrypoints.llm
-import vllm.model_executor.models.llama  # noqa: F401
+import vllm.model_executor.models.llama
+import vllm.renderers.online_renderer  # noqa: F401
 import without_torchvision  # noqa: F401
 from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
