@@ -6,15 +6,16 @@ to trust it. So the primary proposes the handover only after two requests (``Han
 
 1. While the primary still serves, the successor makes its blocks durable, and then stores the
    record that would promote it in the bucket's note (``recovery.Succession``).
-2. Once the primary has paused, the successor commits the whole log. It responds when the resulting
-   invalidations are durable, which is at once unless a value on disk has just changed.
+2. Once the primary has paused, the successor commits the whole log. It responds when a primary
+   could acknowledge those writes, which is at once unless one of them needs a sync.
 
 Between the two, and after an abandoned handover, the disk may have values that an acknowledged
 write has replaced. That is safe as long as etcd does not have the record. Only two proposals can
 write it: a handover, which follows step 2, and the replica's own promotion, which follows
 ``withdraw``.
 
-No call waits for the disk. The primary repeats its request until it has a response.
+No call waits for the disk. The primary repeats its request until it has a response
+(``cluster/membership/preparation.py``). A drive that hangs turns the disk off, which ends both steps.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Successor:
             return True
         if self._session is not None:
             self._sync = 0
-            if self._session.epoch == epoch:
+            if self._session.epoch == epoch and self._blocks_end is None:
                 self._tier.recovery.forget_succession(self._bucket)
                 self._sync = self._tier.disk.begin_sync(self._bucket)
             self._session = None

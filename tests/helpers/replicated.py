@@ -55,7 +55,12 @@ class Node:
         """Status and copies of each write that was answered."""
         self.fenced = False
         timing = Timing(slow_ns=SLOW_NS)
-        settings = Settings(me=self.me, min_in_sync=min_in_sync, timing=timing)
+        settings = Settings(
+            me=self.me,
+            min_in_sync=min_in_sync,
+            timing=timing,
+            must_prepare=cluster.with_disks.__contains__,
+        )
         pace = ReplicaPace(beacon_ns=BEACON_NS, copies_max=4, log=LogOptions(traced=True))
         self.replicas = Replicas(
             settings,
@@ -134,6 +139,7 @@ class Cluster:
     def __init__(self, names: str = "abc", min_in_sync: int = 1) -> None:
         self.now = 100 * SECOND_NS
         self.registered: dict[NodeId, Member] = {NodeId(n): member(n) for n in names}
+        self.with_disks: set[Member] = set()
         self.nodes = {n: Node(self, n, min_in_sync) for n in names}
         self.etcd: Versioned | None = None
         self.revision = 10

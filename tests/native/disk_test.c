@@ -143,7 +143,9 @@ static int64_t hanging_sync(int file) {
     return fdatasync(when_it_answers(file));
 }
 
-static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bool in_a_read) {
+enum hang { IN_A_READ, IN_AN_AWAITED_SYNC, IN_A_POLLED_SYNC, IN_PERSISTING, HANGS };
+
+static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, enum hang hang) {
     options.device = &(struct p2pkv_device){hanging_read, failing_write, hanging_sync};
     options.shape.devices = 1;
     options.witness = memfd_create("witness", 0);
@@ -154,14 +156,23 @@ static void a_drive_that_hangs_is_given_up(struct p2pkv_disk_options options, bo
     disk = p2pkv_disk_open(&options);
     struct p2pkv_disk_read read = {{keys[0], 2}, (uint8_t[VALUE_MAX]){0}};
     assert(p2pkv_disk_find(disk, &read.block, 0));
-    if (in_a_read) {
+    if (hang == IN_A_READ) {
         hung = options.files[0];
         p2pkv_disk_read(disk, &read, 1);
         while (!p2pkv_disk_metrics(disk).error)
             usleep(1000);
+    } else if (hang == IN_PERSISTING) {
+        hung = options.files[0];
+        put(0, 2, 1);
+        for (uint64_t end = p2pkv_disk_end(disk); !p2pkv_disk_persist(disk, end);)
+            usleep(1000);
     } else {
         hung = options.marks;
         p2pkv_disk_invalidate(disk, 0, keys[0], 2);
+    }
+    if (hang == IN_A_POLLED_SYNC) {
+        for (uint64_t sync = p2pkv_disk_begin_bucket_sync(disk, 0); !p2pkv_disk_is_synced(disk, sync);)
+            usleep(1000);
     }
     p2pkv_disk_settle(disk);
     assert(p2pkv_disk_metrics(disk).error == ETIMEDOUT && p2pkv_disk_is_settled(disk));
@@ -200,7 +211,7 @@ int main(void) {
         p2pkv_disk_close(disk);
     }
     assert(hits > CALLS);
-    a_drive_that_hangs_is_given_up(options, false);
-    a_drive_that_hangs_is_given_up(options, true);
+    for (enum hang hang = 0; hang < HANGS; hang++)
+        a_drive_that_hangs_is_given_up(options, hang);
     return 0;
 }

@@ -136,7 +136,7 @@ bool disk_amend(Disk *disk, uint64_t position, uint64_t ends, uint16_t flags) {
     uint64_t sync = disk_request_sync(disk);
     if (!is_extension) {
         disk_record_key_sync(disk, entry->hash, bucket->syncs.bits = sync);
-        disk_require_key_sync(disk, entry->hash);
+        disk_require_key_sync(disk, entry->bucket, entry->hash);
     }
     return true;
 }

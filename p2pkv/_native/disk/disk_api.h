@@ -319,7 +319,8 @@ P2PKV_EXPORT uint64_t p2pkv_disk_pending_sync(const struct p2pkv_disk *disk);
  * none. Call it after the write's invalidation. `hash` is the key's `p2pkv_hash`. */
 P2PKV_EXPORT uint64_t p2pkv_disk_needed_sync(struct p2pkv_disk *disk, uint32_t bucket,
                                              uint64_t hash);
-/* Begins the sync that settles the bucket's changes so far, and returns its number. */
+/* Begins the sync that the bucket's note and its writes so far need, and returns its number. A sync
+ * that hangs turns the disk off. */
 P2PKV_EXPORT uint64_t p2pkv_disk_begin_bucket_sync(struct p2pkv_disk *disk, uint32_t bucket);
 P2PKV_EXPORT bool p2pkv_disk_is_synced(const struct p2pkv_disk *disk, uint64_t sync);
 /* Waits for the sync with this number, which includes all lower numbers. */

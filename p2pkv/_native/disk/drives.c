@@ -166,8 +166,12 @@ void *disk_writer(void *argument) {
     while (!disk->closing) {
         if (may_gather(disk, current_segment(disk, device)))
             disk_sleep(disk, &drive->to_write, GATHER);
+        drive->is_stepping = true;
         sync_if_asked(disk, device);
-        if (write_step(disk, device) || disk->closing)
+        bool stepped = write_step(disk, device);
+        drive->is_stepping = false;
+        drive->steps++;
+        if (stepped || disk->closing)
             continue;
         if (is_starved(disk, device))
             disk_sleep(disk, &drive->to_write, SECOND);
@@ -223,6 +227,7 @@ bool p2pkv_disk_persist(Disk *disk, uint64_t end) {
         is_synced &= drive->synced_to >= end;
     }
     disk->flush_to = max(disk->flush_to, end);
+    disk->persist_to = max(disk->persist_to, end);
     if (!is_synced)
         disk_wake_writers(disk);
     bool is_over = is_synced || disk->starved || !is_on(disk);

@@ -223,7 +223,7 @@ void disk_sync_marks(Disk *disk, uint64_t needed) {
     if (disk->syncs_done < needed) {
         uint64_t asked;
         do
-            asked = disk->syncs_asked;
+            asked = disk->syncs_asked, disk->marks_syncs++;
         while (sync_file(disk, disk->options.marks) && disk_clean_notes(disk, asked));
         is_on(disk) ? note_synced(disk, asked) : disk_write_tombstones(disk);
     }

@@ -16,7 +16,7 @@ bool disk_invalidate_at(Disk *disk, uint64_t position, enum cause cause) {
                         : (disk->buckets[entry->bucket].syncs.bits = disk_request_sync(disk));
     disk_record_key_sync(disk, entry->hash, sync);
     if (is_mutable || entry->unverified || cause != UNNEEDED)
-        disk_require_key_sync(disk, entry->hash);
+        disk_require_key_sync(disk, entry->bucket, entry->hash);
     disk_give_up(disk, position);
     disk_save_invalid(disk, position);
     disk->metrics.voided++;
@@ -28,7 +28,7 @@ bool p2pkv_disk_invalidate(Disk *disk, uint32_t bucket, const uint8_t *key, uint
     uint64_t position = disk_lookup(disk, bucket, key, key_length);
     bool found = position && disk_invalidate_at(disk, position, CHANGED);
     if (!p2pkv_disk_is_settled(disk))
-        disk_require_key_sync(disk, p2pkv_hash(key, key_length));
+        disk_require_key_sync(disk, bucket, p2pkv_hash(key, key_length));
     unlock(disk);
     return found;
 }

@@ -227,6 +227,8 @@ struct drive {
     /* A sync found the drive full, so it may lack bytes of the segment that it is writing. */
     bool must_rewrite;
     uint64_t synced_to; /* This drive's blocks before this position are synced. */
+    bool is_stepping;   /* Its writer is working, as opposed to waiting for work. */
+    uint64_t steps;
     Read *this_pass, *next_pass;
     uint64_t runs_in_flight, runs_done;
 };
@@ -238,6 +240,8 @@ struct bucket_syncs {
     uint64_t dirty; /* This covers the flag DIRTY_MUTABLE. */
     uint64_t note;  /* After this, the flag DIRTY_ALL may be cleared. */
     uint64_t page;  /* This covers the last change of its note or its range tombstones. */
+    /* This covers all that the acknowledgements of its keys' writes wait for. */
+    uint64_t needed;
 };
 
 /* The syncs that make the invalidation of a key's blocks durable. Keys that collide in the table
@@ -350,7 +354,8 @@ struct p2pkv_disk {
     /* The value of `next` when the disk last showed that it is a full cache, or 0 (`is_cache`). */
     uint64_t evicted_in;
     uint64_t released; /* This counts the segments whose space was returned to the file system. */
-    uint64_t now, paced_until, flush_to;
+    uint64_t now, paced_until, flush_to, persist_to;
+    uint64_t marks_syncs; /* This many syncs of the marks file have begun. */
     bool appending, unsynced, has_ends, closing;
     /* The disk's failure has been recorded durably, so its blocks will never be loaded again. */
     bool tombstoned;
@@ -531,7 +536,7 @@ uint64_t disk_copy(void *target, const void *source, uint64_t size);
 uint64_t disk_request_sync(Disk *disk);
 void disk_begin_sync(Disk *disk, uint64_t sync);
 void disk_record_key_sync(Disk *disk, uint64_t hash, uint64_t sync);
-void disk_require_key_sync(Disk *disk, uint64_t hash);
+void disk_require_key_sync(Disk *disk, uint32_t bucket, uint64_t hash);
 
 /* Each of these is the main function of a thread, and takes the disk's lock itself. */
 void *disk_syncer(void *disk);

@@ -7,8 +7,8 @@
 enum {
     /* The disk's timeout is waited out in this many short sleeps, called naps. */
     NAPS = 5,
-    /* The drive counts as failed if a sync, or all reads, take this many naps, which make six times
-     * the disk's timeout. */
+    /* The drive counts as failed if a sync, a write or all reads take this many naps, which make
+     * six times the disk's timeout. */
     HUNG_NAPS = 6 * NAPS
 };
 
@@ -34,11 +34,14 @@ static struct key_syncs *syncs_of(Disk *disk, uint64_t hash) {
     return !syncs->hash || syncs->hash == hash ? syncs : NULL;
 }
 
-/* Makes the key's writes wait until all its invalidations so far are durable. */
-void disk_require_key_sync(Disk *disk, uint64_t hash) {
+/* Makes the key's writes, and a handover of its bucket, wait until all its invalidations so far are
+ * durable. */
+void disk_require_key_sync(Disk *disk, uint32_t bucket, uint64_t hash) {
     struct key_syncs *syncs = syncs_of(disk, hash);
-    if (syncs != NULL)
-        syncs->needed = syncs->any;
+    if (syncs == NULL)
+        return;
+    syncs->needed = syncs->any;
+    disk->buckets[bucket].syncs.needed = max(disk->buckets[bucket].syncs.needed, syncs->needed);
 }
 
 uint64_t p2pkv_disk_needed_sync(Disk *disk, uint32_t bucket, uint64_t hash) {
@@ -73,7 +76,7 @@ void disk_begin_sync(Disk *disk, uint64_t sync) {
 uint64_t p2pkv_disk_begin_bucket_sync(Disk *disk, uint32_t bucket) {
     lock(disk);
     const struct bucket_syncs *syncs = &disk->buckets[bucket].syncs;
-    uint64_t sync = max(max(syncs->bits, syncs->floor), max(syncs->dirty, syncs->page));
+    uint64_t sync = max(syncs->needed, max(syncs->floor, syncs->page));
     /* A failed disk invalidates nothing, so the record of its failure is needed instead. */
     sync = is_on(disk) ? sync : disk->syncs_asked;
     disk_begin_sync(disk, sync);
@@ -134,20 +137,33 @@ void *disk_syncer(void *argument) {
     return NULL;
 }
 
-/* The watchdog thread disables the disk if a drive's reads make no progress. After any failure, it
- * also writes and syncs the failure records, since the other threads may be blocked in I/O. */
+/* Counts the naps for which some awaited work has made no progress. */
+struct watch {
+    uint64_t progress, naps;
+};
+
+static void keep_watch(Disk *disk, struct watch *watch, bool is_awaited, uint64_t progress) {
+    watch->naps = is_awaited && progress == watch->progress ? watch->naps + 1 : 0;
+    watch->progress = progress;
+    disk_check(disk, watch->naps > HUNG_NAPS ? ETIMEDOUT : 0);
+}
+
+/* The watchdog thread disables the disk if a drive's reads make no progress, or the writes and
+ * syncs that a caller polls for. After any failure, it also writes and syncs the failure records,
+ * since the other threads may be blocked in I/O. */
 void *disk_watchdog(void *argument) {
     Disk *disk = argument;
     lock(disk);
-    uint64_t done[P2PKV_DISK_DEVICES] = {0}, silent[P2PKV_DISK_DEVICES] = {0};
+    struct watch reads[P2PKV_DISK_DEVICES] = {{0}}, writes[P2PKV_DISK_DEVICES] = {{0}}, marks = {0};
     while (!disk->closing && is_on(disk)) {
         nap(disk, &disk->to_watch);
         for (uint32_t i = 0; i < disk->shape.devices; i++) {
             const struct drive *drive = &disk->drives[i];
-            silent[i] = drive->runs_in_flight && drive->runs_done == done[i] ? silent[i] + 1 : 0;
-            done[i] = drive->runs_done;
-            disk_check(disk, silent[i] > HUNG_NAPS ? ETIMEDOUT : 0);
+            keep_watch(disk, &reads[i], drive->runs_in_flight, drive->runs_done);
+            keep_watch(disk, &writes[i], drive->is_stepping && drive->synced_to < disk->persist_to,
+                       drive->steps + disk->metrics.written_bytes);
         }
+        keep_watch(disk, &marks, disk->syncs_done < disk->syncs_urgent, disk->marks_syncs);
     }
     if (!is_on(disk))
         disk_write_tombstones(disk);

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from test_crash_consistency import Drive, keys_of, write, write_durably
 
+from p2pkv._native.library import lib
 from p2pkv.protocol.replica_messages import SyncSession
 from p2pkv.store.recovery import Lineage, Recovery, Succession, note_of, served_in
 from p2pkv.store.succession import Successor
@@ -84,3 +85,23 @@ def test_a_later_failover_does_not_wait_for_an_earlier_handover(drive):
         successor = successor_of(disk)
         prepare(successor, disk)
         assert successor.withdraw(SESSION.epoch + 2)
+
+
+def test_the_final_step_waits_for_a_replaced_write_once_block_only_once_it_is_deleted(drive):
+    with drive.opened() as disk:
+        successor = successor_of(disk)
+        write_durably(disk, b"k")
+        prepare(successor, disk)
+        lib.p2pkv_disk_invalidate_for_write_once(disk._disk, 0, b"k", 1)
+        assert disk.pending_sync
+        assert successor.prepare(SESSION, SUCCESSION, is_final=True)
+        disk.invalidate(0, b"k")
+        assert not successor.prepare(SESSION, SUCCESSION, is_final=True)
+
+
+def test_a_failover_does_not_wait_for_a_note_that_was_never_written(drive):
+    with drive.opened() as disk:
+        successor = successor_of(disk)
+        write(disk, b"k")
+        assert not successor.prepare(SESSION, SUCCESSION, is_final=False)
+        assert successor.withdraw(SESSION.epoch)
