@@ -19,7 +19,8 @@ from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
 EARLY_PIN_NS = 10 * SECOND_NS
-"""How long after its snapshot a value stays pinned, if the pin that was to follow does not come."""
+"""How long after its snapshot a value stays pinned, if the pin that was to follow does not come.
+The time starts again while the bucket has yet to change its primary."""
 
 
 class SnapshotReceiver:
@@ -241,7 +242,17 @@ class SnapshotReceiver:
             if learned.complete or not self._still(learned):
                 self._forget(bucket, now)
         while self._awaiting_pins and self._awaiting_pins[0][0] <= now:
-            self._release_early_pins(self._awaiting_pins.popleft()[1])
+            _, ended = self._awaiting_pins.popleft()
+            if self._is_still_moving(ended):
+                self._awaiting_pins.append((now + EARLY_PIN_NS, ended))
+            else:
+                self._release_early_pins(ended)
+
+    def _is_still_moving(self, ended: Incoming) -> bool:
+        """Returns True before the handover, for which the primary first sends all its pins."""
+        replica = self._replicas.get(ended.bucket)
+        record = replica.record if replica and self._still(ended) else None
+        return record is not None and record.assigned[:1] != (record.primary.node,)
 
     def _release_early_pins(self, ended: Incoming) -> None:
         """Unpins the values whose pins have ended before they could follow."""

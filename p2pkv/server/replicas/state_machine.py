@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from itertools import compress, groupby
 from typing import Any, Final
 
-from p2pkv.clock import MILLISECOND_NS, SECOND_NS
+from p2pkv.clock import MILLISECOND_NS
 from p2pkv.protocol.replica_messages import (
     Op,
     OpKind,
@@ -39,8 +39,6 @@ GIVEN_UP_MAX = 16384
 """How many objects dropped as a backup are remembered, to be restored as primary."""
 PINS_PER_CHUNK = 1024
 """How many pins go to a learner per chunk. The log holds this many beside the clients' writes."""
-PINS_TIMEOUT_NS = 5 * SECOND_NS
-"""A handover stops waiting for pins to reach a learner after this long without progress."""
 
 
 def status_of_copies(copies: int, required: int) -> Status:
@@ -268,14 +266,14 @@ class Journal:
         idle = bucket not in self._unsent_pins
         self._unsent_pins[bucket] = self._pins.of_bucket(bucket)
         if idle:
-            self._pass_pins(bucket, progress=True)
+            self._pass_pins(bucket)
         self.wake()
 
     def release_pins(self, bucket: int) -> None:
         """Forgets a learner's earlier pins, which may be outdated. The primary sends its own."""
         self._pins.release_bucket(bucket)
 
-    def _pass_pins(self, bucket: int, *, progress: bool) -> None:
+    def _pass_pins(self, bucket: int) -> None:
         """Submits the next chunk of the pins that a learner lacks.
 
         Each pin's current state is looked up, because an UNPIN may have entered the log since the
@@ -288,8 +286,8 @@ class Journal:
             pin = left.pop()
             if (ttl_ms := (self._pins.end_of(*pin) - now) // MILLISECOND_NS) > 0:
                 chunk.append((ttl_ms, *pin))
-        if replica and (progress or not chunk):
-            replica.stays_until_ns = now + PINS_TIMEOUT_NS if chunk else 0
+        if replica:
+            replica.is_passing_pins = bool(chunk)
         if not chunk:
             del self._unsent_pins[bucket]
             return
@@ -298,7 +296,7 @@ class Journal:
             refused = [pin[1:] for pin in compress(chunk, outcome.statuses)]
             self._unsent_pins[bucket] += refused
             if len(refused) < len(chunk):
-                self._pass_pins(bucket, progress=True)
+                self._pass_pins(bucket)
             else:
                 self._pins_refused.add(bucket)
 
@@ -332,7 +330,7 @@ class Journal:
         self.oversized.reap(now)
         refused, self._pins_refused = self._pins_refused, set()
         for bucket in refused:
-            self._pass_pins(bucket, progress=False)
+            self._pass_pins(bucket)
         copies = len(self.store.buckets) > len(self.replicas.served)
         self.store.reap(now, LAPSED_KEPT_NS if copies else 0)
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from nodeside import KIB, MIB, MS, A, B, C, S
-from replicating import LOG, Cluster, Node, keys_in
+from replicating import BEACON_NS, LOG, Cluster, Node, keys_in
 
 from p2pkv.protocol import wire
 from p2pkv.protocol.replica_messages import HARD_PIN, SOFT_PIN
 from p2pkv.protocol.wire import Kind, Status
 from p2pkv.replication import Copy, Role
-from p2pkv.store.objects import RemovalReason
+from p2pkv.server.replicas.snapshot_receiver import EARLY_PIN_NS
+from p2pkv.store.objects import CLIENT_PIN, RemovalReason
 
 K, L, M = keys_in(0, 3)
 [ALONE] = keys_in(1, 1)
@@ -422,6 +424,39 @@ def test_a_bucket_moves_with_more_pins_than_its_log_takes(log_is_full: bool) -> 
         cluster.run_until(lambda: a.journal.reap(cluster.now) or 0 in b.replicas.served)
         assert len(b.sessions.pins) == 31
         assert not b.sessions.pins.end_of(a.client.owner, keys[10])
+
+
+def test_a_stalled_move_keeps_its_pins_and_their_values(cluster: Cluster, a: Node, b: Node) -> None:
+    keys = keys_in(1, 3)
+    a.put(*keys)
+    a.ask(Kind.PIN, wire.Pin(keys, 600_000))
+    cluster.write(1, assigned=(B.node,))
+    with patch.object(a.journal, "_submit", refuse):
+        for _ in range(3 * EARLY_PIN_NS // BEACON_NS):
+            cluster.tick()
+            a.journal.reap(cluster.now)
+    assert 1 in a.replicas.served
+    assert [item.flags & CLIENT_PIN for item in b.store.objects(1, cluster.now)] == [CLIENT_PIN] * 3
+    cluster.run_until(lambda: a.journal.reap(cluster.now) or 1 in b.replicas.served)
+    assert len(b.sessions.pins) == len(keys)
+
+
+def refuse(op: Any, rows: Any, at: list[int], outcome: Any, now: int) -> None:
+    for i in at:
+        outcome.set(i, Status.STALLED)
+
+
+def test_pins_do_not_hold_up_a_bucket_with_too_few_nodes_to_accept_writes() -> None:
+    with ExitStack() as stack, Cluster(stack, min_in_sync=3) as cluster:
+        a, keys = cluster.start(A, B, C), keys_in(0, 3)
+        a.put(*keys)
+        cluster.replicate()
+        a.ask(Kind.PIN, wire.Pin(keys, 600_000))
+        cluster.write(0, assigned=(A.node, B.node))
+        cluster.settle()
+        a.journal.copied(0)
+        cluster.write(0, assigned=(B.node,))
+        cluster.run_until(lambda: a.journal.reap(cluster.now) or 0 in cluster[B].replicas.served)
 
 
 @pytest.mark.parametrize("way", ["log", "pieces", "snapshot"])
