@@ -787,7 +787,10 @@ class Operations:
         Raises InvalidArgument if a named node is not up.
         """
         table = yield from ctx.newest_table()
-        chosen = [m for m in table.reachable() if not nodes or str(m.node) in nodes]
+        named = [m for m in table.reachable() if not nodes or str(m.node) in nodes]
+        # Buckets name a node's killed process until they have failed over.
+        newest = {member.node: member for member in sorted(named)}
+        chosen = [member for member in named if member == newest[member.node]]
         down = set(nodes).difference(str(m.node) for m in chosen)
         if down:
             raise InvalidArgument(f"node: {', '.join(sorted(down))}: no node of this name is up")

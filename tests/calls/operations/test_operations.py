@@ -50,6 +50,7 @@ from p2pkv.errors import (
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Pause, Reply
 from p2pkv.protocol.wire import Fault, Kind, PutOptions, Status
+from p2pkv.types import Member
 
 PLAIN = PutOptions()
 K0, K1, K2 = key_in(0), key_in(1), key_in(2)
@@ -1104,6 +1105,12 @@ def test_stats_omit_unresponsive_members(halves: Desk) -> None:
     assert {r.to for r in script.requests} == {A, B}
     figures = wire.NodeStats(A, {}, {"up_s": 1.0})
     assert script.answer(reply(figures), LATE).result == {"a@1": figures}
+
+
+def test_a_drain_goes_to_a_nodes_new_process_while_buckets_still_name_the_killed_one() -> None:
+    restarted = Member(A.node, A.boot + 1)
+    desk = Desk(table([A, restarted] * 4))
+    assert desk.start(desk.ops.drain("a", True)).routes().request.to == restarted
 
 
 def test_conflicts_are_not_hidden(desk: Desk) -> None:
