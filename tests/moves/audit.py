@@ -55,7 +55,7 @@ class Audit:
         """
         deployment, traffic = self._deployment, self._traffic
         before, allowance = before or deployment.placement, None
-        deadline = time.monotonic() + SETTLE_S * (not self._failures)
+        deadline = time.monotonic() + SETTLE_S
         while True:
             findings, self._copies = checks.inspect(deployment, self._model, event.after)
             allowance = allowance or self._caches.advance(self._take_period(event))

@@ -215,7 +215,8 @@ class ReportedRoom(Room):
             if resource.kind == PINS:
                 pins_lost = max(pins_lost, (used - limits[resource]) / amount)
             else:
-                level = level_max if resource.kind == MEMORY else 1 / USABLE
+                # Only the memory as a whole fragments. A tenant's share of it is just a count.
+                level = level_max if resource == _MEMORY else 1 / USABLE
                 values_lost = max(values_lost, (used - level * limits[resource]) / amount)
         pinned, size = map(sum, zip(*map(self.size, buckets), strict=True))
         return Shortfall(
@@ -273,8 +274,8 @@ class ReportedRoom(Room):
     def shortfall(self, buckets: Set[int]) -> Shortfall:
         """Returns how much the planned moves of these buckets lose.
 
-        If they fit only beyond a limit of memory, the excess counts, since fragmentation may
-        evict it.
+        If they fit only beyond the limit of a node's memory, the excess counts, since
+        fragmentation may evict it.
         """
         certain = self.certain_shortfall(buckets)
         return certain if certain.value_bytes else self._total_shortfall(buckets, 1)

@@ -473,12 +473,8 @@ class Incoming:
         queue, tier = self._unwritten, self._store.tier
         while tier and queue:
             first = queue[0].entry
-            # At its tenant's maximum share of the disk, a value without memory costs an older
-            # one. A block from the primary's disk is not worth that, unless it is pinned.
+            # At its tenant's maximum share of the disk, a value without memory costs an older one.
             trims = not queue[0].in_memory and tier.exceeds_share(first.key, first.size)
-            if trims and first.flags & (COLD | HARD_PIN) == COLD:
-                self._dropping += queue.popleft().is_needed
-                continue
             outcome = self._write_one(tier.disk, queue[0], now)
             is_busy = outcome in (WriteOutcome.BUSY, WriteOutcome.OVER_BUDGET)
             if is_busy and self._may_wait(entries, now):

@@ -350,15 +350,17 @@ def test_what_a_small_backup_lacks_is_lost_only_if_no_new_copy_is_made(has_succe
     assert any(asyncio.run(shortfall_of_drain(fleet.view, "old", reports))) is not has_successor
 
 
-def test_a_forecast_counts_the_whole_capacity_of_a_disk():
+@pytest.mark.parametrize("resource", [DISK, f"{MEMORY}/1"])
+def test_a_forecast_counts_the_whole_capacity_of_a_disk_or_a_tenants_share(resource):
     fleet = Fleet(2, 64)
     fleet.spread(0.97 * GIB)
 
-    def on_disk(report):
-        buckets = report.buckets | {DISK: report.buckets[MEMORY]}
-        return UsageReport({DISK: report.limits[MEMORY]}, {DISK: report.used[MEMORY]}, buckets)
+    def limited(report):
+        buckets = report.buckets | {resource: report.buckets[MEMORY]}
+        limits, used = {resource: report.limits[MEMORY]}, {resource: report.used[MEMORY]}
+        return UsageReport(limits, used, buckets)
 
-    reports = {name: on_disk(report) for name, report in fleet.reports().items()}
+    reports = {name: limited(report) for name, report in fleet.reports().items()}
     assert asyncio.run(shortfall_of_drain(fleet.view, "n0", reports)) == (0, 0)
 
 

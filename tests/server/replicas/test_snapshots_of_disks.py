@@ -61,7 +61,7 @@ def test_values_beyond_a_tenants_share_of_the_disk_count_as_dropped(kv, flags):
     dropped = receive(kv, keys, flags).dropped
     found = kv.store.presence([0] * len(keys), keys, kv.now)
     assert dropped == pytest.approx(len(keys) - 1_000_000 // (4 * KIB), abs=16)
-    assert (found[-1] is None) == bool(flags), "old blocks do not replace others"
+    assert found[-1], "a share keeps what was written last, as a whole disk does"
 
 
 def test_a_hard_pinned_block_is_sent_although_others_have_no_time_or_room(kv):
