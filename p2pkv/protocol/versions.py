@@ -17,6 +17,8 @@ OLDEST: Final = 2
 OLDEST_RELEASE: Final = "0.12"
 PREPARES_HANDOVERS: Final = 3
 """From this number on, a node responds to ``replica_messages.Handover``."""
+TAKES_BLOCKS: Final = 3
+"""From this number on, a node accepts ``wire.Blocks``."""
 _SHIFT = 8
 """The number is the upper byte of HELLO's flags."""
 

@@ -21,7 +21,7 @@ from p2pkv.replication import Copy, Settings, Timing
 from p2pkv.server.replicas.local_replicas import ReplicaPace, Replicas
 from p2pkv.server.replicas.quorum_leases import QuorumLeases
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
-from p2pkv.server.replicas.snapshots import CutOver, Failed, OutgoingSnapshot
+from p2pkv.server.replicas.snapshots import CutOver, Failed, OutgoingSnapshot, Wait
 from p2pkv.server.replicas.staged_values import PIECES_PER_MESSAGE, send_staged
 from p2pkv.server.replicas.state_machine import Journal
 from p2pkv.server.requests.handlers import Handlers
@@ -30,6 +30,7 @@ from p2pkv.store.arena import Arena
 from p2pkv.store.objects import DECIDED, Object
 from p2pkv.store.replication_log import Batch, LogOptions
 from p2pkv.store.store import Store
+from p2pkv.store.tier import TierOptions
 from p2pkv.types import BucketId, Epoch, Member, Revision
 
 BUCKETS = 4
@@ -218,6 +219,7 @@ class Cluster:
         arena_bytes: int = MIB,
         sizes: dict[Member, int] | None = None,
         log: LogOptions = LOG,
+        tiers: dict[Member, TierOptions] | None = None,
         **store: Any,
     ) -> None:
         self.log = log
@@ -232,7 +234,8 @@ class Cluster:
         self.nodes: dict[Member, Node] = {}
         for me in self.members:
             arena = stack.enter_context(Arena.create((sizes or {}).get(me, arena_bytes), "repl"))
-            self.nodes[me] = Node(self, me, arena, min_in_sync, **store)
+            tier = {"tier": tiers[me]} if tiers and me in tiers else {}
+            self.nodes[me] = Node(self, me, arena, min_in_sync, **store, **tier)
         self._links = {
             (to, sender): self.nodes[to].session(b"from " + sender.node.encode(), sender)
             for to in self.members
@@ -412,6 +415,8 @@ class Cluster:
                         result = [answer if lost else Reply(Kind.SNAPSHOT_ACK, answer, ())]
                     case Pause():
                         self.now += effect.duration_ns
+                    case Wait():
+                        result = effect.call()
                     case CutOver():
                         result = node.replicas.copy_cut(copy.bucket, copy.session, self.now)
                         at_cut()

@@ -62,3 +62,15 @@ def test_status_reports_values_on_disk_that_a_backup_lacks(etcd, tmp_path, ttl):
             wait_for(lambda: is_warned(cluster), "the status warns")
             kv.batch_delete(keys)
             wait_for(lambda: not figure(kv, "copies_on_disk_missing"), "nothing is missed")
+
+
+def test_a_backup_gets_the_values_on_disk_that_it_lacks(etcd, tmp_path):
+    options = {**SMALL, "replication_factor": 2, "compare_every_s": 0.05}
+    with Cluster(0, etcd=etcd, **options) as cluster:
+        start(cluster, tmp_path, "n0")
+        disk = {"disk_path": [str(tmp_path / "n1")], "disk_limit": 256 << 20}
+        cluster.add_node("n1", disk_admission="second_use", **disk)
+        cluster.wait_copied()
+        with cluster.client(timeout_s=30) as kv:
+            fill(kv, b"k", 400)
+            wait_for(lambda: figure(kv, "copies_on_disk_repaired_total") > 50, "they are repaired")

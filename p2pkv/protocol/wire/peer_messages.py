@@ -119,6 +119,20 @@ class Offer(Body, frozen=True):
     listed values that it already has."""
 
 
+class Blocks(Body, frozen=True):
+    """Carries values from a primary's disk to a backup that lacks them, or none to ask for room.
+
+    The response is STATUSES, with a single status. That is DEFERRED if the request may succeed
+    soon, and OUT_OF_MEMORY if the backup's disk takes none of the values.
+    """
+
+    bucket: Bucket
+    epoch: Size
+    position: Size
+    """The values are current as of this entry of the log."""
+    entries: Annotated[list[Entry], Limit(max_length=BATCH_KEYS_MAX)]
+
+
 # -- restarts
 
 

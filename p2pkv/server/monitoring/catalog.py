@@ -286,6 +286,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
            "Values of this primary that a backup lacked when their bucket was last compared."),
         _M("copies_on_disk_missing",
            "Values on this primary's disk that a backup lacks, estimated from samples."),
+        _M("copies_on_disk_repaired_total",
+           "Values that this node lacked as a backup, and has got from the primary's disk."),
         _M("copies_in_use_missing",
            "Values that were read in the last minute, and that a backup lacks and cannot accept. "
            "A failover would turn them into misses."),

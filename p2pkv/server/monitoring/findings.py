@@ -604,7 +604,10 @@ def _values(seen: Observation) -> Findings:
         # Full disks evict, and busy ones skip values, each at its own pace.
         is_usual = total("disk_evicted_total") or total("disk_skipped_total")
         level = NOTE if is_usual and on_disk <= MISSING_FRACTION * total("disk_blocks") else WARNING
-        remedy = "each is replicated again on its next read; give all nodes the same `disk_limit`"
+        remedy = (
+            "each is replicated again if the backup's disk has room, or else on its next read; "
+            "give all nodes the same `disk_limit`"
+        )
         yield Finding(level, "copies", f"about {lack} a copy on a backup", remedy)
     for node, response in _each(seen):
         if corrupt := response.metric("objects_corrupt_total"):

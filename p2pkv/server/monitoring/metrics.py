@@ -241,6 +241,7 @@ class Metrics:
             "copies_missing": self.anti_entropy.missing,
             "copies_found_missing": self.anti_entropy.found_missing,
             "copies_on_disk_missing": self.disk_check.missing,
+            "copies_on_disk_repaired_total": self.disk_check.repair.repaired_total,
             **self.recency_sync.metrics(),
             "copies_compared_total": self.anti_entropy.compared_total,
             "copies_differing_total": self.anti_entropy.differing_total,

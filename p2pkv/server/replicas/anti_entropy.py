@@ -18,7 +18,7 @@ corrupt. ``server/background/recency_sync.py`` makes backups evict for values th
 
 The replicas compare *notes*: digests of their keys and versions, taken at the same log position
 (``store/digests.py``). A note covers only the objects in memory that have no expiry. A node that
-has the same version on disk does not count as lacking the object. ``disk_check.py`` samples the
+has the same version on disk does not count as lacking the object. ``disk_check.py`` covers the
 values on disk.
 """
 

@@ -1,8 +1,10 @@
-"""Estimates how many of the values on a primary's disk its backups lack.
+"""Estimates how many of the values on a primary's disk its backups lack, and has them repaired.
 
 Anti-entropy's digests omit these values, because each disk admits and evicts at its own pace. The
 disk's index has no keys either, so a complete comparison would read every block. The primary
 therefore reads the keys of a few blocks of each bucket in turn, and offers them to the backups.
+If one of these is missing on a backup whose disk has room, the whole bucket is compared, and
+``disk_repair.py`` sends what the backup lacks.
 """
 
 from __future__ import annotations
@@ -10,14 +12,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from random import Random
 
 from p2pkv import clock
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Reply, Request
 from p2pkv.protocol.wire import Kind
-from p2pkv.server.replicas.anti_entropy import RESPONSE_TIMEOUT_NS, RequestCarrier
+from p2pkv.server.replicas.anti_entropy import RESEND_KEYS, RESPONSE_TIMEOUT_NS, RequestCarrier
 from p2pkv.server.replicas.backup_check import COMMIT_BEACONS
+from p2pkv.server.replicas.disk_repair import DiskRepair
 from p2pkv.server.replicas.snapshots import kept_of
 from p2pkv.store.digests import MissingCopies
 from p2pkv.store.store import Store
@@ -38,9 +42,11 @@ class DiskCheck:
         store: Store,
         driver: RequestCarrier,
         backups: Callable[[], Mapping[int, Sequence[Member]]],
+        repair: DiskRepair,
         beacon_s: float,
         random: Random,
     ) -> None:
+        self.repair = repair
         self._store = store
         self._driver = driver
         self._backups = backups
@@ -48,6 +54,8 @@ class DiskCheck:
         self._random = random
         self._missing = MissingCopies()
         self._unchecked: list[int] = []
+        self._refusing: set[Member] = set()
+        """The backups that get no repair until all buckets have been sampled once more."""
 
     @property
     def missing(self) -> int:
@@ -63,27 +71,50 @@ class DiskCheck:
             await self.check_some(tier)
 
     async def check_some(self, tier: Tier) -> None:
-        """Samples the next buckets."""
-        backups, blocks = self._backups(), 0
-        self._unchecked = self._unchecked or list(backups)
+        """Samples the next buckets, and then repairs them one by one."""
+        backups, blocks, checks = self._backups(), 0, {}
+        if not self._unchecked:
+            self._unchecked = self._random.sample(list(backups), len(backups))
+            self._refusing.clear()
         async with asyncio.TaskGroup() as group:
             while self._unchecked and blocks < ROUND_BLOCKS:
                 bucket = self._unchecked.pop()
                 count = tier.disk.count(bucket)
                 if count and bucket in backups:
                     blocks += min(count, SAMPLE_CHAINS)
-                    group.create_task(self._check(tier, bucket, backups[bucket]))
+                    checks[bucket] = group.create_task(self._check(tier, bucket, backups[bucket]))
                 else:
                     self._missing.set(bucket, {})
+        for bucket, check in checks.items():
+            for member in check.result():
+                if member not in self._refusing and not await self._repair(tier, bucket, member):
+                    self._refusing.add(member)
 
-    async def _check(self, tier: Tier, bucket: int, members: Sequence[Member]) -> None:
+    async def _repair(self, tier: Tier, bucket: int, member: Member) -> bool:
+        """Sends the member each block of the bucket that it lacks. False if it takes no more."""
+        if not await self.repair.has_room(tier, bucket, member):
+            return False
+        listing = tier.disk.blocks([bucket], clock.monotonic())
+        while page := await asyncio.wrap_future(
+            tier.threads.submit(lambda: list(islice(listing, RESEND_KEYS)))
+        ):
+            lacking = await self._ask(bucket, member, {block.key: block.stamp for block in page})
+            if lacking is None:
+                return False
+            blocks = [block for block in page if block.key in lacking]
+            if not await self.repair.repair(tier, bucket, member, blocks):
+                return False
+        return True
+
+    async def _check(self, tier: Tier, bucket: int, members: Sequence[Member]) -> list[Member]:
+        """Estimates what each member lacks of a bucket, and returns those that lack anything."""
         chains = max(1, tier.disk.chains(bucket))
         first = self._random.randrange(0, chains, SAMPLE_CHAINS)
         sample = range(first, min(first + SAMPLE_CHAINS, chains))
         listing = partial(tier.disk.blocks_in_chains, bucket, sample, clock.monotonic())
         blocks = await asyncio.wrap_future(tier.threads.submit(listing))
         if not blocks:
-            return
+            return []
         stamps, counts = {block.key: block.stamp for block in blocks}, {}
         for member in members:
             if lacking := await self._ask(bucket, member, stamps):
@@ -91,9 +122,10 @@ class DiskCheck:
                 await asyncio.sleep(self._commit_s)
                 lacking = await self._ask(bucket, member, lacking)
             if lacking is None:
-                return
+                return []
             counts[member] = -(-len(lacking) * tier.disk.count(bucket) // len(stamps))
         self._missing.set(bucket, counts)
+        return [member for member, count in counts.items() if count]
 
     async def _ask(
         self, bucket: int, member: Member, stamps: dict[bytes, int]

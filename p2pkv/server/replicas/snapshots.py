@@ -557,7 +557,7 @@ class OutgoingSnapshot:
             if page and self._has_dormant():
                 now = clock()
                 entries = [
-                    Entry(b.key, b.size, _ttl_ms(b.expires_at, now), b.flags, stamp=b.stamp)
+                    Entry(b.key, b.size, ttl_ms_until(b.expires_at, now), b.flags, stamp=b.stamp)
                     for b in page
                 ]
                 kept = yield from self._kept(entries, now)
@@ -569,7 +569,7 @@ class OutgoingSnapshot:
         self._has_listed_disk = True
 
     def _send_blocks(self, clock: Clock, disk: Disk, page: list[Block]) -> Steps:
-        for piece in _in_pieces(iter(page), self._piece_bytes):
+        for piece in in_pieces(iter(page), self._piece_bytes):
             self._is_late = self._is_late or not self._has_time(clock())
             if self._is_late:
                 self.dropped += len(piece)
@@ -591,7 +591,7 @@ class OutgoingSnapshot:
         """
         found = filter(None, (disk.find(self.bucket, key, clock()) for key in keys))
         flags = COLD if self._has_disk(self.target) else COLD | IF_FREE
-        for blocks in _in_pieces(filter(self._may_fit, found), self._piece_bytes):
+        for blocks in in_pieces(filter(self._may_fit, found), self._piece_bytes):
             values = [bytearray(block.size) for block in blocks]
             sums = yield Wait(partial(disk.read, blocks, values))
             entries, payload, now = [], list[wire.Buffer](), clock()
@@ -601,7 +601,7 @@ class OutgoingSnapshot:
                     self._dirty[block.key] = None
                 elif not 0 < block.expires_at <= now:
                     how = 0 if block.flags & HARD_PIN else flags
-                    facts = _ttl_ms(block.expires_at, now), block.flags | how, checksum
+                    facts = ttl_ms_until(block.expires_at, now), block.flags | how, checksum
                     entries.append(Entry(block.key, block.size, *facts, stamp=block.stamp))
                     payload += [value] if value else []
             if not entries or entries[0].size <= self._piece_bytes:
@@ -609,7 +609,7 @@ class OutgoingSnapshot:
             else:
                 for start in range(0, entries[0].size, self._piece_bytes):
                     part = memoryview(payload[0])[start : start + self._piece_bytes]
-                    ttl = _ttl_ms(blocks[0].expires_at, clock())
+                    ttl = ttl_ms_until(blocks[0].expires_at, clock())
                     entry = replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))
                     yield from self._piece([entry], [part], clock, throttled)
             if optional := [entry for entry in entries if entry.flags & IF_FREE]:
@@ -768,7 +768,7 @@ def pull_timeout_ns(size: int) -> int:
     return ACK_TIMEOUT_NS + size * SECOND_NS // PULLED_BYTES_PER_S_MIN
 
 
-def _in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
+def in_pieces(blocks: Iterator[Block], most: int) -> Iterator[list[Block]]:
     """Yields runs of blocks of at most ``most`` bytes. A larger block is a run of its own."""
     run: list[Block] = []
     free_bytes = most
@@ -811,7 +811,7 @@ def _is_disk_full(offer: wire.Offer, response: object) -> bool:
     return Status.OUT_OF_MEMORY in response.body.statuses[len(offer.stamps) :]
 
 
-def _ttl_ms(expires_at: int, now: int) -> int:
+def ttl_ms_until(expires_at: int, now: int) -> int:
     return max(1, (expires_at - now) // MILLISECOND_NS) if expires_at else 0
 
 
@@ -831,7 +831,7 @@ def entry_of(key: bytes, item: Object | None, now: int) -> Entry:
     """Returns an object's entry for a repair, or a deletion entry if it is None or has expired."""
     if item is None or 0 < item.expires_at <= now:
         return Entry(key, -1)
-    ttl = _ttl_ms(item.expires_at, now)
+    ttl = ttl_ms_until(item.expires_at, now)
     flags = item.flags & COPIED | item.soft_pin_s << SOFT_PIN_SHIFT
     return Entry(key, item.size, ttl, flags, item.checksum, stamp=item.stamp)
 

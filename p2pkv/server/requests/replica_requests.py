@@ -9,6 +9,7 @@ from p2pkv.protocol import wire
 from p2pkv.protocol.responses import Response
 from p2pkv.protocol.wire import Kind
 from p2pkv.server.replicas.anti_entropy import AntiEntropy
+from p2pkv.server.replicas.disk_repair import DiskRepair
 from p2pkv.server.replicas.snapshot_receiver import SnapshotReceiver
 from p2pkv.server.requests.responses import Frames, Handler
 from p2pkv.server.requests.sessions import Session
@@ -54,6 +55,14 @@ def handlers(learning: SnapshotReceiver, anti_entropy: AntiEntropy) -> Mapping[K
         Kind.FETCH: fetch,
         Kind.DROPPED: dropped,
     }
+
+
+def disk_handlers(repair: DiskRepair) -> Mapping[Kind, Handler]:
+    def blocks(session: Session, body: wire.Blocks, frames: Frames, now: int) -> Response:
+        status = repair.take(body, member_of(session), frames, now)
+        return Kind.STATUSES, wire.Statuses(bytes([status])), ()
+
+    return {Kind.BLOCKS: blocks}
 
 
 def member_of(session: Session) -> Member:
