@@ -76,8 +76,6 @@ class Deployment:
         fields = {"host": node.host, "zone": node.zone, "hard_pin_quota": node.pin_quota}
         fields |= {"weight": node.weight} if node.weight else {}
         if node.disk:
-            (directory := self.folder / f"{node.name}.disk").mkdir()
-            fields["disk_path"] = [str(directory)]
             fields["disk_writes_per_day"] = 0.01 if self.settings.is_budget_spent else 0
         fields["prefix"] = () if node.program == "node" else NodeProcess.EMBEDDED
         self.cluster.add_node(node.name, wait=False, **fields, **self._changing(node, next_event))
@@ -87,8 +85,14 @@ class Deployment:
 
     def _changing(self, node, next_event):
         on_stop = "keep" if self._plan.keeps_memory(node.name, next_event) else "drain"
-        disk = {"disk_limit": node.disk} if node.disk else {}
+        disk = {"disk_limit": node.disk, "disk_path": self._drives(node)} if node.disk else {}
         return {"memory_limit_bytes": node.memory, "on_stop": on_stop} | disk
+
+    def _drives(self, node):
+        folders = [self.folder / f"{node.name}.{number}.disk" for number in range(node.drives)]
+        for folder in folders:
+            folder.mkdir(exist_ok=True)
+        return list(map(str, folders))
 
     def command(self, *words):
         """Starts ``p2pkv`` with these words, and returns its process for ``finish``."""

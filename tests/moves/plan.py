@@ -27,6 +27,7 @@ class Node(NamedTuple):
     weight: float | None = None
     program: str = "node"
     """One of ``node``, ``worker`` (which embeds a node) and ``shim``."""
+    drives: int = 1
 
     @property
     def capacity(self):
@@ -41,6 +42,7 @@ class Node(NamedTuple):
     def __str__(self):
         facts = [self.program, f"{self.memory / MiB:g} MiB", f"{self.zone}/{self.host}".strip("/")]
         facts += [f"disk {self.disk / MiB:g} MiB"] * bool(self.disk)
+        facts += [f"{self.drives} drives"] * (self.drives > 1)
         facts += [f"weight {self.weight:g}"] if self.weight else []
         return f"{self.name} ({', '.join(facts)})"
 
@@ -176,11 +178,29 @@ class Plan:
         for kind in kinds:
             chance = settings.random(f"details/{number}")
             if (fields := self._details(kind, nodes, chance)) is not None:
+                if "restarting" in fields:
+                    chance = settings.random(f"hardware/{number}")
+                    fields["restarting"] = tuple(
+                        self._upgraded(node, kind, chance) for node in fields["restarting"]
+                    )
                 event = Event(
                     kind, nodes, **fields, wants_room=wants_room, wants_shares=wants_shares
                 )
                 return event._replace(fault=self._fault(event, settings.random(f"fault/{number}")))
         raise AssertionError("no event is possible")
+
+    def _upgraded(self, node, kind, chance):
+        """Returns a node as it restarts, perhaps with another drive or, after a crash, more memory.
+
+        Only seeds with faults do that, so that the others keep their nodes.
+        """
+        if self._settings.fault == "none" or self._settings.is_full:
+            return node
+        if self._with_all_on_disk([node]) and chance.random() < 0.5:
+            node = node._replace(drives=node.drives + 1, disk=node.disk + node.disk // node.drives)
+        if kind == "crash" and 2 * node.memory < node.disk and chance.random() < 0.5:
+            node = node._replace(memory=2 * node.memory)
+        return node
 
     def _fault(self, event, chance):
         kind, nodes = self._settings.fault, event.before + event.joining

@@ -69,7 +69,7 @@ class Scenario:
                 stage = "the end"
                 self._finish(self._plan.events[-1].after)
         except Exception:
-            self.failures.append(f"{stage}: {traceback.format_exc(limit=-3)[:3000].rstrip()}")
+            self.failures.append(f"{stage}: {traceback.format_exc(limit=-8)[:3000].rstrip()}")
         for log in self.folder.glob("*.log"):
             text = log.read_text(errors="replace")
             self._balanced += sum(
