@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pkv.cluster.metadata.records import NodeRecord, View
+from p2pkv.cluster.metadata.records import View
+from p2pkv.cluster.planning.displacement import Displacement, Responses
 from p2pkv.commands.output import Failure, say
 from p2pkv.config import ClientConfig
 from p2pkv.server.monitoring.formatting import size
-from p2pkv.types import Member, NodeId
+from p2pkv.types import NodeId
 
 if TYPE_CHECKING:
     from p2pkv.cluster.planning.room import Shortfall
@@ -28,13 +29,8 @@ class DrainLosses:
         self._config, self._node = config, node
         self._is_running = view.nodes[node].draining
         self.forecast = survey.forecast(config, view, node, forecast_of_drain)
-        # A disk also counts the evicted blocks of buckets that left it long ago, which are no loss.
-        self._receivers = {
-            name: record
-            for name, record in view.nodes.items()
-            if name != node and (self.forecast.possible.value_bytes or not _has_large_disk(record))
-        }
-        self._evictions = self._count_evictions()
+        self._displacement = Displacement(view, node, self.forecast)
+        self._displacement.begin(self._query())
 
     def announce(self, how_to_force: str | None) -> None:
         """Says what may be lost. Raises Failure for a needless loss, unless the hint is None."""
@@ -48,26 +44,12 @@ class DrainLosses:
 
     def evicted(self) -> int:
         """Returns how many values the other nodes have evicted since the forecast."""
-        before, now = self._evictions, self._count_evictions()
-        return sum(now[member] - before[member] for member in now.keys() & before.keys())
+        return self._displacement.evicted(self._query())
 
-    def _count_evictions(self) -> dict[Member, int]:
+    def _query(self) -> Responses:
         from p2pkv.commands import survey
 
-        records = {record.control[0]: record for record in self._receivers.values()}
-        return {
-            response.stats.member: int(response.metric(_eviction_metric(records[endpoint])))
-            for endpoint, response in survey.ask_nodes(self._config, list(records)).items()
-            if response.stats
-        }
-
-
-def _has_large_disk(record: NodeRecord) -> bool:
-    return bool(record.sizing and record.sizing.disk_bytes > record.capacity_bytes)
-
-
-def _eviction_metric(record: NodeRecord) -> str:
-    return "disk_evicted_total" if _has_large_disk(record) else "objects_evicted_total"
+        return survey.ask_nodes(self._config, self._displacement.endpoints)
 
 
 def shortfall_in_words(node: NodeId, shortfall: Shortfall) -> str:

@@ -15,7 +15,8 @@ write it: a handover, which follows step 2, and the replica's own promotion, whi
 ``withdraw``.
 
 No call waits for the disk. The primary repeats its request until it has a response
-(``cluster/membership/preparation.py``). A drive that hangs turns the disk off, which ends both steps.
+(``cluster/membership/preparation.py``). A drive that hangs turns the disk off, which ends both
+steps.
 """
 
 from __future__ import annotations

@@ -4,8 +4,10 @@ import json
 import subprocess
 import sys
 
-from clusters import Cluster
+import pytest
+from clusters import LONG_S, Cluster
 
+from p2pkv import NodeThread
 from p2pkv.config import KiB, MiB
 from p2pkv.ring import bucket_of, home_buckets
 
@@ -76,6 +78,27 @@ def test_a_drain_that_would_displace_values_is_refused_and_fails_if_forced(etcd)
         counts, lost = json.loads(forced.stdout), len(keys) - sum(kv.batch_exists(keys))
         assert forced.returncode == 1
         assert counts["evicted"] + counts["left_behind"] == lost > 0
+
+
+def test_a_drain_counts_the_unread_blocks_that_find_no_free_memory_as_evicted(etcd):
+    with Cluster(2, etcd=etcd, memory_limit_bytes=8 * MiB) as cluster, cluster.client() as kv:
+        keys = [key for node in cluster for key in blocks_on(cluster, node.name, 0.68 * 8 * MiB)]
+        put_blocks(cluster, keys)
+        forced = drain(cluster, "n0", "--force", "--json")
+        counts, lost = json.loads(forced.stdout), len(keys) - sum(kv.batch_exists(keys))
+        assert (forced.returncode, counts["left_behind"]) == (1, 0)
+        assert counts["evicted"] == lost > 0
+
+
+@pytest.mark.parametrize(("part", "succeeds"), [(0.3, True), (0.68, False), (2, True)])
+def test_a_programs_drain_fails_if_it_makes_nodes_evict_that_were_not_full(etcd, part, succeeds):
+    with (
+        Cluster(1, etcd=etcd, memory_limit_bytes=8 * MiB, bucket_count=32) as cluster,
+        NodeThread(cluster.node_config("own")) as node,
+    ):
+        cluster.wait(lambda: cluster.owned("own") >= 15, "it has its share")
+        fill(cluster, part)
+        assert node.drain(LONG_S) == node.drain(LONG_S) == succeeds
 
 
 def test_a_full_cache_is_drained_without_force(etcd):

@@ -23,14 +23,13 @@ from p2pkv.cluster.metadata.provisional import Provisional
 from p2pkv.cluster.metadata.records import BucketChange, View, is_same_cluster, registered
 from p2pkv.cluster.metadata.voting import Voting, is_deputy
 from p2pkv.cluster.planning.balancer import Balancer
-from p2pkv.cluster.planning.forecast import shortfall_of_drain
+from p2pkv.cluster.planning.forecast import DrainForecast, forecast_of_drain
 from p2pkv.cluster.planning.planner import (
     Planner,
     PlannerLimits,
     moves_away,
     needs_moves,
 )
-from p2pkv.cluster.planning.room import Shortfall
 from p2pkv.cluster.planning.usage_survey import SURVEY_S, Ask, survey, survey_for_leaving
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.types import Member, NodeId
@@ -131,13 +130,13 @@ class ElectedPlanner:
         reports = await survey(self._ask, view, view.nodes.keys() - view.restarting, SURVEY_S)
         planner.usage.take(reports, surveyed, clock.monotonic())
 
-    async def forecast_drain(self) -> Shortfall:
-        """Returns the bytes of this node for which the other nodes have no room."""
+    async def forecast_drain(self) -> DrainForecast | None:
+        """Returns what of this node the other nodes have no room for, or None if it is unknown."""
         view, me = self._cluster_view.view, self._cluster_view.me.node
         reports = await survey_for_leaving(self._ask, view, me, list(view.nodes))
         if me not in view.nodes or me not in reports:
-            return Shortfall()
-        return await shortfall_of_drain(view, me, reports)
+            return None
+        return await forecast_of_drain(view, me, reports)
 
     async def plan_exit(self, dead: Callable[[], set[Member]]) -> None:
         """Reassigns all buckets of this draining node in one round, until cancelled.

@@ -146,7 +146,8 @@ def _drain(host: Installation, config: NodeConfig, limit_s: float) -> None:
         if not view.nodes[node].draining:  # The node may have restarted.
             rest_s = max(0, deadline - time.monotonic()) if has_limit else math.inf
             request_drain(operator, node, draining=True, limit_s=rest_s)
-    if values := left_behind(operator, view, node):
+    values, _ = left_behind(operator, view, node)
+    if values:
         say(f"{loss_in_words(values)}.")
 
 

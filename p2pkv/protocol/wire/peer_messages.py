@@ -103,6 +103,8 @@ class SnapshotAck(Body, frozen=True):
     status: Code
     dropped: int = 0
     """The number of objects for which the learner had no space."""
+    unfitted: int = 0
+    """The number of IF_FREE objects that found no free memory, which ``dropped`` omits."""
 
 
 class Offer(Body, frozen=True):

@@ -25,7 +25,7 @@ from p2pkv.cluster.membership.members import PRESENT, Event, Left, MemberEntry
 from p2pkv.cluster.metadata.authority import Authority
 from p2pkv.cluster.metadata.cluster_view import ClusterView, News
 from p2pkv.cluster.metadata.records import NodeRecord, holders, registered
-from p2pkv.cluster.planning.room import Shortfall
+from p2pkv.cluster.planning.forecast import DrainForecast
 from p2pkv.errors import AuthorityUnavailable, Conflict
 from p2pkv.host.listening import is_any_listening
 from p2pkv.protocol import wire
@@ -85,6 +85,8 @@ class LeftBehind:
         """The ``draining`` flag last seen in this node's etcd record."""
         self._by_bucket: dict[int, int] | None = None
         """The number of values left behind in each bucket, or None unless the node drains."""
+        self._unread: dict[int, int] = {}
+        """The number of each bucket's unread blocks that have found no free memory."""
         self._only_on_disk: dict[int, int] = {}
         """The number of values only on disk, for each bucket that has no new primary yet."""
         self.deadline_ns: int | None = None
@@ -144,6 +146,11 @@ class LeftBehind:
         return sum((self._by_bucket or {}).values())
 
     @property
+    def unread_blocks(self) -> int:
+        """The number of blocks that count as evicted, because they may take only free memory."""
+        return sum(self._unread.values()) if self.is_counting else 0
+
+    @property
     def is_counting(self) -> bool:
         """True while the node drains, or is drained."""
         return self._by_bucket is not None
@@ -152,7 +159,7 @@ class LeftBehind:
         """Starts to count, unless the node drains already."""
         if self._by_bucket is not None:
             return
-        self._by_bucket, self._only_on_disk = {}, {}
+        self._by_bucket, self._unread, self._only_on_disk = {}, {}, {}
         self._start, self._evicted = None, 0
         self.backups.reset()
         me, tier = self._cluster_view.me, self._store.tier
@@ -207,10 +214,11 @@ class LeftBehind:
                 "it reports"
             )
 
-    def note(self, bucket: int, values: int) -> None:
-        """Notes that a new holder of the bucket lacks this many values."""
+    def note(self, bucket: int, values: int, unread_blocks: int = 0) -> None:
+        """Notes that a new holder of the bucket lacks this many values, and those blocks too."""
         if self._by_bucket is not None:
             self._by_bucket[bucket] = max(self._by_bucket.get(bucket, 0), values)
+            self._unread[bucket] = max(self._unread.get(bucket, 0), unread_blocks)
 
 
 class Draining:
@@ -427,9 +435,12 @@ class Draining:
         return absent
 
 
-async def warn_of_pins(store: Store, forecast: Callable[[], Awaitable[Shortfall]]) -> None:
+async def warn_of_pins(
+    store: Store, forecast: Callable[[], Awaitable[DrainForecast | None]]
+) -> None:
     """Warns if the other nodes have no room for this node's hard pins."""
-    if store.stats().hard_pinned_bytes and (pinned_bytes := (await forecast()).pinned_bytes):
+    found = await forecast() if store.stats().hard_pinned_bytes else None
+    if found and (pinned_bytes := found.possible.pinned_bytes):
         log.warning(
             "the other nodes lack room for this drain: about %d bytes of hard-pinned values will "
             "lose their pins, and may be evicted. Cancel the drain, and add a node or unpin values",

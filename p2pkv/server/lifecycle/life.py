@@ -45,6 +45,7 @@ from p2pkv.host.forks import leave_memory
 from p2pkv.host.node_lock import HostLock
 from p2pkv.host.thread_jobs import outlast, start_job, to_the_end
 from p2pkv.server.lifecycle import starting
+from p2pkv.server.lifecycle.checked_drain import CheckedDrain
 from p2pkv.server.lifecycle.dead_neighbours import forget_dead_neighbours
 from p2pkv.server.lifecycle.disk_failures import DiskFailureRecorder
 from p2pkv.server.lifecycle.draining import Draining, warn_of_pins
@@ -173,7 +174,7 @@ class Lifecycle:
         return self._etcd_switchover is not None and self._etcd_switchover.must_rejoin
 
     async def drain(self, timeout_s: float) -> bool:
-        return self._parts is not None and await self._draining.drain(timeout_s)
+        return self._parts is not None and await self._checked_drain.drain(timeout_s)
 
     async def prepare_restart(self) -> bool:
         if not self._is_serving:
@@ -258,7 +259,7 @@ class Lifecycle:
             )
         deadline = time.monotonic() + config.drain_timeout_s
         parts.left_behind.finish_within(config.drain_timeout_s)
-        if await self.drain(config.drain_timeout_s):
+        if await self._draining.drain(config.drain_timeout_s):
             return End.DRAINED
         self._warn_of_loss()
         if parts.cluster_view.held and not parts.cluster_view.owned:
@@ -461,6 +462,7 @@ class Lifecycle:
         self._draining = Draining(
             authority, view, sessions, parts.liveness, parts.left_behind, Random(), announce
         )
+        self._checked_drain = CheckedDrain(parts, self._draining)
         self._restarting = Restarting(
             config,
             authority,

@@ -263,6 +263,8 @@ TOPICS: dict[str, list[MetricDescription]] = {
         _M("draining", "1 from the start of a drain until it is undone."),
         _M("drain_values_left_behind",
            "Values that the current drain could not hand over to other nodes."),
+        _M("drain_unread_blocks_evicted",
+           "Engines' unread blocks for which the current drain found no free memory."),
     ],
     "Replication": [
         _M("operations_replicated_total", "Writes that this node has sent to backups."),

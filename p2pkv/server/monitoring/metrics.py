@@ -230,6 +230,7 @@ class Metrics:
             "values_left_behind_total": self.copier.left_behind_total,
             "draining": int(self.left_behind.is_counting),
             "drain_values_left_behind": self.left_behind.values,
+            "drain_unread_blocks_evicted": self.left_behind.unread_blocks,
             "buckets_balanced_total": self.planner.balanced_total,
             "buckets_promoted_total": replicas.promotions,
         }

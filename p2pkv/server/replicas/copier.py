@@ -53,8 +53,9 @@ class Copier:
     """Sends the snapshots that this node's replicas request, each in a task of its own.
 
     ``copied`` is called with each bucket whose learner has received all objects. Before that,
-    ``left_behind`` is called with the bucket and the number of values that the learner could not
-    store. ``may_stay`` returns True for a member that need not give up its buckets.
+    ``left_behind`` is called with the bucket, and the numbers of values and of unread blocks that
+    the learner could not store. ``may_stay`` returns True for a member that need not give up its
+    buckets.
     """
 
     def __init__(
@@ -66,7 +67,7 @@ class Copier:
         random: Random,
         copied: Callable[[int], object],
         has_disk: Callable[[Member], bool] = lambda _: False,
-        left_behind: Callable[[int, int], object] = lambda _bucket, _values: None,
+        left_behind: Callable[[int, int, int], object] = lambda _bucket, _values, _unread: None,
         pulling: PullingPeers | None = None,
         abilities: AbilitiesOf = lambda _: Abilities(),
         has_time_for_disk: HasTime = lambda _rate, _now: True,
@@ -237,6 +238,6 @@ class Copier:
             self.copied_total += 1
             self.copied_bytes_total += outgoing.sent_bytes
             self.left_behind_total += outgoing.dropped
-            self._left_behind(copy.bucket, outgoing.dropped)
+            self._left_behind(copy.bucket, outgoing.dropped, outgoing.unread_blocks)
         finally:
             copying.close()

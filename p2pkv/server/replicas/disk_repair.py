@@ -37,7 +37,7 @@ SENT_MAX = 8
 
 
 class DiskRepair:
-    """Both sides of a repair. ``can_take`` returns True if a member has a disk, and knows BLOCKS."""
+    """Both sides of a repair. ``can_take`` returns True for a member that accepts BLOCKS."""
 
     def __init__(
         self,
@@ -69,9 +69,8 @@ class DiskRepair:
             sums = await asyncio.wrap_future(
                 tier.threads.submit(partial(tier.disk.read, blocks, values))
             )
-            read = [
-                (b, v, s) for b, v, s in zip(blocks, values, sums, strict=True) if s is not None
-            ]
+            rows = zip(blocks, values, sums, strict=True)
+            read = [(block, value, sum_) for block, value, sum_ in rows if sum_ is not None]
             for _ in range(SENT_MAX):
                 if (status := await self._send(tier, bucket, member, read)) != Status.DEFERRED:
                     break

@@ -61,11 +61,11 @@ class SnapshotReceiver:
         The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
         Raises ProtocolError if the piece is malformed.
         """
-        dropped, status = 0, Status.CONFLICT
+        dropped, unfitted, status = 0, 0, Status.CONFLICT
         if (learned := self._attempt_of(body, sender, now)) is not None:
-            before = learned.dropped
+            before = learned.dropped, learned.unfitted
             status = learned.take(body, frames, now, pulled)
-            dropped = learned.dropped - before
+            dropped, unfitted = learned.dropped - before[0], learned.unfitted - before[1]
             self.corrupt_arrivals += status is Status.CORRUPT
             if status is not Status.DEFERRED:
                 self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
@@ -74,7 +74,7 @@ class SnapshotReceiver:
                 status = Status.CONFLICT
         elif sender is not None and body.seq == 0:
             status = self._why_not(body, SyncSession(body.epoch, body.nonce), sender)
-        return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
+        return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped, unfitted)
 
     def place(self, body: wire.Snapshot, sender: Member, size: int, now: int) -> Placed | None:
         """Returns the buffers for a piece's payload, if some of it goes straight into the arena."""

@@ -137,6 +137,8 @@ class Incoming:
         self.complete = False
         self.dropped = 0
         """The number of values, in the acknowledged pieces, that could not be stored."""
+        self.unfitted = 0
+        """The number of IF_FREE values that could not be stored, which ``dropped`` omits."""
         self.is_writing = False
         """True while the next piece has been stored, and only waits for the disk."""
         self.buffered_bytes = 0
@@ -364,12 +366,13 @@ class Incoming:
         """Queues a value that has arrived for the disk, or counts it as dropped."""
         if entry.size < 0:
             return
-        # An IF_FREE value that did not fit counts as evicted rather than dropped, so that it does
-        # not fail a drain. A hard-pinned one counts as dropped even if the disk keeps its bytes.
+        # An IF_FREE value that did not fit counts as evicted rather than dropped, as in any full
+        # cache. A hard-pinned one counts as dropped even if the disk keeps its bytes.
         is_needed = not (in_memory or entry.flags & IF_FREE)
         is_queued = (in_memory or value is not None) and self._disk_takes(entry)
         is_dropped = is_needed and bool(entry.flags & HARD_PIN or not is_queued)
         self._dropping += is_dropped
+        self.unfitted += bool(entry.flags & IF_FREE) and not (in_memory or is_queued)
         if is_queued:
             expires_at = entry.ttl_ms and now + entry.ttl_ms * MILLISECOND_NS
             may_be_lost = not (is_dropped or entry.flags & IF_FREE)

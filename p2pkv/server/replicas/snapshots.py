@@ -167,6 +167,8 @@ class OutgoingSnapshot:
         self.sent_bytes = 0
         self.dropped = 0
         """The number of values that the learner had no space for, or that were given up."""
+        self.unread_blocks = 0
+        """The number of IF_FREE values from memory that did not fit, which ``dropped`` omits."""
         self._store = store
         self._pieces = BucketPieces(store, copy.bucket)
         self._base = 0
@@ -604,6 +606,7 @@ class OutgoingSnapshot:
                     facts = ttl_ms_until(block.expires_at, now), block.flags | how, checksum
                     entries.append(Entry(block.key, block.size, *facts, stamp=block.stamp))
                     payload += [value] if value else []
+            unread_blocks = self.unread_blocks
             if not entries or entries[0].size <= self._piece_bytes:
                 yield from self._piece(entries, payload, clock, throttled)
             else:
@@ -612,6 +615,7 @@ class OutgoingSnapshot:
                     ttl = ttl_ms_until(blocks[0].expires_at, clock())
                     entry = replace(entries[0], ttl_ms=ttl, start=start, piece=len(part))
                     yield from self._piece([entry], [part], clock, throttled)
+            self.unread_blocks = unread_blocks  # Blocks from the disk count as dropped instead.
             if optional := [entry for entry in entries if entry.flags & IF_FREE]:
                 unfitted = yield from self._unfitted(clock, optional)
                 self.dropped += unfitted
@@ -624,7 +628,7 @@ class OutgoingSnapshot:
         return fits
 
     def _unfitted(self, clock: Clock, entries: list[Entry]) -> Generator[Effect, Any, int]:
-        """Asks how many IF_FREE values did not fit, which an acknowledgement does not say."""
+        """Asks how many IF_FREE values did not fit, and notes their sizes."""
         offer = wire.Offer(self.bucket, {entry.key: entry.stamp for entry in entries})
         kept = kept_of(offer, (yield from self._ask(Kind.OFFER, offer, clock)))
         lacking = [entry for entry in entries if entry.key not in kept]
@@ -721,6 +725,9 @@ class OutgoingSnapshot:
         self._take_changes()
         self._seq += 1
         self.dropped += dropped
+        self.unread_blocks += cast("Reply", response).body.unfitted
+        if self._too_large:
+            self.unread_blocks += sum(e.size < 0 and bool(e.flags & IF_FREE) for e in entries)
         if dropped:
             yield from self._check_pins(clock, entries)
         self.sent_bytes += size
