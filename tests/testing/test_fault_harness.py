@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -30,6 +31,7 @@ from p2pkv.testing.history import Record
 from p2pkv.testing.linearizability import Kind
 from p2pkv.testing.observer import lacking
 from p2pkv.testing.probe import keys_of_buckets, quantiles
+from p2pkv.testing.recording import LoopThread
 from p2pkv.testing.rounds import Injected
 from p2pkv.testing.targets import Commands, OperatedCluster
 from p2pkv.types import BootId, BucketId, Epoch, Member, NodeId, Revision
@@ -279,3 +281,22 @@ def test_wrong_arguments_are_refused_before_anything_is_started(
     done = subprocess.run(command, capture_output=True)
     assert done.returncode == 2
     assert message in json.loads(done.stdout)["message"]
+
+
+def test_a_loop_thread_ends_its_tasks_and_generators_when_it_closes():
+    ended, kept = [], []
+
+    async def generator():
+        try:
+            yield
+        finally:
+            ended.append("generator")
+
+    async def begin():
+        kept.extend([asyncio.create_task(asyncio.Event().wait()), generator()])
+        await anext(kept[1])
+
+    thread = LoopThread()
+    thread.run(begin())
+    thread.close()
+    assert (kept[0].cancelled(), ended, thread.loop.is_closed()) == (True, ["generator"], True)
