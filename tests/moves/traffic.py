@@ -76,17 +76,23 @@ class Traffic:
             self._clients[tenant].batch_delete(keys)
 
     def fill(self, values, nodes):
-        """Puts the values, no faster than the disks write them."""
+        """Puts the values, no faster than the disks write them and the backups commit them."""
         placement, unwritten = self._deployment.placement, Counter()
         part = min([1, *(share.memory_max for share in self._settings.tenant_shares.values())]) / 6
         limits = {node.name: part * node.memory for node in nodes if node.disk > node.memory}
         limits = {} if self._settings.is_budget_spent else limits
-        values, skipped = list(map(self._named, values)), []
+        # A backup holds each bucket's last put as an allocation, until a beacon brings its commit.
+        held_max = {node.name: part * node.memory for node in nodes if self._settings.is_full}
+        values, skipped, held = list(map(self._named, values)), [], defaultdict(Counter)
         for value in sorted(values, key=lambda value: value.size <= 64 * SMALL_BYTES):
             unwritten.update(dict.fromkeys(placement[value.bucket], value.extent))
-            if any(unwritten[name] > limit for name, limit in limits.items()):
+            for name in placement[value.bucket][1:]:
+                held[name][value.bucket] = value.extent
+            is_behind = any(held[name].total() > most for name, most in held_max.items())
+            if is_behind or any(unwritten[name] > limit for name, limit in limits.items()):
                 self._deployment.wait_for_writes()
                 unwritten.clear()
+                held.clear()
             # A backup whose memory is busy with disk writes may skip a copy, and the put says so.
             try:
                 skipped += [value] * (self._put(value) < len(placement[value.bucket]))
