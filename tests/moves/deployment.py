@@ -4,18 +4,22 @@ import shutil
 import subprocess
 import sys
 import time
+from functools import cache
 
 import clusters
+import grpc
 from clusters import LONG_S
 from keyside import NEW, key_file
 
 from moves.lru import Routes
 from moves.model import Copy
 from p2pkv import P2PKVError
+from p2pkv.cluster.metadata.authority import discover
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.server.monitoring.polling import document
 from p2pkv.server.monitoring.reports import KeyTrace, NodeReport
+from p2pkv.testing.recording import LoopThread
 from p2pkv.testing.waiting import wait_for
 
 PATIENCE_S = 120.0
@@ -44,6 +48,24 @@ class NodeProcess(clusters.NodeProcess):
 
 class Cluster(clusters.Cluster):
     _node_class = NodeProcess
+
+    def view(self):
+        return _etcd_loop().run(discover(self.etcd_config(), self.name))
+
+
+@cache
+def _etcd_loop():
+    """Returns one event loop for all seeds, and keeps gRPC's poller running for good.
+
+    gRPC stops its poller when the last channel is freed, in whichever thread. That closes a socket
+    under the other threads' loops, which then raise ValueError.
+    """
+
+    async def hold_poller():
+        grpc.aio.init_grpc_aio()
+
+    (thread := LoopThread()).run(hold_poller())
+    return thread
 
 
 class Deployment:

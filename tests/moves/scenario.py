@@ -4,6 +4,7 @@ import math
 import re
 import time
 import traceback
+from collections import Counter
 from contextlib import ExitStack
 from typing import NamedTuple
 
@@ -95,12 +96,19 @@ class Scenario:
         audit.note_wrapped_disks(event.before)
         on_disk, placement = audit.on_disk, self._deployment.placement
         chance = self.settings.random(f"changes/{number}")
+        loads = self._loads()
         retimed = self._traffic.change(chance, on_disk, self._writable_by_traffic(event))
         audit.check(no_event, self._evicting, stage := f"changing values before {stage}")
         if placement == self._deployment.placement:
             values = [value for value in self._model.all if value.key in retimed]
-            loaded = [v for v in values if audit.in_memory(v).intersection(on_disk[v.key])]
+            # A backup also gets a value into its memory by a repair, if its disk has lost it.
+            loading = set(self._loads() - loads)
+            loaded = [v for v in values if loading & audit.in_memory(v) & set(on_disk[v.key])]
             audit.report(stage, [Finding("`expire` has loaded", v) for v in loaded], placement)
+
+    def _loads(self):
+        nodes = self._deployment.metrics()
+        return Counter({name: node.get("disk_loaded_total", 0) for name, node in nodes.items()})
 
     def _fill(self, number, event):
         """Returns True if a node may have dropped a value."""
