@@ -318,3 +318,10 @@ class TestLife:
                 os._exit(0)
         os.waitpid(child, 0)
         assert kv.missing([b"k"]) == []
+
+
+@pytest.mark.parametrize(("prefix", "is_empty"), [(b"a/", False), (b"b/", True)])
+def test_pruning_sorts_no_bucket_that_a_scan_evidently_has_to_visit(kv, prefix, is_empty):
+    kv.put(b"a/1", b"a/2")
+    _, empty, _ = kv.store.prune(0, prefix, kv.now, for_deletion=False)
+    assert (bool(empty & 1), kv.store.unsorted(0)) == (is_empty, 0 if is_empty else 2)
