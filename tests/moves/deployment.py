@@ -4,18 +4,22 @@ import shutil
 import subprocess
 import sys
 import time
+from functools import cache
 
 import clusters
+import grpc
 from clusters import LONG_S
 from keyside import NEW, key_file
 
 from moves.lru import Routes
 from moves.model import Copy
 from p2pkv import P2PKVError
+from p2pkv.cluster.metadata.authority import discover
 from p2pkv.protocol import wire
 from p2pkv.protocol.requests import Request
 from p2pkv.server.monitoring.polling import document
 from p2pkv.server.monitoring.reports import KeyTrace, NodeReport
+from p2pkv.testing.recording import LoopThread
 from p2pkv.testing.waiting import wait_for
 
 PATIENCE_S = 120.0
@@ -44,6 +48,24 @@ class NodeProcess(clusters.NodeProcess):
 
 class Cluster(clusters.Cluster):
     _node_class = NodeProcess
+
+    def view(self):
+        return _etcd_loop().run(discover(self.etcd_config(), self.name))
+
+
+@cache
+def _etcd_loop():
+    """Returns one event loop for all seeds, and keeps gRPC's poller running for good.
+
+    gRPC stops its poller when the last channel is freed, in whichever thread. That closes a socket
+    under the other threads' loops, which then raise ValueError.
+    """
+
+    async def hold_poller():
+        grpc.aio.init_grpc_aio()
+
+    (thread := LoopThread()).run(hold_poller())
+    return thread
 
 
 class Deployment:
@@ -76,8 +98,6 @@ class Deployment:
         fields = {"host": node.host, "zone": node.zone, "hard_pin_quota": node.pin_quota}
         fields |= {"weight": node.weight} if node.weight else {}
         if node.disk:
-            (directory := self.folder / f"{node.name}.disk").mkdir()
-            fields["disk_path"] = [str(directory)]
             fields["disk_writes_per_day"] = 0.01 if self.settings.is_budget_spent else 0
         fields["prefix"] = () if node.program == "node" else NodeProcess.EMBEDDED
         self.cluster.add_node(node.name, wait=False, **fields, **self._changing(node, next_event))
@@ -87,8 +107,14 @@ class Deployment:
 
     def _changing(self, node, next_event):
         on_stop = "keep" if self._plan.keeps_memory(node.name, next_event) else "drain"
-        disk = {"disk_limit": node.disk} if node.disk else {}
+        disk = {"disk_limit": node.disk, "disk_path": self._drives(node)} if node.disk else {}
         return {"memory_limit_bytes": node.memory, "on_stop": on_stop} | disk
+
+    def _drives(self, node):
+        folders = [self.folder / f"{node.name}.{number}.disk" for number in range(node.drives)]
+        for folder in folders:
+            folder.mkdir(exist_ok=True)
+        return list(map(str, folders))
 
     def command(self, *words):
         """Starts ``p2pkv`` with these words, and returns its process for ``finish``."""

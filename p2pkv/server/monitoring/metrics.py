@@ -230,6 +230,7 @@ class Metrics:
             "values_left_behind_total": self.copier.left_behind_total,
             "draining": int(self.left_behind.is_counting),
             "drain_values_left_behind": self.left_behind.values,
+            "drain_unread_blocks_evicted": self.left_behind.unread_blocks,
             "buckets_balanced_total": self.planner.balanced_total,
             "buckets_promoted_total": replicas.promotions,
         }
@@ -241,6 +242,7 @@ class Metrics:
             "copies_missing": self.anti_entropy.missing,
             "copies_found_missing": self.anti_entropy.found_missing,
             "copies_on_disk_missing": self.disk_check.missing,
+            "copies_on_disk_repaired_total": self.disk_check.repair.repaired_total,
             **self.recency_sync.metrics(),
             "copies_compared_total": self.anti_entropy.compared_total,
             "copies_differing_total": self.anti_entropy.differing_total,

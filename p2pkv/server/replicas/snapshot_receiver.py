@@ -19,7 +19,8 @@ from p2pkv.store.store import Store
 from p2pkv.types import BucketId, Member
 
 EARLY_PIN_NS = 10 * SECOND_NS
-"""How long after its snapshot a value stays pinned, if the pin that was to follow does not come."""
+"""How long after its snapshot a value stays pinned, if the pin that was to follow does not come.
+The time starts again while the bucket has yet to change its primary."""
 
 
 class SnapshotReceiver:
@@ -60,11 +61,11 @@ class SnapshotReceiver:
         The values are in ``frames``, or else have been ``pulled`` into the objects of ``allocate``.
         Raises ProtocolError if the piece is malformed.
         """
-        dropped, status = 0, Status.CONFLICT
+        dropped, unfitted, status = 0, 0, Status.CONFLICT
         if (learned := self._attempt_of(body, sender, now)) is not None:
-            before = learned.dropped
+            before = learned.dropped, learned.unfitted
             status = learned.take(body, frames, now, pulled)
-            dropped = learned.dropped - before
+            dropped, unfitted = learned.dropped - before[0], learned.unfitted - before[1]
             self.corrupt_arrivals += status is Status.CORRUPT
             if status is not Status.DEFERRED:
                 self.tcp_bytes += sum(memoryview(frame).nbytes for frame in frames)
@@ -73,7 +74,7 @@ class SnapshotReceiver:
                 status = Status.CONFLICT
         elif sender is not None and body.seq == 0:
             status = self._why_not(body, SyncSession(body.epoch, body.nonce), sender)
-        return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped)
+        return wire.SnapshotAck(body.bucket, body.nonce, body.seq, status, dropped, unfitted)
 
     def place(self, body: wire.Snapshot, sender: Member, size: int, now: int) -> Placed | None:
         """Returns the buffers for a piece's payload, if some of it goes straight into the arena."""
@@ -241,7 +242,17 @@ class SnapshotReceiver:
             if learned.complete or not self._still(learned):
                 self._forget(bucket, now)
         while self._awaiting_pins and self._awaiting_pins[0][0] <= now:
-            self._release_early_pins(self._awaiting_pins.popleft()[1])
+            _, ended = self._awaiting_pins.popleft()
+            if self._is_still_moving(ended):
+                self._awaiting_pins.append((now + EARLY_PIN_NS, ended))
+            else:
+                self._release_early_pins(ended)
+
+    def _is_still_moving(self, ended: Incoming) -> bool:
+        """Returns True before the handover, for which the primary first sends all its pins."""
+        replica = self._replicas.get(ended.bucket)
+        record = replica.record if replica and self._still(ended) else None
+        return record is not None and record.assigned[:1] != (record.primary.node,)
 
     def _release_early_pins(self, ended: Incoming) -> None:
         """Unpins the values whose pins have ended before they could follow."""
