@@ -148,6 +148,10 @@ class Tier:
         """Begins no write of a queued value before that time. Evicted values are still written."""
         self._call("pause_queues", until)
 
+    def set_draining(self, is_draining: bool) -> None:
+        """A draining node rewrites no hard-pinned value, which could evict a block's only copy."""
+        self._call("set_draining", int(is_draining))
+
     @contextmanager
     def keeping_evicted(self) -> Iterator[None]:
         """Meanwhile, evicted values are written regardless of admission policy and budgets."""

@@ -283,6 +283,9 @@ struct tier {
     /* A bucket transfer is allocating memory, so evicted values are written whatever the admission
      * policy and the write budgets say. */
     bool keeps_evicted;
+    /* The node drains, so it rewrites no hard-pinned value at the cost of a block that has yet to
+     * move. */
+    bool is_draining;
     /* Until this time, the queues leave the disk to a bucket transfer. */
     uint64_t paused_until;
     uint16_t *ghosts;

@@ -625,6 +625,10 @@ METHOD(keep_evicted) {
     store->tier.keeps_evicted = number(c);
 }
 
+METHOD(set_draining) {
+    store->tier.is_draining = number(c);
+}
+
 METHOD(pause_queues) {
     store->tier.paused_until = number(c);
 }

@@ -218,7 +218,7 @@ static void keep_pinned(Store *store, uint32_t id) {
 void tier_sweep(Store *store, uint64_t steps) {
     struct tier *tier = &store->tier;
     uint64_t pinned = store->metrics.hard_pinned_bytes;
-    bool keeps_pins = pinned && pinned <= tier->options.disk_bytes / PINNED_PARTS;
+    bool keeps_pins = pinned && !tier->is_draining && pinned <= tier->options.disk_bytes / PINNED_PARTS;
     if (!keeps_pins && !tier->options.ghosts)
         return;
     for (steps = min(steps, store->numbers.used); steps > 0; steps--) {

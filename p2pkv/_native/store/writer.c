@@ -31,6 +31,7 @@ static void *run(void *argument) {
     p2pkv_lock(store);
     while (tier->writing)
         write_chunk(store);
+    tier->is_draining = false; /* What has not moved by now stays here. */
     tier_sweep(store, UINT64_MAX);
     int64_t end = p2pkv_now_ns() + SHUTDOWN_NS;
     uint32_t id = 0;

@@ -163,6 +163,8 @@ class LeftBehind:
         self._start, self._evicted = None, 0
         self.backups.reset()
         me, tier = self._cluster_view.me, self._store.tier
+        if tier:
+            tier.set_draining(True)
         for bucket, found in self._cluster_view.view.buckets.items():
             if found.record.primary == me and (summary := self._store.summary(bucket)):
                 on_disk = tier.disk.count(bucket) if tier else 0
@@ -180,6 +182,8 @@ class LeftBehind:
                 self.begin()
             else:
                 self._by_bucket = self.deadline_ns = None
+                if self._store.tier:
+                    self._store.tier.set_draining(False)
 
     def follow_buckets(self, news: News) -> None:
         """Counts the values that a promoted backup lacks, since it receives no snapshot.

@@ -15,6 +15,7 @@ from p2pkv.protocol.requests import Exchange, Reply
 from p2pkv.protocol.tenants import Tenant, Tenants, prefix_of
 from p2pkv.protocol.wire import Entry, Kind, Snapshot, Status
 from p2pkv.replication import Copy
+from p2pkv.server.lifecycle.draining import LeftBehind
 from p2pkv.server.replicas.snapshot_writer import Incoming
 from p2pkv.server.replicas.snapshots import OutgoingSnapshot, Wait
 from p2pkv.store.disk.blocks import Block
@@ -87,3 +88,22 @@ def test_a_hard_pinned_block_is_sent_although_others_have_no_time_or_room(kv):
                 result = [Reply(Kind.SNAPSHOT_ACK, wire.SnapshotAck(0, 1, body.seq, 0), (), 0)]
     assert [(e.key, e.flags & (HARD_PIN | IF_FREE | COLD)) for e in sent] == [(b"pinned", HARD_PIN)]
     assert outgoing.dropped == 1
+
+
+def test_a_draining_node_rewrites_no_hard_pinned_value(kv):
+    tier = kv.store.tier
+    view = SimpleNamespace(me=A, view=SimpleNamespace(buckets={}, nodes={}))
+    left_behind = LeftBehind(view, kv.store, lambda _: True, SimpleNamespace(reset=lambda: None))
+
+    def is_written():
+        kv.store.reap(kv.now)
+        while tier.write(kv.now):
+            pass
+        return tier.disk.invalidate(0, b"pinned")
+
+    kv.put(b"pinned", flags=HARD_PIN)
+    assert is_written()
+    for is_draining in True, False:
+        view.view.nodes[A.node] = SimpleNamespace(draining=is_draining)
+        left_behind.follow_record()
+        assert is_written() != is_draining
