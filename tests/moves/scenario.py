@@ -97,7 +97,9 @@ class Scenario:
         on_disk, placement = audit.on_disk, self._deployment.placement
         chance = self.settings.random(f"changes/{number}")
         loads = self._loads()
-        retimed = self._traffic.change(chance, on_disk, self._writable_by_traffic(event))
+        small = {n.name for n in event.before if n.disk <= n.memory and not self._evicting}
+        writable, spared = self._writable_by_traffic(event), small & self._relying_on_disks
+        retimed = self._traffic.change(chance, on_disk, writable, spared)
         audit.check(no_event, self._evicting, stage := f"changing values before {stage}")
         if placement == self._deployment.placement:
             values = [value for value in self._model.all if value.key in retimed]

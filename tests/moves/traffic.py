@@ -116,10 +116,11 @@ class Traffic:
             self.delete([v for v in self._model.puts[first:] if chance.random() < deleted])
             self._deployment.watch()
 
-    def change(self, chance, on_disk, writable):
+    def change(self, chance, on_disk, writable, spared):
         """Makes each kind of call that changes a value, half of them for values ``on_disk``.
 
-        Returns the keys on disk of which only the TTL has changed.
+        ``expire`` writes a value whose block is gone, so it skips large ones in the memory of the
+        nodes ``spared``. Returns the keys on disk of which only the TTL has changed.
         """
         self._writable, now, retimed = writable, time.monotonic(), []
         values = [v for v in self._model.values.values() if not v.may_have_expired(now + SHORT_S)]
@@ -132,6 +133,9 @@ class Traffic:
                     if value.extent > min(self._writable, 16 * SMALL_BYTES):
                         continue
                     self._writable -= value.extent
+                may_write = action in EXPIRES and not is_on_disk and value.size > SMALL_BYTES
+                if may_write and spared.intersection(self._deployment.placement[value.bucket]):
+                    continue
                 self._call(action, value, chance)
                 retimed += [value.key] * (is_on_disk and action in EXPIRES)
         return retimed
