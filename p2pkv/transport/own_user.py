@@ -73,6 +73,12 @@ def check_listener(peer: tuple[Any, ...], own: tuple[Any, ...], owner: int | Non
             raise ForeignPeer(uid)
 
 
+class _BorrowedSocket(socket.SocketType):  # gevent replaces ``socket.socket``, but not this class.
+    """Never closes its descriptor, wherever a signal's exception lands. libzmq would abort."""
+
+    __del__ = socket.SocketType.detach
+
+
 class NodeCheck:
     """Checks the nodes to which a client or a node connects without a key. Thread-safe.
 
@@ -93,14 +99,10 @@ class NodeCheck:
 
     def require_own(self, descriptor: int) -> None:
         """Checks a connection of libzmq. Raises ForeignPeer, or OSError if it has ended."""
-        # gevent replaces ``socket.socket``, but not this class, which only borrows the descriptor.
-        borrowed = socket.SocketType(fileno=descriptor)
-        try:
-            if borrowed.family not in (socket.AF_INET, socket.AF_INET6):
-                raise ConnectionResetError("the descriptor has been reused")
-            peer, own = TcpEnd.of(borrowed.getpeername()), TcpEnd.of(borrowed.getsockname())
-        finally:
-            borrowed.detach()
+        borrowed = _BorrowedSocket(fileno=descriptor)
+        if borrowed.family not in (socket.AF_INET, socket.AF_INET6):
+            raise ConnectionResetError("the descriptor has been reused")
+        peer, own = TcpEnd.of(borrowed.getpeername()), TcpEnd.of(borrowed.getsockname())
         is_checked = peer.address.is_loopback or self._is_confined()
         if is_checked and not is_own(uid := owner_of(peer, own, accepted=False)):
             raise ForeignPeer(uid)
