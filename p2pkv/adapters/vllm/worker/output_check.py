@@ -35,7 +35,6 @@ class OutputCheck:
         self._groups[layer] = rows[:, 0], block_tokens
         return FiniteCheck([rows[1:].view(torch.uint8)], torch.float32)
 
-    @torch.inference_mode()
     def note(self, hidden: Any, slots_by_layer: Mapping[str, Any]) -> None:
         """Flags the blocks of a forward pass, on the current stream and without waiting for it.
 
