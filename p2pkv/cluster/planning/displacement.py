@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from p2pkv.cluster.metadata.records import NodeRecord, View
 from p2pkv.types import Member, NodeId
 
 if TYPE_CHECKING:
     from p2pkv.cluster.planning.forecast import DrainForecast
-    from p2pkv.server.monitoring.reports import NodeResponse
+    from p2pkv.protocol.wire import NodeStats
 
-Responses = Mapping[str, "NodeResponse"]
+
+class Response(Protocol):
+    @property
+    def stats(self) -> NodeStats | None: ...
+
+    def metric(self, name: str) -> float: ...
+
+
+Responses = Mapping[str, Response]
 
 
 class Displacement:

@@ -11,11 +11,9 @@ import logging
 import time
 from contextlib import suppress
 
-from p2pkv.cluster.planning.displacement import Displacement, Responses
-from p2pkv.cluster.planning.usage_survey import SURVEY_S
+from p2pkv.cluster.planning.displacement import Displacement
 from p2pkv.server.lifecycle.draining import CHECK_MAX_S, CHECK_SHARE, Draining
 from p2pkv.server.lifecycle.parts import NodeParts
-from p2pkv.server.monitoring.polling import Poller
 
 log = logging.getLogger("p2pkv.node")
 
@@ -45,7 +43,7 @@ class CheckedDrain:
             self._displacement, self._displaced = None, left_behind.unread_blocks
             with suppress(TimeoutError):
                 async with asyncio.timeout(deadline - time.monotonic()):
-                    responses = await self._query(displacement)
+                    responses = await self._parts.poll(displacement.endpoints)
                     self._displaced += displacement.evicted(responses)
             if self._displaced:
                 log.warning("the other nodes lacked room, and evicted %d values", self._displaced)
@@ -60,8 +58,5 @@ class CheckedDrain:
         if forecast is None or forecast.is_full:
             return None
         displacement = Displacement(view.view, view.me.node, forecast)
-        displacement.begin(await self._query(displacement))
+        displacement.begin(await self._parts.poll(displacement.endpoints))
         return displacement
-
-    async def _query(self, displacement: Displacement) -> Responses:
-        return await Poller(self._parts.driver, SURVEY_S).latest(displacement.endpoints)

@@ -14,6 +14,7 @@ from p2pkv.cluster.membership.timer_coalescing import TimerCoalescer
 from p2pkv.cluster.metadata.authority import Authority
 from p2pkv.cluster.metadata.cluster_view import ClusterView
 from p2pkv.cluster.metadata.records import Meta, Versioned, View
+from p2pkv.cluster.planning.displacement import Responses
 from p2pkv.cluster.planning.elected_planner import ElectedPlanner
 from p2pkv.protocol import wire
 from p2pkv.server.lifecycle.draining import LeftBehind
@@ -66,6 +67,8 @@ class NodeParts(NamedTuple):
     copier: Copier
     planner: ElectedPlanner
     stats: Callable[[], wire.NodeStats]
+    poll: Callable[[list[str]], Awaitable[Responses]]
+    """Queries the nodes at these endpoints for their current metrics."""
     start: Callable[[], list[Coroutine[Any, Any, None]]]
     """Starts accepting requests, and returns the node's background tasks as coroutines."""
     close: Callable[[], Awaitable[None]]

@@ -636,18 +636,28 @@ async def test_one_member_is_planner_until_it_resigns(config: EtcdConfig, cluste
         assert (await planner.load()).planner == other
 
 
-@pytest.mark.timed
 async def test_a_planner_that_loses_its_session_loses_the_leadership(
     config: EtcdConfig, authority: EtcdAuthority, cluster: str, etcd: EtcdClient
 ) -> None:
-    planner = Member(N1, await authority.register(N1, NODE))
-    assert await authority.campaign(planner)
+    assert await authority.campaign(Member(N1, await authority.register(N1, NODE)))
     async with EtcdAuthority(config, cluster) as other:
         rival = Member(N2, await other.register(N2, NODE))
         assert not await other.campaign(rival)
         await _lose_session(authority, etcd)
         assert await other.campaign(rival)
-        await until(lambda: authority.session_losses == 1)
+
+
+@pytest.mark.timed
+async def test_a_planner_does_not_regain_the_leadership_with_its_next_session(
+    server: EtcdCluster, authority: EtcdAuthority, cluster: str, etcd: EtcdClient
+) -> None:
+    async with EtcdAuthority(server.config(session_ttl_s=600, **PATIENT_ETCD), cluster) as other:
+        rival = Member(N2, await other.register(N2, NODE))
+        planner = Member(N1, await authority.register(N1, NODE))
+        assert await authority.campaign(planner)
+        await _lose_session(authority, etcd)
+        assert await other.campaign(rival)
+        await until(lambda: authority.session_losses)
         assert not await authority.campaign(planner)
 
 
