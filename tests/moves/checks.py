@@ -78,12 +78,16 @@ def read(deployment, values, copies):
             if data is None:
                 # Loads rewrite old values on a disk, which may drop others that are still due.
                 if primary.size is not None and not value.may_have_expired(now):
-                    findings.append(Finding("could not read", value))
+                    findings.append(Finding("could not read", value, _copies_of(deployment, value)))
             elif not value.matches(data):
                 findings.append(Finding("returned wrong bytes for", value))
             elif (what := difference(value._replace(pin=""), [primary])) not in ("", LOST, PINNED):
                 findings.append(Finding(what, value, [primary]))
     return findings
+
+
+def _copies_of(deployment, value):
+    return deployment.copies([value])[value.key]
 
 
 def _batches(values):
