@@ -34,6 +34,7 @@ _IDENTITY: list[FitRule] = [
     Uses(
         "vllm.v1.worker.gpu.model_runner:ExecuteModelState", "hidden_states slot_mappings_by_layer"
     ),
+    Uses("vllm.forward_context:ForwardContext", "slot_mapping"),
     Uses("vllm.v1.worker.worker_base:WorkerWrapperBase", "init_device() vllm_config worker"),
     Uses("vllm.model_executor.model_loader:DefaultModelLoader", "load_model _prepare_weights"),
     Uses(

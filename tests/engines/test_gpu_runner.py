@@ -150,6 +150,10 @@ def test_nans_are_found_in_the_output_if_the_cache_cannot_show_them(cluster, tar
         for blocks in (3, 6):  # The cache is so small that the flagged blocks are used again.
             assert engine.do(ask, FIRST_TURN).cached == blocks * BLOCK
             engine.do(forget)
+        # A loaded block with its last owner's flag could not be written back.
+        engine.do(spoil_flags)
+        assert engine.do(ask, FIRST_TURN).cached == 6 * BLOCK
+        assert engine.do(lambda _: int(flags()[1:].isfinite().sum())) == 6 + 2
 
 
 def test_a_failed_load_is_computed_for_a_dflash_draft_too(cluster, target, dflash):
@@ -228,6 +232,20 @@ def test_a_branch_hits_only_as_far_as_a_dflash_draft_has_its_window(cluster, tar
 
 def runner(llm):
     return core_of(llm).model_executor.driver_worker.worker.model_runner
+
+
+def flags():
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    ((of_blocks, _),) = get_kv_transfer_group()._output_check._groups.values()
+    return of_blocks
+
+
+def spoil_flags(_):
+    import torch
+
+    with torch.inference_mode():
+        flags().fill_(float("nan"))
 
 
 def runner_of_steps(llm):

@@ -1,5 +1,7 @@
 """Real vLLM engines save no block that would give another request a wrong answer."""
 
+import importlib.util
+
 import pytest
 import vllm_models
 from clusters import Cluster
@@ -73,6 +75,18 @@ def test_blocks_with_nans_are_not_saved(tmp_path, cluster, adapter, name):
             spoil(engine, "model.layers.0.mlp", is_faulty=lambda output: output.shape[-2] == 1)
             engine.ask(prompt(1), tokens=2 * BLOCK)
             assert len(stored_blocks(cluster)) == 2 * WHOLE // BLOCK, "only the prompt is saved"
+
+
+def test_the_v1_runner_finds_nans_in_the_output_if_the_cache_cannot_show_them(tmp_path, cluster):
+    if importlib.util.find_spec("vllm.v1.worker.gpu_model_runner") is None:
+        pytest.skip("this vLLM has no V1 runner")
+    packed = {"worker_extension_cls": "vllm_packed_cache.Extension"}
+    with Engine(vllm_models.tiny(tmp_path), connector(cluster), **packed) as engine:
+        heal = spoil(engine, "model.layers.0.mlp")
+        engine.ask(prompt())
+        assert not stored_blocks(cluster)
+        heal()
+        assert [engine.ask(prompt()).cached for _ in range(2)] == [0, WHOLE]
 
 
 def test_recurrent_states_with_nans_are_not_saved(tmp_path, cluster):

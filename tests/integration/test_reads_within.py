@@ -2,6 +2,7 @@
 
 import inspect
 import math
+from collections import namedtuple
 from datetime import timedelta
 
 import numpy as np
@@ -13,6 +14,9 @@ from untimed import FOREVER_S
 from p2pkv import Client, InvalidArgument, P2PKVError
 from p2pkv.calls.drivers import data_connection, peer
 from p2pkv.calls.drivers.data_connection import DataConnection
+from p2pkv.calls.drivers.in_flight import LATE
+from p2pkv.calls.operations import routing
+from p2pkv.clock import SECOND_NS
 from p2pkv.protocol.wire import Kind
 from p2pkv.testing.waiting import wait_for
 from p2pkv.transport.zeromq import ZmqLink
@@ -140,41 +144,66 @@ def test_late_reads_do_not_restart_a_handshake(etcd, path, monkeypatch):
         assert kv.get("key") == b"value"
 
 
-@pytest.mark.parametrize(
-    ("path", "late"),
-    [("tcp", Kind.ROUTES), ("tcp", Kind.GET), ("zmq", Kind.GET)],
-    ids=["handshake", "refresh", "refresh by zmq"],
-)
-def test_a_read_that_first_had_to_wait_keeps_its_connection(etcd, path, late, monkeypatch):
-    """Otherwise every later read with that limit would spend its time in the same way."""
-    send, give_up, paused, closed = peer.NodePeer._send, peer.NodePeer.give_up, [], []
+End = namedtuple("End", "why is_open router")
+
+
+def read_with_late_request(cluster, kv, path, late, monkeypatch):
+    """Reads after an earlier late read, and pauses the node before it gets the request ``late``.
+
+    Returns an ``End`` for each time that the client has given up.
+    """
+    node, send, give_up = cluster["n0"], peer.NodePeer._send, peer.NodePeer.give_up
+    paused, ends = [], []
 
     def pause_and_send(own, call):
-        is_ready = own.path == path and own.link.welcome
-        if is_ready and call.request.kind == late and not paused:
-            paused.append(cluster["n0"].pause())
+        if own.path == path and own.link.welcome and call.request.kind == late and not paused:
+            paused.append(node.pause())
         return send(own, call)
 
-    def give_up_and_look(own, *arguments):
-        give_up(own, *arguments)
-        closed.append(own.link.closed or own.path != path)
+    def give_up_and_look(own, calls, why):
+        give_up(own, calls, why)
+        ends.append(End(why, not own.link.closed and own.path == path, own.router))
 
-    with Cluster(1, etcd=etcd) as cluster, cluster.client(path=path, timeout_s=FOREVER_S) as kv:
-        kv.put("key", b"value")
-        cluster["n0"].pause()
-        assert kv.get("key", within=BRIEF) is None  # The next read must connect and refresh.
-        cluster["n0"].resume()
-        monkeypatch.setattr(peer.NodePeer, "_send", pause_and_send)
-        monkeypatch.setattr(peer.NodePeer, "give_up", give_up_and_look)
+    kv.put("key", b"value")
+    node.pause()
+    assert kv.get("key", within=BRIEF) is None
+    node.resume()
+    with monkeypatch.context() as patches:
+        patches.setattr(routing, "ROUTES_TIMEOUT_NS", int(FOREVER_S * SECOND_NS))
+        patches.setattr(peer.NodePeer, "_send", pause_and_send)
+        patches.setattr(peer.NodePeer, "give_up", give_up_and_look)
         try:
-            found = kv.get("key", within=1)
+            assert kv.get("key", within=2) is None
         finally:
-            cluster["n0"].resume()
-        assert paused
-        assert found is None
-        assert not any(closed)
-        assert late == Kind.ROUTES or not kv.router.silent
-        assert kv.get("key") == b"value"
+            node.resume()
+    assert paused
+    return ends
+
+
+@pytest.mark.parametrize(
+    ("kind", "path", "late"),
+    [
+        ("Client", "tcp", Kind.ROUTES),
+        ("Client", "tcp", Kind.GET),
+        ("Client", "zmq", Kind.GET),
+        ("AsyncClient", "zmq", Kind.GET),
+    ],
+    ids=["handshake", "refresh", "refresh by zmq", "refresh with asyncio"],
+)
+def test_a_read_that_first_had_to_wait_keeps_its_connection(etcd, kind, path, late, monkeypatch):
+    """Otherwise every later read with that limit would spend its time in the same way."""
+    with Cluster(1, etcd=etcd) as cluster, client_of(kind, cluster, path=path) as kv:
+        ends = read_with_late_request(cluster, kv, path, late, monkeypatch)
+        assert all(end.is_open for end in ends)
+        assert late == Kind.ROUTES or not ends[0].router.silent
+        assert kv.get("key", timeout=FOREVER_S) == b"value"
+
+
+def test_a_node_that_is_silent_long_before_the_limit_is_blamed(etcd, monkeypatch):
+    with Cluster(1, etcd=etcd) as cluster, cluster.client(path="tcp") as kv:
+        monkeypatch.setattr(routing, "WAIT_FIRST_NS", SECOND_NS // 4)
+        ends = read_with_late_request(cluster, kv, "tcp", Kind.GET, monkeypatch)
+        assert any(end.why is LATE and not end.is_open for end in ends)
 
 
 def counted(function, calls):

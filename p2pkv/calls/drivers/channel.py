@@ -229,7 +229,8 @@ class Channel:
                 at = self.peers[to].moved_ns(call, now) if to in self.peers else 0
                 moved_ns[to] = max(moved_ns.get(to, 0), at)
         if expired := timeouts.expired(moved_ns, now):
-            why = CUT_SHORT if timeouts.exchange.is_delayed else LATE
+            exchange = timeouts.exchange
+            why = CUT_SHORT if exchange.is_delayed and now >= exchange.deadline_ns else LATE
             self.give_up([call for call in calls if call.request.to in expired], why)
         left = [call for call in calls if not call.ended]
         if left and timeouts.exchange.hedge is not None:

@@ -541,8 +541,8 @@ class NodePeer:
         self.backlog = deque(call for call in self.backlog if not call.ended)
         # A blocking client does not read between calls, so a timeout closes the connections that
         # owe it a response. After a hedge they stay open, and the next call reads that response.
-        # So they do after reads that have spent their time on a handshake, or every later read with
-        # that limit would do the same.
+        # They also stay open after a read that had to wait for a handshake. Otherwise every later
+        # read with the same limit would spend it on a new handshake.
         only_reads = not any(call.request.kind in wire.MUTATING for call in calls)
         is_excused = self._has_just_connected and only_reads
         blocking = self._home.blocking and why is LATE
