@@ -203,7 +203,8 @@ def test_a_node_that_is_silent_long_before_the_limit_is_blamed(etcd, monkeypatch
     with Cluster(1, etcd=etcd) as cluster, cluster.client(path="tcp") as kv:
         monkeypatch.setattr(routing, "WAIT_FIRST_NS", SECOND_NS // 4)
         ends = read_with_late_request(cluster, kv, "tcp", Kind.GET, monkeypatch)
-        assert any(end.why is LATE and not end.is_open for end in ends)
+        assert ends[0].why is LATE
+        assert not ends[0].is_open
 
 
 def counted(function, calls):
