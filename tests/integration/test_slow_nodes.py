@@ -87,16 +87,23 @@ def test_a_late_response_still_reports_the_ring_revision(
 ) -> None:
     monkeypatch.setattr(node_health.LatencyEstimate, "overdue_ns", lambda *_: 20 * SECOND_NS)
     key, router, heard = cluster.key_of("n0"), router_of(kv), []
+    take_late = DataConnection._take_unwanted
+
+    def take_and_look(connection: DataConnection, reply: Any) -> None:
+        router.revision_seen = 0
+        take_late(connection, reply)
+        heard.append(router.revision_seen)
+
     put_and_read_from_backup(kv, cluster, key, b"v")
     router.hedging.rests = {}
     cluster["n0"].pause()
     try:
         assert kv.get(key) == b"v"
-        monkeypatch.setattr(router, "hear", heard.append)
+        monkeypatch.setattr(DataConnection, "_take_unwanted", take_and_look)
     finally:
         cluster["n0"].resume()
-    assert kv.unpin([key]) == [True]  # Unlike a native call, this always reports its revision.
-    assert sum(revision > 0 for revision in heard) >= 2
+    assert kv.unpin([key]) == [True]  # Its response comes behind the late one.
+    assert any(heard)
     assert kv.delete(key)
 
 
