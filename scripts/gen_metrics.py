@@ -8,8 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pkv.adapters.reasons import MEANINGS, NotLoaded, NotSaved
-from p2pkv.adapters.vllm.tally import (
+from p2pkv.adapters.blocks.tally import (
     BY_OUTCOME,
     BY_REASON,
     BY_STATE,
@@ -17,6 +16,7 @@ from p2pkv.adapters.vllm.tally import (
     ENCODER_COUNTS,
     TIER_COUNTS,
 )
+from p2pkv.adapters.reasons import MEANINGS, NotLoaded, NotSaved
 from p2pkv.protocol.vllm_usage import COMMON
 from p2pkv.server.monitoring.catalog import PREFIX, TOPICS, MetricDescription
 

@@ -137,7 +137,8 @@ def test_each_constant_on_a_requests_path_has_a_row_whose_tests_exist() -> None:
     table = read("p2pkv/adapters/README.md").split("| needed by |")[1].split("\n\n")[0]
     number = r"^([A-Z][A-Z_, ]*) = (?:\d|clock\.seconds|[A-Z_]+ [-+*/] )"
     constants = set()
-    for folder in ("cache", "exclusive", "nodes", "placement", "vllm/scheduler", "vllm/worker"):
+    folders = "blocks cache exclusive nodes placement worker vllm/scheduler vllm/worker"
+    for folder in folders.split():
         for file in (PACKAGE / "adapters" / folder).glob("*.py"):
             for names in re.findall(number, file.read_text(), re.MULTILINE):
                 constants.update(names.split(", "))

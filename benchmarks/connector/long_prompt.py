@@ -35,9 +35,9 @@ from lib.earlier import ROOT, output_with, package_of
 from modelless import PATIENT, ArrayPages, ModellessEngine
 from transfers.load import hosts
 
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.placement.relay import PREFIX
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.testing import isolation
 from p2pkv.testing.cluster import Cluster
 

@@ -41,15 +41,15 @@ if __name__ == "__main__":
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from p2pkv.adapters.blocks.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import Fingerprint
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.loads import Loader
-from p2pkv.adapters.vllm.worker.local_copies import copy_local
-from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, pages_by_head
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.loads import Loader
+from p2pkv.adapters.worker.local_copies import copy_local
+from p2pkv.adapters.worker.pages import TorchPages, TorchStaging, pages_by_head
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.testing.cluster import Cluster
 from p2pkv.transport.rdma import ucx_library
 from p2pkv.transport.rdma.routes import rdma_of

@@ -17,10 +17,10 @@ import numpy as np
 from modelless import PATIENT, TIMEOUT_S, ArrayPages, Request, scheduler_for
 
 from p2pkv import Client, clock
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.keys import BlockKeys, of_run
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 
 RANKS, BLOCK_TOKENS = 8, 16
 VALUE_BYTES, REAL_VALUE_BYTES = 512, 640 << 10

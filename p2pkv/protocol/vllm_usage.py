@@ -1,7 +1,7 @@
 """Names the counters of vLLM's adapters in a usage report. Does no I/O.
 
 Nodes export these counters because vLLM's Rust frontend does not. They are further names in
-``wire.Usage.counts``. ``adapters/vllm/tally.py`` describes them.
+``wire.Usage.counts``. ``adapters/blocks/tally.py`` describes them.
 """
 
 from __future__ import annotations

@@ -11,11 +11,11 @@ import pytest
 from envelopes import action, envelope, fetch, release, retain
 from vllmside import BLOCK, FINGERPRINT, FULL, Store, blocks_in, chain
 
+from p2pkv.adapters.blocks import hinted
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.hints import hints
 from p2pkv.adapters.hints.hints import PendingRetains, PinLeases, parse
-from p2pkv.adapters.vllm import hinted
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.clock import SECOND_NS
 
 SIZE = 10

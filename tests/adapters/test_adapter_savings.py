@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache.hit_counts import REPORT_NS
 from p2pkv.adapters.cache.savings import Savings
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.protocol.wire import USAGE
 
 

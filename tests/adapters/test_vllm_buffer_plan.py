@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from p2pkv.adapters.vllm.worker.buffer_plan import plan_buffers
+from p2pkv.adapters.worker.buffer_plan import plan_buffers
 from p2pkv.config import CacheConfig
 
 MIB = 1 << 20

@@ -21,21 +21,21 @@ from vllmside import (
     scheduling_of,
 )
 
+from p2pkv.adapters.blocks.hits import FRESH_NS, FRESH_TOKENS
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.lookups import LOOKUPS_MAX, TOKENS_MAX, Lookups
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.cache.cost_model import LOAD_KEPT_NS, CostModel
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.hits import FRESH_NS, FRESH_TOKENS
-from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, TOKENS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.save_planning import RUN_BLOCKS
 from p2pkv.adapters.vllm.scheduler.saving import LACK_STEPS, InFlightSaves
 from p2pkv.adapters.vllm.scheduler.waiting import NEXT_IN_LINE
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.errors import DeadlineExceeded
 from p2pkv.testing.waiting import wait_for
 

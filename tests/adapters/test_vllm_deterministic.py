@@ -10,8 +10,8 @@ import torch
 from fakecuda import FakeCuda
 from fakecuda.torch_shim import FakeTorchGpu
 
-from p2pkv.adapters.vllm.worker import pages as pages_module
-from p2pkv.adapters.vllm.worker.pages import TorchPages, pages_by_head
+from p2pkv.adapters.worker import pages as pages_module
+from p2pkv.adapters.worker.pages import TorchPages, pages_by_head
 
 BLOCKS, SAVED, LOADED, CLEARED = 8, [4, 1, 2], [7, 0, 5], [3, 6]
 

@@ -7,7 +7,7 @@ from untimed import FOREVER_S
 
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.job_pool import JobPool
-from p2pkv.adapters.vllm.worker.fetching import BatchOrder, fetch_all
+from p2pkv.adapters.worker.fetching import BatchOrder, fetch_all
 from p2pkv.clock import seconds
 
 

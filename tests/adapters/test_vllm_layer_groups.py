@@ -22,16 +22,16 @@ from vllmside import (
     scheduling_of,
 )
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.plans import Run, StepPlan, Transfer, WorkerFacts
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.vllm.identity import fingerprints
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer, WorkerFacts
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import BLOCKS_PARAM
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker import shards
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker, GroupMemory
+from p2pkv.adapters.worker import shards
+from p2pkv.adapters.worker.worker import ConnectorWorker, GroupMemory
 
 OPTIONS = Options(blocks_per_group=2)
 NULL = Pool.null_block.block_id

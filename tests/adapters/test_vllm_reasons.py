@@ -9,13 +9,13 @@ from test_vllm_busy_scheduler import Engine, prompt
 from untimed import FOREVER_S
 from vllmside import BLOCK, FINGERPRINT, Memory, Pool, Store, chain, runs_of, scheduling_of
 
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.keys import BlockKeys
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.errors import OutOfMemory
 
 KEYS = BlockKeys(FINGERPRINT, 0, 64).of(chain(4))

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from p2pkv.adapters.vllm.worker.relayed_loads import load_windows, windows_of
+from p2pkv.adapters.worker.relayed_loads import load_windows, windows_of
 
 
 def test_windows_are_ordered_round_robin_by_node():

@@ -22,22 +22,22 @@ from vllmside import (
     scheduling_of,
 )
 
+from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.plans import Ageing, StepPlan, Transfer
+from p2pkv.adapters.blocks.recalling import RecallRequester
+from p2pkv.adapters.blocks.tally import Tally
+from p2pkv.adapters.blocks.written_blocks import WrittenBlocks
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy, State, StoreState
 from p2pkv.adapters.exclusive.recalls import Answer, Missed, Outcome, Recall, Recalls, Writing
 from p2pkv.adapters.placement.admission_sender import DiskAdmissionSender
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Ageing, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
 from p2pkv.adapters.vllm.scheduler.eviction_order import Caching
-from p2pkv.adapters.vllm.scheduler.hits import Found
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.unwritten_blocks import UnwrittenBlocks
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS
 from p2pkv.protocol.wire import Touching
 
@@ -340,7 +340,7 @@ def offers():
     """The prompts that are offered to disks with a write backlog."""
     with (
         mock.patch.object(DiskAdmissionSender, "are_wanted", True),
-        mock.patch("p2pkv.adapters.vllm.request_blocks.RequestBlocks.offer") as offer,
+        mock.patch("p2pkv.adapters.blocks.request_blocks.RequestBlocks.offer") as offer,
     ):
         yield lambda: [len(call.args[0]) for call in offer.call_args_list]
 
@@ -523,7 +523,7 @@ def test_nothing_is_written_back_under_a_later_fingerprint(stage):
 def test_a_worker_reads_a_block_only_after_the_queued_steps(is_flush):
     store, memory = Store(), Memory({0: b"previous"})
     memory.now, memory.wait_for = lambda: {0: b"computed"}, memory.blocks.update
-    with mock.patch("p2pkv.adapters.vllm.worker.saves.SaveToucher") as toucher:
+    with mock.patch("p2pkv.adapters.worker.saves.SaveToucher") as toucher:
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), Tally())
     runs, ageing = runs_of(chain(1), [0], 0, 1, 64), Ageing(Touching.SAVED_LATE, 1, {})
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100
@@ -541,7 +541,7 @@ def test_a_nan_neither_fails_a_write_back_nor_drops_its_other_conversations(is_f
     store, tally = Store(), Tally()
     memory = Memory({block: b"%8d" % block for block in range(4)})
     check = SimpleNamespace(leading=lambda blocks, _: [*blocks, 1].index(1))
-    with mock.patch("p2pkv.adapters.vllm.worker.saves.SaveToucher") as toucher:
+    with mock.patch("p2pkv.adapters.worker.saves.SaveToucher") as toucher:
         worker = ConnectorWorker(store, memory, 0, Options(staging_bytes=4096), tally, check=check)
     runs = runs_of(chain(2), [0, 1], 0, 2, 64) + runs_of(chain(2, seed=1), [2, 3], 0, 2, 64)
     toucher().lacking.return_value, toucher().long_blocks.return_value = runs, 100

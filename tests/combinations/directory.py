@@ -1,10 +1,10 @@
 """Works out which blocks a text's directory entries lead to. Does no I/O."""
 
+from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.keys import HASHED, home_of
 from p2pkv.adapters.placement.chains import ENTRY_NAME_BYTES
 from p2pkv.adapters.placement.directory import DirectoryEntry, leads
 from p2pkv.adapters.placement.search_plan import NEAR_RUNS
-from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 
 
 def _ends(text, layout):

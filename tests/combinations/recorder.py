@@ -7,8 +7,8 @@ from combinations.directory import entries_of
 from combinations.fleet import PATIENCE_S
 from combinations.records import Admission, Answer, Caches, Entry, Save, StoredBlock
 from combinations.worker import plan_of
+from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.placement.entry_writer import EntryWriter
-from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 
 
 def record_entries():

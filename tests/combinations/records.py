@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
+from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 
 
 class StoredBlock(NamedTuple):

@@ -282,7 +282,7 @@ def ask(llm, tokens):
 
 def losing(llm, keys, function, *arguments):
     """Calls the function, and deletes the keys between the lookup and the load."""
-    from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+    from p2pkv.adapters.worker.worker import ConnectorWorker
 
     start = ConnectorWorker.start_loads
 

@@ -511,7 +511,7 @@ PAGE = 2 * 8 * 16 * 4
 
 @pytest.mark.parametrize("parts", [1, 2])
 def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
-    from p2pkv.adapters.vllm.worker.pages import pages_of
+    from p2pkv.adapters.worker.pages import pages_of
 
     source, target = layers(6, parts), layers(6, parts)
     kept = target["a"].clone()
@@ -529,7 +529,7 @@ def test_blocks_of_tensors_are_gathered_and_scattered_whole(parts: int) -> None:
 
 
 def test_layers_that_share_their_memory_count_once() -> None:
-    from p2pkv.adapters.vllm.worker.pages import pages_of
+    from p2pkv.adapters.worker.pages import pages_of
 
     caches = layers(6, 1)
     caches["c"] = caches["a"]
@@ -537,7 +537,7 @@ def test_layers_that_share_their_memory_count_once() -> None:
 
 
 def test_a_cache_with_non_contiguous_blocks_is_rejected() -> None:
-    from p2pkv.adapters.vllm.worker.pages import pages_of
+    from p2pkv.adapters.worker.pages import pages_of
     from p2pkv.errors import ConfigError
 
     caches = {"a": layers(6, 1)["a"].transpose(0, 1).contiguous().transpose(0, 1)}

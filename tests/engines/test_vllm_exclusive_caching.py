@@ -333,7 +333,7 @@ def serve_with_stuck_late_saves(llm, prompts):
     waiting requests might evict no unsaved block.
     """
     from p2pkv.adapters.vllm.scheduler import write_backs
-    from p2pkv.adapters.vllm.worker.saves import Saver
+    from p2pkv.adapters.worker.saves import Saver
 
     scheduler, save_late = core_of(llm).scheduler, Saver._save_late
 
@@ -514,8 +514,8 @@ def drain(llm):
 
 
 def pass_a_lookup_and_a_load(llm, stored):
-    from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-    from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+    from p2pkv.adapters.blocks.lookups import Lookups
+    from p2pkv.adapters.worker.worker import ConnectorWorker
 
     with mock.patch.object(ConnectorWorker, "take_finished", return_value={}):
         loading, sharing = add(llm, stored), add(llm, stored)
@@ -537,7 +537,7 @@ class NotIterable(dict):
 def queue_behind_a_write_back(llm, by_priority):
     from p2pkv.adapters.vllm.connector import _our_connectors
     from p2pkv.adapters.vllm.scheduler import write_backs
-    from p2pkv.adapters.vllm.worker.saves import Saver
+    from p2pkv.adapters.worker.saves import Saver
 
     scheduler, chance = core_of(llm).scheduler, random.Random(2)
     manager, ours = scheduler.kv_cache_manager, next(_our_connectors(scheduler.connector))

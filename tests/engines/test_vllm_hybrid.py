@@ -22,8 +22,8 @@ from vllm_forks import (
 from vllm_models import NEMOTRON, QWEN, SLIDING
 from vllm_traffic import TOKENS, differences, first_turns, next_turns, random_tokens, serve
 
+from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 from p2pkv.adapters.placement.remote_search import EMPTY_SEARCHES
-from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
 from p2pkv.engine_fit.versions import version_of
 
 pytestmark = pytest.mark.timeout(900)

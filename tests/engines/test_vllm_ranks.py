@@ -22,7 +22,7 @@ from vllm_forks import (
 from vllm_models import LATENT
 from vllm_traffic import differences, serve
 
-from p2pkv.adapters.vllm.identity.sequence_keys import SHARDS_MAX
+from p2pkv.adapters.blocks.sequence_keys import SHARDS_MAX
 
 pytestmark = pytest.mark.timeout(900)
 

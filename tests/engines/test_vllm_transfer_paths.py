@@ -15,14 +15,14 @@ from clusters import Cluster
 from vllmside import FINGERPRINT, chain, runs_of
 
 from p2pkv._native.index import Reader
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker import local_copies
-from p2pkv.adapters.vllm.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker import local_copies
+from p2pkv.adapters.worker.pages import TorchPages, TorchStaging, joined, pages_by_head
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.calls.drivers import fast_path
 from p2pkv.calls.drivers.shared_index import LocalIndexes
 from p2pkv.errors import InvalidArgument
@@ -194,7 +194,7 @@ def local_hit(cache: Cache) -> Iterator[tuple[ConnectorWorker, list[Any]]]:
 def test_a_local_hit_takes_one_native_call_and_is_counted(
     cache: Cache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pkv.adapters.vllm.worker.batches.STAGED_BYTES", 1)
+    monkeypatch.setattr("p2pkv.adapters.worker.batches.STAGED_BYTES", 1)
     with (
         local_hit(cache) as (worker, layers),
         mock.patch.object(Reader, "get", autospec=True, side_effect=Reader.get) as get,

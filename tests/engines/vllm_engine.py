@@ -53,7 +53,7 @@ def engine(options: dict[str, Any]) -> Any:
 
 def delete_before_loading() -> None:
     """From now on every block is deleted between its lookup and its load."""
-    from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+    from p2pkv.adapters.worker.worker import ConnectorWorker
 
     start = ConnectorWorker.start_loads
 

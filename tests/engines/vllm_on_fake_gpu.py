@@ -77,7 +77,8 @@ def on_fake_gpu(llm, seed):
     from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-    from p2pkv.adapters.vllm.worker import registered_pages, reserve
+    from p2pkv.adapters.vllm.worker import reserve
+    from p2pkv.adapters.worker import registered_pages
 
     connector, engine = get_kv_transfer_group(), llm.llm_engine.vllm_config
     config = connector._kv_cache_config

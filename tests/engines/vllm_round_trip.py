@@ -10,11 +10,11 @@ from fakecuda.torch_shim import FakeTorchGpu
 from vllm.v1.kv_cache_interface import MambaSpec, MLAAttentionSpec
 from vllmside import FINGERPRINT
 
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.calls.tensors import registrar
 
 HASH = bytes(32)

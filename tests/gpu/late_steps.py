@@ -5,7 +5,7 @@ from unittest import mock
 import torch
 from gpus import CYCLES_PER_S
 
-from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.adapters.worker.pages import TorchPages
 
 TOKEN_S = 40e-6
 """An 8B model takes about this long for each token of a prompt."""

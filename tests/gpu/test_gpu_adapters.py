@@ -14,13 +14,13 @@ from timeouts import PATIENT, PATIENT_ENVIRON
 from vllmside import FINGERPRINT, runs_of
 from ways import KIB, MIB
 
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.mooncake import MooncakeDistributedStore
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.pages import TorchPages
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.pages import TorchPages
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.calls.tensors import gpu_arena, registrar
 from p2pkv.commands.gpu.checks.registering import register_all
 

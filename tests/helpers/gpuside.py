@@ -13,14 +13,14 @@ from fakecuda import FakeCuda
 from fakecuda.torch_shim import FakeTorchGpu
 from vllmside import FINGERPRINT, runs_of
 
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import TorchPages
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.pages import TorchPages
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.calls.tensors import registrar
 from p2pkv.testing.waiting import wait_for
 

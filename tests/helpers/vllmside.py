@@ -10,6 +10,11 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.plans import Run
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.cache import CacheConfig
 from p2pkv.adapters.cache.backlog import BacklogLimits
 from p2pkv.adapters.cache.cost_model import CostModel
@@ -20,13 +25,8 @@ from p2pkv.adapters.cache.usage import Reporter
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
 from p2pkv.adapters.vllm.scheduler.scheduler import ConnectorScheduler
 from p2pkv.calls.operations.piece_tables import PieceTable
 from p2pkv.calls.operations.registered_memory import RegisteredMemory

@@ -30,7 +30,7 @@ from gpuside import LAYERS, LOADED, WAYS, a_rank, await_index
 
 from p2pkv.adapters import finite
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import (
+from p2pkv.adapters.worker import (
     batches,
     finite_check,
     loads,
@@ -40,7 +40,7 @@ from p2pkv.adapters.vllm.worker import (
     whole_loads,
     worker,
 )
-from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.adapters.worker.registered_pages import RegisteredPages
 from p2pkv.calls.operations.routing import ValuePlace
 from p2pkv.calls.tensors import (
     arrays,

@@ -18,6 +18,10 @@ from untimed import FOREVER_S
 from vllmside import FINGERPRINT, Request
 
 from p2pkv import clock
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
+from p2pkv.adapters.blocks.lookups import LOOKUPS_MAX, Lookups
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.exclusive.policy import StoreState
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
@@ -29,13 +33,9 @@ from p2pkv.adapters.sglang.lookups import PageLookups
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.pools import KeyedPool, PoolView
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.matching import BLOCKS_PARAM, Matcher
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.testing.waiting import wait_for
 
 BLOCK, RUN, WINDOW = 16, 4, 5

@@ -20,9 +20,9 @@ from onduty import Browser, get, program, urls
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.keys import BlockKeys, Fingerprint
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.cli import app
 from p2pkv.protocol.vllm_usage import REPORT_NAMES_MAX, SERIES, to_report
 from p2pkv.protocol.wire import USAGE, Usage

@@ -16,13 +16,13 @@ from keyside import NEW, key_file
 from untimed import FOREVER_S
 from xxhash import xxh3_128_digest
 
+from p2pkv.adapters.blocks.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.keys import ENTRY_PREFIX, BlockKeys
 from p2pkv.adapters.placement import placer, relay, search_plan
 from p2pkv.adapters.placement.chains import BlockLocations, Chain
 from p2pkv.adapters.placement.directory import DirectoryEntry
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker, GroupMemory
+from p2pkv.adapters.worker.worker import ConnectorWorker, GroupMemory
 from p2pkv.client import Client
 from p2pkv.clock import SECOND_NS
 from p2pkv.errors import DeadlineExceeded, OutOfMemory
@@ -642,7 +642,7 @@ def test_a_relay_fetches_from_all_nodes_into_registered_memory_while_it_loads(
     cluster, engine, monkeypatch
 ):
     monkeypatch.setattr(relay, "TTL_S", FOREVER_S)
-    monkeypatch.setattr("p2pkv.adapters.vllm.worker.loads.PART_BYTES", 2 * BLOCK_BYTES)
+    monkeypatch.setattr("p2pkv.adapters.worker.loads.PART_BYTES", 2 * BLOCK_BYTES)
     ranks, plan = relaying(cluster, engine)
     rank, client, at_once = ranks[0], ranks[0].cache.client, ranks[0].cache.config.load_batches
     get, scatter, fetched = client.batch_get_into, rank.pages.scatter, []

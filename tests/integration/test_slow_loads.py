@@ -17,14 +17,14 @@ from clusters import Cluster
 from support import figure
 from vllmside import FINGERPRINT, Memory
 
+from p2pkv.adapters.blocks.plans import Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker import loads
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker import loads
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import TIMEOUT_S, wait_for
 

@@ -30,9 +30,9 @@ from gpuside import (
 )
 from vllmside import FINGERPRINT
 
+from p2pkv.adapters.blocks.plans import StepPlan
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.metadata import StepPlan
-from p2pkv.adapters.vllm.worker import buffer_plan, loads, worker
+from p2pkv.adapters.worker import buffer_plan, loads, worker
 from p2pkv.calls.tensors import cuda, gpu_arena, registrar, staging
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.testing.waiting import wait_for

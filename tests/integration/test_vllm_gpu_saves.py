@@ -22,8 +22,8 @@ from keyside import NEW, key_file
 from vllmside import FINGERPRINT
 
 from p2pkv import Client
+from p2pkv.adapters.blocks.plans import Ageing, StepPlan
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.metadata import Ageing, StepPlan
 from p2pkv.client_access import ClientAccess
 from p2pkv.etcd_server import EtcdCluster
 from p2pkv.protocol.wire import Touching

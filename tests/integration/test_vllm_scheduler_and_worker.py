@@ -13,14 +13,14 @@ from clusters import Cluster
 from timeouts import with_timeouts
 from vllmside import FINGERPRINT, Memory, Pool, chain, request, runs_of, scheduling_of
 
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.plans import StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache, CacheConfig
 from p2pkv.adapters.fingerprint.announcing import RECORDS
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.clock import SECOND_NS, monotonic
 from p2pkv.errors import ConfigError
 from p2pkv.etcd_server import EtcdCluster

@@ -23,9 +23,11 @@ from gpuside import BLOCK_BYTES, BLOCKS, LOADED, a_rank, await_index
 
 from p2pkv._native.mappings import FileMapping
 from p2pkv.adapters.cache import Cache, CacheConfig
-from p2pkv.adapters.vllm.worker import loads, reserve, whole_loads
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.adapters.vllm.worker import reserve
+from p2pkv.adapters.worker import loads, whole_loads
+from p2pkv.adapters.worker.buffer_plan import INDEXES_BYTES
+from p2pkv.adapters.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.pages import TorchPages
 from p2pkv.calls.tensors import gpu_arena, registrar
 from p2pkv.errors import DeviceError
 from p2pkv.etcd_server import EtcdCluster
@@ -245,7 +247,7 @@ def test_the_gpu_reserve_holds_buffers_in_torch_and_page_tables_outside_it(
         reserve.take(other, shim.device)
         assert not shim.allocated_bytes
         reserve.take({"kv_connector_extra_config": {"connectors": [other, ours]}}, shim.device)
-        assert shim.allocated_bytes == (512 << 20) + reserve.INDEXES_BYTES
+        assert shim.allocated_bytes == (512 << 20) + INDEXES_BYTES
         assert 2 * MEMORY <= reserve.registered_bytes_max() < 3 * MEMORY
         assert free - shim.gpu.library.free_bytes == reserve.registered_bytes_max() // 512
         reserve.release()

@@ -5,11 +5,12 @@ Configure vLLM to use ``P2PKVConnector``:
     --kv-transfer-config '{"kv_connector": "P2PKVConnector", "kv_role": "kv_both"}'
 
 The connector's scheduler side (``scheduler/``) decides which blocks are loaded and saved, and one
-worker per rank (``worker/``) transfers them. The two exchange the messages in ``metadata.py``. The
-alternative to the connector, ``P2PKVTier`` in ``tier/``, is a secondary tier below vLLM's own CPU
-offloading. The connector and the tier get the hashes in their keys from ``identity/``.
-``P2PKVEncoderConnector``, in ``encoder/``, shares the outputs of multimodal encoders. Importing
-this package does not import vLLM, but accessing one of these three classes does.
+worker per rank (``worker/``) transfers them. Both build on code that SGLang's linker shares, in
+``adapters.blocks`` and ``adapters.worker``. The alternative to the connector, ``P2PKVTier`` in
+``tier/``, is a secondary tier below vLLM's own CPU offloading. The connector and the tier get the
+hashes in their keys from ``identity/``. ``P2PKVEncoderConnector``, in ``encoder/``, shares the
+outputs of multimodal encoders. Importing this package does not import vLLM, but accessing one of
+these three classes does.
 
 vLLM runs ``plugin.py`` in each of its processes. ``patches.py`` has all monkey patches, and
 ``internals.py`` has the read-only access to vLLM's internals. ../README.md traces a request

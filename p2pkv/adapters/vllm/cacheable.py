@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups, LayerKind
 from p2pkv.errors import ConfigError
 
 KINDS = {

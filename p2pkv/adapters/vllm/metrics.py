@@ -11,7 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
     KVConnectorStats,
 )
 
-from p2pkv.adapters.vllm.tally import BY_OUTCOME, BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS
+from p2pkv.adapters.blocks.tally import BY_OUTCOME, BY_REASON, BY_STATE, COUNTS, ENCODER_COUNTS
 
 LABELS = dict.fromkeys(BY_REASON, ("reason",)) | dict.fromkeys(BY_STATE, ("state",))
 LABELS |= dict.fromkeys(BY_OUTCOME, ("outcome",))

@@ -20,8 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from p2pkv.adapters.blocks.plans import Transfer
 from p2pkv.adapters.vllm import internals, patches
-from p2pkv.adapters.vllm.metadata import Transfer
 
 
 class UnwrittenBlocks:

@@ -2,10 +2,10 @@
 
 import pytest
 
+from p2pkv.adapters.blocks.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS, Tally
 from p2pkv.adapters.exclusive.policy import State
 from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
-from p2pkv.adapters.vllm.tally import COUNTS, ENCODER_COUNTS, TIER_COUNTS, Tally
 from p2pkv.clock import seconds
 from p2pkv.protocol.vllm_usage import COMMON, NONFINITE_IN, SERIES, to_report
 from p2pkv.protocol.wire import Usage

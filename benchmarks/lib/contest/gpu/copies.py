@@ -14,14 +14,14 @@ from contextlib import contextmanager
 import torch
 
 from lib.compare.processes import StoreFailed
+from p2pkv.adapters.blocks.plans import Ageing, Run, StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, side_by_side
-from p2pkv.adapters.vllm.metadata import Ageing, Run, StepPlan, Transfer
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import pages_by_head
-from p2pkv.adapters.vllm.worker.worker import ConnectorWorker
+from p2pkv.adapters.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.pages import pages_by_head
+from p2pkv.adapters.worker.worker import ConnectorWorker
 from p2pkv.client import Client
 from p2pkv.protocol.wire import Touching
 from p2pkv.testing.waiting import wait_for

@@ -13,11 +13,11 @@ from functools import partial
 
 from p2pkv import clock
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.vllm.encoder.names import NamedMedium
-from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.adapters.vllm.options import EncoderOptions
 from p2pkv.calls.tensors.header import decode
 from p2pkv.errors import P2PKVError, TensorMismatch

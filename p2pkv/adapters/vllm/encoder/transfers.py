@@ -7,11 +7,11 @@ from typing import Any
 import torch
 
 from p2pkv.adapters import finite, logs
+from p2pkv.adapters.blocks.plans import LOG
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
-from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.calls.tensors import arrays, cuda
 from p2pkv.calls.tensors.header import decode
 

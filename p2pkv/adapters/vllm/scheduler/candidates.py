@@ -15,16 +15,16 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroups, LayerKind
+from p2pkv.adapters.blocks.plans import Run
+from p2pkv.adapters.blocks.recalling import names_from
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.exclusive.recalls import Recall
 from p2pkv.adapters.placement.toucher import Toucher
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
-from p2pkv.adapters.vllm.metadata import Run
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
-from p2pkv.adapters.vllm.scheduler.recalling import names_from
 from p2pkv.adapters.vllm.scheduler.save_planning import InStore, SavePlanner, TablesOf
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import CachedBlock, RequestState, State, Tables, held

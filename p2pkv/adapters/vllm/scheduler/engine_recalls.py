@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pkv import clock
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.exclusive.mailbox import Mailbox
 from p2pkv.adapters.exclusive.policy import Policy
@@ -12,7 +13,6 @@ from p2pkv.adapters.exclusive.recalls import Message, Outcome, Recalls
 from p2pkv.adapters.vllm.identity.engine import EngineIdentity
 from p2pkv.adapters.vllm.internals import EngineCoreAccess
 from p2pkv.adapters.vllm.scheduler.queued_work import QueuedWork
-from p2pkv.adapters.vllm.tally import Tally
 
 
 class EngineRecalls:

@@ -18,9 +18,9 @@ from typing import Any
 from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
 from vllm.v1.core import kv_cache_utils as hashing
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.events.watching import Watcher
 from p2pkv.adapters.vllm import internals, patches
-from p2pkv.adapters.vllm.layer_groups import LayerGroups, LayerKind
 from p2pkv.adapters.vllm.scheduler.scheduler import Stored
 from p2pkv.errors import ConfigError
 

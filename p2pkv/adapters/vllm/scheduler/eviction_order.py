@@ -25,14 +25,14 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.blocks.plans import Ageing, Transfer
 from p2pkv.adapters.exclusive.policy import Hit, Policy
 from p2pkv.adapters.exclusive.recalls import Outcome, Recalls
 from p2pkv.adapters.exclusive.reporting import StateReporter
 from p2pkv.adapters.placement.toucher import Toucher
-from p2pkv.adapters.vllm.metadata import Ageing, Transfer
 from p2pkv.adapters.vllm.scheduler.block_states import ONLY_IN_ENGINE, BlockEvent
 from p2pkv.adapters.vllm.scheduler.candidates import Candidates, Parts
-from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.recalling import RecallHolder
 from p2pkv.adapters.vllm.scheduler.save_planning import TablesOf
 from p2pkv.adapters.vllm.scheduler.split_hits import SplitHits

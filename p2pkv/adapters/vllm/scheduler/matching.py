@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 
+from p2pkv.adapters.blocks.hits import Found, LookupQuery
+from p2pkv.adapters.blocks.lookups import Lookups
+from p2pkv.adapters.blocks.recalling import RecallRequester
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.reasons import NotLoaded
 from p2pkv.adapters.vllm import internals, patches
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
 from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.scheduler.hits import Found, LookupQuery
 from p2pkv.adapters.vllm.scheduler.loads import InFlightLoads
-from p2pkv.adapters.vllm.scheduler.lookups import Lookups
-from p2pkv.adapters.vllm.scheduler.recalling import RecallRequester
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState, VllmRequest
 from p2pkv.clock import SECOND_NS
 

@@ -15,8 +15,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.scheduler.held_blocks import HeldBlocks
 from p2pkv.adapters.vllm.scheduler.save_planning import TEMPLATE_TOKENS
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState, Tables

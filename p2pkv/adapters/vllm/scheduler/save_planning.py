@@ -23,12 +23,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.blocks.layer_groups import Held, LayerGroup, LayerGroups, LayerKind, Needed
+from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.cache.cost_model import CostModel
 from p2pkv.adapters.reasons import NotSaved
 from p2pkv.adapters.vllm.identity.block_names import BlockNames
-from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerGroups, LayerKind, Needed
-from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
 from p2pkv.adapters.vllm.scheduler.saving import InFlightSaves
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState, State, Tables, VllmRequest, held
 

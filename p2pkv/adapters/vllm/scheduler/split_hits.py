@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.blocks.layer_groups import LayerGroups
 from p2pkv.adapters.placement.remote_search import SHORT_TOKENS
 from p2pkv.adapters.vllm import internals
-from p2pkv.adapters.vllm.layer_groups import LayerGroups
 from p2pkv.adapters.vllm.scheduler.checkpoints import Checkpoints
-from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 from p2pkv.adapters.vllm.scheduler.write_backs import WriteBacks, WriteState
 

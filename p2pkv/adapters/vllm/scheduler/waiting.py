@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from itertools import islice
 
-from p2pkv.adapters.vllm.scheduler.lookups import LOOKUPS_MAX, Lookups
+from p2pkv.adapters.blocks.lookups import LOOKUPS_MAX, Lookups
 from p2pkv.adapters.vllm.scheduler.matching import Matcher
 from p2pkv.adapters.vllm.scheduler.tracking import RequestState
 

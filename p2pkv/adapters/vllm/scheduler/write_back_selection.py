@@ -61,8 +61,8 @@ from itertools import filterfalse, groupby, islice, takewhile
 from operator import itemgetter
 from typing import Any
 
+from p2pkv.adapters.blocks.plans import Run
 from p2pkv.adapters.vllm import patches
-from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.adapters.vllm.scheduler.block_states import (
     DIRTY,
     STORED,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from p2pkv.adapters.vllm.hinted import named_hashes
+from p2pkv.adapters.blocks.hinted import named_hashes
 from p2pkv.adapters.vllm.identity.block_names import BlockNames, Origin
 
 GROUP_BYTES = 4

@@ -9,13 +9,13 @@ from itertools import compress
 from typing import Any, NamedTuple
 
 from p2pkv.adapters import finite, logs
+from p2pkv.adapters.blocks.plans import LOG
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.cache.outcomes import attempt
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.keys import BlockKeys
-from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.adapters.vllm.tier.lookups import TierLookups
 from p2pkv.errors import InvalidArgument
 

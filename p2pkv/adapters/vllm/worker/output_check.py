@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.finite_check import FiniteCheck
 
 
 class OutputCheck:

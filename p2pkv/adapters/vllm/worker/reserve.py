@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG
 from p2pkv.adapters.vllm import configured
-from p2pkv.adapters.vllm.metadata import LOG
 from p2pkv.calls.tensors.page_tables import REGISTERED_BYTES_MIN, registration_limit
 from p2pkv.errors import ConfigError, P2PKVError
 
@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from p2pkv.adapters.vllm.options import Options
 
 log = logs.logger(LOG)
-
-INDEXES_BYTES = 16 << 20
-"""GPU memory reserved beyond ``staging_bytes``, for buffer indices and torch's rounding."""
 
 _held: list[Any] = []
 _frees: list[Callable[[], None]] = []
@@ -41,6 +38,7 @@ def take(transfer: Mapping[str, Any], device: Any) -> None:
     import torch
 
     from p2pkv.adapters.vllm.options import read
+    from p2pkv.adapters.worker.buffer_plan import INDEXES_BYTES
     from p2pkv.calls.tensors import cuda
     from p2pkv.calls.tensors.registrar import BYTES_PER_TABLE_BYTE
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from p2pkv.adapters.vllm.layer_groups import LayerGroups
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+from p2pkv.adapters.blocks.layer_groups import LayerGroups
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 
 EVENT_HASH_BYTES = 8
 """KV events, and so routers, name a block by the end of its hash."""

@@ -1,6 +1,6 @@
-"""Tracks where one request's blocks are stored, for each of vLLM's KV cache (layer) groups.
+"""Tracks where one request's blocks are stored, for each of the engine's KV cache (layer) groups.
 
-The connector's scheduler uses ``RequestBlocks`` to look the blocks up, to get their keys, and to
+An adapter's scheduler uses ``RequestBlocks`` to look the blocks up, to get their keys, and to
 choose the nodes for new blocks through ``adapters.placement``.
 """
 
@@ -13,15 +13,15 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import Any
 
+from p2pkv.adapters.blocks.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
+from p2pkv.adapters.blocks.plans import Run
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.keys import HASHED
 from p2pkv.adapters.placement.chains import BlockLocations
 from p2pkv.adapters.placement.directory import NOWHERE, DirectoryEntry
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.search_plan import Search, SearchPlan
 from p2pkv.adapters.placement.toucher import spans_of
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import Held, LayerGroup, LayerKind, Presence, picked
-from p2pkv.adapters.vllm.metadata import Run
 from p2pkv.calls.operations.admission_requests import PromptOffer, PromptSpan
 from p2pkv.calls.operations.touch_requests import Prompts
 from p2pkv.errors import P2PKVError
@@ -259,7 +259,7 @@ class RequestBlocks:
         """Builds the recency update for the request's found or saved blocks from ``start`` on.
 
         Blocks before ``shared`` are marked as SHARED, and the rest as ``how``. The first ``own``
-        blocks came from vLLM's prefix cache. They are updated only if stored on this host, so that
+        blocks came from the engine's cache. They are updated only if stored on this host, so that
         the node with a popular system prompt is not contacted for every request. All three
         positions are in units of ``LayerGroups.block_tokens``.
         """

@@ -1,18 +1,18 @@
 """Builds the keys of a sequence's blocks, for all layer groups and all their shards. Does no I/O.
 
-A layer group is one of vLLM's KV cache groups. Each of its blocks is stored as one value for each
-*shard*: a set of KV heads (see ``worker/shards.py``), or else what one rank holds of all or some of
-the group's layers. The shard number takes the rank's place in the key (``adapters.keys``). To keep
-the groups' keys distinct, group ``i`` numbers its shards from ``i * SHARDS_MAX``.
+A layer group is one of the engine's KV cache groups. Each of its blocks is stored as one value for
+each *shard*: a set of KV heads (see ``worker/shards.py``), or else what one rank holds of all or
+some of the group's layers. The shard number takes the rank's place in the key (``adapters.keys``).
+To keep the groups' keys distinct, group ``i`` numbers its shards from ``i * SHARDS_MAX``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroup, LayerGroups
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, side_by_side
 from p2pkv.adapters.placement.chains import Chain
-from p2pkv.adapters.vllm.layer_groups import LayerGroup, LayerGroups
 
 SHARDS_MAX = 1024
 

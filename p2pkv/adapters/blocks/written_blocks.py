@@ -1,6 +1,6 @@
 """Remembers which blocks were written back recently. Does no I/O.
 
-Under exclusive caching, a lookup does not find the blocks that only vLLM's cache has. If vLLM
+Under exclusive caching, a lookup does not find the blocks that only the engine's cache has. If it
 evicts them while the request waits, the store has them by then, and the lookup must be repeated.
 """
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from functools import partial
 
+from p2pkv.adapters.blocks.hits import Found
+from p2pkv.adapters.blocks.layer_groups import Presence
 from p2pkv.adapters.cache.cost_model import budget_of_part
 from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
-from p2pkv.adapters.vllm.layer_groups import Presence
-from p2pkv.adapters.vllm.scheduler.hits import Found
 from p2pkv.clock import SECOND_NS
 
 

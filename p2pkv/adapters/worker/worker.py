@@ -19,24 +19,24 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG, SavesDone, StepPlan
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.vllm.metadata import LOG, SavesDone, StepPlan
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.batches import (
+from p2pkv.adapters.worker.batches import (
     Batcher,
     Buffers,
     GroupMemory,
     WorkerKeys,
     largest_pages,
 )
-from p2pkv.adapters.vllm.worker.buffer_plan import plan_buffers
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.loads import Loader
-from p2pkv.adapters.vllm.worker.pages import Pages
-from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
-from p2pkv.adapters.vllm.worker.saves import Saver
-from p2pkv.adapters.vllm.worker.warm_up import warm_up
+from p2pkv.adapters.worker.buffer_plan import plan_buffers
+from p2pkv.adapters.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.loads import Loader
+from p2pkv.adapters.worker.options import WorkerOptions
+from p2pkv.adapters.worker.pages import Pages
+from p2pkv.adapters.worker.registered_pages import RegisteredPages
+from p2pkv.adapters.worker.saves import Saver
+from p2pkv.adapters.worker.warm_up import warm_up
 
 log = logs.logger(LOG)
 
@@ -50,7 +50,7 @@ class ConnectorWorker:
         cache: Cache,
         pages: Pages,
         first_shard: int,
-        options: Options,
+        options: WorkerOptions,
         tally: Tally,
         *,
         writer: bool = True,
@@ -64,7 +64,7 @@ class ConnectorWorker:
         """Sets up the connector's worker.
 
         ``pages``, ``first_shard``, ``writer``, ``replicas`` and ``check`` are the GroupMemory of
-        vLLM's first group of layers, which for many models is the only one. Without ``registers``,
+        the first group of layers, which for many models is the only one. Without ``registers``,
         all blocks are staged. ``RegisteredPages`` explains ``awaits_use``.
         """
         self._cache = cache

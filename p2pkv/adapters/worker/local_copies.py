@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import product
 
 from p2pkv.adapters.cache import Cache
-from p2pkv.adapters.vllm.worker.batches import LoadPart
+from p2pkv.adapters.worker.batches import LoadPart
 from p2pkv.calls.operations.piece_tables import PieceTable
 from p2pkv.client_access import ClientAccess
 

@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pkv.adapters.vllm.worker.batches import Buffers, LoadPart
-from p2pkv.adapters.vllm.worker.pages import TorchPages
+from p2pkv.adapters.worker.batches import Buffers, LoadPart
+from p2pkv.adapters.worker.pages import TorchPages
 from p2pkv.calls.tensors import arrays, cuda
 from p2pkv.calls.tensors.local_values import LocalValues
 from p2pkv.client_access import ClientAccess

@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pkv._native.patterns import RowSearch
 from p2pkv.adapters import finite
-from p2pkv.adapters.vllm.worker.pages import TorchPages, dense_bytes
+from p2pkv.adapters.worker.pages import TorchPages, dense_bytes
 
 
 class FiniteCheck:

@@ -1,6 +1,6 @@
 """Chooses the number and size of a worker's staging buffers, within ``staging_bytes``. Does no I/O.
 
-Blocks pass through these buffers between vLLM's KV cache and the store.
+Blocks pass through these buffers between the engine's KV cache and the store.
 
 If one rank's part of a block exceeds an eighth of ``staging_bytes``, fewer transfers overlap. Below
 one block, the connector warns and still allocates one block, which can exceed the memory that it
@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from p2pkv.adapters.vllm.worker.pages import INDEX_BYTES
-from p2pkv.adapters.vllm.worker.reserve import INDEXES_BYTES
+from p2pkv.adapters.worker.pages import INDEX_BYTES
 from p2pkv.config import CacheConfig
 
+INDEXES_BYTES = 16 << 20
+"""GPU memory reserved beyond ``staging_bytes``, for buffer indices and torch's rounding."""
 ALLOCATION_BYTES = 2 << 20
 """torch rounds a large allocation on a GPU up to a multiple of this."""
 
@@ -33,7 +34,7 @@ def plan_buffers(
 ) -> BufferPlan:
     """Chooses the number and size of the staging buffers.
 
-    On a GPU, they fit into the memory that ``reserve`` has set aside. If that is less than one
+    On a GPU, they fit into the memory that was set aside for them. If that is less than one
     block, the plan exceeds it with a single buffer of one block.
     """
     # Each thread gets a buffer. One extra buffer is reserved for loads from local memory, and

@@ -1,12 +1,13 @@
-"""Runs the lookups of vLLM's requests.
+"""Runs the lookups of an engine's requests.
 
 A lookup first reads the local nodes' shared indexes on the caller's thread, which never blocks. If
 that does not settle it, it searches the cluster in the background. A scheduler step waits at most
 ``lookup_wait_s`` for those searches.
 
-If a request's result is not ready by then, the connector defers the request to a later step. vLLM
-then tries the next request, and so on through its whole queue. To limit that work, a step starts no
-further lookup for these requests once the deferred ones would fill vLLM's free blocks.
+If a request's result is not ready by then, the adapter defers the request to a later step. The
+engine then tries the next request, and so on through its whole queue. To limit that work, a step
+starts no further lookup for these requests once the deferred ones would fill the engine's free
+blocks.
 """
 
 from __future__ import annotations
@@ -17,19 +18,19 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from p2pkv.adapters.blocks import hinted
+from p2pkv.adapters.blocks.disk_hits import prefetch_hit
+from p2pkv.adapters.blocks.hits import DiskDecision, Found, LookupQuery, RequestLookups
+from p2pkv.adapters.blocks.layer_groups import Presence
+from p2pkv.adapters.blocks.request_blocks import RequestBlocks
+from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
+from p2pkv.adapters.blocks.tally import Tally
+from p2pkv.adapters.blocks.written_blocks import WrittenBlocks
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.disk_prefetcher import DiskPrefetcher
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.placement.lookup import NotAwaited
 from p2pkv.adapters.placement.placer import Placer
-from p2pkv.adapters.vllm import hinted
-from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-from p2pkv.adapters.vllm.layer_groups import Presence
-from p2pkv.adapters.vllm.request_blocks import RequestBlocks
-from p2pkv.adapters.vllm.scheduler.disk_hits import prefetch_hit
-from p2pkv.adapters.vllm.scheduler.hits import DiskDecision, Found, LookupQuery, RequestLookups
-from p2pkv.adapters.vllm.scheduler.written_blocks import WrittenBlocks
-from p2pkv.adapters.vllm.tally import Tally
 from p2pkv.errors import DeadlineExceeded, P2PKVError
 
 LOOKUPS_MAX = 64
@@ -90,7 +91,7 @@ class Lookups:
         return _are_few(self._running.copy())
 
     def may_ask(self, free_tokens: int) -> bool:
-        """Returns True if a lookup may start for the request that vLLM is trying to schedule.
+        """Returns True if a lookup may start for the request that the engine is trying to schedule.
 
         None starts once this step's deferred requests would fill the ``free_tokens`` of vLLM's
         cache, or the step has reached its lookup limit.
@@ -100,8 +101,8 @@ class Lookups:
     def at_turn(
         self, record: RequestLookups, question: LookupQuery, now: int, free_tokens: int
     ) -> Found | None:
-        """Returns the lookup result for the request that vLLM is trying to schedule, starting a
-        lookup if needed. None defers the request to a later step."""
+        """Returns the lookup result for the request that the engine is trying to schedule, starting
+        a lookup if needed. None defers the request to a later step."""
         for _ in range(2):  # The in-flight lookup may turn out to be outdated.
             last = self._last(record)
             is_stale = last and last.is_stale(now, question.within_s) and not record.has_waited
@@ -110,8 +111,8 @@ class Lookups:
             if record.in_flight is None:
                 if not self.may_ask(free_tokens):
                     return None
-                # If vLLM has evicted part of its cached prefix since the last lookup, it may evict
-                # more. So the cached blocks are looked up too.
+                # If the engine has evicted part of its cached prefix since the last lookup, it may
+                # evict more. So the cached blocks are looked up too.
                 last_query = last.question if last else question
                 has_evicted = question.own_tokens < last_query.own_tokens
                 queries_all = question.asks_all or last_query.asks_all or has_evicted

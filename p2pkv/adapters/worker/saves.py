@@ -1,4 +1,4 @@
-"""Saves blocks from a vLLM worker's KV cache to the store, on background threads."""
+"""Saves blocks from a worker's KV cache to the store, on background threads."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from itertools import chain, pairwise
 from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG, Run, SavesDone, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.reasons import NotSaved
-from p2pkv.adapters.vllm.metadata import LOG, Run, SavesDone, Transfer
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.batches import (
+from p2pkv.adapters.worker.batches import (
     Batcher,
     BlockBatch,
     Buffers,
     WorkerKeys,
 )
-from p2pkv.adapters.vllm.worker.touching import SaveToucher
+from p2pkv.adapters.worker.options import WorkerOptions
+from p2pkv.adapters.worker.touching import SaveToucher
 from p2pkv.calls.tensors.device_calls import TIMEOUT_MIN_S
 from p2pkv.errors import P2PKVError
 from p2pkv.host.thread_pool import ThreadPool, map_ahead
@@ -76,7 +76,7 @@ class Saver:
     """
 
     def __init__(
-        self, cache: Cache, batcher: Batcher, buffers: Buffers, options: Options, tally: Tally
+        self, cache: Cache, batcher: Batcher, buffers: Buffers, options: WorkerOptions, tally: Tally
     ) -> None:
         self._cache, self._options, self._tally = cache, options, tally
         self._batcher, self._groups, self._buffers = batcher, batcher.groups, buffers

@@ -1,7 +1,7 @@
 """Data types for a request's lookup in the store and for its result. Does no I/O.
 
-A request may wait in vLLM's queue long after its lookup, so this module also decides when a result
-is stale and the lookup must be repeated.
+A request may wait in the engine's queue long after its lookup, so this module also decides when a
+result is stale and the lookup must be repeated.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from p2pkv.adapters.blocks.layer_groups import LayerGroups, Presence
 from p2pkv.adapters.cache.cost_model import MARGIN_S
-from p2pkv.adapters.vllm.layer_groups import LayerGroups, Presence
 from p2pkv.clock import MILLISECOND_NS
 
 if TYPE_CHECKING:
-    from p2pkv.adapters.vllm.identity.sequence_keys import SequenceKeys
-    from p2pkv.adapters.vllm.request_blocks import RequestBlocks
+    from p2pkv.adapters.blocks.request_blocks import RequestBlocks
+    from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
     from p2pkv.calls.operations.touch_requests import Prompts
 
 FRESH_NS = 250 * MILLISECOND_NS
@@ -53,9 +53,10 @@ class LookupQuery(NamedTuple):
     cached_tokens: int = 0
     """The engine's cache probably has this many tokens, so they are not read from disk."""
     due_at: int = 0
-    """The time at which the request will probably leave vLLM's queue."""
+    """The time at which the request will probably leave the engine's queue."""
     gpu_tokens: int = 0
-    """vLLM has the full-attention blocks up to here, so a checkpoint for them is wanted too."""
+    """The engine has the full-attention blocks up to here, so a checkpoint for them is wanted
+    too."""
 
     @property
     def layers(self) -> LayerGroups:
@@ -92,9 +93,9 @@ class Found:
     own_tokens_min: int = 0
     """If the engine's cache has fewer tokens, a new lookup may find more on disk."""
     tokens: int = 0
-    """The hit's length. It may rely on vLLM's prefix cache for blocks that the store lacks."""
+    """The hit's length. It may rely on the engine's cache for blocks that the store lacks."""
     full_prefix: int = 0
-    """See ``LayerGroups.full_prefix``. Like ``tokens``, it may rely on vLLM's prefix cache."""
+    """See ``LayerGroups.full_prefix``. Like ``tokens``, it may rely on the engine's cache."""
     stored_tokens: int = 0
     """Like ``tokens``, but counting only blocks in the store."""
     stored_prefix: int = 0
@@ -177,7 +178,7 @@ class Found:
         """Returns True if this result is still valid for ``question``.
 
         It may be invalidated by a change of the request's tokens, the fingerprint, or the length of
-        the hit in vLLM's prefix cache.
+        the hit in the engine's cache.
         """
         earlier, own = self.question, question.own_tokens
         is_same = earlier.keys is question.keys and earlier.hashes[-1] == question.hashes[-1]
@@ -201,7 +202,7 @@ class RequestLookups:
     blocks: RequestBlocks | None = None
     """The locations of the request's blocks, according to its last lookup and its saves."""
     cached_tokens: int = 0
-    """An estimate of the request's hit in vLLM's prefix cache, from the time of its arrival."""
+    """An estimate of the request's hit in the engine's cache, from the time of its arrival."""
     gpu_tokens: int = 0
     """See ``LookupQuery``."""
     disk: DiskDecision = field(default_factory=DiskDecision)

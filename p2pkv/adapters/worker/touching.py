@@ -12,12 +12,12 @@ import sys
 from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from itertools import compress, groupby
 
+from p2pkv.adapters.blocks.plans import Ageing, Run, Transfer
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, heads_of
 from p2pkv.adapters.placement.local_index import states_of
 from p2pkv.adapters.placement.toucher import Toucher, spans_of
-from p2pkv.adapters.vllm.metadata import Ageing, Run, Transfer
-from p2pkv.adapters.vllm.worker.batches import Batcher, GroupMemory, WorkerKeys
+from p2pkv.adapters.worker.batches import Batcher, GroupMemory, WorkerKeys
 from p2pkv.calls.operations.routing import ASK, THERE
 from p2pkv.protocol.wire import Touching, TouchSpan
 

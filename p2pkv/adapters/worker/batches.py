@@ -13,13 +13,13 @@ from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from p2pkv.adapters.blocks.plans import Run
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import BlockKeys, Fingerprint, of_run
-from p2pkv.adapters.vllm.metadata import Run
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.finite_check import FiniteCheck
-from p2pkv.adapters.vllm.worker.pages import STAGED_BYTES, Pages, StagingBuffer
-from p2pkv.adapters.vllm.worker.registered_pages import RegisteredPages
+from p2pkv.adapters.worker.finite_check import FiniteCheck
+from p2pkv.adapters.worker.pages import STAGED_BYTES, Pages, StagingBuffer
+from p2pkv.adapters.worker.registered_pages import RegisteredPages
 from p2pkv.calls.tensors import cuda
 
 

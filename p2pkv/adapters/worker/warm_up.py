@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pkv.adapters.vllm.worker.batches import GroupMemory
-from p2pkv.adapters.vllm.worker.pages import StagingBuffer
+from p2pkv.adapters.worker.batches import GroupMemory
+from p2pkv.adapters.worker.pages import StagingBuffer
 
 NULL_BLOCK = 0
-"""vLLM gives this block to no request."""
+"""Neither vLLM nor SGLang gives this block to a request."""
 
 
 def warm_up(groups: Sequence[GroupMemory], buffer: StagingBuffer, rows: int) -> None:

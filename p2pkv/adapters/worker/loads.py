@@ -1,4 +1,4 @@
-"""Loads blocks from the store into a vLLM worker's KV cache, on background threads.
+"""Loads blocks from the store into a worker's KV cache, on background threads.
 
 There are two thread pools. One is for loads whose values are all in a local node's memory, and the
 other for loads that need the network or a disk. The engine's thread chooses the pool by looking up
@@ -18,27 +18,27 @@ from functools import partial
 from typing import Any
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG, StepPlan, Transfer
+from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.cache.job_pool import FULL, Job
 from p2pkv.adapters.failure_log import FailureLog
 from p2pkv.adapters.placement.relay import RankRelay
 from p2pkv.adapters.placement.relay_buffers import PART_BYTES, RelayBuffers
 from p2pkv.adapters.reasons import NotLoaded
-from p2pkv.adapters.vllm.metadata import LOG, StepPlan, Transfer
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.tally import Tally
-from p2pkv.adapters.vllm.worker.batches import (
+from p2pkv.adapters.worker.batches import (
     Batcher,
     BlockBatch,
     Buffers,
     LoadPart,
     WorkerKeys,
 )
-from p2pkv.adapters.vllm.worker.fetching import fetch_all
-from p2pkv.adapters.vllm.worker.local_copies import copy_local
-from p2pkv.adapters.vllm.worker.relayed_loads import Window, load_windows, windows_of
-from p2pkv.adapters.vllm.worker.shards import same_ranks
-from p2pkv.adapters.vllm.worker.whole_loads import WholeLoad
+from p2pkv.adapters.worker.fetching import fetch_all
+from p2pkv.adapters.worker.local_copies import copy_local
+from p2pkv.adapters.worker.options import WorkerOptions
+from p2pkv.adapters.worker.relayed_loads import Window, load_windows, windows_of
+from p2pkv.adapters.worker.shards import same_ranks
+from p2pkv.adapters.worker.whole_loads import WholeLoad
 from p2pkv.client_access import ClientAccess
 
 log = logs.logger(LOG)
@@ -118,7 +118,7 @@ class Loader:
         cache: Cache,
         batcher: Batcher,
         buffers: Buffers,
-        options: Options,
+        options: WorkerOptions,
         tally: Tally,
         rank: int,
     ) -> None:

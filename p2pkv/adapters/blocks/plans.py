@@ -1,4 +1,4 @@
-"""Defines the pickled messages between the connector's scheduler and its workers. Does no I/O."""
+"""Defines the pickled messages between an adapter's scheduler and its workers. Does no I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from p2pkv.adapters.keys import HASHED, Fingerprint
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 LOG = "vllm.p2pkv"
-"""The logger's name. As a child of vLLM's logger, it uses the same handlers."""
+"""The logger's name. Its records reach vLLM's handlers, or else those of the root logger, which
+SGLang uses."""
 
 
 class Run(NamedTuple):
@@ -21,7 +22,7 @@ class Run(NamedTuple):
     """The hash of the run's first block, from which the tag derives. ``hashes`` may omit it."""
     hashes: list[bytes]
     blocks: list[int]
-    """vLLM's block id for each of the ``hashes``."""
+    """The engine's block id for each of the ``hashes``."""
     group: int = 0
     """The number of their group of layers."""
     first_shard: int = 0

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pkv.adapters import logs
+from p2pkv.adapters.blocks.plans import LOG
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import placed_tag
 from p2pkv.adapters.placement.homes import home_on
-from p2pkv.adapters.vllm.metadata import LOG
-from p2pkv.adapters.vllm.options import Options
-from p2pkv.adapters.vllm.worker.pages import Extent, Pages, StagingBuffer, joined
+from p2pkv.adapters.worker.options import WorkerOptions
+from p2pkv.adapters.worker.pages import Extent, Pages, StagingBuffer, joined
 from p2pkv.calls.operations.piece_tables import PieceTable
 from p2pkv.calls.tensors.registrar import ArenaRegistrar
 from p2pkv.errors import P2PKVError
@@ -46,7 +46,7 @@ class RegisteredPages:
         cache: Cache,
         groups: Sequence[Pages],
         buffers: Sequence[StagingBuffer],
-        options: Options,
+        options: WorkerOptions,
         *,
         awaits_use: bool = False,
     ) -> None:
