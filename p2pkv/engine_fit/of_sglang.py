@@ -183,7 +183,7 @@ _WRAPPED: list[FitRule] = [
         """hicache_storage_pass_prefix_keys tree_core get_prefix_hash_values(node_id) enable_storage
         pp_size ongoing_write_through write_backup_storage(node_id) buffer_pipeline
         storage_existence_cache request_buffer_backup(node_id) cache_controller
-        sliding_window_size""",
+        sliding_window_size reset()""",
     ),
     Uses(_CONTROLLER, "write_storage(extra_pools=, ...) mem_pool_host prefetch_capacity_limit"),
     Uses(_CONTROLLER, "parse_storage_backend_extra_config"),
@@ -193,7 +193,7 @@ _WRAPPED: list[FitRule] = [
     *(Uses(tree, "get_hash_values(node_id) collect_path_info(end_node_ids)") for tree in _TREES),
     Uses(
         f"{_SRT}.mem_cache.unified_cache.unified_tree_core_interface:TreePathNodeInfo",
-        "node_id parent_id path_start path_end num_children",
+        "node_id path_end",
     ),
     Contains(f"{_SCHEDULER}:Scheduler", ("tree_cache.get_prefix_hash_values(",)),
     Uses(f"{_SRT}.managers.io_struct", "PdRoleSwitchReqInput"),
@@ -251,35 +251,6 @@ _DRAINING: list[FitRule] = [
     Uses(f"{_SRT}.mem_cache.base_prefix_cache:CacheRequestOutcome", "ABORT"),
 ]
 
-# For write-backs, the adapter predicts which pages SGLang will evict from the GPU.
-_LATE_SAVES: list[FitRule] = [
-    Uses(
-        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache",
-        """checkpoint(req=, ...) on_release(req=, ...) reset() supports_swa() supports_mamba()
-        evictable_size() token_to_kv_pool_allocator""",
-    ),
-    Contains(f"{_SRT}.mem_cache.common", ("tree_cache.checkpoint(", "tree_cache.on_release(")),
-    Uses(
-        f"{_PIPELINE}:BufferModePipeline",
-        "flush_pending_writes() backup_pending(node_id) pending_write_queue write_staged_tokens_",
-    ),
-    Contains(
-        f"{_PIPELINE}:BufferModePipeline.flush_pending_writes",
-        ("intent.snapshot", "snapshot.node_id"),
-    ),
-    Contains(
-        f"{_SRT}.mem_cache.unified_radix_cache:UnifiedRadixCache.check_hicache_events",
-        ("self.buffer_pipeline.flush_pending_writes()",),
-    ),
-    Uses(f"{_SCHEDULER}:ScheduleBatch", "reqs forward_mode"),
-    Uses(f"{_SRT}.model_executor.forward_batch_info:ForwardMode", "is_extend()"),
-    Uses(f"{_SCHEDULER}:Req", "finished()"),
-    Uses(f"{_SRT}.runtime_context", "get_memory()"),
-    Uses(f"{_SCHEDULER}:Scheduler", "device_module schedule_stream"),
-    Contains(_SCHEDULER, ("@DynamicGradMode()",)),
-    Contains(_SCHEDULER, ("scheduler.run_event_loop()", "scheduler.release_host_resources()")),
-]
-
 # The adapter infers from these which ranks have the same pages.
 _RANKS: list[FitRule] = [
     Uses(f"{_SRT}.runtime_context", "get_parallel()"),
@@ -309,8 +280,7 @@ _INSPECTED: list[FitRule] = [
     Uses(
         f"{_SCHEDULER}:Req",
         f"""extra_key lora_id multimodal_inputs token_type_ids origin_input_ids last_host_node
-        cached_tokens cached_tokens_device last_node skip_radix_cache_insert
-        {FIELDS_THAT_KEEP_OUT}""",
+        last_node skip_radix_cache_insert {FIELDS_THAT_KEEP_OUT}""",
     ),
     Uses(f"{_SCHEDULER}:Req", "bind_multimodal_cache_namespace", since=(1, 0)),
     Uses(f"{_SCHEDULER}:MultimodalInputs", "mm_items padded_input_ids mrope_positions"),
@@ -375,7 +345,6 @@ RELIED_ON = {
         *_QUEUE,
         *_POSITIONS,
         *_DRAINING,
-        *_LATE_SAVES,
         *_RANKS,
         *_INSPECTED,
         *REQUESTS,

@@ -9,7 +9,7 @@ import pytest
 from seeds import new_seed
 
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes, warning
-from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first, needed_next
+from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first
 
 ROOM = 1000
 
@@ -80,11 +80,6 @@ def test_overtaking_requests_get_the_budget_that_a_long_prompts_hit_does_not_nee
 
 def test_requests_behind_a_miss_are_still_looked_up_only_when_their_turn_is_near():
     assert looked_up([Request(900, is_looked_up=True, found=0), Request(300)]) == [True, False]
-
-
-def test_write_backs_prepare_only_for_the_first_few_of_many_queued_misses():
-    misses = [Request(400, is_looked_up=True, found=0) for _ in range(50)]
-    assert needed_next([Request(7), *misses], ROOM) == 1200
 
 
 def test_high_priority_requests_do_not_wait_for_budget_held_by_a_long_request():

@@ -32,7 +32,6 @@ from sglang_failed_loads import HeldLoads
 from sglang_pages import PAGE, backend, hashes, with_stand_ins
 from vllm_models import tiny
 
-from p2pkv.adapters.exclusive.policy import Policy
 from p2pkv.adapters.sglang.wrapping import precede
 from p2pkv.testing.waiting import wait_for
 
@@ -416,19 +415,6 @@ def shorten_idle_sleep() -> None:
     IdleSleeper.maybe_sleep = lambda sleeper: sleeper.poller.poll(100)
 
 
-def deliver_shutdown_to_first_rank_only() -> None:
-    """Does what SGLang's Rust server does under attention data parallelism."""
-    from sglang.srt.managers.io_struct import ShutdownReq
-    from sglang.srt.managers.scheduler import Scheduler
-    from sglang.srt.runtime_context import get_parallel
-
-    def drop(arguments: Any) -> None:
-        if get_parallel().tp_rank > 0:
-            arguments[1][:] = [each for each in arguments[1] if not isinstance(each, ShutdownReq)]
-
-    precede(Scheduler, "process_input_requests", drop)
-
-
 def link_latents() -> None:
     """Lets the direct linker serve an MLA model on a CPU, as if it had an empty sparse indexer."""
     import torch
@@ -493,16 +479,12 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         shorten_idle_sleep()
     if arguments.get("hicache_storage_backend") == "file":
         os.environ["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"] = str(log.with_name("pages"))
-    if arguments.pop("always_exclusive", False):
-        mock.patch.object(Policy, "is_exclusive", True).start()
     if test := arguments.pop("held_loads", None):
         HeldLoads(test)
     if test := arguments.pop("item_counts", None):
         report(test, adapter_item_counts)
     if test := arguments.pop("patches", None):
         report(test, lambda: patch_scanner.made("sglang"))
-    if arguments.pop("shutdown_on_first_rank", False):
-        deliver_shutdown_to_first_rank_only()
     ranks = arguments.get("pp_size", 1) * arguments.get("tp_size", 1)
     if ranks > 1:  # Otherwise each needs a NUMA node of its own.
         cores = itertools.islice(itertools.cycle(os.sched_getaffinity(0)), ranks)

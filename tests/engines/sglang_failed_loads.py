@@ -52,7 +52,6 @@ class HeldLoads:
         self._held = {load.operation.hash_value[0] for load in loads}
         self._test.send(
             {
-                "is_exclusive": scheduler.p2pkv_engine.late_saves.is_exclusive,
                 "loads": len(loads),
                 "waiting": len(scheduler.waiting_queue),
                 "unheld_tokens": unheld,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import json
 import random
-import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
@@ -53,7 +52,6 @@ COMMON = {
 }
 RANKS = range(2)
 ATTENTION_DP = {"tp_size": len(RANKS), "attn_dp_size": len(RANKS), "hicache_ratio": 1.12}
-WRITE_BACKS = {"always_exclusive": True, "shutdown_on_first_rank": True}
 NO_DRAFT = {}
 MTP = {
     "speculative_algorithm": "EAGLE",
@@ -143,7 +141,7 @@ def start(model, cluster, draft, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def dp(start):
-    engine = start(**ATTENTION_DP, **WRITE_BACKS)
+    engine = start(**ATTENTION_DP)
 
     def has_fingerprints():
         for rank in RANKS:
@@ -246,43 +244,3 @@ def test_dp_ranks_share_the_pages_of_weights_updated_while_one_was_idle(dp, mode
     assert (new != old, loaded) == (True, 0)
     assert dp.serve(prompt, routed_dp_rank=1) == (new, HIT)
     assert dp.call("update_from_disk", path=str(model), flush=True)
-
-
-def assert_every_rank_writes_back(engine, kv, event):
-    def ranks_know_the_nodes_size():
-        for rank in RANKS:
-            engine.serve(text(), routed_dp_rank=rank)
-        return all(re.search(f"DP{rank} .*exclusive caching is", engine.log) for rank in RANKS)
-
-    wait_for(ranks_know_the_nodes_size, "a rank has not heard from the node", 120.0)
-    kv.delete_range("kv:")
-    for rank in RANKS:
-        engine.ask(text(), routed_dp_rank=rank)
-    wait_for(lambda: len(stored(kv)) == len(RANKS) * HIT // PAGE, "the prompts are not saved")
-    engine.call("round_trip")
-    pages = stored(kv)
-    kv.delete_range("kv:")
-    event()
-    assert stored(kv) == pages
-    assert "Traceback" not in engine.log
-
-
-def test_every_dp_rank_writes_back_before_a_sleep_and_a_shutdown(dp, kv):
-    """This stops the shared engine, so no later test may use it."""
-
-    def sleep():
-        for method in ("release_memory_occupation", "resume_memory_occupation"):
-            dp.call("method", name_of_method=method, tags=["kv_cache"])
-
-    assert_every_rank_writes_back(dp, kv, sleep)
-    assert_every_rank_writes_back(dp, kv, lambda: dp.call("stop_scheduler"))
-    assert dp.log.count("a peer honored ShutdownReq") == 1
-
-
-@without_a_draft
-def test_a_backend_attached_at_runtime_writes_back_at_shutdown(start, cluster, kv, draft):
-    config = "hicache_storage_backend_extra_config"
-    engine = start(**ATTENTION_DP, **WRITE_BACKS, hicache_storage_backend="file", **{config: None})
-    engine.call("detach")
-    assert engine.call("attach", extra=as_in_the_manual(cluster)[config])
-    assert_every_rank_writes_back(engine, kv, lambda: engine.call("stop_scheduler"))

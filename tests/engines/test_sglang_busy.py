@@ -10,7 +10,6 @@ import multiprocessing
 import random
 import re
 import shutil
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -25,7 +24,6 @@ from sglang_failed_loads import TOGETHER
 from sglang_pages import PATIENCE
 from test_sglang_engine import LORAS, write_lora
 
-from p2pkv.adapters.sglang.prompt_admission import QUIET_S
 from p2pkv.engine_fit.versions import version_of
 from p2pkv.testing.waiting import wait_for
 
@@ -365,157 +363,25 @@ def test_a_flush_skips_the_saves_that_it_cannot_wait_for(start, cluster):
     wait_for(lambda: engine.serve(FIRST[0]).loaded == TOKENS, "the store stays unused", 120.0)
 
 
-# -- a store as large as the GPU's pool
-
-
-@pytest.mark.parametrize(
-    ("arguments", "late_saves"), [({}, True), ({"tp_size": 2}, True), ({}, False)]
-)
-def test_exclusive_caching_adds_the_stores_capacity_to_the_gpus(
-    etcd, model, tmp_path, arguments, late_saves
-):
-    """The documents fit into the GPU's pool and the node together, and into neither alone."""
-    prompts, found, right = questions(range(11)), [], {}
-    with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:
-        arguments = as_in_the_manual(cluster, late_saves=late_saves) | arguments
-        with closing(Engine(model, tmp_path / "log", **arguments)) as engine:
-            until_it_saves(engine, cluster)
-            for turn in range(5):
-                for prompt in prompts:
-                    ((tokens, hit),) = engine.ask_all([prompt])
-                    assert tokens == right.setdefault(str(prompt), tokens)
-                    found += [hit] * (turn >= 3)
-                    time.sleep(1.5 * QUIET_S)  # A prompt is touched only after that time.
-            assert ("exclusive caching is on" in engine.log) == late_saves
-            for method in ("release_memory_occupation", "resume_memory_occupation"):
-                engine.call("method", name_of_method=method, tags=["kv_cache"])
-            for prompt in prompts[:-5:-1]:
-                assert engine.ask_all([prompt]) == [(right[str(prompt)], TOKENS)]
-            assert "Traceback" not in engine.log
-    share = sum(found) / (len(found) * TOKENS)
-    assert share >= 0.8 if late_saves else share <= 0.3, found
-
-
-@pytest.fixture
-def exclusive(etcd, model, tmp_path):
-    """Yields a node that holds nine documents, and starts an engine whose pool holds eight."""
-
-    def start(**arguments):
-        arguments = as_in_the_manual(cluster) | arguments | {"always_exclusive": True}
-        engine = stack.enter_context(closing(Engine(model, tmp_path / "log", **arguments)))
-        until_it_saves(engine, cluster)
-        with cluster.client() as kv:
-            kv.delete_range("")
-        return engine
-
-    with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(1, etcd=etcd, memory_limit_bytes=9 * TOKENS * 1024))
-        yield cluster, start
-
-
-def save_in_turn(engine, cluster, prompts):
-    for count, prompt in enumerate(prompts, 1):
-        engine.ask_all([prompt])
-        wait_for(lambda n=count: len(stored(cluster)) >= n * TOKENS // PAGE, "no save", 120.0)
-
-
-def test_only_the_pages_that_are_evicted_next_are_written_back(exclusive):
-    """Neither the locks of starting requests nor those of copies bring an eviction closer."""
-    (cluster, start), prompts = exclusive, questions(range(8))
+def test_pages_outlast_a_sleep_and_a_stop(start, cluster):
     engine = start()
-    save_in_turn(engine, cluster, prompts[:6])
-    with cluster.client() as kv:
-        kv.delete_range("")
-    assert [found for _, found in engine.ask_all(prompts[3:6], new_tokens=PAGE)] == [TOKENS] * 3
-    engine.flush()
-    assert len(stored(cluster)) == 3, "only the outputs are saved"
-
-    with cluster.client() as kv:
-        kv.delete_range("")
-        save_in_turn(engine, cluster, prompts[:7])
-        kv.delete_range("")
-    engine.ask_all(prompts[7:])
-    engine.flush()
-    assert len(stored(cluster)) == 2 * TOKENS // PAGE, "only the oldest and the newest are saved"
-    assert engine.ask(prompts[0]).loaded == TOKENS
-
-
-def test_a_write_back_does_not_evict_the_start_of_its_own_prompt(exclusive):
-    (cluster, start), prompts = exclusive, questions(range(9))
-    engine = start()
-    save_in_turn(engine, cluster, prompts[:8])
-    with cluster.client(path="tcp") as kv:  # A reservation would leave free memory behind.
-
-        def figure(name):
-            (node,) = kv.stats().values()
-            return node.figures[name]
-
-        wait_for(lambda: figure("memory_redundant_bytes"), "nothing becomes redundant", 120.0)
-        for number in range(9 * TOKENS // PAGE):  # This evicts the end of the second document.
-            if figure("redundant_evicted_bytes_total") < 5 * PAGE * 1024:
-                kv.put(f"other-{number}", bytes(PAGE * 1024))
-        assert 5 * PAGE * 1024 <= figure("redundant_evicted_bytes_total") < TOKENS * 1024
-    engine.ask_all(prompts[8:])
-    engine.flush()
-    assert engine.ask(prompts[1]).loaded == TOKENS
-
-
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_write_backs_replace_loaded_pages_however_quickly_requests_follow(exclusive, ranks):
-    prompts, found, right = questions(range(13)), [], {}
-    engine = exclusive[1](tp_size=ranks, hicache_ratio=0.5)
-    for prompt in prompts * 3:
-        ((tokens, hit),) = engine.ask_all([prompt])
-        assert tokens == right.setdefault(str(prompt), tokens)
-        found.append(hit)
-    assert sum(found) >= 0.9 * 2 * len(prompts) * TOKENS, found
+    until_it_saves(engine, cluster)
+    right = [tokens for tokens, _ in engine.ask_all(QUEUE)]
+    engine.call("round_trip")
+    for method in ("release_memory_occupation", "resume_memory_occupation"):
+        engine.call("method", name_of_method=method, tags=["kv_cache"])
+    assert found_rightly(engine, QUEUE, right) == [TOKENS] * len(QUEUE)
+    engine.call("stop_scheduler")
+    successor = start()
+    wait_for(lambda: successor.serve(QUEUE[0]) == (right[0], TOKENS), "no hit", 120.0)
     assert "Traceback" not in engine.log
 
 
-@pytest.mark.parametrize("writes_per_day", [0, 1e-6], ids=["fast", "exhausted"])
-def test_a_disk_leaves_exclusive_caching_on(etcd, model, tmp_path, writes_per_day):
-    disk = {"disk_path": str(tmp_path / "disk"), "disk_limit": 256 << 20}
-    disk["disk_writes_per_day"] = writes_per_day
-    prompts, hits, loaded = questions(range(11)), [], []
-    with (
-        Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8, **disk) as cluster,
-        closing(Engine(model, tmp_path / "log", **as_in_the_manual(cluster))) as engine,
-        cluster.client() as kv,
-    ):
-        until_it_saves(engine, cluster)
-        for prompt in prompts * 5:
-            hits.append(engine.ask_all([prompt])[0][1])
-            time.sleep(1.5 * QUIET_S)
-            (node,) = kv.stats().values()
-            loaded.append(node.figures["disk_loaded_bytes_total"])
-        assert "exclusive caching is on" in engine.log
-    assert node.figures["disk_behind"] == bool(writes_per_day)
-    from_disk = (loaded[-1] - loaded[-23]) / 1024
-    assert sum(hits[-22:]) - from_disk >= 0.8 * 22 * TOKENS
-
-
-def test_exclusive_caching_stays_on_and_a_stop_leaves_the_newest_pages(etcd, model, tmp_path):
-    prompts = questions(range(11))
-    with Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8) as cluster:
-        with closing(Engine(model, tmp_path / "log", **as_in_the_manual(cluster))) as engine:
-            until_it_saves(engine, cluster)
-            right = [engine.ask_all([prompt])[0][0] for prompt in prompts]
-            for prompt in prompts * 11:  # Without evidence it would turn off within nine rounds.
-                engine.ask_all([prompt])
-                time.sleep(1.5 * QUIET_S)
-            _, later = engine.log.split("exclusive caching is on")
-            assert "exclusive caching is off" not in later
-            engine.call("round_trip")
-            engine.call("stop_scheduler")
-        with closing(Engine(model, tmp_path / "next", **as_in_the_manual(cluster))) as successor:
-            for prompt, tokens in zip(prompts[:-5:-1], right[:-5:-1], strict=True):
-                assert successor.ask_all([prompt]) == [(tokens, TOKENS)]
+# -- a saturated engine
 
 
 @pytest.mark.parametrize("fault", ["pages_vanish", "node_dies"])
-def test_a_saturated_exclusive_caching_engine_recovers_from_concurrent_load_failures(
-    etcd, model, tmp_path, fault
-):
+def test_a_saturated_engine_recovers_from_concurrent_load_failures(start, cluster, fault):
     known, (scheduler, theirs) = questions(range(11)), multiprocessing.Pipe()
     prompts = known + questions(range(100, 110))
     # The host pool has room for several loads, and SGLang does not give up on them by itself.
@@ -523,14 +389,13 @@ def test_a_saturated_exclusive_caching_engine_recovers_from_concurrent_load_fail
     with ExitStack() as stack:
         thread = ThreadPoolExecutor(1)
         stack.callback(thread.shutdown, wait=False)  # A hung engine would never let it end.
-        cluster = Cluster(1, etcd=etcd, memory_limit_bytes=4096 * 1024 * 9 // 8)
-        (node,) = stack.enter_context(cluster)
-        arguments = as_in_the_manual(cluster) | arguments | {"held_loads": theirs}
-        engine = stack.enter_context(closing(Engine(model, tmp_path / "log", **arguments)))
+        engine, (node,) = start(held_loads=theirs, **arguments), cluster
         until_it_saves(engine, cluster)
-        for prompt in known * 4:
+        before = len(stored(cluster))
+        for prompt in known:
             engine.ask_all([prompt])
-            time.sleep(1.5 * QUIET_S)  # A prompt is touched only after that time.
+        pages = before + len(known) * TOKENS // PAGE
+        wait_for(lambda: len(stored(cluster)) >= pages, "the documents are not saved", 120.0)
 
         scheduler.send("hold the loads")
         answered = thread.submit(engine.ask_all, prompts, new_tokens=40)
@@ -546,7 +411,6 @@ def test_a_saturated_exclusive_caching_engine_recovers_from_concurrent_load_fail
         engine.flush()
         failed, leaks = scheduler.recv()
 
-        assert state["is_exclusive"]
         assert state["unheld_tokens"] < 2 * TOKENS
         assert state["waiting"] > state["loads"] == failed >= TOGETHER
         assert leaks == {}
@@ -607,7 +471,7 @@ def test_the_manual_lists_exactly_the_patches_that_an_engine_gets(start, cluster
     of_the_tests = "Scheduler.event_loop_", "Scheduler.process_input_requests"
     # Whether a request is still referenced depends on timing.
     made = {patch for patch in ours.recv() if not patch.startswith(("Req.", *of_the_tests))}
-    engines = ("the plugin", "the backend", "`buffer_only`", "exclusive caching")
+    engines = ("the plugin", "the backend", "`buffer_only`")
     listed = patch_scanner.listed("sglang", engines)
     assert {patch.replace("LlamaForCausalLM.", "model.") for patch in made} == listed
 

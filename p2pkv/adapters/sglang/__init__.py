@@ -14,10 +14,10 @@ whole prompts, and ``prompt_admission`` asks nodes to write prompts to disk.
 
 ``internals`` wraps the parts of SGLang outside its storage interface. Further modules hook into
 those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefixes again that the
-store may have lost, ``write_backs`` saves pages before the GPU evicts them, ``positions`` verifies
-the prefixes of saves, ``draining`` completes transfers before a flush, and ``launches`` avoids GIL
-contention with the scheduler. ``loading`` is the plugin that SGLang calls before it loads a model.
-README.md lists every patch. Importing this package does not import SGLang.
+store may have lost, ``positions`` verifies the prefixes of saves, ``draining`` completes transfers
+before a flush, and ``launches`` avoids GIL contention with the scheduler. ``loading`` is the plugin
+that SGLang calls before it loads a model. README.md lists every patch. Importing this package does
+not import SGLang.
 """
 
 from __future__ import annotations

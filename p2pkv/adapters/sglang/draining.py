@@ -46,30 +46,23 @@ def releases_gpu_pool(message: Any) -> bool:
     return not tags or "kv_cache" in tags
 
 
-def drain(
-    scheduler: Any,
-    requeue: Callable[[Any], None],
-    suspend: Callable[[bool], None],
-    grace_s: float | None = None,
-) -> None:
+def drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
     """Waits for SGLang's storage transfers to finish, so that a flush can succeed. Never raises.
 
     It does nothing if running requests prevent the flush anyway. ``requeue`` is called for each
     waiting request whose loaded pages are dropped. ``suspend`` disables the backend's transfers
-    after ``grace_s``, and enables them again at the end.
+    after ``DRAIN_GRACE_S``, and enables them again at the end.
     """
     try:
         if scheduler.enable_hierarchical_cache:
-            _drain(scheduler, requeue, suspend, grace_s or DRAIN_GRACE_S)
+            _drain(scheduler, requeue, suspend)
     except Exception as error:
         log.exception("in-flight transfers cannot be drained, so the flush may fail: %r", error)
     finally:
         suspend(False)
 
 
-def _drain(
-    scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None], grace_s: float
-) -> None:
+def _drain(scheduler: Any, requeue: Callable[[Any], None], suspend: Callable[[bool], None]) -> None:
     cache, began = scheduler.tree_cache, time.monotonic()
     # A pipeline stage relays the request only after handling it, so it must not start a poll that
     # involves the next stage.
@@ -81,8 +74,8 @@ def _drain(
         if not _on_all_ranks(cache, waited_s < DRAIN_TIMEOUT_S):
             log.error("transfers are still in flight after %.0f s: retry /flush_cache", waited_s)
             return
-        suspend(waited_s >= grace_s)
-        # The wrappers on the instance would start new lookups and saves.
+        suspend(waited_s >= DRAIN_GRACE_S)
+        # The wrappers on the instance would start new lookups.
         type(cache).check_hicache_events(cache)
         _drop_loaded_pages(scheduler, requeue)
         time.sleep(DRAIN_POLL_S)

@@ -20,7 +20,6 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple, Protocol
 
-from p2pkv.adapters.exclusive.policy import SLEEP_FLUSH_S
 from p2pkv.adapters.fingerprint import checkpoints, companions
 from p2pkv.adapters.fingerprint.loaders import WeightsSource
 from p2pkv.adapters.sglang import draining, hit_length, offloads, own_pages, positions
@@ -29,7 +28,6 @@ from p2pkv.adapters.sglang.launches import Launches
 from p2pkv.adapters.sglang.ranks import HeadShare, Parallelism, common_share
 from p2pkv.adapters.sglang.waiting_queue import WaitingQueue
 from p2pkv.adapters.sglang.wrapping import follow, precede
-from p2pkv.adapters.sglang.write_backs import PageWriteBacks
 from p2pkv.engine_fit.of_sglang import FIELDS_THAT_KEEP_OUT
 
 SCHEDULER_MODULE = "sglang.srt.managers.scheduler"
@@ -318,8 +316,7 @@ class Scheduler:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
-        self.late_saves = PageWriteBacks(scheduler, lambda: self.queue.lacking)
-        self.queue: WaitingQueue = WaitingQueue(scheduler, self.late_saves)
+        self.queue = WaitingQueue(scheduler)
         self.launches = Launches(scheduler)
         self.switches_role = False
         """True while the engine changes its role, for which SGLang clears its storage backend."""
@@ -432,16 +429,10 @@ class Scheduler:
         """
         scheduler, queue = self._scheduler, self.queue
         dispatch, prefetch = scheduler._request_dispatcher, scheduler._prefetch_kvcache
-        is_attached_late = self.is_serving
 
         def dispatch_and_notify(message: Any, *arguments: Any, **keywords: Any) -> Any:
             kind = type(message).__name__
             self.switches_role = kind == SWITCHES_ROLE
-            # Write back first: a sleep counts as a weight update, during which nothing is saved.
-            if draining.releases_gpu_pool(message):
-                self._write_back(observer, SLEEP_FLUSH_S)
-            elif is_attached_late and kind == "ShutdownReq":  # Under Ray, no later hook runs.
-                self._write_back(observer, draining.SHUTDOWN_FLUSH_S)
             if is_update := TOUCHES_WEIGHTS(kind):
                 observer.update_begins(bool(WRITES_WEIGHTS(kind)))
             if queue.is_wanted and draining.flushes(message):
@@ -497,28 +488,6 @@ class Scheduler:
         queue.install()
         self.launches.install()
         positions.correct_save_prefixes(scheduler.tree_cache)
-        at_shutdown = guarded(lambda _: self._write_back_at_shutdown(observer))
-        if is_attached_late:  # It is too late to wrap the event loop.
-            precede(scheduler, "release_host_resources", at_shutdown)
-        else:  # This also works under Ray, which releases nothing.
-            follow(scheduler, "run_event_loop", at_shutdown)
-
-    def _write_back(self, observer: SchedulerObserver, seconds: float) -> None:
-        """Saves the pages that only the GPU has, for at most this long."""
-        if self.late_saves.flush():
-            draining.drain(self._scheduler, self.queue.forget_lookup, observer.suspend, seconds)
-
-    def _write_back_at_shutdown(self, observer: SchedulerObserver) -> None:
-        """Writes back after the event loop has ended, on that loop's stream and in its grad mode.
-
-        SGLang's Rust server sends its shutdown request only to the first attention DP group, and
-        the others learn of it in that group's next step. Writing back on receipt would use up their
-        time.
-        """
-        scheduler = self._scheduler
-        grad_mode = import_module(SCHEDULER_MODULE).DynamicGradMode()
-        with scheduler.device_module.StreamContext(scheduler.schedule_stream), grad_mode:
-            self._write_back(observer, draining.SHUTDOWN_FLUSH_S)
 
 
 def scheduler_on_stack() -> Any:
@@ -642,9 +611,8 @@ class SGLangRequest:
         hashes = [int(item.pad_value) for item in request.multimodal_inputs.mm_items]
         return [] if set(hashes) <= set(request.origin_input_ids) else hashes
 
-    def offer_own_pages(self, *, from_gpu: bool, only_shared: bool) -> list[int]:
-        cache = self._scheduler.tree_cache
-        return own_pages.offer(cache, self._request, from_gpu=from_gpu, only_shared=only_shared)
+    def offer_own_pages(self, *, from_gpu: bool) -> list[int]:
+        return own_pages.offer(self._scheduler.tree_cache, self._request, from_gpu=from_gpu)
 
     def bar_from_caches(self) -> None:
         """Keeps the request's pages out of SGLang's radix cache and out of the store."""

@@ -29,7 +29,6 @@ from p2pkv.adapters.sglang.counters import SGLangCounters
 from p2pkv.adapters.sglang.identity import names, page_hash, side_by_side
 from p2pkv.adapters.sglang.options import BATCH_PAGES
 from p2pkv.adapters.sglang.prompt_admission import RankDiskAdmission
-from p2pkv.adapters.sglang.recent_pages import RecentPages
 from p2pkv.adapters.sglang.touches import RankTouches
 from p2pkv.calls.operations.admission_requests import PromptSpan
 from p2pkv.protocol.wire import Touching, TouchSpan
@@ -142,12 +141,7 @@ class PageLocator:
         )
         self._placer, self._placer_of_retained = placer(cache), placer(cache, overflows=False)
         self.offers = RankDiskAdmission(self._placer.offers)
-        self.toucher = self._placer.toucher
-        self.touches = RankTouches(self.toucher)
-        self.foreign_pages = RecentPages()
-        """Pages at which a lookup's last directory entry was written by another engine."""
-        self.disk_pages = RecentPages()
-        """Pages at which a hit would have ended without a disk."""
+        self.touches = RankTouches(self._placer.toucher)
         self.page_tokens = 1
         """The number of tokens that one page hash covers, in all pools."""
         self._last_hit = ""
@@ -227,9 +221,6 @@ class PageLocator:
 
     def _note_lookup(self, span: PageSpan, search: _SpanSearch) -> tuple[list[bytes], list[Any]]:
         saved_before, each = search.seen_pages(), len(span.pieces)
-        position = self._placer.foreign_blocks(search.searches[0].into) - 1
-        if position in search.positions:
-            self.foreign_pages.add([span.pages[position - search.positions.start]])
         if known := span.pages[:saved_before] or span.ahead:
             self._note_returned(known[-1])
         pieces, keys, outcomes = span.piece_names(), search.keys(self._placer), search.outcomes()
@@ -351,49 +342,33 @@ class PageLocator:
     def keys_to_touch(self, span: PageSpan, own: int) -> list[bytes]:
         """Returns the key of each value, or empty bytes if it is not known to be stored. The engine
         had the first ``own`` pages already."""
-        keys = self.last_keys(span)
+        keys = [last.key if last else b"" for last in self._last_seen(span.piece_names())]
         if all(keys) or span.has_gaps:
             return keys
         (found,) = self._find([span], own=own)
         pairs = zip(found.keys(self._placer), found.outcomes(), strict=True)
         return [key if outcome is True else b"" for key, outcome in pairs]
 
-    def spans_to_touch(
-        self,
-        span: PageSpan,
-        keys: Sequence[bytes],
-        how: Touching = Touching.USED,
-        *,
-        own: int = 0,
-        redundant_from: int | None = None,
-    ) -> list[TouchSpan]:
+    def spans_to_touch(self, span: PageSpan, keys: Sequence[bytes], own: int) -> list[TouchSpan]:
         """Builds the recency update for the pages whose ``keys`` are known.
 
         The first ``own`` pages came from SGLang's cache. They are updated only if stored on this
-        host, so that the node with a system prompt is not contacted for every request. Pages from
-        ``redundant_from`` on are marked as redundant.
+        host, so that the node with a system prompt is not contacted for every request.
         """
         each, spans = len(span.pieces), list[TouchSpan]()
         tails = [hexlify(page_hash(page)) for page in span.pages]
-        needed = len(tails) if redundant_from is None else redundant_from
 
-        def kind(at: int) -> tuple[list[bytes], int, bool, bool]:
+        def kind(at: int) -> tuple[list[bytes], int, bool]:
             heads = [key.removesuffix(tails[at]) for key in keys[at * each : (at + 1) * each]]
-            return list(filter(None, heads)), len(tails[at]), at < own, at < needed
+            return list(filter(None, heads)), len(tails[at]), at < own
 
-        for (heads, length, is_own, is_needed), alike in groupby(range(len(tails)), kind):
+        for (heads, length, is_own), alike in groupby(range(len(tails)), kind):
             if is_own:  # A key's prefix contains the hash tag, which determines its node.
                 heads = list(compress(heads, self._placer.are_local(heads)))
             if heads:
                 joined = b"".join(tails[at] for at in alike)
-                spans.append(
-                    TouchSpan(heads, joined, length, how if is_needed else Touching.REDUNDANT)
-                )
+                spans.append(TouchSpan(heads, joined, length, Touching.USED))
         return spans
-
-    def last_keys(self, span: PageSpan) -> list[bytes]:
-        """Returns the key that each value had last, or empty bytes if that is forgotten."""
-        return [last.key if last else b"" for last in self._last_seen(span.piece_names())]
 
     def last_key(self, span: PageSpan) -> bytes:
         """Returns the last known key of the span's first value, or else its hash-placed key."""

@@ -105,7 +105,6 @@ class PageLookups:
             if not self._disks.prefetch(keys, budget_of_part(within, share)):
                 self._counters.skip(NotLoaded.SLOWER, end - start)
                 return False
-            self._locator.disk_pages.add([pages[start]])
             return True
 
         def look_up(within: float | None) -> Row:

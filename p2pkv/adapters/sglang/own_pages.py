@@ -22,11 +22,10 @@ class _Node(NamedTuple):
     """True if this tree node overlaps the sliding window at the end of the matched prefix."""
 
 
-def offer(cache: Any, request: Any, *, from_gpu: bool, only_shared: bool) -> list[int]:
+def offer(cache: Any, request: Any, *, from_gpu: bool) -> list[int]:
     """Makes SGLang save a request's cached prefix again, from host memory or from the GPU.
 
-    Returns the page count of each radix tree node that it saves. With ``only_shared``, the prefix
-    ends at the last tree node that has several children.
+    Returns the page count of each radix tree node that it saves.
 
     Nothing is saved from host memory while a GPU-to-host copy is in flight, since SGLang treats a
     tree node as present from the start of its copy. Nothing is saved under pipeline parallelism,
@@ -39,15 +38,13 @@ def offer(cache: Any, request: Any, *, from_gpu: bool, only_shared: bool) -> lis
     if not from_gpu and cache.ongoing_write_through:
         return []
     last = request.last_node if from_gpu else request.last_host_node
-    if nodes := _nodes_up_to(cache, last, only_shared):
+    if nodes := _nodes_up_to(cache, last):
         (_offer_from_gpu if from_gpu else _offer_from_host)(cache, nodes)
     return [len(node.pages) for node in nodes]
 
 
-def _nodes_up_to(cache: Any, last: Any, only_shared: bool) -> list[_Node]:
+def _nodes_up_to(cache: Any, last: Any) -> list[_Node]:
     (path,) = cache.tree_core.collect_path_info([last])
-    while only_shared and path and path[-1].num_children < 2:
-        path = path[:-1]
     window = max(1, cache.sliding_window_size or 0)
     return [
         _Node(node.node_id, pages, path[-1].path_end - node.path_end < window)

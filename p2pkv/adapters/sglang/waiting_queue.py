@@ -17,7 +17,6 @@ from p2pkv.adapters import logs
 from p2pkv.adapters.sglang import lookahead
 from p2pkv.adapters.sglang.lookahead import MATCHES_MAX
 from p2pkv.adapters.sglang.wrapping import follow
-from p2pkv.adapters.sglang.write_backs import PageWriteBacks
 
 log = logs.logger("p2pkv.adapters.sglang")
 
@@ -27,8 +26,8 @@ T = TypeVar("T")
 class _Request:
     """Adapts an SGLang request to the ``lookahead.QueuedRequest`` protocol."""
 
-    def __init__(self, request: Any, scheduler: Any, write_backs: PageWriteBacks) -> None:
-        self._request, self._scheduler, self._write_backs = request, scheduler, write_backs
+    def __init__(self, request: Any, scheduler: Any) -> None:
+        self._request, self._scheduler = request, scheduler
         self.lacking = self._length = len(request.origin_input_ids) + len(request.output_ids)
         self.name, self.is_looked_up = request.rid, False
         self._matched_in: int | None = None
@@ -73,12 +72,10 @@ class _Request:
     def note_match(self) -> None:
         self.lacking = self._length - self._request.prefix_len - self._request.host_hit_length
         self._matched_in = self._scheduler.forward_ct
-        self._write_backs.note_match()
 
 
 class WaitingQueue:
-    """Delays lookups, and keeps requests from being admitted before their lookup, or before
-    the write-backs that they must wait for.
+    """Delays lookups, and keeps requests from being admitted before their lookup.
 
     Only the scheduler's thread uses it, and no method raises. After an error, SGLang reverts to
     looking requests up on arrival, and the requests still waiting for a lookup are recomputed. An
@@ -86,12 +83,10 @@ class WaitingQueue:
     diverge and SGLang terminates the engine, as an uncaught exception would have done.
     """
 
-    def __init__(self, scheduler: Any, write_backs: PageWriteBacks) -> None:
-        self._scheduler, self._write_backs = scheduler, write_backs
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
         self.is_wanted = False
         """True while p2pkv is the engine's storage."""
-        self.lacking = 0
-        """The number of tokens that the next requests will add to the GPU's pool."""
         self._works = False
         self._withheld: dict[str, _Request] = {}
         """The waiting requests that are not looked up yet, by their ids."""
@@ -113,8 +108,7 @@ class WaitingQueue:
 
         def may_admit(request: Any, *arguments: Any, **keywords: Any) -> Any:
             name = getattr(request, "rid", None)
-            is_ready = not self._withholds(name) and has_loaded(request, *arguments, **keywords)
-            return is_ready and not self._write_backs.delays_admissions
+            return not self._withholds(name) and has_loaded(request, *arguments, **keywords)
 
         follow(cache, "check_hicache_events", begin_step)
         follow(cache, "reset", lambda _: self._guarded(self._forget_lookups))
@@ -151,7 +145,7 @@ class WaitingQueue:
             # request.
             does_prefill = scheduler.disaggregation_mode.name != "DECODE"
             if does_prefill and self.is_wanted and scheduler.tree_cache.pp_size == 1:
-                waiting = _Request(request, scheduler, self._write_backs)
+                waiting = _Request(request, scheduler)
                 request.p2pkv_waiting = self._withheld[request.rid] = waiting
 
         if self._works:
@@ -189,23 +183,11 @@ class WaitingQueue:
         queued = (getattr(request, "p2pkv_waiting", None) for request in scheduler.waiting_queue)
         queue = [request for request in queued if request]
         room = scheduler.tree_cache.cache_controller.prefetch_capacity_limit
-        # Loads that fill the host pool could start only by evicting what waits for a write-back.
-        room -= min(room // 2, self._write_backs.host_tokens)
         if not all(request.is_looked_up for request in queue):
             if scheduler.enable_priority_scheduling:
                 lookahead.look_up_by_priority(queue, room)
             else:
                 lookahead.look_up_first(queue, room)
-        self.lacking = lookahead.needed_next(queue, room)
-        cache = scheduler.tree_cache
-        # Requests that need no lookup may start in this step too, and each begins a new page.
-        soon = (getattr(each, "p2pkv_waiting", None) for each in self._write_backs.next_requests())
-        for request in filter(None, soon):
-            request.match_once()
-            if request.is_looked_up:
-                self.lacking += cache.page_size
-            elif request.lacking < cache.prefetch_threshold:
-                self.lacking += cache.page_size + request.lacking
         self._withheld = {request.name: request for request in queue if not request.is_looked_up}
 
     def _guarded(self, call: Callable[[], T]) -> T | None:
