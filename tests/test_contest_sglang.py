@@ -17,8 +17,9 @@ from p2pkv.adapters.sglang.host_pool import ADVISED
 from p2pkv.adapters.sglang.options import read
 
 
-def test_the_manuals_first_command_has_what_the_log_advises_and_valid_options():
-    options = manual.first_command()
+def test_the_manuals_hicache_command_has_what_the_log_advises_and_valid_options():
+    page = Path(__file__).parents[1] / "docs/sglang-hicache.md"
+    options = manual.options_in(page.read_text().split("```")[1])
     assert manual.options_in(ADVISED).items() <= options.items()
     assert read(options[manual.BACKEND_CONFIG])[1]
     assert options["enable_hierarchical_cache"] is True

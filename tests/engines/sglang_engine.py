@@ -66,6 +66,7 @@ ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "SGLANG_HOST_IP": "127.0.0.1",
 }
+HICACHE_PAGE = Path(__file__).parents[2] / "docs/sglang-hicache.md"
 PRELOADED = ["sglang.srt.entrypoints.engine", "sglang.srt.models.registry"]
 
 
@@ -79,11 +80,12 @@ def with_p2pkv(cluster: Cluster, zero_copy: bool = True, **options: Any) -> dict
 
 
 def as_in_the_manual(cluster: Cluster, **options: Any) -> dict[str, Any]:
-    """Returns the arguments of the manual's first command, and those that a CPU needs."""
+    """Returns the arguments of the manual's HiCache command, and those that a CPU needs."""
     sys.path.append(str(Path(__file__).parents[2] / "benchmarks"))
-    from lib.contest.busy_sglang.manual import BACKEND_CONFIG, first_command
+    from lib.contest.busy_sglang.manual import BACKEND_CONFIG, options_in
 
-    taught = first_command()
+    taught = options_in(HICACHE_PAGE.read_text().split("```")[1])
+    del taught["model_path"]
     extra = taught[BACKEND_CONFIG] | {"p2pkv": backend(cluster, **options)["p2pkv"]}
     on_a_cpu = {name: HICACHE[name] for name in ("hicache_io_backend", "hicache_mem_layout")}
     return taught | on_a_cpu | {BACKEND_CONFIG: json.dumps(extra)}
