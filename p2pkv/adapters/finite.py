@@ -73,6 +73,13 @@ def deepseek_v4(tokens: int, page_bytes: int) -> PackedFloats:
     return PackedFloats(torch.bfloat16, range(448, 576), 576, tokens, page_bytes)
 
 
+def deepseek_v4_of(page_bytes: int) -> PackedFloats | None:
+    """Returns that format if a page of this size has it."""
+    tokens = page_bytes // 584
+    is_v4 = tokens > 1 and tokens.bit_count() == 1 and page_bytes == -(-tokens * 584 // 576) * 576
+    return deepseek_v4(tokens, page_bytes) if is_v4 else None
+
+
 def can_see(dtype: Any) -> bool:
     """Returns False for integers, which have no NaN or infinity to detect."""
     if isinstance(dtype, PackedFloats):

@@ -305,6 +305,11 @@ class RequestBlocks:
         known = blocks if len(names) == len(blocks) else {name: blocks[name] for name in names}
         return self.runs(group, hashes, known)
 
+    def without_home(self, group: LayerGroup, names: Sequence[int]) -> list[int]:
+        """Returns those of a group's names that were neither found nor saved."""
+        homes = self._locations[group.number].homes(names)
+        return [name for name, home in zip(names, homes, strict=True) if home == NOWHERE]
+
     def run_before(self, hashes: Sequence[bytes], block: int) -> Run | None:
         """Returns a ``Run`` with only block ``block - 1`` of the first group, or None if that
         block's location is unknown."""

@@ -22,15 +22,19 @@ not import SGLang.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
+
+_FOUND_IN = {
+    "P2PKVLinker": "p2pkv.adapters.sglang.linker.linker",
+    "P2PKVStorage": "p2pkv.adapters.sglang.storage",
+}
 
 
 def __getattr__(name: str) -> Any:
-    if name != "P2PKVStorage":
+    if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from p2pkv.adapters.sglang.storage import P2PKVStorage
-
-    return P2PKVStorage
+    return getattr(import_module(_FOUND_IN[name]), name)
 
 
-__all__ = ["P2PKVStorage"]
+__all__ = ["P2PKVLinker", "P2PKVStorage"]

@@ -13,7 +13,7 @@ from p2pkv.adapters.sglang.wrapping import precede
 from p2pkv.errors import ConfigError
 
 CONTROLLER_MODULE = "sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller"
-BACKEND = "P2PKVStorage"
+BACKEND, LINKER = "P2PKVStorage", "P2PKVLinker"
 CREATE_A_BACKEND = (
     "memory.enable_hierarchical_cache",
     "disagg.disaggregation_decode_enable_offload_kvcache",
@@ -23,6 +23,7 @@ CREATE_A_BACKEND = (
 def install(scheduler_class: type) -> None:
     """Patches the classes in a scheduler's process."""
     precede(scheduler_class, "__init__", lambda _: _require_hierarchical_cache())
+    precede(scheduler_class, "__init__", lambda _: _require_linker())
     pass_prefixes()
 
 
@@ -49,6 +50,23 @@ def backend_options(arguments: Mapping[str, Any]) -> str:
     if text.startswith("@"):
         text = Path(text[1:]).read_text()
     return text if BACKEND in text else ""
+
+
+def names_linker(arguments: Mapping[str, Any]) -> bool:
+    return LINKER in str(arguments.get("memory.unified_cache_external_linker_config"))
+
+
+def _require_linker() -> None:
+    """Raises ConfigError if the server arguments name the linker, but nothing would create it."""
+    try:
+        given = internals.server_arguments()
+        is_unused = names_linker(given) and not given["memory.enable_unified_cache_external_linker"]
+    except Exception:  # An engine of an unknown version must still start.
+        return
+    if is_unused:
+        raise ConfigError(
+            f"SGLang would not use {LINKER}: add --enable-unified-cache-external-linker"
+        )
 
 
 def _require_hierarchical_cache() -> None:

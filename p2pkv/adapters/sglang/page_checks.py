@@ -180,13 +180,9 @@ def _buffers_of_deepseek_v4(pool: Any) -> list[_Buffer]:
 
     All layers are checked, since the pool does not tell which are a draft model's.
     """
-    tokens = pool.item_bytes // 584
-    is_v4 = (
-        tokens > 1 and tokens.bit_count() == 1 and pool.item_bytes == -(-tokens * 584 // 576) * 576
-    )
-    if not is_v4 or pool.pool_name not in V4_KEYS:
+    packed = finite.deepseek_v4_of(pool.item_bytes)
+    if packed is None or pool.pool_name not in V4_KEYS:
         return []
-    packed = finite.deepseek_v4(tokens, pool.item_bytes)
     if pool.layout == "layer_first":
         memory = [layer.unsqueeze(1) for layer in pool.kv_buffer]
     else:
