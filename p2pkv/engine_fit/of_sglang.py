@@ -254,7 +254,7 @@ _DRAINING: list[FitRule] = [
 # The adapter infers from these which ranks have the same pages.
 _RANKS: list[FitRule] = [
     Uses(f"{_SRT}.runtime_context", "get_parallel()"),
-    Contains(f"{_SRT}.runtime_context", ('"attn_tp_size"',), since=(1, 0)),
+    Contains(f"{_SRT}.runtime_context", ('"tp_rank"', '"attn_tp_size"'), since=(1, 0)),
     Uses(f"{_SRT}.layers.radix_attention:RadixAttention", "tp_k_head_num"),
     Uses(
         f"{_SRT}.layers.linear:QKVParallelLinear",

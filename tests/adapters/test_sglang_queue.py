@@ -1,4 +1,4 @@
-"""When the requests of SGLang's queue are looked up, and what is said of its host pool."""
+"""When the requests of SGLang's queue are looked up, and what is said of its options."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 from seeds import new_seed
 
+from p2pkv.adapters.sglang import linker_advice
 from p2pkv.adapters.sglang.host_pool import HostPoolSizes, warning
 from p2pkv.adapters.sglang.lookahead import look_up_by_priority, look_up_first
 
@@ -138,3 +139,20 @@ def test_a_misconfigured_host_pool_gets_a_warning_with_the_fix(given, said):
 @pytest.mark.parametrize("given", [pool(0.25), pool(0.37), pool(1.2, context=1 << 20)])
 def test_a_well_sized_host_pool_gets_no_warning(given):
     assert warning(given) == ""
+
+
+SINCE_1_0 = {"parallel.pp_size": 1, "memory.unified_cache_external_linker_config": None}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "applies"),
+    [
+        (SINCE_1_0, True),
+        ({"parallel.pp_size": 1}, False),
+        (SINCE_1_0 | {"parallel.pp_size": 2}, False),
+        (SINCE_1_0 | {"memory.enable_unified_memory": True}, False),
+        (SINCE_1_0 | {"exec.features.enable_prefill_weight_versions": True}, False),
+    ],
+)
+def test_the_linker_is_advised_only_where_it_can_run(arguments, applies):
+    assert linker_advice.applies(arguments) is applies

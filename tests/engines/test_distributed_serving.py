@@ -17,6 +17,7 @@ from clusters import Cluster
 from sglang_engine import Engine, as_in_the_manual, tiny_model_of
 from vllm_models import tensors_of, write_tensors
 
+from p2pkv.adapters.sglang.linker_advice import LINKER_OPTIONS
 from p2pkv.testing import isolation
 from p2pkv.testing.waiting import wait_for
 
@@ -215,6 +216,11 @@ def test_a_decode_engine_offloads_nothing_since_it_cannot_check_the_prefill(dp, 
     log = pair.decode.log
     assert log.count("this decode engine offloads no pages") == 1
     assert "--hicache-host-memory-mode buffer_only" not in log
+
+
+def test_every_engine_but_a_decode_engine_names_the_linker_once(dp, pair):
+    engines = dp, pair.prefill, pair.decode
+    assert [engine.log.count(LINKER_OPTIONS) for engine in engines] == [1, 1, 0]
 
 
 @without_a_draft

@@ -20,7 +20,7 @@ from clusters import Cluster
 from envelopes import MEMORY_BYTES, action, as_json, envelope, flood, release, retain
 from sglang_pages import HEADS, LAYERS, PAGE, TOKENS, WIDTH, backend, hashes
 
-from p2pkv.adapters.sglang import configuration, defaults, hit_length, internals
+from p2pkv.adapters.sglang import configuration, defaults, hit_length, internals, linker_advice
 from p2pkv.engine_fit import Sources, changes
 from p2pkv.engine_fit.of_sglang import REQUESTS
 from p2pkv.engine_fit.versions import folder_of, version_of
@@ -317,6 +317,9 @@ def test_the_arguments_that_the_adapter_reads_exist() -> None:
         "model.load_format",
         "memory.hicache_storage_backend_extra_config",
     }
+    if linker_advice.applies(arguments):
+        assert set(arguments) >= set(linker_advice.RULE_OUT_A_LINKER)
+    assert linker_advice.applies(arguments) == (version_of("sglang") >= (1, 0))
     assert set(internals.FILES_OF_LOADERS) <= set(of_sglang("configs.load_config:LoadFormat"))
     assert internals.version()
 

@@ -24,6 +24,7 @@ from sglang_failed_loads import TOGETHER
 from sglang_pages import PATIENCE
 from test_sglang_engine import LORAS, write_lora
 
+from p2pkv.adapters.sglang.linker_advice import LINKER_OPTIONS
 from p2pkv.engine_fit.versions import version_of
 from p2pkv.testing.waiting import wait_for
 
@@ -222,6 +223,7 @@ def test_a_pipeline_parallel_engine_serves_a_long_queue_and_loads_hits(start, cl
     found_rightly(engine, FIRST, right)
     assert any(found_rightly(engine, FIRST, right))
     assert found_rightly(engine, FIRST[:1], right[:1]) == [TOKENS]
+    assert LINKER_OPTIONS not in engine.log
 
 
 def with_one_head(model: Path, folder: Path) -> Path:
@@ -486,3 +488,10 @@ def test_the_manuals_command_places_pages_by_host_and_copies_none(start, cluster
     until_it_saves(engine, cluster)
     assert "/direct" in engine.log
     assert "placed by hash" not in engine.log
+
+
+def test_two_ranks_name_the_linker_once_if_sglang_can_load_it(start, cluster):
+    engine = start(tp_size=2)
+    until_it_saves(engine, cluster)
+    engine.serve(FIRST[0])
+    assert engine.log.count(LINKER_OPTIONS) == (version_of("sglang") >= (1, 0))

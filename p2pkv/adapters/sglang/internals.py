@@ -154,6 +154,12 @@ def ranks_per_host(arguments: Mapping[str, Any]) -> int:
     return max(1, int(arguments["parallel.tp_size"] // hosts_of_stage))
 
 
+def is_first_rank() -> bool:
+    """Returns True for one rank of a pipeline stage. A backend's own ``tp_rank`` does not tell,
+    since it restarts from 0 in each attention DP group."""
+    return bool(import_module("sglang.srt.runtime_context").get_parallel().tp_rank == 0)
+
+
 def parallelism(arguments: Mapping[str, Any], models: Sequence[Model]) -> Parallelism:
     """Determines which ranks hold identical pages. If ``models`` is empty, all ranks are assumed to
     have different KV heads."""
