@@ -11,7 +11,7 @@ LINKER_OPTIONS = (
     """'{"linker": "P2PKVLinker", "linker_module_path": "p2pkv.adapters.sglang"}'"""
 )
 ADVICE = (
-    "p2pkv's direct linker needs no host pool, and gets more hits when memory is tight. To use it, "
+    "the direct linker needs no host pool, and gets more hits when memory is tight. To use it, "
     f"replace the HiCache options with {LINKER_OPTIONS}"
 )
 NAMES_A_LINKER = "memory.unified_cache_external_linker_config"
