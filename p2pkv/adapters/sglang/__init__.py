@@ -1,23 +1,23 @@
-"""The p2pkv storage backend for SGLang's HiCache.
+"""p2pkv's adapters for SGLang, which calls a KV cache block a *page*. See docs/sglang.md.
 
-Configure SGLang to load ``P2PKVStorage``:
+``P2PKVLinker``, in ``linker``, copies pages directly between the GPU and the store.
+``P2PKVStorage``, in ``storage``, is a storage backend for SGLang's HiCache, for the engines that
+accept no linker.
 
-    --hicache-storage-backend dynamic
-    --hicache-storage-backend-extra-config '{"backend_name": "p2pkv",
-        "module_path": "p2pkv.adapters.sglang", "class_name": "P2PKVStorage"}'
+Both use ``engine``, which tracks the weights, and ``ranks``, which finds the ranks with equal
+pages. ``requests`` and ``media`` add per-request inputs to the page hashes. ``internals`` wraps the
+parts of SGLang outside its interfaces, and ``loading`` is the plugin that SGLang calls before it
+loads a model.
 
-SGLang calls a KV cache block a *page*. The modules ``identity`` and ``ranks`` build the page keys,
-``pages`` locates pages in host memory, and ``engine`` tracks the weights. ``lookups`` finds hits,
-``locator`` tracks which hosts hold the pages, and ``page_checks`` detects NaNs. ``requests`` and
-``media`` add per-request inputs to the page hashes. ``eviction_order`` sends recency updates for
-whole prompts, and ``prompt_admission`` asks nodes to write prompts to disk.
+The rest belongs to the backend. ``identity`` builds its keys, and ``pages`` locates pages in host
+memory. ``lookups`` finds hits, ``locator`` tracks which hosts hold the pages, and ``page_checks``
+detects NaNs. ``eviction_order`` sends recency updates for whole prompts, and ``prompt_admission``
+asks nodes to write prompts to disk. ``waiting_queue`` schedules the lookups, ``own_pages`` saves
+prefixes again that the store may have lost, ``positions`` verifies the prefixes of saves,
+``draining`` completes transfers before a flush, and ``launches`` avoids GIL contention with the
+scheduler.
 
-``internals`` wraps the parts of SGLang outside its storage interface. Further modules hook into
-those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefixes again that the
-store may have lost, ``positions`` verifies the prefixes of saves, ``draining`` completes transfers
-before a flush, and ``launches`` avoids GIL contention with the scheduler. ``loading`` is the plugin
-that SGLang calls before it loads a model. README.md lists every patch. Importing this package does
-not import SGLang.
+README.md lists every patch. Importing this package does not import SGLang.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.exclusive.policy import Hit, Policy
 from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.exclusive.reporting import NOT_BY_HOST, TURNED_OFF, StateReporter
+from p2pkv.adapters.hints.retention import Retention
 from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.toucher import spans_of
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
@@ -72,6 +73,7 @@ class Leader:
         self.policy = Policy(pool_tokens, self._page, why)
         self.policy.capacity = lambda: self.toucher.capacity
         self._reporter = StateReporter(log, cache.usage, tally.count_state)
+        self.retention = Retention(cache)
         self._pool_tokens, self._jobs = pool_tokens, itertools.count(1)
 
     def rename(self, keys: SequenceKeys) -> None:
@@ -82,6 +84,10 @@ class Leader:
         """Notes that SGLang's cache was cleared, or that its pages have other keys."""
         self._lookups.forget_all(())
         self.policy.reset()
+
+    def close(self) -> None:
+        self.holder.mailbox.close()
+        self.retention.close()
 
     def begin_step(self) -> None:
         self._lookups.end_step()
@@ -299,6 +305,8 @@ class Leader:
             self.policy.write_back_failed()
         if blocks is None or has_failed:
             return
+        tokens = len(hashes) * self._page
+        self.retention.apply(save.hints, partial(blocks.keys_of_hit, hashes, tokens))
         self._lookups.written.add(hashes[save.pages.start :] if save.is_write_back else hashes[-1:])
         is_stored = save.is_write_back or not conversation.is_dirty
         if not is_stored and save.pages:
@@ -312,7 +320,7 @@ class Leader:
         if save.pages and blocks.wants_offers:
             ends = [end * self._page for end in save.checkpoints]
             blocks.offer(
-                hashes, len(hashes) * self._page, ends, save.is_write_back or save.lead.has_returned
+                hashes, tokens, ends, save.is_write_back or save.lead.has_returned
             )
 
 

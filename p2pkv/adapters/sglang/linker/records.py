@@ -103,6 +103,8 @@ class Save:
     """On the leader, those of the ``pages`` that a save other than a write-back stores."""
     lead: Lead = field(default_factory=Lead)
     """On the leader, the record of the request whose pages have just entered the tree."""
+    hints: Any = None
+    """The ``kv_hints`` of a request that has finished, which apply once its pages are stored."""
     recall: int = 0
     """The number of the recall that waits for it."""
     names: list[list[int]] = field(default_factory=list)

@@ -255,7 +255,7 @@ class Steps:
             self._lead(partial(Leader.load_failed, tracked=tracked), None)
             return
         tracked.loaded = pages
-        is_exclusive = self.saving.mode.is_exclusive and self._saves
+        is_exclusive = self._defers(tracked.request) and self._saves
         note = partial(Leader.loaded, tracked=tracked, pages=pages, is_exclusive=is_exclusive)
         blocks = self._lead(note, None)
         if is_exclusive and (added := self._add_conversation(tracked)):
@@ -280,17 +280,22 @@ class Steps:
         conversation, outdated = added
         place = partial(Leader.place, tracked=tracked, conversation=conversation, outdated=outdated)
         new, end = self._lead(place, list[int]()), len(conversation.hashes)
-        pages = range(end if mode.has_disk or not mode.is_exclusive else 0)
+        pages = range(end if mode.has_disk or not self._defers(request) else 0)
         if pages or not self._parts.layers.plain:
             new = new if pages else []
-            self.saving.queue(Save(conversation, pages, [end], False, new, tracked.lead))
+            hints = request.kv_hints if request.finished() else None
+            self.saving.queue(Save(conversation, pages, [end], False, new, tracked.lead, hints))
+
+    def _defers(self, request: Any) -> bool:
+        """Returns True if a request's pages are left to a write-back. A hint may pin them."""
+        return self.saving.mode.is_exclusive and request.kv_hints is None
 
     def _add_conversation(self, tracked: Tracked) -> tuple[Conversation, list[int]] | None:
         request, tree = tracked.request, self._tree
         if not (self._saves and (path := tree.path_to(request.last_node))):
             return None
         hashes = tree.hashes_on(path)
-        tracked.is_dirty |= self.saving.mode.is_exclusive
+        tracked.is_dirty |= self._defers(request)
         anchor = min(
             len(hashes), max(0, len(request.origin_input_ids) - TEMPLATE_TOKENS) // tree.page
         )
