@@ -22,7 +22,7 @@ _LOADS: list[FitRule] = [
     Implements(
         f"{_LINKER}:UnifiedCacheLinker",
         by="p2pkv.adapters.sglang.linker.linker:P2PKVLinker",
-        own="figures steps",
+        own="figures",
     ),
     Uses(_LINKER, "LayerWiseLoadCounter(num_layers)"),
     Uses(f"{_LINKER}:TransferReady", "synchronize()"),

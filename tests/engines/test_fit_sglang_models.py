@@ -21,7 +21,10 @@ from sglang_families import HIDDEN, PAGES, Family, srt
 from sglang_pages import backend, hashes
 
 from p2pkv.adapters.sglang import internals
+from p2pkv.adapters.sglang.linker.memory import memory_of
 from p2pkv.adapters.sglang.page_checks import PageCheck
+from p2pkv.engine_fit.versions import version_of
+from p2pkv.errors import ConfigError
 
 pytestmark = [
     pytest.mark.usefixtures("importable", "process_group", "one_thread"),
@@ -381,3 +384,49 @@ def test_a_nan_in_the_packed_keys_of_deepseek_v4_is_found(layout):
         check, indices = PageCheck(pool, None), torch.arange(2 * pool.page_size)
         copies = [pool.get_data_page(at, flat=True) for at in (0, pool.page_size)]
         assert check.of_pool(indices, [0, 1]) == check.of_copies(copies, [0, 1]) == [True, False]
+
+
+# -- the linker
+
+NOT_LINKED = {"MiniMax M3", "Qwen3.8-Flash-Next"}
+needs_linker = pytest.mark.skipif((version_of("sglang") or ()) < (1, 0), reason="it has no linkers")
+
+
+def linked_memory(family, ranks):
+    """Returns the linker's view of each rank's pools."""
+    with engine_of(family, ranks), as_rank(0):
+        requests, allocator = family.pool(family)
+        kinds = srt("mem_cache.unified_cache.component_type:ComponentType")
+        components = {kinds.FULL}
+        if isinstance(allocator, srt(f"mem_cache.{build.WINDOW_ALLOCATOR}")):
+            components.add(kinds.SWA)
+        if isinstance(requests, srt("mem_cache.memory_pool:HybridReqToTokenPool")):
+            components.add(kinds.MAMBA)
+        parameters = srt("mem_cache.cache_init_params:CacheInitParams")(
+            disable=False,
+            req_to_token_pool=requests,
+            token_to_kv_pool_allocator=allocator,
+            page_size=family.page,
+        )
+        parallelism = parallelism_of(family.attention and family.attention(family))
+        return [memory_of(parameters, components, parallelism, n, ranks) for n in range(ranks)]
+
+
+@needs_linker
+@pytest.mark.parametrize("name", FAMILIES)
+def test_the_linker_saves_the_documented_bytes_of_a_family_or_names_the_backend(name):
+    family = FAMILIES[name]
+    if name in NOT_LINKED:
+        with pytest.raises(ConfigError, match="storage backend instead"):
+            linked_memory(family, 1)
+        return
+    expected = documented(name, "SGLang")
+    if name == "GLM-5.2":  # With a linker, SGLang gives every layer an indexer's buffer.
+        family, expected = replace(family, more=DSA), "60.0 KiB"
+    for ranks in (1, 8):
+        memories = linked_memory(family, ranks)
+        token = sum(memory.saved_page_bytes for memory in memories)
+        whole = sum(g.pages.block_bytes for memory in memories for g in memory.groups if g.writer)
+        size = size_cell(token / family.page, (whole - token) * family.repeats)
+        assert size == expected
+        assert (memories[0].groups[0].check is None) == (name == "DeepSeek V4.1 Flash")

@@ -257,6 +257,9 @@ class FakeTorchGpu:
         if name in _VIEWS:
             original = vars(torch.Tensor)["__torch_function__"].__func__
             return original(self._tensor_class, call, types, args, kwargs)
+        if name == "tolist":
+            self._current.stream.synchronize()
+            return self.contents(args[0]).tolist()
         if name == "copy_":
             self._copy(*args, **kwargs)
         elif name in _KERNELS:

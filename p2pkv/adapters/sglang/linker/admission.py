@@ -52,7 +52,7 @@ def tracked_of(request: Any) -> Tracked:
     return tracked
 
 
-class Admission:
+class QueueAdmission:
     def __init__(self, scheduler: Any, tree: Tree, layers: LayerGroups) -> None:
         self._scheduler, self._tree, self._layers = scheduler, tree, layers
         admission = import_module("sglang.srt.managers.scheduler_components.prefill_admission")

@@ -13,7 +13,7 @@ from p2pkv.adapters.sglang.linker.conversations import Conversations
 from p2pkv.adapters.sglang.linker.records import Recalled
 
 
-class Holder:
+class RecallServer:
     """``is_paused`` and ``wake`` are called on the mailbox's thread. The latter ends the sleep of
     an idle scheduler."""
 

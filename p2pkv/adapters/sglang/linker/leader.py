@@ -29,9 +29,9 @@ from p2pkv.adapters.placement.placer import Placer
 from p2pkv.adapters.placement.toucher import spans_of
 from p2pkv.adapters.reasons import NotLoaded, NotSaved
 from p2pkv.adapters.sglang.linker.conversations import Conversation
-from p2pkv.adapters.sglang.linker.holding import Holder
+from p2pkv.adapters.sglang.linker.holding import RecallServer
 from p2pkv.adapters.sglang.linker.options import LinkerOptions
-from p2pkv.adapters.sglang.linker.records import Save, Tracked, Verdict
+from p2pkv.adapters.sglang.linker.records import LoadVerdict, Save, Tracked
 from p2pkv.protocol.wire import Touching, TouchSpan
 
 log = logs.logger(LOG)
@@ -59,7 +59,7 @@ class Leader:
         self,
         cache: Cache,
         placer: Placer,
-        holder: Holder,
+        holder: RecallServer,
         options: LinkerOptions,
         tally: Tally,
         layers: LayerGroups,
@@ -98,7 +98,7 @@ class Leader:
 
     # -- a waiting request
 
-    def verdict(self, tracked: Tracked, own: int) -> Verdict | None:
+    def verdict(self, tracked: Tracked, own: int) -> LoadVerdict | None:
         """Returns None while the request must wait for its lookup or a recall. SGLang's cache has
         ``own`` of its tokens."""
         lead, now, pace = tracked.lead, clock.monotonic(), self._cache.pace
@@ -128,7 +128,7 @@ class Leader:
         # SGLang keeps one checkpoint of a prefill. That at the prompt's end serves the next turn.
         if fork - max(found.tokens, own) // self._page <= len(hashes) - fork:
             fork = 0
-        return Verdict(self._load_of(found, pages) if pages else None, pages, fork)
+        return LoadVerdict(self._load_of(found, pages) if pages else None, pages, fork)
 
     def _worth(self, found: Found, own: int, now: int) -> int:
         """Returns the end of the tokens that load faster than they are computed."""
@@ -319,9 +319,7 @@ class Leader:
             )
         if save.pages and blocks.wants_offers:
             ends = [end * self._page for end in save.checkpoints]
-            blocks.offer(
-                hashes, tokens, ends, save.is_write_back or save.lead.has_returned
-            )
+            blocks.offer(hashes, tokens, ends, save.is_write_back or save.lead.has_returned)
 
 
 def _runs(

@@ -18,12 +18,12 @@ from p2pkv.adapters.sglang.engine import Engine, EngineState
 from p2pkv.adapters.sglang.identity import PAGE_TOKENS_MIN, SMALL_PAGES
 from p2pkv.adapters.sglang.linker import memory, patches
 from p2pkv.adapters.sglang.linker.copies import Copies
-from p2pkv.adapters.sglang.linker.holding import Holder
+from p2pkv.adapters.sglang.linker.holding import RecallServer
 from p2pkv.adapters.sglang.linker.leader import Leader, placer_of
 from p2pkv.adapters.sglang.linker.naming import fingerprint_of
 from p2pkv.adapters.sglang.linker.options import LinkerOptions
 from p2pkv.adapters.sglang.linker.ranks import Ranks
-from p2pkv.adapters.sglang.linker.steps import Parts, Steps
+from p2pkv.adapters.sglang.linker.steps import LinkerParts, Steps
 from p2pkv.adapters.sglang.linker.tree import Tree
 from p2pkv.engine_fit import versions as engine_versions
 from p2pkv.errors import ConfigError
@@ -112,13 +112,13 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if ranks.own == 0:
             self._leader = self._new_leader(tree.sizes[0], sum(page_bytes))
         parts = scheduler, self._engine, self._cache, ranks, tree, layers, self._copies
-        self.steps = Steps(Parts(*parts, self._tally, self._leader, self._rename))
+        self.steps = Steps(LinkerParts(*parts, self._tally, self._leader, self._rename))
 
     def _new_leader(self, pool_tokens: int, page_bytes: int) -> Leader:
         cache, options, tally, scheduler = self._cache, self._options, self._tally, self._scheduler
         placer = placer_of(cache, options, tally)
         placer.toucher.cache_bytes = pool_tokens // self._page * page_bytes
-        holder = Holder(
+        holder = RecallServer(
             cache,
             placer.toucher.engine,
             tally,

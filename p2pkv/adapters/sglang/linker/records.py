@@ -14,7 +14,7 @@ from p2pkv.adapters.sglang.linker.conversations import Conversation
 
 
 @dataclass(eq=False)
-class Lead:
+class LeaderRecord:
     """The part of a request's record that only the leader has, and writes."""
 
     lookups: RequestLookups = field(default_factory=RequestLookups)
@@ -53,10 +53,10 @@ class Tracked:
     has_started: bool = False
     is_dirty: bool = False
     """True if some of its pages are left to a write-back."""
-    lead: Lead = field(default_factory=Lead)
+    lead: LeaderRecord = field(default_factory=LeaderRecord)
 
 
-class Verdict(NamedTuple):
+class LoadVerdict(NamedTuple):
     """The leader's decision about a request whose lookup has ended."""
 
     load: Transfer | None = None
@@ -81,7 +81,7 @@ class Recalled(NamedTuple):
     number: int
 
 
-class Report(NamedTuple):
+class RankReport(NamedTuple):
     """What a rank has learned since the last step."""
 
     state: EngineState | None = None
@@ -101,7 +101,7 @@ class Save:
     is_write_back: bool
     new: list[int] = field(default_factory=list)
     """On the leader, those of the ``pages`` that a save other than a write-back stores."""
-    lead: Lead = field(default_factory=Lead)
+    lead: LeaderRecord = field(default_factory=LeaderRecord)
     """On the leader, the record of the request whose pages have just entered the tree."""
     hints: Any = None
     """The ``kv_hints`` of a request that has finished, which apply once its pages are stored."""

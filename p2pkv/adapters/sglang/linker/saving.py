@@ -43,7 +43,7 @@ class _Running:
     has_failed: bool = False
 
 
-class Saving:
+class TreeSaver:
     """All ranks make the same calls. ``ended`` gets each save, and whether it has failed."""
 
     def __init__(

@@ -20,13 +20,13 @@ from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
 from p2pkv.adapters.keys import Fingerprint
 from p2pkv.adapters.sglang.engine import Engine, EngineState
-from p2pkv.adapters.sglang.linker.admission import LOADS_MAX, Admission, Candidate, tracked_of
+from p2pkv.adapters.sglang.linker.admission import LOADS_MAX, Candidate, QueueAdmission, tracked_of
 from p2pkv.adapters.sglang.linker.conversations import Conversation
 from p2pkv.adapters.sglang.linker.copies import Copies
 from p2pkv.adapters.sglang.linker.leader import Leader
 from p2pkv.adapters.sglang.linker.ranks import Ranks
-from p2pkv.adapters.sglang.linker.records import Mode, Report, Save, Tracked, Verdict
-from p2pkv.adapters.sglang.linker.saving import Saving
+from p2pkv.adapters.sglang.linker.records import LoadVerdict, Mode, RankReport, Save, Tracked
+from p2pkv.adapters.sglang.linker.saving import TreeSaver
 from p2pkv.adapters.sglang.linker.tree import Slots, Tree
 
 log = logs.logger(LOG)
@@ -39,7 +39,7 @@ TEMPLATE_TOKENS = 16
 """A chat template may replace this many of a prompt's last tokens in the next turn."""
 
 
-class Parts(NamedTuple):
+class LinkerParts(NamedTuple):
     scheduler: Any
     engine: Engine
     cache: Cache
@@ -55,17 +55,17 @@ class Parts(NamedTuple):
 
 
 class Steps:
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: LinkerParts) -> None:
         self._parts, self._tree, self._ranks = parts, parts.tree, parts.ranks
         self._linked = parts.tree.cache.linker
         self._begin_load = type(self._linked).prefetch
-        self.admission = Admission(parts.scheduler, parts.tree, parts.layers)
-        self.saving = Saving(parts.tree, parts.ranks.count, parts.tally, self._save_ended)
+        self.admission = QueueAdmission(parts.scheduler, parts.tree, parts.layers)
+        self.saving = TreeSaver(parts.tree, parts.ranks.count, parts.tally, self._save_ended)
         self._states = [EngineState(None, loads=False, saves=False)] * parts.ranks.count
         self._fingerprint: Fingerprint | None = None
         self._loads = self._saves = False
         self._candidates: list[Candidate] = []
-        self.offer: tuple[Any, Verdict] | None = None
+        self.offer: tuple[Any, LoadVerdict] | None = None
         """The request whose load SGLang is beginning."""
 
     def _lead(self, decide: Callable[[Leader], T], otherwise: T) -> T:
@@ -120,14 +120,14 @@ class Steps:
             pairs = zip(reports, self._states, strict=True)
             self._follow([(report and report.state) or old for report, old in pairs])
 
-    def _report(self, serves: bool) -> Report | None:
+    def _report(self, serves: bool) -> RankReport | None:
         state, done = self._parts.engine.state, self._parts.copies.take_done()
-        report = Report(None if state == self._states[self._ranks.own] else state, done)
+        report = RankReport(None if state == self._states[self._ranks.own] else state, done)
         if self._fingerprint:
             report = self._lead(partial(self._add_news, report, serves), report)
         return report if any(report) else None
 
-    def _add_news(self, report: Report, serves: bool, leader: Leader) -> Report:
+    def _add_news(self, report: RankReport, serves: bool, leader: Leader) -> RankReport:
         leader.begin_step()
         now, saving = clock.monotonic(), self.saving
         if is_stalled := saving.is_slow(self._parts.cache.pace.measured_s, now):
@@ -165,7 +165,7 @@ class Steps:
         if saving.conversations.are_any_dirty or saving.has_locks:
             saving.make_room(admission.wanted(candidates))
         asking = [each.tracked for each in candidates if self._needs_lookup(each.tracked)]
-        verdicts: dict[Tracked, Verdict | None] = {}
+        verdicts: dict[Tracked, LoadVerdict | None] = {}
         if asking or saving.unplanned:
             decided, plans = self._ranks.from_leader(partial(self._decide, asking))
             verdicts = dict(zip(asking, decided, strict=True))
@@ -181,22 +181,24 @@ class Steps:
 
     def _decide(
         self, asking: Sequence[Tracked]
-    ) -> tuple[list[Verdict | None], list[list[Transfer]]]:
+    ) -> tuple[list[LoadVerdict | None], list[list[Transfer]]]:
         plans = self._plans()
         return list(map(self._verdict, asking)), plans
 
-    def _verdict(self, tracked: Tracked) -> Verdict | None:
-        without_store: Verdict | None = Verdict()
+    def _verdict(self, tracked: Tracked) -> LoadVerdict | None:
+        without_store: LoadVerdict | None = LoadVerdict()
         decide = partial(Leader.verdict, tracked=tracked, own=tracked.request.prefix_len)
         return self._lead(decide, without_store)
 
-    def _apply(self, candidates: list[Candidate], verdicts: dict[Tracked, Verdict | None]) -> None:
+    def _apply(
+        self, candidates: list[Candidate], verdicts: dict[Tracked, LoadVerdict | None]
+    ) -> None:
         """Starts the loads that have room, and allows the requests that need none."""
         free, saving = self._tree.free(), self.saving
         awaits_room = any(saving.freeing) and not saving.mode.is_stalled
         is_any_held = saving.has_locks or bool(self._linked.prefetches)
         for tracked, fits, total in candidates:
-            verdict = verdicts.get(tracked, Verdict())
+            verdict = verdicts.get(tracked, LoadVerdict())
             has_room = not awaits_room or all(a <= b for a, b in zip(total, free, strict=True))
             if (
                 verdict is None
@@ -211,10 +213,10 @@ class Steps:
                 tracked.fork = verdict.fork or tracked.fork
                 self.admission.allow(tracked.request)
 
-    def _keeps_hit(self, verdict: Verdict) -> bool:
+    def _keeps_hit(self, verdict: LoadVerdict) -> bool:
         return bool(verdict.load) and not self._parts.scheduler.enable_priority_preemption
 
-    def _awaits_load(self, tracked: Tracked, verdict: Verdict, is_any_held: bool) -> bool:
+    def _awaits_load(self, tracked: Tracked, verdict: LoadVerdict, is_any_held: bool) -> bool:
         """Has SGLang allocate the slots of a hit. Returns False if the request goes without."""
         if not self.admission.can_load(len(verdict.pages)):
             return is_any_held or self.admission.is_running
