@@ -35,8 +35,10 @@ It also has two other stores that engines share, which run only if --arms names 
 (vLLM's own), and mooncake, which needs root and `scripts/test-engines --install busy-contest`.
 
 The round sglang also runs alone, and does the same for the newest supported SGLang. Its arms are
-hicache (no store), its variants hicache_lpm and hicache_write_back, p2pkv with the options of the
-manual's first command, and mooncake. All have the same host memory. --quick runs hicache and p2pkv.
+hicache (no store), its variants hicache_lpm and hicache_write_back, p2pkv (the linker) and
+p2pkv_hicache (the backend) with the manual's options, mooncake, and ideal (one engine with all the
+memory). All have the same memory. --quick runs hicache and p2pkv. --workloads lasting selects the
+conversations in tight memory, for three kinds of model, with the arms that their targets need.
 
     scripts/test-engines --install sglang-contest
     .venv-engines/layers/sglang-contest/bin/python benchmarks/engines.py --quick --rounds sglang
@@ -70,6 +72,7 @@ from lib.contest.busy import running as busy_running
 from lib.contest.busy import workloads as busy_workloads
 from lib.contest.busy_sglang import manual
 from lib.contest.busy_sglang import running as sglang_running
+from lib.contest.busy_sglang import targets as sglang_targets
 from lib.contest.busy_sglang import workloads as sglang_workloads
 from lib.contest.gpu import engines as gpu_engines
 from lib.contest.gpu import report as gpu_report
@@ -94,7 +97,7 @@ ARMS_BY_ROUND[gpu.NAME] = gpu_engines.ARMS
 ALL_ARMS = list(dict.fromkeys(chain(ARMS, *ARMS_BY_ROUND.values())))
 ALL_ROUNDS = [*ROUNDS, first_token.NAME, tight_memory.NAME, *BUSY_ROUNDS, gpu.NAME]
 ALL_WORKLOADS = [*WORKLOADS, *busy_workloads.WORKLOADS, *sglang_workloads.WORKLOADS]
-ALL_WORKLOADS += gpu_running.WORKLOADS
+ALL_WORKLOADS += [*gpu_running.WORKLOADS, *sglang_workloads.GROUPS]
 GPU_SLOWDOWN_MIN, GPU_SLOWDOWN_MAX = 0.2, 10
 """Beyond these, the timers of the engines and stores would decide the results."""
 
@@ -138,7 +141,7 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
         metavar="A,B",
         help=f"any of {', '.join(WORKLOADS)} for tight_memory, of "
         f"{', '.join(busy_workloads.WORKLOADS)} for busy, of "
-        f"{', '.join(sglang_workloads.WORKLOADS)} for sglang, and of "
+        f"{', '.join([*sglang_workloads.WORKLOADS, *sglang_workloads.GROUPS])} for sglang, and of "
         f"{', '.join(gpu_running.WORKLOADS)} for gpu (default: all; with --quick, no variant of "
         "turns in busy and sglang)",
     )
@@ -208,6 +211,9 @@ def arguments(words: Sequence[str]) -> argparse.Namespace:
     known_workloads = plan.WORKLOADS if plan else WORKLOADS
     usual_workloads = plan.QUICK_WORKLOADS if options.busy_round and options.quick else None
     options.workloads = options.workloads or list(usual_workloads or known_workloads)
+    if options.busy_round == busy_sglang.NAME:
+        groups = (sglang_workloads.GROUPS.get(name, [name]) for name in options.workloads)
+        options.workloads = list(dict.fromkeys(chain(*groups)))
     if foreign := [name for name in options.workloads if name not in known_workloads]:
         parser.error(f"--workloads: {foreign[0]} is no part of {', '.join(options.rounds)}")
     if options.pairs is not None and (options.pairs < 1 or not plan):
@@ -263,13 +269,12 @@ def timed_rows(
 
 def run_busy(options: argparse.Namespace, folder: Path, say: Say) -> dict[str, Any]:
     """Runs the round busy or sglang, and prints its tables. Returns its part of the JSON."""
-    arms, layout, rows_of = options.busy_arms, busy_report.BUSY, busy_running.rows_of
+    runs_of, layout, rows_of = busy_workloads.runs, busy_report.BUSY, busy_running.rows_of
     if options.busy_round == busy_sglang.NAME:
-        arms = arms or (sglang_workloads.QUICK_ARMS if options.quick else sglang_workloads.ARMS)
-        layout = sglang_workloads.LAYOUT
+        runs_of = partial(sglang_workloads.runs, is_quick=options.quick)
+        layout = sglang_targets.LAYOUT
         rows_of = partial(sglang_running.rows_of, options.sglang_options)
-    plan = BUSY_ROUNDS[options.busy_round]
-    runs = plan.runs(options.workloads, arms, options.pairs, bool(options.against))
+    runs = runs_of(options.workloads, options.busy_arms, options.pairs, bool(options.against))
     runs = busy_workloads.slowed(runs, options.gpu_slowdown)
     layout = layout.slowed(options.gpu_slowdown)
     rows = list(rows_of(runs, options.against, options.seed, folder, say))

@@ -10,7 +10,7 @@ import operator
 import re
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ..report import BASELINE, EARLIER, Row, percentile
@@ -105,6 +105,8 @@ class Layout(NamedTuple):
     comparisons: Mapping[str, Sequence[Comparison]]
     shown: Mapping[str, str]
     formula: str
+    our_arms: Collection[str] = OUR_ARMS
+    """The comparisons are made for each of these."""
 
     def slowed(self, gpu_slowdown: float) -> Layout:
         if gpu_slowdown == 1:
@@ -329,7 +331,7 @@ def comparisons(rows: Sequence[Row], layout: Layout = BUSY) -> Iterator[Row]:
     """Yields each comparison for which both sides have run, with a value for each pair."""
     groups = _grouped(rows, layout)
     for (workload, arm), ours in groups.items():
-        if arm not in OUR_ARMS:
+        if arm not in layout.our_arms:
             continue
         for wanted in DISK_COMPARISONS.get(arm, layout.comparisons[workload]):
             figure, relation, bound, limit, own_workload, in_every_pair, other_arm = wanted

@@ -1,4 +1,4 @@
-"""Sends the requests of a workload with SGLang's own client, to the engines round robin."""
+"""Sends the requests of a workload with SGLang's own client, and routes them to the engines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from sglang.benchmark.traffic_requests import (
     async_request_sglang_generate,
 )
 
-from . import workloads
+from . import lasting, workloads
+from .lasting import Turn, text
 from .workloads import Setup
 
 
@@ -26,10 +27,18 @@ class Clients:
         self._urls, self._model, self._setup, self._seed = urls, model, setup, seed
         self._sent: list[tuple[int, Any, Any]] = []
         """The engine, the request and its outcome."""
+        self._histories: dict[int, list[int]] = {}
 
-    def run(self) -> dict[str, list[Any]]:
-        """Returns a list for each field that the report reads, with an item for each request."""
-        if self._setup.turns:
+    def run(self, warm_up: dict[str, list[Any]] | None) -> dict[str, list[Any]]:
+        """Returns a list for each field that the report reads, with an item for each request.
+
+        A lasting load sends its warm-up, or continues the conversations of that result.
+        """
+        if self._setup.is_lasting:
+            plan = lasting.plan_of(self._setup, self._seed)
+            self._histories = dict(warm_up["histories"]) if warm_up else {}
+            asyncio.run(self._play(plan.measured if warm_up else plan.warm_up))
+        elif self._setup.turns:
             asyncio.run(self._talk_all())
         else:
             self._share_prefixes()
@@ -37,12 +46,14 @@ class Clients:
         return {
             "engines": list(engines),
             "sizes": [(len(request.prompt), request.output_len) for request in requests],
-            "output_lens": [each.output_len * each.success for each in outcomes],
+            # The client's own count takes a request that is aborted without output for complete.
+            "output_lens": [len(each.generated_text.split()) * each.success for each in outcomes],
             "start_times": [each.start_time for each in outcomes],
             "latencies": [each.latency for each in outcomes],
             "ttfts": [each.ttft for each in outcomes],
             "itls": [each.itl for each in outcomes],
             "errors": [each.error for each in outcomes],
+            "histories": list(self._histories.items()),
         }
 
     async def _send(self, request: Any, turn: int) -> Any:
@@ -69,7 +80,7 @@ class Clients:
         arguments = self._arguments(
             "--dataset-name=generated-shared-prefix",
             "--tokenize-prompt",
-            f"--gsp-num-groups={workloads.PREFIXES_PER_ENGINE * len(self._urls)}",
+            f"--gsp-num-groups={workloads.PREFIXES_PER_ENGINE * self._setup.engines}",
             f"--gsp-prompts-per-group={workloads.PROMPTS_PER_PREFIX}",
             f"--gsp-system-prompt-len={workloads.PREFIX_TOKENS}",
             f"--gsp-question-len={workloads.QUESTION_TOKENS}",
@@ -82,9 +93,40 @@ class Clients:
         )
         server_traffic.run_benchmark(arguments)
 
+    async def _ask(self, prompt: list[int], answer: int, route: int, arguments: Any) -> list[int]:
+        """Returns the prompt with its answer."""
+        request = RequestFuncInput(
+            prompt, "", len(prompt), answer, self._model, None, None, {}, args=arguments
+        )
+        outcome = await self._send(request, route)
+        return prompt + [int(word[1:]) for word in outcome.generated_text.split()]
+
+    async def _play(self, waiting: list[Turn]) -> None:
+        """Has each free client send the first of the turns whose conversation awaits no answer."""
+        arguments, in_flight, changed = self._arguments(), set(), asyncio.Condition()
+
+        async def client() -> None:
+            while waiting:
+                turn = next((each for each in waiting if each.conversation not in in_flight), None)
+                if turn is None:
+                    async with changed:
+                        await changed.wait()
+                    continue
+                waiting.remove(turn)
+                in_flight.add(turn.conversation)
+                prompt = self._histories.get(turn.conversation, []) + turn.question
+                route = turn.route(self._setup.is_sticky)
+                history = await self._ask(prompt, turn.answer_tokens, route, arguments)
+                self._histories[turn.conversation] = history
+                in_flight.remove(turn.conversation)
+                async with changed:
+                    changed.notify_all()
+
+        await asyncio.gather(*[client() for _ in range(self._setup.clients)])
+
     async def _talk_all(self) -> None:
         setup, arguments, chance = self._setup, self._arguments(), random.Random(self._seed)
-        system = _text(chance, setup.system_tokens)
+        system = text(chance, setup.system_tokens)
         idle = [
             self._conversation(number, system, arguments)
             for number in range(setup.clients + setup.idle_conversations)
@@ -108,14 +150,6 @@ class Clients:
         setup, chance = self._setup, random.Random(f"{self._seed} {number}")
         for turn in range(setup.turns):
             asked = workloads.QUESTION_TOKENS if turn else setup.first_tokens
-            history, answer = history + _text(chance, asked), chance.randint(*setup.answer_tokens)
-            request = RequestFuncInput(
-                history, "", len(history), answer, self._model, None, None, {}, args=arguments
-            )
-            outcome = await self._send(request, number + turn)
-            history = history + [int(word[1:]) for word in outcome.generated_text.split()]
+            history, answer = history + text(chance, asked), chance.randint(*setup.answer_tokens)
+            history = await self._ask(history, answer, number + turn, arguments)
             yield True
-
-
-def _text(chance: random.Random, tokens: int) -> list[int]:
-    return chance.choices(range(3, workloads.VOCABULARY), k=tokens)

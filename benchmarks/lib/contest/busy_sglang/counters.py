@@ -11,4 +11,6 @@ class Counters(StepCounters):
     _fields_ = (
         ("wrong_pages", ctypes.c_int64),
         ("preemptions", ctypes.c_int64),
+        ("host_pool_bytes", ctypes.c_int64),
+        ("scheduler_cpu_s", ctypes.c_double),  # This is up to date while the engine is idle.
     )

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any
 
 PAGE = Path(__file__).resolve().parents[4] / "docs" / "sglang.md"
+HICACHE_PAGE = PAGE.with_name("sglang-hicache.md")
+LINKER_CONFIG = "unified_cache_external_linker_config"
 BACKEND_CONFIG = "hicache_storage_backend_extra_config"
 
 Options = dict[str, Any]
@@ -33,9 +35,9 @@ def _decoded(word: str) -> Any:
     return json.loads(word) if re.match(r"[{\d]", word) else word
 
 
-def first_command() -> Options:
-    """Returns the options of the first command, without the model."""
-    options = options_in(PAGE.read_text().split("```")[1])
+def first_command(page: Path = PAGE) -> Options:
+    """Returns the options of a page's first command, without the model."""
+    options = options_in(page.read_text().split("```")[1])
     del options["model_path"]
     return options
 

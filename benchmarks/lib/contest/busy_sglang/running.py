@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 
-from lib.compare.processes import cpu_seconds, free_port
+from lib.compare.processes import StoreFailed, cpu_seconds, free_port
 from lib.earlier import ROOT
 
 from ..busy import cores, report
@@ -17,14 +17,16 @@ from ..busy import running as busy_running
 from ..busy.cpu_bound import CoreTimes
 from ..busy.running import RUN_TIMEOUT_S
 from ..busy.servers import ForkServer, mapped
-from ..busy.workloads import OUR_ARMS, Request, Run
+from ..busy.workloads import Request, Run
 from ..report import Row
 from ..running import Say
 from ..serving import START_TIMEOUT_S
-from . import arms, manual
+from . import arms, faults, manual
 from .counters import Counters
 from .manual import Options
-from .workloads import GPU_TOKENS, LAYOUT
+from .models import GPU_TOKENS
+from .targets import LAYOUT
+from .workloads import OUR_ARMS, Setup
 
 VARIABLES = {
     "PYTHONPATH": str(ROOT / "tests/engines/sglang_cpu"),
@@ -42,7 +44,6 @@ ON_A_CPU = {
     "mem_fraction_static": 0.9,
     "max_total_tokens": GPU_TOKENS,
     "chunked_prefill_size": 8192,
-    "max_running_requests": 256,
 }
 IDLE_TIMEOUT_S = 60.0
 
@@ -65,15 +66,17 @@ class Engine:
         forks: ForkServer,
         options: Options,
         log: Path,
-        gpu_slowdown: float = 1.0,
+        setup: Setup,
     ) -> None:
         port, self._log, self._metrics = free_port(), log, log.with_suffix(".json")
         self.url = f"http://127.0.0.1:{port}"
         counters_file = log.with_suffix(".counters")
-        self.counters = mapped(Counters, counters_file, gpu_slowdown)
-        words = manual.words_of(ON_A_CPU | options | {"model_path": forks.model, "port": port})
+        self.counters = mapped(Counters, counters_file, setup.gpu_slowdown)
+        self.model = f"{forks.model}/{setup.model}"
+        words = manual.words_of(ON_A_CPU | options | {"model_path": self.model, "port": port})
         log.touch()
-        self._fork = forks.fork(stack, "serve", log, str(counters_file), str(self._metrics), words)
+        files = str(counters_file), str(self._metrics)
+        self._fork = forks.fork(stack, "serve", log, *files, setup.model, words)
 
     def wait_for_log(self, words: str) -> None:
         def has_said() -> bool:
@@ -98,10 +101,8 @@ def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Pat
     with ExitStack() as stack:
         store = arms.start(stack, run.arm, run.setup, more, logs, forks.package)
         engines = [
-            Engine(
-                stack, forks, store.options, logs / f"sglang-{number}.log", run.setup.gpu_slowdown
-            )
-            for number in range(run.setup.engines)
+            Engine(stack, forks, store.options, logs / f"sglang-{number}.log", run.setup)
+            for number in range(arms.engines_of(run.arm, run.setup))
         ]
         for engine in engines:
             engine.wait_for_log("ready to roll")
@@ -109,24 +110,59 @@ def _figures_of(more: Options, run: Run, forks: ForkServer, seed: int, logs: Pat
                 engine.wait_for_log("is on record")
             if engine.counters.overlaps == bool(more.get("disable_overlap_schedule")):
                 raise RuntimeError("SGLang's overlap scheduling is not in the requested state")
-            engine.counters.reset()
-        before = _totals(engines, store.pids)
-        result, urls = logs / "bench.json", [engine.url for engine in engines]
-        arguments = str(result), urls, forks.model, run.setup, seed
-        failure, timeout_s = "the clients did not finish", RUN_TIMEOUT_S * run.setup.gpu_slowdown
-        with cores.sampled() as core_times:
-            load = forks.fork(stack, "bench", logs / "bench.log", *arguments)
-            load.wait_for(lambda: load.has_ended and result.exists(), failure, timeout_s)
-        counts = _totals(engines, store.pids) - before
-        return _figures(json.loads(result.read_text()), engines, counts, core_times)
+        send = partial(_send, forks, engines, run.setup, seed)
+        warm_up = logs / "warm-up.json" if run.setup.is_lasting else None
+        if warm_up:
+            _check_answered(send(warm_up))
+        before = _begin_counting(engines, store)
+        fault = nullcontext()
+        if run.setup.fault:
+            fault = faults.injected(run.setup.fault, store, engines[0].counters)
+        with cores.sampled() as core_times, fault:
+            result = send(logs / "bench.json", warm_up)
+        return _figures(result, engines, _totals(engines, store) - before, core_times)
 
 
-def _totals(engines: Sequence[Engine], store: Sequence[int]) -> Counter[str]:
+def _send(
+    forks: ForkServer,
+    engines: Sequence[Engine],
+    setup: Setup,
+    seed: int,
+    result: Path,
+    warm_up: Path | None = None,
+) -> Row:
+    urls = [engine.url for engine in engines]
+    arguments = str(result), urls, engines[0].model, setup, seed, str(warm_up or "")
+    failure, timeout_s = "the clients did not finish", RUN_TIMEOUT_S * setup.gpu_slowdown
+    with ExitStack() as stack:
+        load = forks.fork(stack, "bench", result.with_suffix(".log"), *arguments)
+        load.wait_for(lambda: load.has_ended and result.exists(), failure, timeout_s)
+    return json.loads(result.read_text())
+
+
+def _check_answered(result: Row) -> None:
+    lengths = zip(result["sizes"], result["output_lens"], result["errors"], strict=True)
+    for (_, wanted), length, error in lengths:
+        if length != wanted:
+            why = error or f"its answer has {length} tokens instead of {wanted}"
+            raise StoreFailed(f"a turn failed before the measurement: {why}")
+
+
+def _begin_counting(engines: Sequence[Engine], store: arms.Store) -> Counter[str]:
+    """Returns the totals so far. Wrong pages of the warm-up still count."""
+    totals = _totals(engines, store)
+    for engine in engines:
+        engine.counters.reset()
+    return totals
+
+
+def _totals(engines: Sequence[Engine], store: arms.Store) -> Counter[str]:
     counts: Counter[str] = Counter()
     for engine in engines:
         counts.update(engine.metrics(), num_preemptions=engine.counters.preemptions)
+        counts["scheduler_cpu_s"] += engine.counters.scheduler_cpu_s
     counts["engine_cpu_s"] = cpu_seconds([engine.counters.pid for engine in engines])
-    counts["node_cpu_s"] = cpu_seconds(store)
+    counts["node_cpu_s"] = store.cpu_seconds()
     return counts
 
 
@@ -142,6 +178,10 @@ def _figures(
     return figures | {
         "requests_per_s": (figures["requests"] - figures["failed"]) / figures["seconds"],
         "requests_by_engine": [result["engines"].count(n) for n in range(len(engines))],
+        "ttft_max_s": max(result["ttfts"]),
+        "scheduler_cpu_ms": 1e3 * counts["scheduler_cpu_s"] / len(requests),
+        "process_cpu_ms": 1e3 * counts["engine_cpu_s"] / len(requests),
+        "host_pool_bytes": sum(own.host_pool_bytes for own in counters),
         "overlap_scheduling": all(own.overlaps for own in counters),
         "wrong_pages": sum(own.wrong_pages for own in counters),
         "metrics": figures["metrics"] | prefetches,

@@ -1,39 +1,32 @@
-"""The model's sizes, the workloads, the order of the runs, and what p2pkv should reach.
-
-Does no I/O.
-"""
+"""The arms, the workloads and the order of the runs. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
-from ..busy.report import CPU_COSTS, NO_REGRESSION, SHOWN, Comparison, Layout
-from ..busy.steps import SLEEP_FORMULA
-from ..busy.workloads import TOKEN_BYTES, Run
+from ..busy.workloads import IDEAL, MOONCAKE, Run
 from ..report import EARLIER
-from . import NAME
-
-VOCABULARY = 200
-"""bfloat16 holds each of so many tokens exactly, as the marks of ``gpu`` need."""
-MODEL_TOKENS_MAX = 16_384
-GPU_TOKENS = 32_768
-GPU_BYTES = GPU_TOKENS * TOKEN_BYTES
+from .models import MODELS
 
 PREFIXES_PER_ENGINE, PREFIX_TOKENS, PROMPTS_PER_PREFIX = 25, 4000, 12
 PREFIX_ANSWER_TOKENS = (2, 14)
 """With equal lengths, a batch would end all at once, and no prefill would interrupt a decode."""
 QUESTION_TOKENS = 64
 
-HICACHE, MOONCAKE = "hicache", "mooncake"
+LINKER, BACKEND = "p2pkv", "p2pkv_hicache"
+HICACHE, WRITE_BACK = "hicache", "hicache_write_back"
 HICACHE_OPTIONS = {
     HICACHE: {},
     "hicache_lpm": {"schedule_policy": "lpm"},
-    "hicache_write_back": {"hicache_write_policy": "write_back"},
+    WRITE_BACK: {"hicache_write_policy": "write_back"},
 }
 """The arms without a store, and the options of SGLang in which they differ."""
-ARMS = (*HICACHE_OPTIONS, "p2pkv", MOONCAKE)
-QUICK_ARMS = (HICACHE, "p2pkv")
+USUAL_ARMS = (*HICACHE_OPTIONS, LINKER, BACKEND, MOONCAKE)
+ARMS = (*USUAL_ARMS, IDEAL)
+QUICK_ARMS = (HICACHE, LINKER)
+OUR_ARMS = (LINKER, BACKEND, EARLIER)
+KILLED, PAUSED = "killed", "paused"
 PAIRS = 3
 
 
@@ -41,9 +34,9 @@ class Setup(NamedTuple):
     """All that a run depends on, apart from its arm and its seed."""
 
     turns: int = 0
-    """A conversation has so many turns. With 0, the requests share prefixes instead."""
+    """A conversation has so many turns. With 0, the requests share prefixes or the load lasts."""
     engines: int = 1
-    """Several engines get the requests by turns."""
+    """Several engines get the requests by turns, unless ``is_sticky``."""
     clients: int = 128
     """So many requests are under way at once."""
     pools: float = 4
@@ -55,10 +48,20 @@ class Setup(NamedTuple):
     answer_tokens: tuple[int, int] = (16, 48)
     gpu_slowdown: float = 1.0
     """The GPU is this many times slower."""
+    model: str = "full"
+    open_conversations: int = 0
+    """Under a lasting load, each engine has so many. A new one replaces each that ends."""
+    is_sticky: bool = False
+    fault: str = ""
+    """This happens to p2pkv's node."""
+
+    @property
+    def is_lasting(self) -> bool:
+        return self.open_conversations > 0
 
     @property
     def memory_bytes(self) -> int:
-        return round(self.engines * self.pools * GPU_BYTES)
+        return round(self.engines * self.pools * MODELS[self.model].gpu_bytes)
 
 
 _TIGHT = Setup(
@@ -71,47 +74,68 @@ _TIGHT = Setup(
     answer_tokens=(4, 12),
 )
 TURNS_VARIANTS = {"turns_tight": _TIGHT, "turns_large_store": _TIGHT._replace(pools=4)}
-WORKLOADS = {
+_QUICK = {
     "prefixes": Setup(),
     "turns": Setup(turns=5),
     "two_engines": Setup(engines=2, clients=200),
     "two_engines_turns": Setup(turns=5, engines=2, clients=200),
-    **TURNS_VARIANTS,
 }
-QUICK_WORKLOADS = [name for name in WORKLOADS if name not in TURNS_VARIANTS]
-_FINDS_AS_MUCH = Comparison("found_share", "less", "at least", -0.03)
-COMPARISONS = {
-    "prefixes": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.95)],
-    "turns": [_FINDS_AS_MUCH, Comparison("tokens_per_s", "over", "at least", 0.91)],
-    "two_engines": [
-        Comparison("found_share", "itself", "at least", 0.85),
-        Comparison("tokens_per_s", "over", "at least", 1.5),
-    ],
-    "two_engines_turns": [
-        Comparison("found_share", "itself", "at least", 0.7),
-        Comparison("tokens_per_s", "over", "above", 1.0),
-    ],
-    **{name: [Comparison("tokens_per_s", "over")] for name in TURNS_VARIANTS},
+_LASTING = _TIGHT._replace(turns=0, idle_conversations=0, open_conversations=24)
+_LOADS = {
+    "sticky": _LASTING._replace(engines=2, clients=6, is_sticky=True),
+    "round_robin": _LASTING._replace(engines=2, clients=6),
+    "one_engine": _LASTING,
+    "saturated": _LASTING._replace(clients=18),
 }
-_OVER_OTHERS = [
-    Comparison("tokens_per_s", "over", other_arm=arm) for arm in ARMS if arm not in QUICK_ARMS
-]
-LAYOUT = Layout(
-    NAME,
-    dict.fromkeys(WORKLOADS, HICACHE),
-    {name: [*own, *_OVER_OTHERS, NO_REGRESSION, *CPU_COSTS] for name, own in COMPARISONS.items()},
-    {"requests_per_s": "{:.1f}", **SHOWN, "wrong_pages": "{:.0f}"},
-    SLEEP_FORMULA,
-)
+LASTING_WORKLOADS = {
+    **{
+        f"{model}_{name}": setup._replace(model=model)
+        for model in MODELS
+        for name, setup in _LOADS.items()
+    },
+    # With so many clients, some request always runs, and any stall shows.
+    **{f"{fault}_node": _LOADS["saturated"]._replace(fault=fault) for fault in (KILLED, PAUSED)},
+}
+WORKLOADS = _QUICK | TURNS_VARIANTS | LASTING_WORKLOADS
+QUICK_WORKLOADS = list(_QUICK)
+GROUPS = {"lasting": list(LASTING_WORKLOADS)}
+"""Each of these names stands for several workloads."""
+
+
+def default_arms(setup: Setup, is_quick: bool) -> tuple[str, ...]:
+    """A lasting load has only the arms that its targets need."""
+    if not setup.is_lasting:
+        return QUICK_ARMS if is_quick else USUAL_ARMS
+    if setup.fault:
+        return (LINKER,)
+    if setup.engines == 1:
+        return (LINKER, WRITE_BACK)
+    return (LINKER, IDEAL) if setup.is_sticky else (LINKER, MOONCAKE, IDEAL)
+
+
+def _as_seen_by(arm: str, setup: Setup) -> Setup:
+    """Leaves out a fault in an arm without a node, and the router in front of a single engine."""
+    if arm not in OUR_ARMS:
+        setup = setup._replace(fault="")
+    return setup._replace(is_sticky=False) if arm == IDEAL else setup
 
 
 def runs(
-    workloads: Sequence[str], arms: Collection[str], pairs: int, has_earlier: bool = False
+    workloads: Sequence[str],
+    arms: Collection[str] | None,
+    pairs: int,
+    has_earlier: bool = False,
+    is_quick: bool = False,
 ) -> Iterator[Run]:
-    """Yields the runs, in the opposite order in every other pair."""
-    each = [(name, arm) for name in workloads for arm in [*arms, *[EARLIER] * has_earlier]]
-    # With SGLang's default host pool, a tight host has no memory left for Mooncake.
-    each = [(name, arm) for name, arm in each if (name, arm) != ("turns_tight", MOONCAKE)]
+    """Yields the runs, in the opposite order in every other pair.
+
+    An arm runs once for workloads that make no difference to it.
+    """
+    shared: dict[tuple[str, Setup], list[str]] = {}
+    for name in workloads:
+        setup = WORKLOADS[name]
+        for arm in [*(arms or default_arms(setup, is_quick)), *[EARLIER] * has_earlier]:
+            shared.setdefault((arm, _as_seen_by(arm, setup)), []).append(name)
     for pair in range(pairs):
-        for name, arm in reversed(each) if pair % 2 else each:
-            yield Run(arm, WORKLOADS[name], pair, [name])
+        for arm, setup in reversed(shared) if pair % 2 else shared:
+            yield Run(arm, setup, pair, shared[arm, setup])
