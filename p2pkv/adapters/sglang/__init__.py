@@ -14,23 +14,27 @@ whole prompts, and ``prompt_admission`` asks nodes to write prompts to disk.
 
 ``internals`` wraps the parts of SGLang outside its storage interface. Further modules hook into
 those parts: ``waiting_queue`` schedules the lookups, ``own_pages`` saves prefixes again that the
-store may have lost, ``write_backs`` saves pages before the GPU evicts them, ``positions`` verifies
-the prefixes of saves, ``draining`` completes transfers before a flush, and ``launches`` avoids GIL
-contention with the scheduler. ``loading`` is the plugin that SGLang calls before it loads a model.
-README.md lists every patch. Importing this package does not import SGLang.
+store may have lost, ``positions`` verifies the prefixes of saves, ``draining`` completes transfers
+before a flush, and ``launches`` avoids GIL contention with the scheduler. ``loading`` is the plugin
+that SGLang calls before it loads a model. README.md lists every patch. Importing this package does
+not import SGLang.
 """
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
+
+_FOUND_IN = {
+    "P2PKVLinker": "p2pkv.adapters.sglang.linker.linker",
+    "P2PKVStorage": "p2pkv.adapters.sglang.storage",
+}
 
 
 def __getattr__(name: str) -> Any:
-    if name != "P2PKVStorage":
+    if name not in _FOUND_IN:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from p2pkv.adapters.sglang.storage import P2PKVStorage
-
-    return P2PKVStorage
+    return getattr(import_module(_FOUND_IN[name]), name)
 
 
-__all__ = ["P2PKVStorage"]
+__all__ = ["P2PKVLinker", "P2PKVStorage"]
