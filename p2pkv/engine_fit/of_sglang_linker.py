@@ -25,7 +25,6 @@ _LOADS: list[FitRule] = [
         own="figures",
     ),
     Uses(_LINKER, "LayerWiseLoadCounter(num_layers)"),
-    Uses(f"{_LINKER}:TransferReady", "synchronize()"),
     Uses(
         f"{_LINKER}:UnifiedCacheLinkerWrapper",
         "prefetches prefetch(req) check_prefetch_progress(request) check_prefetch_events()",

@@ -1,13 +1,13 @@
 """The copies of SGLang's linker follow the forward pass, which runs on a stream of its own.
 
 This needs no SGLang. With overlap scheduling, SGLang frees and allocates slots while the last
-forward pass may still use them, and tells a linker by two events when that has ended.
+forward pass may still use them.
 """
 
 import os
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from random import Random
-from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -51,21 +51,18 @@ class Rank:
         shapes = [(2 * PAGES, PAGE_BYTES)] * LAYERS
         self._layers = [gpu.zeros(*shape) for shape in shapes] if IS_REAL else gpu.layers(shapes)
         self._options = LinkerOptions(staging_bytes=4 * LAYERS * PAGES * PAGE_BYTES)
-        self._order, self.waits = Random(0).sample(range(PAGES), PAGES), True
+        self._order = Random(0).sample(range(PAGES), PAGES)
         self._slots = [self._slots_of(parity) for parity in (0, 1)]
         memory = RankMemory([KV], [GroupMemory(TorchPages(self._layers), 0)], "")
         where = {"page_tokens": PAGE_TOKENS, "rank": 0, "hosts": ["host"]}
-        self.copies = Copies(cache, memory, self._options, Tally(), ready=self._ready, **where)
+        self.copies = Copies(
+            cache, memory, self._options, Tally(), forward_stream=self._forward, **where
+        )
 
     def _slots_of(self, parity):
         pages = 2 * np.array(self._order)[:, None] + parity
         indices = (pages * PAGE_TOKENS + np.arange(PAGE_TOKENS)).ravel()
         return [Slots(0, range(PAGES), self._gpu.upload(indices))]
-
-    def _ready(self):
-        done = self._gpu.torch.cuda.Event()
-        done.record(self._forward)
-        return done if self.waits else SimpleNamespace(synchronize=lambda: None)
 
     def _step(self):
         """Queues a slow forward pass that writes all pages. Returns what it writes."""
@@ -130,7 +127,11 @@ def test_saves_and_loads_follow_the_forward_pass(gpu, cluster):
 def test_a_transfer_that_does_not_wait_for_the_forward_pass_is_exposed(gpu, cluster, early):
     with a_rank(gpu, cluster) as rank:
         for name in ("save", "load"):
-            rank.waits = name != early
-            getattr(rank, name)()
+            with (
+                mock.patch.object(Copies, "_ready", return_value=[])
+                if name == early
+                else nullcontext()
+            ):
+                getattr(rank, name)()
         with pytest.raises(AssertionError, match=r"numbers in the shape .* differ"):
             rank.check()

@@ -104,7 +104,7 @@ class Lookups:
         """Returns the lookup result for the request that the engine is trying to schedule, starting
         a lookup if needed. None defers the request to a later step."""
         for _ in range(2):  # The in-flight lookup may turn out to be outdated.
-            last = self._last(record)
+            last = self.last(record)
             is_stale = last and last.is_stale(now, question.within_s) and not record.has_waited
             if last and not is_stale and self._holds(last, question):
                 return last
@@ -120,7 +120,7 @@ class Lookups:
             record.last, record.has_waited = None, True
             if not self._wait_for(record):
                 break
-        if (last := self._last(record)) and self._holds(last, question):
+        if (last := self.last(record)) and self._holds(last, question):
             return last
         self.defer(question.tokens_max - question.own_tokens)
         return None
@@ -140,7 +140,7 @@ class Lookups:
 
     def renew(self, record: RequestLookups, now: int) -> None:
         """Repeats a request's lookup before its result is stale."""
-        last = self._last(record)
+        last = self.last(record)
         if last and last.age(now) >= 1 and record.in_flight is None and self.has_room:
             self.begin(record, last.question, now, is_due=False)
 
@@ -194,7 +194,7 @@ class Lookups:
         self._inline_keys = total
         return True
 
-    def _last(self, record: RequestLookups) -> Found | None:
+    def last(self, record: RequestLookups) -> Found | None:
         """Returns the request's newest result."""
         if (found := record.in_flight) and found not in self._running:
             record.in_flight, record.last, record.blocks = None, found, found.blocks

@@ -258,7 +258,7 @@ class FakeTorchGpu:
             original = vars(torch.Tensor)["__torch_function__"].__func__
             return original(self._tensor_class, call, types, args, kwargs)
         if name == "tolist":
-            self._current.stream.synchronize()
+            self.gpu.library.mark(self._current.stream.cuda_stream)()
             return self.contents(args[0]).tolist()
         if name == "copy_":
             self._copy(*args, **kwargs)

@@ -43,8 +43,7 @@ class Copies:
     """Only the scheduler's thread may call it. Each transfer is reported once no copy of it is in
     flight, even after an error.
 
-    ``ready`` returns SGLang's TransferReady, which tells when the GPU has finished its queued work.
-    ``hosts`` has the host of each rank.
+    SGLang's forward passes run on ``forward_stream``. ``hosts`` has the host of each rank.
     """
 
     def __init__(
@@ -55,12 +54,13 @@ class Copies:
         tally: Tally,
         *,
         page_tokens: int,
-        ready: Callable[[], Any],
+        forward_stream: Any,
         rank: int,
         hosts: Sequence[str],
     ) -> None:
         first, *more = memory.groups
-        self._ready, self._hosts, self._pages = ready, hosts, first.pages
+        self._forward_stream, self._hosts = forward_stream, hosts
+        self._pages: Any = first.pages
         own = _Options(
             options.run_pages(page_tokens),
             options.ttl_s,
@@ -129,14 +129,23 @@ class Copies:
 
         self._thread.submit(run)
 
+    def _ready(self) -> list[Any]:
+        """Returns the CUDA events that a transfer waits for. The current stream computes the slots,
+        and with overlap scheduling, the last forward pass may use even those that are freed."""
+        if not self._pages.on_gpu:
+            return []
+        of_slots = self._pages.now()
+        with self._pages.on_stream(self._forward_stream):
+            return [of_slots, self._pages.now()]
+
     def _located(
-        self, transfers: Sequence[Transfer], slots: Sequence[Slots], ready: Any
+        self, transfers: Sequence[Transfer], slots: Sequence[Slots], ready: Sequence[Any]
     ) -> list[Transfer]:
         """Waits for the GPU, and returns the transfers with pages in place of their positions."""
         pages: dict[int, dict[int, int]] = {}
         with cuda.beside_captures() if self._pages.on_gpu else nullcontext():
-            self._pages.wait_for(self._pages.now())  # This selects the rank's GPU for the thread.
-            ready.synchronize()
+            for marker in ready:
+                self._pages.wait_for(marker)
             for group, positions, indices in slots:
                 each = len(indices) // len(positions)
                 numbers = (slot // each for slot in indices[::each].tolist())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 from p2pkv import clock
@@ -21,6 +22,7 @@ from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 from p2pkv.adapters.blocks.sequence_keys import SequenceKeys
 from p2pkv.adapters.blocks.tally import Tally
 from p2pkv.adapters.cache import Cache
+from p2pkv.adapters.cache.cost_model import MARGIN_S
 from p2pkv.adapters.exclusive.policy import Hit, Policy
 from p2pkv.adapters.exclusive.recalls import Outcome
 from p2pkv.adapters.exclusive.reporting import NOT_BY_HOST, TURNED_OFF, StateReporter
@@ -119,10 +121,13 @@ class Leader:
         )
         self._lookups.renew(lead.lookups, now)
         found = self._lookups.at_turn(lead.lookups, query, now, self._pool_tokens)
+        lead.own = min(own, lead.own) if tracked.loads else own
+        if found is None and _can_gain_little(lead.lookups.in_flight):
+            lead.found = None  # The lookup still tells where the request's pages are stored.
+            return LoadVerdict()
         if found is None or self._requester.asks(lead, found, own, now):
             return None
         lead.found = found
-        lead.own = min(own, lead.own) if tracked.loads else own
         pages = range(own // self._page, self._worth(found, own, now) // self._page)
         fork = min(found.full_prefix // self._page, len(hashes))
         # SGLang keeps one checkpoint of a prefill. That at the prompt's end serves the next turn.
@@ -178,27 +183,22 @@ class Leader:
 
     def started(self, tracked: Tracked, cached: int) -> None:
         """Reports that a request runs, with this many tokens from either cache."""
-        lead, found, hashes = tracked.lead, tracked.lead.found, tracked.hashes or []
-        own, hit = min(lead.own, cached), None
+        lead, hashes, pages = tracked.lead, tracked.hashes or [], cached // self._page
+        found, own, hit = lead.found, min(lead.own, cached), None
         if found is not None:
             if not tracked.loads:
                 self._lookups.cancel_prefetches(lead.lookups.disk)
                 self._tally.skip(NotLoaded.SLOWER, max(0, found.tokens - cached) // self._page)
-            found.outcomes[: cached // self._page] = [True] * (cached // self._page)
-            self._lookups.accept(found)
-            self._lookups.finished(tracked.request.rid)
-            lead.has_returned = (
-                2 * max(cached, found.blocks.seen_tokens) > found.question.tokens_max
-            )
+            lead.has_returned = 2 * max(cached, found.blocks.seen_tokens) > len(hashes) * self._page
             hit = self._hit_of(tracked, found, own)
+        if asked := found or lead.lookups.in_flight:
+            rest = found.outcomes[pages:] if found else [False] * (len(hashes) - pages)
+            self._lookups.accept(replace(asked, outcomes=[True] * pages + rest))
+            self._lookups.finished(tracked.request.rid)
         self.policy.admitted(hashes, hit, 0, time.time_ns())
         self._reporter.count_request(self.policy)
         if self.policy.may_become_exclusive:
             lead.shared = self.policy.shared_tokens(hashes) // self._page
-        if found and self.policy.is_exclusive and lead.shared < own // self._page:
-            names = hashes[: own // self._page]
-            describe = found.blocks.to_touch
-            self.toucher.submit(partial(describe, names, lead.shared, 0, 0, Touching.REDUNDANT))
 
     def _hit_of(self, tracked: Tracked, found: Found, own: int) -> Hit | None:
         outcome = tracked.lead.recalls and tracked.lead.recalls.outcome
@@ -208,7 +208,7 @@ class Leader:
         entry = found.blocks.holder(own) if foreign else None
         return Hit(
             own,
-            max(own, min(found.full_prefix, found.disk.memory_prefix)),
+            max(own, min(found.tokens, found.disk.memory_prefix)),
             foreign,
             entry.written_ns if entry else 0,
             recall_failed=outcome is Outcome.UNREACHABLE,
@@ -218,6 +218,7 @@ class Leader:
 
     def _blocks_of(self, tracked: Tracked) -> RequestBlocks:
         lead = tracked.lead
+        lead.found = lead.found or self._lookups.last(lead.lookups)
         if lead.found and lead.found.question.keys is not self.keys:
             lead.found = lead.lookups.blocks = None
         blocks = lead.found.blocks if lead.found else self._lookups.blocks(lead.lookups, self.keys)
@@ -240,6 +241,10 @@ class Leader:
             else max(lead.placed, own)
         )
         new = [at for at in range(start, len(hashes)) if at >= len(there) or not there[at]]
+        if conversation.is_dirty and not lead.placed and any(there[lead.shared : own]):
+            self.toucher.submit(
+                partial(blocks.to_touch, hashes[:own], lead.shared, 0, 0, Touching.REDUNDANT)
+            )
         lead.placed = max(lead.placed, len(hashes))
         if found and found.waits_for_own_node:
             self._tally.skip(NotSaved.OWN_NODE_AWAY, len(new))
@@ -320,6 +325,16 @@ class Leader:
         if save.pages and blocks.wants_offers:
             ends = [end * self._page for end in save.checkpoints]
             blocks.offer(hashes, tokens, ends, save.is_write_back or save.lead.has_returned)
+
+
+def _can_gain_little(searching: Found | None) -> bool:
+    """Returns True if a step's wait for a search would take longer than computing all it may
+    find."""
+    if searching is None or searching.local_tokens is None:
+        return False
+    query = searching.question
+    is_short = query.within_s is not None and query.within_s <= 2 * MARGIN_S
+    return is_short and searching.local_tokens <= query.own_tokens
 
 
 def _runs(

@@ -105,7 +105,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
             self._options,
             self._tally,
             page_tokens=self._page,
-            ready=self.record_transfer_ready,
+            forward_stream=self.forward_stream,
             rank=ranks.own,
             hosts=hosts,
         )
