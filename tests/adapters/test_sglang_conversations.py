@@ -73,3 +73,11 @@ def test_a_removed_conversation_is_not_continued():
     assert not known.has(first)
     known.add(second, [2])
     assert second.checkpoints == []
+
+
+def test_the_rest_of_a_partly_evicted_conversation_stays_dirty():
+    known, whole = Conversations(), turn(2, "sabcd", 4, checkpoints=[2, 4, 5])
+    known.add(whole.up_to(1, 3), [1])
+    (rest,) = known.at([1])
+    assert (rest.hashes, rest.anchor, rest.checkpoints) == (whole.hashes[:3], 3, [2])
+    assert known.are_any_dirty

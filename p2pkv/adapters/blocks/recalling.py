@@ -58,8 +58,11 @@ class RecallRequester:
             record.last = None
         return False
 
-    def asks(self, tracked: Recalling, found: Found, own: int, now: int) -> bool:
-        """Recalls the blocks after a hit. Returns True if the request must wait for them."""
+    def asks(self, tracked: Recalling, found: Found, own: int, now: int, delayed: int = 1) -> bool:
+        """Recalls the blocks after a hit. Returns True if the request must wait for them.
+
+        Computing them instead would delay this many requests, so the wait may be as much longer.
+        """
         if tracked.before_recall:  # The later lookup may have needed no directory entry.
             found.blocks.add_entries_of(tracked.before_recall)
         if (wait := tracked.recalls) and wait.number:
@@ -74,19 +77,21 @@ class RecallRequester:
         blocks = (query.tokens_max - start) // layers.block_tokens
         if blocks <= 0 or not self._cost_model.pays(blocks, now):
             return False
-        wait = tracked.recalls = tracked.recalls or Recalls.begin(self._wait_s(blocks, now))
+        wait = tracked.recalls = tracked.recalls or Recalls.begin(
+            self._wait_s(blocks, now, delayed)
+        )
         tokens = range(start, query.tokens_max)
         names = names_from(layers, query.hashes, start, query.tokens_max)
         is_sent = self._recalls.ask(wait, found.holder, query.keys.digest, tokens, names, now)
         tracked.before_recall = found.blocks
         return is_sent and (wait.left_ns > 0 or self.is_waiting(tracked, now))
 
-    def _wait_s(self, blocks: int, now: int) -> float | None:
+    def _wait_s(self, blocks: int, now: int, delayed: int) -> float | None:
         """Returns how long a recall may take, so that the load after it still beats computing."""
         if self._cost_model.always_loads:
             return math.inf
         budget_s = self._cost_model.budget_s(blocks)
-        return budget_s and budget_s - self._cost_model.remote_s(blocks, now)
+        return budget_s and delayed * budget_s - self._cost_model.remote_s(blocks, now)
 
     def end(self, tracked: Recalling) -> None:
         """Notes that a request has left the queue."""

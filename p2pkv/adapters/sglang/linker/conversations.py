@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 
@@ -32,6 +32,13 @@ class Conversation:
     """The positions whose windows and states are worth keeping, in ascending order."""
     start: int = 0
     """A later conversation has the pages before this position, and will write them back."""
+
+    def up_to(self, node: int, end: int) -> Conversation:
+        """Returns the part before position ``end``, at which that tree node ends."""
+        hashes, checkpoints = self.hashes[:end], [at for at in self.checkpoints if at <= end]
+        return replace(
+            self, node=node, hashes=hashes, anchor=min(self.anchor, end), checkpoints=checkpoints
+        )
 
     def common(self, hashes: Sequence[bytes], start: int = 0) -> int:
         """Returns the position at which ``hashes``, which begin at ``start``, leave this path."""

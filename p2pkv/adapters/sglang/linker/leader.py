@@ -40,6 +40,8 @@ log = logs.logger(LOG)
 
 LOOKUP_WAIT_S = 0.002
 """A step waits this long in total for lookups, which is enough for a node on the same host."""
+DELAYED_MAX = 4
+"""A request waits for a recall at most this many times as long as computing would take."""
 
 
 def placer_of(cache: Cache, options: LinkerOptions, tally: Tally) -> Placer:
@@ -100,9 +102,9 @@ class Leader:
 
     # -- a waiting request
 
-    def verdict(self, tracked: Tracked, own: int) -> LoadVerdict | None:
+    def verdict(self, tracked: Tracked, own: int, running: int) -> LoadVerdict | None:
         """Returns None while the request must wait for its lookup or a recall. SGLang's cache has
-        ``own`` of its tokens."""
+        ``own`` of its tokens, and ``running`` requests would pause for its prefill."""
         lead, now, pace = tracked.lead, clock.monotonic(), self._cache.pace
         hashes = tracked.hashes or []
         if self._requester.is_waiting(lead, now):
@@ -125,7 +127,8 @@ class Leader:
         if found is None and _can_gain_little(lead.lookups.in_flight):
             lead.found = None  # The lookup still tells where the request's pages are stored.
             return LoadVerdict()
-        if found is None or self._requester.asks(lead, found, own, now):
+        delayed = min(1 + running, DELAYED_MAX)
+        if found is None or self._requester.asks(lead, found, own, now, delayed):
             return None
         lead.found = found
         pages = range(own // self._page, self._worth(found, own, now) // self._page)

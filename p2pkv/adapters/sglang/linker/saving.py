@@ -55,9 +55,9 @@ class TreeSaver:
         self._due: list[Save] = []
         self._new: list[_Running] = []
         self._running: list[_Running] = []
-        self._victims: list[tuple[Conversation, list[int]]] | None = None
-        """The dirty victims so far, while the linker makes room."""
-        tree.watch_evictions(self._spares)
+        self._victims: dict[Conversation, list[int]] | None = None
+        """The dirty victims so far, with their sizes, while the linker makes room."""
+        tree.watch_evictions(self._evict)
 
     # -- state
 
@@ -132,30 +132,37 @@ class TreeSaver:
         short = [max(0, min(a - free - soon, most)) for a, free, soon, most in amounts]
         if not any(short):
             return
-        victims = self._victims = []
+        self._victims = victims = dict[Conversation, list[int]]()
         try:
             self._tree.evict(short)
         finally:
             self._victims = None
-        for conversation, size in victims:
+        for conversation, size in victims.items():
             self._lock(self.write_back(conversation), size)
 
-    def _spares(self, node: int) -> Sequence[int] | None:
+    def _evict(self, node: int, evict: Callable[[], None]) -> Sequence[int] | None:
         """Handles SGLang's eviction of a leaf. See ``Tree.watch_evictions``."""
-        if not (found := self.conversations.at([node])):
-            return None
-        (conversation,) = found
-        if conversation.is_dirty:
-            path = self._tree.path_to(node)
-            size = self._tree.size_of(self._tree.branch(path))
-            if self._victims is not None:
-                if any(victim is conversation for victim, _ in self._victims):
-                    return size  # An earlier pool has named it too.
-                self._victims.append((conversation, size))
-                return size
-            self._tally.add(late_dropped_blocks=size[0] // self._tree.page)
-        self.conversations.remove(conversation)
+        conversation = next(iter(self.conversations.at([node])), None)
+        is_dirty = conversation is not None and conversation.is_dirty
+        branch = self._tree.branch(self._tree.path_to(node)) if is_dirty else []
+        if conversation and is_dirty and self._victims is not None:
+            # The evictions of several pools may name it.
+            return self._victims.setdefault(conversation, self._tree.size_of(branch))
+        evict()
+        if conversation:
+            self.conversations.remove(conversation)
+            if is_dirty:
+                self._keep_rest(conversation, branch)
         return None
+
+    def _keep_rest(self, conversation: Conversation, branch: Path) -> None:
+        """Keeps the write-back of what SGLang has left of a conversation that it had to evict."""
+        page = self._tree.page
+        last = next((n for n in reversed(branch[:-1]) if self._tree.path_to(n.node_id)), None)
+        end = (last.path_end if last else branch[0].path_start) // page
+        self._tally.add(late_dropped_blocks=len(conversation.hashes) - end)
+        if last and end > conversation.start:
+            self.conversations.add(conversation.up_to(last.node_id, end), [last.node_id])
 
     # -- saves in flight
 
@@ -177,6 +184,8 @@ class TreeSaver:
         tree = self._tree
         if not (path := tree.path_to(save.conversation.node)):
             self._tally.add(late_dropped_blocks=len(save.new))
+            if self.conversations.has(save.conversation):
+                self.conversations.remove(save.conversation)
             self._ended(save, True)
             return
         before, locks = tree.evictable(), [tree.lock(path[-1].node_id)]

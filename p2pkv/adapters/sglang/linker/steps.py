@@ -187,7 +187,8 @@ class Steps:
 
     def _verdict(self, tracked: Tracked) -> LoadVerdict | None:
         without_store: LoadVerdict | None = LoadVerdict()
-        decide = partial(Leader.verdict, tracked=tracked, own=tracked.request.prefix_len)
+        own, running = tracked.request.prefix_len, len(self._parts.scheduler.running_batch.reqs)
+        decide = partial(Leader.verdict, tracked=tracked, own=own, running=running)
         return self._lead(decide, without_store)
 
     def _apply(

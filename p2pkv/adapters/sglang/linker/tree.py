@@ -175,14 +175,18 @@ class Tree:
             self.cache._evict_device_leaf(each.node_id, dict.fromkeys(self.cache.components, 0))
             self._changed()
 
-    def watch_evictions(self, spares: Callable[[int], Sequence[int] | None]) -> None:
-        """Calls ``spares`` before SGLang evicts a leaf. If it returns amounts, the leaf stays, and
-        the eviction goes on as if it had freed them."""
+    def watch_evictions(
+        self, handle: Callable[[int, Callable[[], None]], Sequence[int] | None]
+    ) -> None:
+        """Has ``handle`` decide about each leaf that SGLang would evict. It either calls the given
+        function, which evicts the leaf, or returns amounts that the eviction counts as freed."""
         evict = self._core.evict_device_leaf
 
         def evict_unless_spared(node: int, *arguments: Any, **keywords: Any) -> Any:
-            if (amounts := spares(node)) is None:
-                return evict(node, *arguments, **keywords)
+            results: list[Any] = []
+            amounts = handle(node, lambda: results.append(evict(node, *arguments, **keywords)))
+            if amounts is None:
+                return results[0]
             result = self._no_eviction()
             result.tracker.update(zip(self._components, amounts, strict=True))
             return result
