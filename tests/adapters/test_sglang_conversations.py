@@ -40,10 +40,10 @@ def test_conversations_that_share_only_a_system_prompt_each_write_it_back():
     assert (first.start, second.start) == (0, 0)
 
 
-def test_a_conversation_keeps_its_last_three_checkpoints():
+def test_a_conversation_keeps_the_checkpoints_of_its_last_turn_and_one_more():
     known, outdated = Conversations(), []
     for end in range(1, 6):
-        last = turn(end, "abcde"[:end], end, checkpoints=[end])
+        last = turn(end, "abcde"[:end], min(end, 4), checkpoints=[end])
         outdated += known.add(last, range(1, end + 1))
     assert (outdated, last.checkpoints) == ([1, 2], [3, 4, 5])
 

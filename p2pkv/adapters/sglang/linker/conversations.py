@@ -13,10 +13,6 @@ from dataclasses import dataclass, field, replace
 
 from p2pkv.adapters.blocks.request_blocks import RequestBlocks
 
-CHECKPOINTS_KEPT = 3
-"""A conversation keeps the windows and states of its output's end, its prompt's end, and the turn
-before, from which a regenerated or edited turn continues."""
-
 
 @dataclass(eq=False)
 class Conversation:
@@ -29,7 +25,8 @@ class Conversation:
     blocks: RequestBlocks | None = None
     """Where its pages are stored, or will be. Only the leader knows that."""
     checkpoints: list[int] = field(default_factory=list)
-    """The positions whose windows and states are worth keeping, in ascending order."""
+    """The positions whose windows and states are worth keeping, in ascending order: those from its
+    anchor on, and the one before, from which an edited prompt continues."""
     start: int = 0
     """A later conversation has the pages before this position, and will write them back."""
 
@@ -81,12 +78,13 @@ class Conversations:
         for old in earlier:
             ends.update(end for end in old.checkpoints if end <= (old.start or len(old.hashes)))
         ordered = sorted(ends)
-        new.checkpoints = ordered[-CHECKPOINTS_KEPT:]
+        kept = max(0, bisect_left(ordered, new.anchor) - 1)
+        new.checkpoints = ordered[kept:]
         self._by_node[new.node] = new
         if new.anchor:
             self._by_anchor[new.hashes[new.anchor - 1]] = new
         self.mark(new, is_dirty=new.is_dirty)
-        return ordered[:-CHECKPOINTS_KEPT]
+        return ordered[:kept]
 
     def remove(self, old: Conversation) -> None:
         del self._by_node[old.node]

@@ -161,11 +161,12 @@ class Leader:
         blocks, own = self._blocks_of(tracked), pages.start * page
         token_s = (self._cache.pace.measured_s or 0) / page
         self._cache.savings.loaded(len(pages) * page, token_s, clock.monotonic())
-        if blocks.foreign_tokens(own) and (entry := blocks.holder(own)):
-            lead.moved_ns = entry.written_ns
+        is_foreign = bool(blocks.foreign_tokens(own))
+        if has_moved := is_foreign and blocks.holder(own):
             blocks.take_over(hashes, own, pages.stop * page)
-        if is_exclusive and (lead.moved_ns or not blocks.foreign_tokens(own)):
-            how = Touching.TAKEN if lead.moved_ns else Touching.REDUNDANT
+        if is_exclusive and (has_moved or not is_foreign):
+            # Engines that have used these pages earlier can recall them.
+            how = Touching.TAKEN if self.holder.mailbox.is_open else Touching.REDUNDANT
             self.toucher.submit(partial(blocks.to_touch, hashes, pages.start, 0, 0, how))
             # Without an own prefix, they may include the checkpoint of a shared one.
             if pages.start and lead.found and not self._layers.plain:
@@ -281,7 +282,7 @@ class Leader:
         for group, own in zip(self._layers.groups[1:], names, strict=True):
             shards = self.keys.chain(group, hashes).shards
             for run in _runs(blocks, group, hashes, sorted({*own} - {*self._needed(group, kept)})):
-                spans += spans_of(shards, run.first, run.hashes, run.home, Touching.REDUNDANT)
+                spans += spans_of(shards, run.first, run.hashes, run.home, Touching.TAKEN)
         if spans:
             self.toucher.submit(lambda: [spans])
 

@@ -24,8 +24,6 @@ class LeaderRecord:
     """The lookup whose hit was loaded, or else the last one."""
     own: int = 0
     """The tokens that SGLang's cache had before any load."""
-    moved_ns: int = 0
-    """When another engine has used the conversation, if it was taken over from there."""
     shared: int = 0
     """Other conversations probably need this many of its first pages."""
     has_returned: bool = False
