@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pkv.engine_fit.of_sglang_linker import LINKER
 from p2pkv.engine_fit.rules import Contains, ContainsOnly, FitRule, Implements, Uses
 
 _SRT = "sglang.srt"
@@ -339,6 +340,7 @@ _THIRD_PARTY: list[FitRule] = [
 
 RELIED_ON = {
     "third-party connectors": [*_THIRD_PARTY, *_WRAPPED, *_INSPECTED, *REQUESTS],
+    "P2PKVLinker": [*LINKER, *_WRAPPED, *_RANKS, *_INSPECTED, *REQUESTS],
     "P2PKVStorage": [
         *_INTERFACE,
         *_WRAPPED,

@@ -28,7 +28,7 @@ from p2pkv.adapters.sglang.linker.tree import Tree
 from p2pkv.engine_fit import versions as engine_versions
 from p2pkv.errors import ConfigError
 
-with engine_versions.importing("sglang"):
+with engine_versions.importing("sglang", "P2PKVLinker"):
     from sglang.srt.mem_cache.hicache_storage import PoolName
     from sglang.srt.mem_cache.unified_cache.unified_cache_linker import (
         LayerWiseLoadCounter,
@@ -159,7 +159,8 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
     def figures(self) -> dict[str, int]:
         """Returns the metrics of this rank."""
         self._count()
-        return self._cache.figures() | self._counters.figures()
+        of_hints = self._leader.retention.figures() if self._leader else {}
+        return self._cache.figures() | self._counters.figures() | of_hints
 
     # -- SGLang's interface
 
@@ -183,7 +184,7 @@ class P2PKVLinker(UnifiedCacheLinker):  # type: ignore[misc]
         if steps:
             steps.forget()
         if self._leader:
-            self._leader.holder.mailbox.close()
+            self._leader.close()
         if self._copies:
             self._copies.close()
         self._cache.close()
