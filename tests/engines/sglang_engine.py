@@ -114,6 +114,25 @@ class Answer(NamedTuple):
     """The tokens of the prompt that have come from the store."""
 
 
+class Scored(NamedTuple):
+    tokens: list[int]
+    loaded: int
+    cached: int
+    """The tokens of the prompt that have come from any cache."""
+    logprobs: list[float]
+    steps: int | None
+    """The steps that verified draft tokens."""
+
+
+class Timed(NamedTuple):
+    prompt: list[int]
+    new_tokens: int
+    salt: str | None = None
+    after_s: float = 0.0
+    abort_s: float | None = None
+    """The request is aborted this long after it was sent."""
+
+
 def answer_of(result: dict[str, Any]) -> Answer:
     details = result["meta_info"].get("cached_tokens_details") or {}
     return Answer(result["output_ids"], details.get("storage") or 0)
@@ -231,6 +250,14 @@ class Served:
         result = self.engine.generate(sampling_params=greedy(new_tokens), **request)
         return answer_of(result), result["meta_info"].get("spec_verify_ct")
 
+    def generate_with_logprobs(self, new_tokens: int = 8, **request: Any) -> Scored:
+        how = greedy(new_tokens)
+        result = self.engine.generate(sampling_params=how, return_logprob=True, **request)
+        facts = result["meta_info"]
+        logprobs = [each[0] for each in facts["output_token_logprobs"]]
+        steps = facts.get("spec_verify_ct")
+        return Scored(*answer_of(result), facts["cached_tokens"], logprobs, steps)
+
     def begin(self, prompts: list[list[int]], new_tokens: int, until_tokens: int) -> None:
         """Sends the prompts, and returns once they have generated that many tokens in total."""
         self._tokens = asyncio.Semaphore(0)
@@ -296,6 +323,28 @@ class Served:
         done = self.engine.loop.run_until_complete(together())
         return [(each["output_ids"], each["meta_info"]["cached_tokens"]) for each in done]
 
+    def generate_timed(self, requests: list[Timed]) -> list[tuple[list[int], dict[str, Any]]]:
+        """Returns each request's output, and why that has ended."""
+        loop, abort = self.engine.loop, self.engine.tokenizer_manager.abort_request
+
+        async def generate(request: Timed) -> tuple[list[int], dict[str, Any]]:
+            await asyncio.sleep(request.after_s)
+            name = secrets.token_hex(8)
+            if request.abort_s is not None:
+                loop.call_later(request.abort_s, abort, name)
+            result = await self.engine.async_generate(
+                input_ids=request.prompt,
+                sampling_params=greedy(request.new_tokens),
+                cache_salt=request.salt,
+                rid=name,
+            )
+            return result["output_ids"], result["meta_info"]["finish_reason"]
+
+        async def together() -> list[Any]:
+            return await asyncio.wait_for(asyncio.gather(*map(generate, requests)), 120)
+
+        return loop.run_until_complete(together())
+
     def generate_as_items(self, input_ids: list[int], delimiters: list[int]) -> Answer:
         """Sets a field that only SGLang's server takes."""
         from sglang.srt.managers.io_struct import GenerateReqInput
@@ -355,6 +404,12 @@ class Served:
     def detach(self) -> None:
         result = self._manager("detach_hicache_storage")
         assert result.success, result
+
+    def link(self, attach: bool) -> bool:
+        """Attaches or detaches the linker. Returns False while the engine is not idle."""
+        result = self._manager("update_cache_linker", attach)
+        assert result.success or "not idle" in result.message, result
+        return bool(result.success)
 
     def clear_storage(self) -> None:
         assert self._manager("clear_hicache_storage").success
@@ -465,7 +520,10 @@ def main(arguments: dict[str, Any], calls: Connection, log: Path) -> None:
         rename(renamed, f"{renamed}_anew")
     if arguments.pop("retracts", False):
         sys.modules["sglang.srt.managers.scheduler"].TEST_RETRACT = True
-    if "enable_unified_cache_external_linker" in arguments:
+    for hook in arguments.pop("hooks", ()):
+        hook()
+    is_outside = arguments.get("unified_cache_external_linker_backend") == "dynamic"
+    if "enable_unified_cache_external_linker" in arguments and not is_outside:
         link_latents()
     if "max_mamba_cache_size" in arguments:
         sglang_kernels.for_recurrent_layers()

@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing
 import pytest
 from clusters import Cluster
 from sglang_engine import Engine, as_in_the_manual, tiny_model_of
+from sglang_linked import CONFIG, Linked, with_linker
 from vllm_models import tensors_of, write_tensors
 
 from p2pkv.adapters.sglang.linker_advice import LINKER_OPTIONS
@@ -71,6 +72,7 @@ OFFLOADS = {
     "enable_hierarchical_cache": False,
     "disaggregation_decode_enable_offload_kvcache": True,
 }
+NO_LINKER = {"enable_unified_cache_external_linker": False, CONFIG: None}
 
 without_a_draft = pytest.mark.parametrize("draft", [NO_DRAFT], ids=["no_draft"], indirect=True)
 ports, rooms = itertools.count(20_000, 500), itertools.count(1)
@@ -140,30 +142,31 @@ def start(model, cluster, draft, tmp_path_factory):
         yield start
 
 
+def has_dp_fingerprints(engine):
+    for rank in RANKS:
+        engine.serve([2, 3], routed_dp_rank=rank)
+    return engine.log.count("is on record") >= len(RANKS)
+
+
 @pytest.fixture(scope="module")
 def dp(start):
     engine = start(**ATTENTION_DP)
-
-    def has_fingerprints():
-        for rank in RANKS:
-            engine.serve([2, 3], routed_dp_rank=rank)
-        return engine.log.count("is on record") >= len(RANKS)
-
-    wait_for(has_fingerprints, "no fingerprint", 120.0)
+    wait_for(lambda: has_dp_fingerprints(engine), "no fingerprint", 120.0)
     return engine
 
 
 class Pair:
     """A prefill and a decode engine. Like SGLang's router, it sends each request to both."""
 
-    def __init__(self, prefill, decode, port):
+    def __init__(self, prefill, decode, port, with_store=None):
         self.prefill, self.decode, self._port = prefill, decode, port
+        self._with_store = with_store or (prefill, decode)
         prefill.flush()  # Its bootstrap server must be up before a request reaches the other.
         wait_for(self._has_fingerprints, "no fingerprint", 120.0)
 
     def _has_fingerprints(self):
         self.serve([2, 3])
-        return all("is on record" in engine.log for engine in (self.prefill, self.decode))
+        return all("is on record" in engine.log for engine in self._with_store)
 
     def serve(self, prompt, **request):
         """Returns the output, and the number of tokens that the prefill engine has loaded."""
@@ -250,3 +253,48 @@ def test_dp_ranks_share_the_pages_of_weights_updated_while_one_was_idle(dp, mode
     assert (new != old, loaded) == (True, 0)
     assert dp.serve(prompt, routed_dp_rank=1) == (new, HIT)
     assert dp.call("update_from_disk", path=str(model), flush=True)
+
+
+# -- the linker
+
+
+@pytest.fixture
+def start_linked(model, cluster, draft, tmp_path_factory):
+    def start(**arguments):
+        common = {name: value for name, value in COMMON.items() if "hicache" not in name}
+        arguments = with_linker(cluster) | common | draft | arguments
+        log = tmp_path_factory.mktemp("engine") / "log"
+        return engines.enter_context(closing(Linked(model, log, port=next(ports), **arguments)))
+
+    with ExitStack() as engines:
+        yield start
+
+
+def test_the_linkers_of_dp_ranks_pass_chats_to_each_other_under_eviction(start_linked):
+    engine = start_linked(tp_size=len(RANKS), attn_dp_size=len(RANKS))
+    wait_for(lambda: has_dp_fingerprints(engine), "no fingerprint", 120.0)
+    for mode in ("inclusive", "exclusive"):
+        engine.caching.force(mode)
+        prompts, asked = [text() for _ in range(6)], []
+        for turn, rank in enumerate((0, 1, 0)):
+            for chat, prompt in enumerate(prompts):
+                output, hit = engine.call(
+                    "generate_with_hit", input_ids=prompt, routed_dp_rank=rank
+                )
+                assert hit >= (turn and HIT + (turn - 1) * 2 * PAGE), (mode, turn, chat)
+                asked.append((prompt, output))
+                prompts[chat] = prompt + output + text(2 * PAGE - len(output))
+            engine.wait_until_idle()
+        assert all(engine.compute(prompt) == output for prompt, output in asked[6:])
+    engine.assert_no_errors()
+
+
+def test_a_prefill_engine_with_the_linker_saves_and_loads(start_linked):
+    port = next(ports)
+    prefill = start_linked(**PREFILL, disaggregation_bootstrap_port=port)
+    decode = start_linked(**TRANSFERS, disaggregation_mode="decode", **NO_LINKER)
+    pair = Pair(prefill, decode, port, with_store=[prefill])
+    right, loaded = pair.serve(prompt := text())
+    assert loaded == 0
+    assert pair.serve(prompt) == (right, HIT)
+    prefill.assert_no_errors()
