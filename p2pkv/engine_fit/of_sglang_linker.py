@@ -22,10 +22,9 @@ _LOADS: list[FitRule] = [
     Implements(
         f"{_LINKER}:UnifiedCacheLinker",
         by="p2pkv.adapters.sglang.linker.linker:P2PKVLinker",
-        own="figures steps",
+        own="figures",
     ),
     Uses(_LINKER, "LayerWiseLoadCounter(num_layers)"),
-    Uses(f"{_LINKER}:TransferReady", "synchronize()"),
     Uses(
         f"{_LINKER}:UnifiedCacheLinkerWrapper",
         "prefetches prefetch(req) check_prefetch_progress(request) check_prefetch_events()",
