@@ -349,7 +349,7 @@ class Oracle:
 
     def _plant_bugs(self) -> None:
         from p2pkv.adapters.sglang.linker.copies import Copies
-        from p2pkv.adapters.sglang.linker.saving import Saving
+        from p2pkv.adapters.sglang.linker.saving import TreeSaver
 
         def unlock(given: Any) -> None:
             for each in given[0]._running if BUGS[self.controls.bug] == "early_unlock" else ():
@@ -364,5 +364,5 @@ class Oracle:
                 (future := Future[bool]()).set_result(True)
             return future
 
-        follow(Saving, "start", unlock)
+        follow(TreeSaver, "start", unlock)
         Copies.load = load_and_report

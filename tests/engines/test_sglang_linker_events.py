@@ -280,10 +280,10 @@ def test_a_paused_engines_update_keeps_pages_of_old_and_new_weights_apart(
 ):
     engine, old = engine_of("updated", mode), engine_of("first")
     new = engine_of("new", model=new_weights)
-    in_store, on_gpu, running = text(), text(), [text(), text()]
+    in_store, on_gpu, running = text(), text(), [text(HIT + PAGE - 20)]
     old.serve(in_store)
     engine.ask(on_gpu)
-    engine.call("begin", prompts=running, new_tokens=PAGE + 16, until_tokens=4)
+    engine.call("begin", prompts=running, new_tokens=40, until_tokens=4)
     engine.call("pause")
     assert engine.call("update_from_disk", path=str(new_weights), flush=flush)
     engine.call("resume")
@@ -334,16 +334,13 @@ def test_salts_keep_requests_apart(engine_of):
 
 
 def test_a_lora_is_identified_by_its_content(start, tmp_path):
-    import tiny_model
-
-    tiny_model.make(model := tmp_path / "model")
     seeds = {"style": 1, "equal": 1, "other": 2}
     paths = [f"{name}={write_lora(tmp_path / name, seed)}" for name, seed in seeds.items()]
-    engine = start(model=model, lora_paths=paths, **LORAS)
+    engine = start(lora_paths=paths, **LORAS)
     right = engine.serve(prompt := text(), lora_path="style").tokens
     assert engine.serve(prompt, lora_path="equal") == Answer(right, HIT)
-    for lora in ("other", None):
-        answer = engine.serve(prompt, lora_path=lora)
+    for name in ("other", None):
+        answer = engine.serve(prompt, lora_path=name)
         assert (answer.tokens != right, answer.loaded) == (True, 0)
 
 
