@@ -39,6 +39,14 @@ class Fleet(NamedTuple):
     second: Linked
 
 
+def attend_quickly():
+    """SGLang's torch backend computes the whole sequence again in each prefill or verification."""
+    import sglang_kernels
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    TorchNativeAttnBackend._run_sdpa_forward_extend = sglang_kernels.attend_prefill
+
+
 def model_of(kind: str, folder: Any) -> tuple[Any, dict[str, Any]]:
     if kind == "mtp":
         return deepseek(folder), MTP
@@ -63,11 +71,12 @@ def fleet(request, cluster, tmp_path_factory):
     folder = tmp_path_factory.mktemp(request.param)
     model, arguments = model_of(kind, folder / "model")
     linked = with_linker(cluster) | SIZES | arguments | further
-    alone = {"page_size": PAGE, "max_total_tokens": 8192} | arguments
+    hooks = [] if kind == "sliding_windows" else [attend_quickly]
+    alone = {"page_size": PAGE, "max_total_tokens": 8192, "hooks": hooks} | arguments
     with ExitStack() as stack:
         plain = stack.enter_context(closing(Engine(model, folder / "plain.log", **alone)))
         engines = [
-            stack.enter_context(closing(Linked(model, folder / f"{name}.log", **linked)))
+            stack.enter_context(closing(Linked(model, folder / f"{name}.log", *hooks, **linked)))
             for name in ("first", "second")
         ]
         for engine in engines:
