@@ -81,6 +81,7 @@ class Rank:
     def save(self):
         self._hashes, self._saved = [os.urandom(32) for _ in range(PAGES)], self._step()
         self.copies.save(FINGERPRINT, [self._transfer()], self._slots[0])
+        self.copies.begin()
         ended = wait_for(self._take_saves, "the save ends", TIMEOUT_S)
         assert not ended.failed
 
@@ -91,6 +92,7 @@ class Rank:
     def load(self):
         self._last_step = self._step()
         loaded = self.copies.load(FINGERPRINT, self._transfer(), self._slots[1])
+        self.copies.begin()
         wait_for(lambda: self.copies.finish_loads() or loaded.done(), "the load ends", TIMEOUT_S)
         assert loaded.result()
 

@@ -104,12 +104,13 @@ class RequestBlocks:
     def _has_hit(self, searches: Sequence[Search], tokens_max: int, request_tokens: int) -> bool:
         return self._layers.longest_hit(_presence(searches), tokens_max, request_tokens) > 0
 
-    def mark_hit(self, hashes: Sequence[bytes], tokens: int) -> list[bytes]:
-        """Marks the blocks that a hit needs as used. Returns their keys on other hosts."""
+    def mark_hit(self, hashes: Sequence[bytes], tokens: int, start: int = 0) -> list[bytes]:
+        """Marks the blocks that a hit needs from token ``start`` on as used. Returns their keys on
+        other hosts."""
         keys: list[bytes] = []
         for group in self._layers.groups:
             chain, known = self._keys.chain(group, hashes), self._locations[group.number]
-            names = self._layers.needed(group, 0, tokens).names
+            names = self._layers.needed(group, start, tokens).names
             keys += self._placer.mark(
                 chain, known, [*filterfalse(known.on_disk.__contains__, names)]
             )

@@ -28,6 +28,9 @@ AHEAD = 1
 """This many requests load while all of SGLang's slots for requests are taken."""
 REQUEST_STATES = 4
 """A running request has up to three recurrent states, and leaves a checkpoint."""
+OVERLAP_SHARE = 0.2
+"""Write-backs and loads in flight take room in both caches, and so make a full node evict useful
+pages. Together they are kept within this share of the GPU's pool."""
 DECODED_TOKENS = 16
 """A running request decodes about this many tokens during a write-back."""
 MARGIN_SHARE, RECENT = 0.1, 16
@@ -153,14 +156,18 @@ class QueueAdmission:
         return amounts
 
     def wanted(self, candidates: Sequence[Candidate]) -> list[int]:
-        """Returns the memory that should be free."""
-        scheduler = self._scheduler
+        """Returns the memory that should be free, which always covers the first request that
+        lacks any."""
+        scheduler, free = self._scheduler, self._tree.free()[0]
         count = len(scheduler.running_batch.reqs) + len(scheduler.prefill_launched_reqs)
-        total = candidates[-1].total if candidates else self._of_running(count)
-        return [
-            max(a, b + c)
-            for a, b, c in zip(total, self._of_running(count), self._margin, strict=True)
-        ]
+        total = of_running = self._of_running(count)
+        limit, is_first = free + OVERLAP_SHARE * self._tree.sizes[0], True
+        for tracked, _, needed in candidates:
+            limit -= len(tracked.loading) * self._tree.page
+            if needed[0] > limit and not is_first:
+                break
+            total, is_first = needed, is_first and not tracked.loading and needed[0] <= free
+        return [max(a, b + c) for a, b, c in zip(total, of_running, self._margin, strict=True)]
 
     def can_load(self, pages: int) -> bool:
         """Returns True if the slots of a hit leave the running requests their next tokens."""

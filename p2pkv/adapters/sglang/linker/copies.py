@@ -6,6 +6,7 @@ Reading them waits for the GPU, so one thread does that, and then starts the wor
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext
@@ -81,6 +82,7 @@ class Copies:
             check=first.check,
         )
         self._thread = ThreadPool(1, "p2pkv-slots")
+        self._queued: deque[Callable[[], None]] = deque()
         self._loads: dict[str, Future[bool]] = {}
         self._unstarted_loads: SimpleQueue[str] = SimpleQueue()
         self._unstarted_saves: SimpleQueue[int] = SimpleQueue()
@@ -107,6 +109,7 @@ class Copies:
         self._submit(transfers, slots, start, fail)
 
     def cancel(self, jobs: Sequence[int]) -> None:
+        self.begin()
         self._thread.submit(self._worker.start_saves, StepPlan(None, [], [], cancelled=jobs))
 
     def _submit(
@@ -127,7 +130,13 @@ class Copies:
             else:
                 start(located)
 
-        self._thread.submit(run)
+        self._queued.append(run)
+
+    def begin(self) -> None:
+        """Begins the transfers of this step. Call it once the step's batch is launched, since their
+        threads would take the GIL from the scheduler at each of its torch calls."""
+        while self._queued:
+            self._thread.submit(self._queued.popleft())
 
     def _ready(self) -> list[Any]:
         """Returns the CUDA events that a transfer waits for. The current stream computes the slots,

@@ -136,6 +136,8 @@ class Leader:
         # SGLang keeps one checkpoint of a prefill. That at the prompt's end serves the next turn.
         if fork - max(found.tokens, own) // self._page <= len(hashes) - fork:
             fork = 0
+        if pages:  # The write-backs that make room for the hit must not evict it.
+            found.blocks.mark_hit(hashes, pages.stop * self._page, own)
         return LoadVerdict(self._load_of(found, pages) if pages else None, pages, fork)
 
     def _worth(self, found: Found, own: int, now: int) -> int:

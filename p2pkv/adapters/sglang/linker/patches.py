@@ -141,6 +141,7 @@ def _patch_batches(scheduler: Any, current: Callable[[], Steps | None], pace: Co
             pace.computed(tokens / page, ended_at - max(began, before))
 
     scheduler.run_batch = run_and_note
+    follow(scheduler, "run_batch", _while_attached(current, Steps.launched))
     follow(scheduler, "process_batch_result", ended)
 
 

@@ -96,10 +96,15 @@ class Steps:
             and not self.admission.allows_any
             and self._parts.scheduler.last_batch is None
         ):
+            self._parts.copies.begin()
             time.sleep(POLL_S)
+
+    def launched(self) -> None:
+        self._parts.copies.begin()
 
     def poll(self, *, serves: bool = False) -> None:
         """Ends the transfers that all ranks have finished, and shares the leader's news."""
+        self._parts.copies.begin()  # The last step may have launched no batch.
         self._parts.copies.finish_loads()
         self._linked.check_prefetch_events()
         reports = self._ranks.exchange(self._report(serves))
@@ -196,11 +201,14 @@ class Steps:
     ) -> None:
         """Starts the loads that have room, and allows the requests that need none."""
         free, saving = self._tree.free(), self.saving
-        awaits_room = any(saving.freeing) and not saving.mode.is_stalled
+        # Without write-backs in flight, running requests must still find their next pages free.
+        awaited = len(free) if any(saving.freeing) else int(self.admission.is_running)
+        if saving.mode.is_stalled or not (saving.conversations.are_any_dirty or saving.has_locks):
+            awaited = 0
         is_any_held = saving.has_locks or bool(self._linked.prefetches)
         for tracked, fits, total in candidates:
             verdict = verdicts.get(tracked, LoadVerdict())
-            has_room = not awaits_room or all(a <= b for a, b in zip(total, free, strict=True))
+            has_room = all(total[pool] <= free[pool] for pool in range(awaited))
             if (
                 verdict is None
                 or tracked.loading
