@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import multiprocessing
 import random
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+import patch_scanner
 import pytest
 from clusters import Cluster
 from sglang_engine import Answer, tiny_model_of
@@ -351,6 +353,18 @@ def test_a_hybrid_model_gets_a_checkpoint_where_a_prompt_leaves_a_stored_one(eng
     engine.serve(document + text(PAGE + 9))
     prompt = document + text(PAGE + 9)
     assert engine.serve(prompt) == Answer(engine.compute(prompt), len(document))
+
+
+def test_the_readme_lists_exactly_the_patches_that_an_engine_gets(start):
+    ours, theirs = multiprocessing.Pipe()
+    start(patches=theirs).serve(text())
+    ours.send(True)
+    assert ours.poll(120)
+    of_the_tests = "Scheduler.event_loop_", "Scheduler.process_input_requests"
+    made = {patch for patch in ours.recv() if not patch.startswith(("Req.", *of_the_tests))}
+    engines = ("the plugin", "the backend", "the linker", "the linker, and `--sleep-on-idle`")
+    listed = patch_scanner.listed("sglang", engines)
+    assert {patch.replace("LlamaForCausalLM.", "model.") for patch in made} == listed
 
 
 # -- engines that must not start
