@@ -28,7 +28,7 @@ CONVERSATION, AGENTIC = (
 )
 STORES = "p2pkv-auto,p2pkv-tcp,mooncake-shm,mooncake-tcp"
 BUSY = "engines.py --json --pairs 3 --rounds busy --workloads"
-SGLANG = "engines.py --json --pairs 3 --rounds sglang --workloads"
+SGLANG = "engines.py --json --pairs 1 --seed 41 --rounds sglang --workloads"
 REPLAY = f"two_caches.py {AGENTIC} --requests 2000 --json"
 ALL_ARMS, ROW = "--arms p2pkv,ideal,lazy_offload,lazy_tuned", "--row 1,450,512,0"
 SECTIONS = {
@@ -49,8 +49,8 @@ SECTIONS = {
         "--arms p2pkv,p2pkv_worn,p2pkv_slow,file_tier_slow,p2pkv_disk,file_tier"
     ],
     "sglang": [
-        f"{SGLANG} two_engines --arms p2pkv,hicache_lpm",
-        f"{SGLANG} turns_tight --arms p2pkv,hicache_write_back",
+        f"{SGLANG} lasting",
+        f"{SGLANG} two_engines --arms p2pkv,p2pkv_hicache,hicache_lpm",
     ],
     "two_caches": [
         f"{REPLAY} {ALL_ARMS} --row 1,450,256,0 {ROW} --row 1,450,2048,0",
