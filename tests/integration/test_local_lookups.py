@@ -343,7 +343,7 @@ def test_a_hit_on_the_local_disk_is_prefetched(etcd, tmp_path, engine, model):
 class SGLangRank:
     def __init__(self, cache):
         self.cache = cache
-        self.counters = SGLangCounters(SimpleNamespace(enable_storage_metrics=False))
+        self.counters = SGLangCounters(0, 0, is_exported=False)
         self._locator = PageLocator(cache, None, self.counters)
         self._lookups = PageLookups(cache, self._locator, None, self.counters, lambda: True)
         self._pool = KeyedPool(None, [BlockKeys(FINGERPRINT, rank) for rank in range(2)], None)

@@ -18,9 +18,9 @@ OPERATIONS = {
         "vllm.connector:P2PKVConnector._begin_lookup",
         "vllm.scheduler.waiting:WaitingRequests.end_step",
     ],
-    "lookup: shared index": ["vllm.scheduler.lookups:Lookups._look_up_locally"],
+    "lookup: shared index": ["blocks.lookups:Lookups._look_up_locally"],
     "lookup: cluster search": [
-        "vllm.scheduler.lookups:Lookups._search",
+        "blocks.lookups:Lookups._search",
         "placement.placer:Placer._refresh",
     ],
     "admit": [
@@ -32,12 +32,12 @@ OPERATIONS = {
         "exclusive.policy:Policy.finished",
     ],
     "load": [
-        "vllm.worker.loads:Loader._run",
-        "vllm.worker.loads:Loader.start",
+        "worker.loads:Loader._run",
+        "worker.loads:Loader.start",
         "vllm.scheduler.scheduler:ConnectorScheduler._load",
     ],
     "first save: plan": ["vllm.scheduler.save_planning:SavePlanner._save"],
-    "save: put": ["vllm.worker.saves:Saver._run", "vllm.worker.saves:Saver.start"],
+    "save: put": ["worker.saves:Saver._run", "worker.saves:Saver.start"],
     "directory entry": [
         "placement.placer:Placer._publish",
         "placement.entry_writer:EntryWriter._write",
@@ -45,7 +45,7 @@ OPERATIONS = {
     "touch": [
         "placement.toucher:Toucher._send_waiting",
         "vllm.scheduler.eviction_order:EvictionOrder.begins",
-        "vllm.worker.touching:SaveToucher.after_puts",
+        "worker.touching:SaveToucher.after_puts",
     ],
     "write-back: select": [
         "vllm.scheduler.write_backs:WriteBacks.step",
@@ -55,7 +55,7 @@ OPERATIONS = {
         "vllm.scheduler.write_back_selection:WriteBackSelector.add",
         "vllm.scheduler.write_back_selection:WriteBackSelector.give_back",
     ],
-    "write-back: put": ["vllm.worker.saves:Saver._save_late"],
+    "write-back: put": ["worker.saves:Saver._save_late"],
     "finish": ["vllm.connector:P2PKVConnector.request_finished_all_groups"],
     "step: plan, results": [
         "vllm.connector:P2PKVConnector.build_connector_meta",
