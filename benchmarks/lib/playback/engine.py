@@ -10,6 +10,7 @@ import hashlib
 import threading
 from collections import Counter
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -70,8 +71,8 @@ def hash_of(block: int) -> bytes:
 def shrink_limits() -> None:
     """Scales the connector's limits to the shrunken prompts. Call it once, before ``start_llm``."""
     # The result of a lookup lasts as long as for the prompt that the shrunken one stands for.
-    # In release 0.6, this constant is in the module of lookups.
-    hits = getattr(scheduler, "hits", scheduler.lookups)
+    # Release 0.12, which benchmarks compare with, has this module among the scheduler's.
+    hits = getattr(scheduler, "hits", None) or import_module("p2pkv.adapters.blocks.hits")
     hits.FRESH_TOKENS //= TRACE_BLOCK_TOKENS // BLOCK_TOKENS
     # A step examines as many tokens of free blocks as in the real engine.
     for module in vars(scheduler).values():
