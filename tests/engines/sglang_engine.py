@@ -323,6 +323,11 @@ class Served:
         done = self.engine.loop.run_until_complete(together())
         return [(each["output_ids"], each["meta_info"]["cached_tokens"]) for each in done]
 
+    def generate_together(self, input_ids: list[list[int]]) -> list[Answer]:
+        return list(
+            map(answer_of, self.engine.generate(input_ids=input_ids, sampling_params=greedy(8)))
+        )
+
     def generate_timed(self, requests: list[Timed]) -> list[tuple[list[int], dict[str, Any]]]:
         """Returns each request's output, and why that has ended."""
         loop, abort = self.engine.loop, self.engine.tokenizer_manager.abort_request

@@ -210,6 +210,21 @@ def test_pages_with_nans_are_not_saved(start, kv, tmp_path, mode):
     assert engine.serve(prompt) == Answer(engine.compute(prompt), HIT)
 
 
+# -- a long queue
+
+
+def test_waiting_requests_share_the_load_of_their_prefix(start):
+    engine = start(max_total_tokens=1536, context_length=1024)  # The pool holds two prefixes.
+    prefixes = [text(10 * PAGE) for _ in range(4)]
+    for prefix in prefixes:
+        engine.serve(prefix + text(9))
+    prompts = [prefix + text(9) for _ in range(5) for prefix in prefixes]
+    answers = engine.call("generate_together", input_ids=prompts)
+    # In their order of arrival, each would load its prefix.
+    assert len(prefixes) <= sum(answer.loaded > 0 for answer in answers) <= len(prompts) / 2
+    assert [answer.tokens for answer in answers] == engine.compute_all(prompts)
+
+
 # -- exclusive caching
 
 

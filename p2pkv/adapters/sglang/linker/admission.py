@@ -6,7 +6,8 @@ next in line and fits into the GPU's pool. SGLang adds the pages to its tree whe
 them, and the request then runs as if it had hit there. After a failed load it is computed.
 
 A request also waits for the write-backs that free its room, since SGLang would evict other dirty
-pages instead. Later requests may overtake one that waits for a lookup, a recall or a load.
+pages instead. Later requests may overtake one that waits for a lookup, a recall or a load. Those
+that share a loaded prefix move up, since it would be evicted and loaded again before their turn.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ OVERLAP_SHARE = 0.2
 pages. Together they are kept within this share of the GPU's pool."""
 DECODED_TOKENS = 16
 """A running request decodes about this many tokens during a write-back."""
+COMPARED_TOKENS = 64
+"""Two prompts probably share a prefix if these, its last tokens, are equal."""
 MARGIN_SHARE, RECENT = 0.1, 16
 """As much is kept free as the largest of the RECENT requests has needed, so that a new one need not
 wait for a write-back, but at most this share of a pool."""
@@ -71,6 +74,27 @@ class QueueAdmission:
         """True once SGLang has seen all requests that it may admit in this step."""
 
     # -- before SGLang's pass through its queue
+
+    def advance_sharers(self, tracked: Tracked) -> None:
+        """Moves up the requests that need half of what one has just loaded, behind those with
+        loads. A request that has moved up brings no others along, so none waits forever."""
+        scheduler, pages = self._scheduler, tracked.loading
+        is_by_arrival = scheduler.schedule_policy == "fcfs"
+        if tracked.has_advanced or scheduler.enable_priority_scheduling or not is_by_arrival:
+            return
+        end = (pages.start + pages.stop) * self._tree.page // 2
+        compared = slice(max(0, end - COMPARED_TOKENS), end)
+
+        def prefix_of(request: Any) -> object:
+            return request.extra_key, request.cache_salt, request.origin_input_ids[compared]
+
+        prefix, queue, places = prefix_of(tracked.request), scheduler.waiting_queue, {}
+        for request in queue:
+            if not (other := tracked_of(request)).loads:
+                other.has_advanced |= prefix_of(request) == prefix
+            places[request.rid] = 0 if other.loads else 1 if other.has_advanced else 2
+        queue.reorder(sorted(queue, key=lambda request: places[request.rid]))
+        self._asked = {}
 
     def candidates(self, locked: int) -> list[Candidate]:
         """Matches the next requests, and locks their hits until ``release``. The last of them may

@@ -48,6 +48,8 @@ class Tracked:
     """The pages of the last load that has succeeded."""
     fork: int = 0
     """It leaves a stored prompt here, where the store has no window or state."""
+    has_advanced: bool = False
+    """True if it has moved up in the queue, behind a request that loaded its prefix."""
     has_started: bool = False
     is_dirty: bool = False
     """True if some of its pages are left to a write-back."""

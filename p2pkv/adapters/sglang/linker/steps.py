@@ -159,13 +159,11 @@ class Steps:
     def _prepare_requests(self) -> None:
         saving, admission = self.saving, self.admission
         locked = saving.locked[0] if saving.has_locks else 0
+        for tracked in self._with_ended_loads():
+            admission.advance_sharers(tracked)
         candidates = self._candidates = admission.candidates(locked)
-        for tracked, _, _ in candidates:
-            if (
-                tracked.loading
-                and tracked.request.cache_request_handle not in self._linked.prefetches
-            ):
-                self._load_ended(tracked)
+        for tracked in self._with_ended_loads():
+            self._load_ended(tracked)
         saving.lock_due()
         if saving.conversations.are_any_dirty or saving.has_locks:
             saving.make_room(admission.wanted(candidates))
@@ -177,6 +175,10 @@ class Steps:
             self._start_saves(plans)
         if candidates:
             self._apply(candidates, verdicts)
+
+    def _with_ended_loads(self) -> list[Tracked]:
+        loading = (each.tracked for each in self._candidates if each.tracked.loading)
+        return [t for t in loading if t.request.cache_request_handle not in self._linked.prefetches]
 
     def _needs_lookup(self, tracked: Tracked) -> bool:
         if not (self._loads and tracked.hashes) or tracked.loading or tracked.loads == LOADS_MAX:
