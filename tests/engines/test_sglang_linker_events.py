@@ -12,6 +12,8 @@ from contextlib import ExitStack, closing
 import patch_scanner
 import pytest
 from clusters import Cluster
+from cold_values import leave_on_disk, nodes_with_disks
+from keyside import NEW, key_file
 from sglang_engine import Answer, tiny_model_of
 from sglang_linked import MARKS, MODES, PAGE, Linked, parts_of, shared, with_linker
 from test_sglang_cache_kinds import KINDS
@@ -208,6 +210,46 @@ def test_pages_with_nans_are_not_saved(start, kv, tmp_path, mode):
 
     switch.unlink()
     assert engine.serve(prompt) == Answer(engine.compute(prompt), HIT)
+
+
+# -- disks and tenants
+
+
+@pytest.mark.parametrize("name", ["first", "recurrent_state"])
+@pytest.mark.parametrize("mode", MODES)
+def test_a_hit_is_loaded_from_a_disk(start, etcd, tmp_path, name, mode):
+    arguments = {}
+    if name in KINDS:
+        family, config, arguments, _ = KINDS[name]
+        arguments = arguments | {"model": tiny_model_of(tmp_path / "model", family, **config)}
+    with (
+        nodes_with_disks(etcd, tmp_path, 1) as cluster,
+        closing(engine := start(cluster=cluster, **arguments)),
+    ):
+        engine.caching.force(mode)
+        right = engine.ask(prompt := text()).tokens
+        sleep_and_wake(engine)
+        leave_on_disk(cluster)
+        assert engine.ask(prompt) == Answer(right, HIT)
+        engine.assert_no_errors()
+
+
+def test_a_chat_is_recalled_by_its_tenant_alone(start, etcd, tmp_path):
+    with Cluster(1, etcd=etcd, key_file=key_file(tmp_path / "key", NEW)) as cluster:
+        ours, theirs = ({"key_file": str(cluster.add_tenant(name))} for name in "ab")
+        engines = [start(cluster=cluster, options=keys) for keys in (ours, theirs, ours)]
+        for engine in engines:
+            engine.caching.force("exclusive")
+        holder, stranger, other = engines
+        right = holder.ask(prompt := text()).tokens
+        with cluster.client(**ours) as kv:
+            wait_for(lambda: list(kv.scan_keys("kv-directory:")), "the holder lists no pages")
+            assert not stored(kv)
+        assert stranger.ask(prompt) == Answer(right, 0)
+        assert other.ask(prompt) == Answer(right, HIT)
+        for engine in engines:
+            engine.assert_no_errors()
+            engine.close()
 
 
 # -- a long queue
