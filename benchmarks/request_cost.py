@@ -37,6 +37,8 @@ These are per measured request:
     saved_mib, loaded_mib
 
 With --usage, p2pkv's rows also divide the capacity of engine and node, as in two_caches.py.
+With --plans, they have a checksum of the step plans and recency updates. Two checkouts with the same
+checksum have made the same decisions.
 
 The last line is JSON, with a row for each "WORKLOAD ARM". A row is empty if one of its runs has
 failed, and the exit code is then 2. Otherwise it is 1 if a block was wrong.
@@ -109,6 +111,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--operations", action="store_true", help="divide gil_ms among p2pkv's operations")
     add("--calls", action="store_true", help="count calls, which makes the times meaningless")
     add("--usage", action="store_true", help="account for the blocks, which distorts the costs")
+    add("--plans", action="store_true", help="checksum the decisions, which distorts the costs")
     add("--requests", type=positive, help="measure this many requests")
     add("--jobs", type=positive, default=1, help="concurrent runs; above 1, times vary more")
     add("--logs", type=Path, help="a folder for the output of engines and nodes")
@@ -118,8 +121,9 @@ def make_parser() -> argparse.ArgumentParser:
 def runs_of(args: argparse.Namespace) -> list[Run]:
     """The arms take turns, so that a change of the machine's speed affects them alike."""
     workloads, arms = dict.fromkeys(args.workloads), dict.fromkeys(args.arms)
+    extras = args.operations, args.calls, args.usage, args.plans
     return [
-        Run(workload, arm, seed, args.requests, args.operations, args.calls, args.usage)
+        Run(workload, arm, seed, args.requests, *extras)
         for workload, seed, arm in product(workloads, args.seeds or [args.seed or 0], arms)
     ]
 

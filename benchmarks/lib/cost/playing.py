@@ -21,6 +21,7 @@ from lib.cost.llm import start_llm
 from lib.cost.meter import Meter
 from lib.cost.node_counts import TIMEOUT_S, Address, counts_of
 from lib.cost.operations import time_operations
+from lib.cost.plans import checksum_plans
 from lib.cost.report import COUNTER
 from lib.cost.workloads import WORKLOADS, Run
 from lib.playback.timing import VirtualTime
@@ -69,6 +70,8 @@ def _store_of(
     if nodes:
         if run.times_operations:
             time_operations(meter.counts, meter.held_ns)
+        if run.checks_plans:
+            checksum_plans(meter.counts)
         options = {"late_saves": False} if run.arm.kind == INCLUSIVE else {}
         return connectors.P2PKV(meter, virtual, nodes, **options)
     if run.arm.kind == LAZY_OFFLOAD:

@@ -63,6 +63,7 @@ def row_of(counts: Counter[str]) -> Row:
         "loaded_mib": each(counts[f"{COUNTER}loaded_bytes"] / 2**20),
         "steps": counts["steps"],
         "preemptions": counts["preemptions"],
+        "plans": counts["plans"],
         "reference_us": round(reference_us, 2),
         **block_usage.shares_of(counts),
         "parts": {

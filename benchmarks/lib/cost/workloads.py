@@ -82,6 +82,7 @@ class Run(NamedTuple):
     times_operations: bool = False
     counts_calls: bool = False
     counts_usage: bool = False
+    checks_plans: bool = False
 
     @property
     def title(self) -> str:
